@@ -12,6 +12,8 @@ For each number of nodes (--nodes accepts several), starts one coordinator and t
 - kill: from SIGKILL to a worker until each other node sees it down;
 - revoke: from the start of `p2pctl token revoke` until every node refuses the token (up to 16 nodes).
 
+--storm also cuts 64 nodes into halves for 6 s, with and without a CPU quota (gossip_storm.py). That needs root.
+
 The times come from the nodes' logs, which are read afterwards, so that polling does not distort the measurement. Rate limits
 are off.
 
@@ -26,8 +28,10 @@ library only. Takes about 2 minutes for 16 nodes and 3 for 128, and as long agai
 import argparse
 import os
 import sys
+from functools import partial
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import gossip_storm  # noqa: E402
 import namespaces  # noqa: E402
 import own_gossip  # noqa: E402
 import rival_gossip  # noqa: E402
@@ -39,8 +43,9 @@ from record import Run  # noqa: E402
 def options(words=None):
     """Parses `words`, or the command line by default."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, nargs="+", default=[16], help="numbers of nodes (default 16)")
+    parser.add_argument("--nodes", type=int, nargs="*", default=[16], help="numbers of nodes (default 16)")
     parser.add_argument("--beside", choices=OTHERS, nargs="+", default=[], help="other systems to measure")
+    parser.add_argument("--storm", action="store_true", help="also measure a short partition of 64 nodes")
     parser.add_argument("--tries", type=int, default=5, help="repetitions of each change; 0 for none (default 5)")
     parser.add_argument("--rest", type=float, default=15, help="seconds between join and the idle window (default 15)")
     parser.add_argument("--window", type=float, default=30, help="length of the idle window in seconds (default 30)")
@@ -51,7 +56,7 @@ def options(words=None):
     parser.add_argument("--json", help="file to append the results to (default gossip.jsonl in the target folder)")
     parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
     arguments = parser.parse_args(words)
-    if min(arguments.nodes) <= arguments.tries:
+    if any(number <= arguments.tries for number in arguments.nodes):
         parser.error("--nodes must be greater than --tries")
     return arguments
 
@@ -64,6 +69,11 @@ def measure(arguments, folder):
         yield {"kind": "gossip", "system": "ours", "nodes": number, **own_gossip.measure(arguments, folder, number)}
         for name, rival in others.items():
             yield {"kind": "gossip", "system": name, "nodes": number, **rival_gossip.measure(rival(number, arguments.patience), arguments)}
+    if arguments.storm:
+        starts = {"ours": partial(gossip_storm.start_nodes, folder)}
+        starts |= {name: partial(gossip_storm.start_serf, rival) for name, rival in others.items()}
+        for name, start in starts.items():
+            yield {"kind": "gossip", "system": name, "nodes": gossip_storm.NODES, **gossip_storm.measure(start)}
 
 
 def run():

@@ -33,7 +33,7 @@ PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
 PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
 EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
-SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--nodes", "16", "128"]}
+SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--storm", "--nodes", "16", "128"]}
 QUICK = {
     "path": ["--runs", "1", "--rounds", "1", "--seconds", "0.5", "--no-instructions"],
     "telemetry": ["--rounds", "1", "--seconds", "1", "--warmup", "0.3", "--no-instructions"],

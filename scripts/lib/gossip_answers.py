@@ -15,6 +15,10 @@ QUESTIONS = [
     ("{}, one change, until all know, s", 2, "change", lambda tries: typical(tries, "max")),
     ("{}, one killed, until all know, s", 2, "kill", lambda tries: typical(tries, "max")),
     ("{}, a token revoked, until all refuse it, s", 2, "revoke", lambda tries: typical(tries, "refused")),
+    ("{}, CPU time until all have joined, s", 1, "join_cpu_seconds", float),
+    ("{}, a partition of 6 s: its CPU time, s", 2, "partition", lambda costs: costs["cpu_seconds"]),
+    ("{}, its bytes, MB", 1, "partition", lambda costs: costs["bytes"] / 1e6),
+    ("{}, the same on a fifth of a core: until calm, s", 0, "starved", lambda costs: costs["calm"]),
 ]
 OK = 'p2p_peer_dials_total{result="ok"}'
 
@@ -31,7 +35,7 @@ class Answers:
 
     def add(self, result):
         """Adds a result, and returns lines about it."""
-        self.found[result["system"], result["nodes"]] = result
+        self.found.setdefault((result["system"], result["nodes"]), {}).update(result)
         lines = [*course(result), *(details(result) if result["system"] == "ours" else [])]
         if "trouble" in result:
             lines.append(("stopped", result["trouble"]))
@@ -60,6 +64,9 @@ def three(values, form):
 
 def course(result):
     """Figures that all systems have."""
+    for key in ("partition", "starved"):
+        if key in result:
+            yield key, ", ".join(f"{name} {value:.2f}" for name, value in result[key].items())
     if "join" in result:
         yield "join, from the first start: first / median / last node", three(result["join"]["from_first"], ".2f") + " s"
         yield "join, from the last start", three(result["join"]["from_last"], ".2f") + " s"

@@ -74,10 +74,12 @@ class Serf:
         for child in self.children.values():
             child.wait()
 
-    def start(self):
+    def start(self, place=lambda _: ([], "127.0.0.1")):
+        """`place` returns the prefix of a member's command, and its IP address."""
         for member in range(self.count):
-            command = [self.program, "agent", f"-node=node-{member}", f"-bind=127.0.0.1:{FIRST_PORT + member}"]
-            command += [f"-rpc-addr=127.0.0.1:{RPC_PORT + member}", f"-retry-join=127.0.0.1:{FIRST_PORT}", "-retry-interval=1s"]
+            prefix, address = place(member)
+            command = [*prefix, self.program, "agent", f"-node=node-{member}", f"-bind={address}:{FIRST_PORT + member}"]
+            command += [f"-rpc-addr=127.0.0.1:{RPC_PORT + member}", f"-retry-join={place(0)[1]}:{FIRST_PORT}", "-retry-interval=1s"]
             self.follow(member, command, lambda line, member=member: self.event(member, line))
 
     @staticmethod
