@@ -2,6 +2,7 @@
 
 use futures_util::task::AtomicWaker;
 use p2p_transport::{
+    flow::Budget,
     tap::Reading as _,
     tcp::{HttpAck, Keepalive},
 };
@@ -17,7 +18,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 
@@ -76,7 +77,8 @@ impl AsyncRead for ClientSocket {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let before = buffer.filled().len();
-        let read = keepalive.poll_read(Pin::new(&mut *stream), context, buffer);
+        let mut limited = stream.take(Budget::global().read_limit());
+        let read = keepalive.poll_read(Pin::new(&mut limited), context, buffer);
         ack.after_read(stream, read.is_ready().then(|| &buffer.filled()[before..]));
         read
     }

@@ -14,6 +14,8 @@ use tokio::sync::Notify;
 
 /// The size of a budget that nobody has set, in bytes.
 const DEFAULT_SIZE: usize = 256 << 20;
+/// The largest read from an HTTP/1 socket once there is no room for optional buffering, in bytes.
+const SMALL_READ: u64 = 8 << 10;
 
 /// Counts the data that waits for its reader, and limits the windows of all connections by what is left. It refuses nothing.
 #[derive(Debug)]
@@ -82,7 +84,17 @@ impl Budget {
 
     /// Counts `bytes` of optional buffering as held, unless more than a quarter of the budget would be in use.
     pub fn try_charge(&'static self, bytes: usize) -> Option<Charge> {
-        (self.held().saturating_add(bytes) <= self.size() / 4).then(|| self.charge(bytes))
+        self.has_room_for(bytes).then(|| self.charge(bytes))
+    }
+
+    fn has_room_for(&self, bytes: usize) -> bool {
+        self.held().saturating_add(bytes) <= self.size() / 4
+    }
+
+    /// The most to read from an HTTP/1 socket at once. That protocol has no windows, and a stalled body holds several reads.
+    #[doc(hidden)]
+    pub fn read_limit(&self) -> u64 {
+        if self.has_room_for(0) { u64::MAX } else { SMALL_READ }
     }
 
     /// A loan of nothing yet.

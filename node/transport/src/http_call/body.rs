@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     flow::MERGED_BELOW,
+    flow::{Budget, Charge},
     skew::{self, SKEW},
     status,
     tcp::messages::{Decoder, EMPTY, MESSAGE_MAX, PREFIX},
@@ -21,6 +22,9 @@ use tonic::Status;
 
 type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
+/// How many reads of the last one's size hyper and h2 hold while a body is stalled.
+const READS_HELD: usize = 4;
+
 pub(super) struct Encoded<B, F> {
     body: B,
     /// Set for a response.
@@ -28,13 +32,15 @@ pub(super) struct Encoded<B, F> {
     /// Ends the call if the body fails. `None` once the body has ended.
     cut: Option<F>,
     unsent: Bytes,
+    /// Counts [`READS_HELD`] until the body is polled again.
+    held: Option<Charge>,
     /// Those of a request follow its empty message.
     trailers: Option<HeaderMap>,
 }
 
 impl<B: Body, F: FnOnce(B::Error) -> Result<HeaderMap, Status>> Encoded<B, F> {
     pub(super) fn new(body: B, status: Option<StatusCode>, cut: F) -> Self {
-        Self { body, status, cut: Some(cut), unsent: Bytes::new(), trailers: None }
+        Self { body, status, cut: Some(cut), unsent: Bytes::new(), held: None, trailers: None }
     }
 
     fn message(&mut self) -> Frame<Bytes> {
@@ -78,12 +84,17 @@ where
             return Poll::Ready(this.trailers.take().map(Frame::trailers).map(Ok));
         }
         while this.unsent.is_empty() {
+            this.held = None;
             let frame = match this.body.is_end_stream() {
                 true => None,
                 false => ready!(Pin::new(&mut this.body).poll_frame(context)),
             };
             match frame.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(data))) => this.unsent = data,
+                Some(Ok(Ok(data))) => {
+                    this.held = (!this.body.is_end_stream())
+                        .then(|| Budget::global().charge(READS_HELD * data.len()));
+                    this.unsent = data;
+                }
                 Some(Ok(Err(last))) => return Poll::Ready(Some(Ok(this.end(last.trailers_ref())))),
                 None => return Poll::Ready(Some(Ok(this.end(None)))),
                 Some(Err(error)) => {

@@ -2,6 +2,7 @@
 
 use super::dial::Stream;
 use p2p_transport::{
+    flow::Budget,
     tap::Reading as _,
     tcp::{HttpAck, Keepalive, is_acknowledged},
 };
@@ -11,7 +12,7 @@ use std::{
     task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// Reports that the server has closed only after all its bytes are read. It may have rejected an upload, as with 413, and hyper
 /// drops that response at a failed write.
@@ -63,9 +64,10 @@ impl AsyncRead for ServerSocket {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let Self { stream, keepalive, ack, .. } = &mut *self;
+        let mut limited = stream.take(Budget::global().read_limit());
         let read = match keepalive {
-            Some(keepalive) => keepalive.poll_read(Pin::new(&mut *stream), context, buffer),
-            None => Pin::new(&mut *stream).poll_read(context, buffer),
+            Some(keepalive) => keepalive.poll_read(Pin::new(&mut limited), context, buffer),
+            None => Pin::new(&mut limited).poll_read(context, buffer),
         };
         if let Some(tcp) = stream.tcp() {
             ack.after_read(tcp, read.is_ready().then(|| &buffer.filled()[before..]));
