@@ -58,6 +58,10 @@ pub(crate) struct Departures(Mutex<HashMap<NodeId, Tracked>>);
 impl Departures {
     pub(crate) fn track(&self, node: &NodeId, connection: Pinger, view: &watch::Sender<Arc<View>>) {
         let mut tracked = lock(&self.0);
+        // Monitoring visits every member, and a quiet cluster has no new view that would drop those entries.
+        if tracked.len() == tracked.capacity() {
+            tracked.retain(|_, member| lock(&member.connections).iter().any(Pinger::is_open));
+        }
         let tracked = tracked.entry(node.clone()).or_default();
         lock(&tracked.connections).push(connection);
         tracked.update(node, &view.borrow());

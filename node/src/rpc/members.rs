@@ -11,6 +11,8 @@ use tonic::{Code, Response, Status};
 
 /// The maximum number of members that are asked at a time.
 const AT_ONCE: usize = 256;
+/// The same for members that are asked in turn. Only slow responses overlap that much.
+const OVERLAP_MAX: usize = 64;
 
 type Responses<T> = Vec<(NodeId, Result<T, Status>)>;
 
@@ -68,7 +70,7 @@ pub(super) async fn ask_in_turn<T, F: Future<Output = Result<Response<T>, Status
     // A node that has stalled must not catch up in a burst.
     turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let turns = stream::poll_fn(move |context| turns.poll_tick(context).map(Some));
-    turns.zip(stream::iter(nodes)).map(ask).buffer_unordered(AT_ONCE).collect().await
+    turns.zip(stream::iter(nodes)).map(ask).buffer_unordered(OVERLAP_MAX).collect().await
 }
 
 /// The number of members that gave no response at all.

@@ -202,10 +202,14 @@ fn instances(published: Vec<ServiceInfo>) -> impl Iterator<Item = StatsRow> {
     })
 }
 
-/// The other members that are not evicted, with their states.
-fn others<'a>(parts: &Parts, members: &'a [NodeInfo]) -> impl Iterator<Item = (&'a String, MemberState)> {
-    let others = members.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str());
-    others.map(|member| (&member.node_id, member.state()))
+/// The other members that are running.
+fn running(parts: &Parts) -> Vec<NodeId> {
+    let view = parts.gossip.view().borrow().clone();
+    let others = view.members.iter().filter(|(node, member)| **node != parts.facts.node && !member.evicted);
+    others
+        .filter(|(_, it)| matches!(it.state, MemberState::Alive | MemberState::Suspect))
+        .map(|(node, _)| node.clone())
+        .collect()
 }
 
 /// The statistics of all members, judged.
@@ -215,10 +219,7 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
 
 /// [`of_cluster`], which asks the members in turn if a `pause` between them is given.
 pub(super) async fn gather(parts: &Parts, pause: Option<Duration>) -> Stats {
-    let asked = others(parts, &members_as_routed(parts))
-        .filter(|(_, state)| matches!(state, MemberState::Alive | MemberState::Suspect))
-        .filter_map(|(node, _)| node.parse().ok())
-        .collect();
+    let asked = running(parts);
     let published = services::list(parts);
     let table = Table::new(published.iter().map(|service| service.providers.len()).sum::<usize>() + ROWS_MAX);
     let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
@@ -257,8 +258,9 @@ fn judge(parts: &Parts, gathered: Gathered, mut failed: BTreeMap<String, String>
     let nodes = members_as_routed(parts);
     let mut missing = BTreeMap::new();
     let mut running = BTreeSet::from([parts.facts.node.as_str()]);
-    for (node, state) in others(parts, &nodes) {
-        match state {
+    for member in nodes.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str()) {
+        let node = &member.node_id;
+        match member.state() {
             MemberState::Alive | MemberState::Suspect => {
                 running.insert(node);
                 missing.extend(failed.remove_entry(node));
