@@ -10,7 +10,7 @@ use p2p_core::{
     policy::{Labels, Policy},
 };
 use p2p_proto::v1::{
-    Coverage, FindUsersRequest, FindUsersResponse, policy_service_client::PolicyServiceClient,
+    Coverage, FindUsersRequest, FindUsersResponse, MemberState, policy_service_client::PolicyServiceClient,
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -56,7 +56,9 @@ pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<S
         members::ask(parts, hosts.map(|(node, _)| node.clone()).collect(), LOOKUP_TIMEOUT, ask),
         tokio::time::timeout(LOOKUP_TIMEOUT, find_users(users_at(here))),
     );
-    let silent = members::count_silent(&asked);
+    let down =
+        members().filter(|(node, member)| member.state == MemberState::Down && !users_at(node).is_empty());
+    let silent = members::count_silent(&asked) + down.count();
     let found = asked.into_iter().filter_map(|(node, response)| Some((node, response.ok()?)));
     let mut same_user = BTreeMap::new();
     for (node, FindUsersResponse { unknown, uids }) in found.chain([(here.clone(), own.unwrap_or_default())])

@@ -96,7 +96,7 @@ impl Policies {
         }));
         if silent > 0 {
             warnings.push(format!(
-                "Unix users were not checked on {silent} of the members, which did not respond in time"
+                "Unix users were not checked on {silent} of the members, which did not respond"
             ));
         }
         Ok(CheckPolicyResponse { warnings, same_user })

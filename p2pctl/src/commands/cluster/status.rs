@@ -58,9 +58,10 @@ pub(crate) async fn run(args: &StatusArgs, session: &Session<'_>, output: &Outpu
 
 impl Watched for Report {
     async fn ask(connection: &Connection) -> Result<Self, CallError> {
-        let status = connection.cluster_status().await?;
         // The node may be too old for statistics, or the caller's token may not cover them.
         let stats = connection.stats("").await.unwrap_or_default();
+        // Second, because members may change while the statistics wait for a silent one.
+        let status = connection.cluster_status().await?;
         Ok(Self {
             degraded: stats::is_degraded(&status, Some(&stats)),
             findings: stats::findings(&stats),

@@ -75,7 +75,7 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], examined: bo
     };
     let fix = if reach.is_empty() && !examined && !considered_alive {
         format!(
-            "start it with `systemctl start p2p-node` on its host; if it is gone for good, run `p2pctl cluster forget {member}`"
+            "start it with `systemctl start p2p-node` on its host, or restart it if it hangs; if it is gone for good, run `p2pctl cluster forget {member}`"
         )
     } else if address.is_empty() {
         format!(

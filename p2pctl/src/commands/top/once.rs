@@ -70,6 +70,13 @@ pub(super) async fn run(
         ask_nodes(source, &mut model).await;
         tokio::time::sleep(BETWEEN).await;
         ask_nodes(source, &mut model).await;
+        // A silent node has made this take seconds, in which the members may have changed.
+        if model.stats.as_ref().is_some_and(|stats| !stats.missing.is_empty()) {
+            model.update(source.stats().await);
+            for status in [false, true] {
+                source.cluster(status).await?.into_iter().for_each(|update| model.update(update));
+            }
+        }
         source.past().await
     };
     let past = waiting("asking every node twice", looks).await;
@@ -77,6 +84,7 @@ pub(super) async fn run(
     let early = past.len().saturating_sub(EVENTS);
     past.into_iter().skip(early).for_each(|event| model.update(event));
 
+    let setting = &Setting { now: super::unix_now(), ..setting.clone() };
     let picture = picture(&model, &view);
     output.object("Top", &picture, |_| text(&model, &mut view, setting, width))?;
     Ok(Exit::Success)

@@ -34,7 +34,7 @@ impl Source {
     }
 
     /// A node of an older release has none.
-    async fn stats(&self) -> Update {
+    pub(super) async fn stats(&self) -> Update {
         let failed = |error: CallError| {
             Update::Trouble(Question::Stats, Some(format!("no statistics of calls: {error}")))
         };
@@ -99,7 +99,7 @@ impl Source {
     }
 
     /// The members as the answering node sees them, and either the status of the cluster or its services.
-    async fn cluster(&self, status: bool) -> Result<[Update; 2], CallError> {
+    pub(super) async fn cluster(&self, status: bool) -> Result<[Update; 2], CallError> {
         let connection = &self.connection;
         let other = async {
             if status {

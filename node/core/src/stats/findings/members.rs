@@ -153,7 +153,7 @@ pub fn of_listener<'a>(
     let found = Kind::ListenerWithoutService.finding(
         node,
         format!("its listener {listen} names {service}, which does not exist{hint}"),
-        "it closes every connection",
+        "none of its clients is served",
         "register the service; or correct `listeners` on its host, then `p2pctl config reload`".to_owned(),
     );
     Some(Finding { service: service.to_owned(), ..found })
