@@ -21,7 +21,7 @@ INTERVAL = 10
 TOLERANCES = {
     "process_open_fds": 8,
     "p2p_runtime_tasks": 30,
-    # This finds leaks, and follows the allocator: it is about twice what a trimmed heap of glibc grows.
+    # This finds leaks, and follows the allocator: a trimmed heap of glibc grows by about 5 MiB.
     "process_resident_memory_bytes": 8 << 20,
     "series": 100,
     "disk_bytes": 32 << 10,
@@ -119,6 +119,8 @@ class Levels:
         if group == CLUSTER:
             return dict(CLUSTER_TOLERANCES)
         added = sum(max(self.growth(group, name), 0) for name in CONNECTIONS)
+        # Each thread also connects to a gRPC server on demand, which no metric above counts.
+        added += CALL_THREADS_MAX if group in LARGE_HOSTS else 0
         return {name: base + added * CONNECTION_COSTS.get(name, 0) for name, base in TOLERANCES.items()}
 
     def sample(self, host: Host) -> dict[str, float]:
