@@ -111,9 +111,18 @@ async fn state_files_and_journals_open_whole() {
                 let mut released: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
                 let epoch = released.as_object_mut().unwrap().remove("epoch");
                 assert!(epoch.is_none_or(|epoch| now["epoch"].as_u64() > epoch.as_u64()));
-                // The start for which the expected members hold.
-                let expected_in = released.as_object_mut().unwrap().remove("expected_in");
-                assert!(expected_in.is_none() || now["expected_in"] == now["epoch"]);
+                // The start for which the expected and the stopped members hold.
+                for key in ["expected_in", "stopped_in"] {
+                    let start = released.as_object_mut().unwrap().remove(key);
+                    assert!(start.is_none() || now[key] == now["epoch"]);
+                }
+                // A stopped member gets its `member_absent_after` anew at each start.
+                for (node, member) in
+                    released.get_mut("stopped").and_then(Value::as_object_mut).into_iter().flatten()
+                {
+                    let since = member.as_object_mut().unwrap().remove("down_since").unwrap();
+                    assert!(now["stopped"][node]["down_since"].as_u64() >= since.as_u64());
+                }
                 assert!(covers(&now, &released), "{name}: {now:#} instead of {released:#}");
             }
         }
