@@ -11,7 +11,7 @@ use tonic::{Code, Response, Status};
 
 /// The maximum number of members that are asked at a time.
 const AT_ONCE: usize = 256;
-/// The same for members that are asked in turn. Only slow responses overlap that much.
+/// The maximum number of requests in flight while members are asked in turn. Only slow responses overlap that much.
 const OVERLAP_MAX: usize = 64;
 
 type Responses<T> = Vec<(NodeId, Result<T, Status>)>;
