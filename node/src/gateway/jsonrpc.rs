@@ -8,7 +8,7 @@ use crate::{
     error::{Fault, Reason},
     limit::{RateClass, Slot, Weight},
     registry::code_word,
-    router::{AnswerLimit, Inherited, Target, UnaryCall, within},
+    router::{AnswerLimit, Inherited, RouteSettings, Target, UnaryCall, within},
     rpc::{CALL, Parts, generic_act},
     server::stack::namespace,
 };
@@ -216,7 +216,8 @@ impl Batch<'_> {
         let method = router.registry().resolve(path.as_wire()).map_err(|fault| from_fault(&fault))?;
         let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
         charged.map_err(|fault| from_fault(&fault))?;
-        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, self.headers);
+        let route = RouteSettings::of(router, &method);
+        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &route, self.headers);
         let params = call.params.map_or("{}", RawValue::get);
         let inherited = &Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers));
         let (caller, limit) = (self.caller, self.limit);

@@ -5,7 +5,7 @@ use crate::{
     audit::Act,
     error::{Fault, Reason},
     registry::code_word,
-    router::{Inherited, Target, UnaryCall},
+    router::{Inherited, RouteSettings, Target, UnaryCall},
     server::stack::namespace,
 };
 use bytes::Bytes;
@@ -53,7 +53,8 @@ impl CallService {
         let router = &self.0.router;
         let method = router.registry().resolve(path.as_wire())?;
         self.0.limits.charge_target(path.as_str(), CALL, &caller)?;
-        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &headers);
+        let route = RouteSettings::of(router, &method);
+        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &route, &headers);
         let (limit, inherited) = (router.answer_limit(), &Inherited::of(&headers));
         let mut act = generic_act(&self.0, path.as_str(), &caller);
         let note = act.as_ref().map(Act::note);

@@ -5,10 +5,11 @@
 //! | `steps` `deadline` `layer` | the layers that decide at once; the one that ends requests; a function as a layer |
 //! | `exchange` `traced` | a request on its way through them; the same within a span |
 //! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
-//! | `http_only` | what only requests to HTTP services need |
+//! | `call` `http_only` | the steps around the router; what only requests to HTTP services need |
 //! | `unlisted` | the wait of a call whose method no provider has listed yet |
 //! | `faults` | the metrics of failed requests |
 
+mod call;
 mod deadline;
 mod exchange;
 mod faults;
@@ -22,11 +23,8 @@ mod traced;
 mod unlisted;
 
 use super::{
-    body::{answer::AnswerBody, messages::WholeMessages},
-    connection::unseen::Unseen,
-    resume::Parking,
-    stop::in_flight::InFlight,
-    web::{self, Dialect, Origins},
+    body::answer::AnswerBody, connection::unseen::Unseen, resume::Parking, stop::in_flight::InFlight,
+    web::Origins,
 };
 use crate::{
     audit::Audit,
@@ -111,60 +109,31 @@ fn needs_user_name(Exchange { stack, request, .. }: &Exchange<'_>, uid: u32) -> 
 
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let Authorized { exchange, caller, mut route, deadline } = request;
-    let is_claim = exchange.is_claim();
-    let (stack, request) = (exchange.stack, &mut exchange.request);
-    match &mut route {
-        Route::Method(method) => {
-            if caller.forwarded_by.is_none()
-                && !is_claim
-                && !stack.router.can_route(method)
-                && let Some(provided) = Box::pin(stack.router.await_provider(method, &caller)).await?
-            {
-                *method = provided;
-            }
-            if method.protocol().carries_connections()
-                && !is_claim
-                && let Some(closed) = stack.router.at_closed_ports(method, caller.forwarded_by.is_some())
-            {
-                *method = closed;
-            }
-            if let Some(tracked) = &exchange.tracked {
-                tracked.follow(request, deadline);
-                if method.protocol().carries_connections() {
-                    *request.body_mut() = tracked.count_bytes(std::mem::take(request.body_mut()), true);
-                }
-            }
-            if let Some(call) = &exchange.resumable {
-                return Box::pin(stack.parking.route(
-                    call,
-                    method,
-                    &caller,
-                    deadline,
-                    std::mem::take(request),
-                ))
-                .await;
-            }
-            let is_http = method.protocol().rules().carries_http;
-            if is_http {
-                http_only::prepare_request(exchange)?;
-            }
-            let request = &mut exchange.request;
-            if let Some(dialect) = request.extensions().get::<Arc<Dialect>>().cloned() {
-                return Box::pin(web::call(&stack.router, (method, &caller), deadline, dialect, request))
-                    .await;
-            }
-            let routed = stack.router.dispatch(method, &caller, deadline, std::mem::take(request))?;
-            let response = routed.await?.0;
-            if is_http {
-                http_only::admit_response(exchange, &caller, response.headers())?;
-            }
-            let is_for_grpc_client = exchange.connection.peer().is_none() && method.protocol().is_grpc();
-            Ok(if is_for_grpc_client { response.map(WholeMessages::wrap) } else { response })
+    let stack = exchange.stack;
+    // The rare futures are boxed, since they are larger than a call.
+    let method = match &mut route {
+        Route::Method(method) => method,
+        Route::Gateway(endpoint) => {
+            return Box::pin(stack.gateway.answer(*endpoint, &caller, &mut exchange.request)).await;
         }
-        // Boxed, since it is larger than a call.
-        Route::Gateway(endpoint) => Box::pin(stack.gateway.answer(*endpoint, &caller, request)).await,
-        Route::Options => Ok(options_of_all()),
+        Route::Options => return Ok(options_of_all()),
+    };
+    // Statistics follow the call through its waits and attempts.
+    call::follow(exchange, deadline);
+    // Without an instance, a call may wait for a node's restart, or for its `queue_timeout`.
+    if call::lacks_instance(exchange, method, &caller) {
+        Box::pin(call::await_instance(exchange, method, &caller)).await?;
     }
+    // What only TCP and HTTP services need.
+    call::prepare(exchange, method, &caller)?;
+    // Resumable TCP connections, Connect and gRPC-Web reach the router through an adapter.
+    if let Some(adapter) = call::adapter(exchange) {
+        return Box::pin(adapter.call(exchange, method, &caller, deadline)).await;
+    }
+    let request = std::mem::take(&mut exchange.request);
+    let routed = stack.router.dispatch(method, &exchange.route, &caller, deadline, request)?;
+    let response = routed.await?.0;
+    call::admit_response(exchange, method, &caller, response)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

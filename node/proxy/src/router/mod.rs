@@ -6,7 +6,8 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `mod` | the [`Router`], which finds the endpoints of a call and leaves all else to the parts below |
+//! | `mod` | the [`Router`], which leaves its work to the parts below |
+//! | `route` `dispatch` | what the policy says about a call; one pass of planning and sending |
 //! | `endpoints` | the endpoints of a call, in their order for the balancer |
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
 //! | `queue` | calls that wait while no instance can take them |
@@ -22,9 +23,9 @@
 //! | `observer` `metrics` | what is recorded of a call, such as the time that a hop adds; the metrics |
 
 use crate::{
-    insight::{Insight, ServiceCollector, Trail},
+    insight::{Insight, ServiceCollector},
     limit::Limits,
-    registry::{Endpoint, LocalHandler, Method, Registry},
+    registry::{Endpoint, Method, Registry},
     upstream::{Seat, TcpInstance},
 };
 use futures_util::{FutureExt as _, future::Either};
@@ -53,6 +54,7 @@ mod client_connection;
 mod close_notices;
 mod deadline;
 mod descriptors;
+mod dispatch;
 mod endpoints;
 mod explain;
 mod forwarded;
@@ -67,6 +69,7 @@ mod queue;
 mod resend;
 mod resume;
 mod retry;
+mod route;
 mod running;
 mod steer;
 mod timeout;
@@ -76,15 +79,14 @@ mod unary;
 use close_notices::CloseNotices;
 use deadline::timed_out;
 use descriptors::Descriptors;
-use endpoints::Endpoints;
+use dispatch::Dispatch;
 use generic::Generic;
 use metrics::RouterMetrics;
 use p2p_transport::{
     head::{self, HEAD_MAX},
     tcp::Parked,
 };
-use queue::{Queue, Queueing};
-use retry::Call;
+use queue::Queue;
 use steer::Steering;
 use timeout::Deadlines;
 
@@ -95,6 +97,8 @@ pub(crate) use steer::Layouts;
 pub use client_connection::ClientConnection;
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
 pub use resume::ViaRelay;
+#[doc(hidden)]
+pub use route::RouteSettings;
 #[doc(hidden)]
 pub use timeout::DeadlineSource;
 pub use unary::{Answer, AnswerLimit, Inherited, JsonMethod, Target, UnaryCall};
@@ -140,7 +144,7 @@ impl Router {
         let by_service = ServiceCollector::new(insight.clone(), registry.clone());
         metrics.register(|metrics| metrics.register_collector(Box::new(by_service)));
         Self {
-            deadlines: Deadlines::new(auth.clone(), default_timeout, own_metrics.time_limit.clone()),
+            deadlines: Deadlines::new(default_timeout, own_metrics.time_limit.clone()),
             queue: Queue::new(registry.clone(), auth.clone(), steering.clone()),
             steering,
             descriptors: Descriptors::new(registry.clone(), pool.clone(), metrics),
@@ -188,7 +192,8 @@ impl Router {
         deadline: Option<Instant>,
         request: Box<Request<Body>>,
     ) -> Result<(Response<Body>, NodeId), Fault> {
-        within(deadline, self.dispatch(method, caller, deadline, request)?).await?
+        within(deadline, self.dispatch(method, &RouteSettings::of(self, method), caller, deadline, request)?)
+            .await?
     }
 
     /// [`Self::route`] for a caller that enforces the deadline itself.
@@ -196,88 +201,22 @@ impl Router {
     pub fn dispatch<'a>(
         &'a self,
         method: &'a Method,
-        caller: &'a Arc<Caller>,
-        deadline: Option<Instant>,
-        request: Box<Request<Body>>,
-    ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + 'a, Fault> {
-        self.dispatch_as(Queueing::ByRoute, method, caller, deadline, request)
-    }
-
-    fn dispatch_as<'a>(
-        &'a self,
-        queueing: Queueing,
-        method: &'a Method,
+        route: &RouteSettings,
         caller: &'a Arc<Caller>,
         deadline: Option<Instant>,
         mut request: Box<Request<Body>>,
-    ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + 'a, Fault> {
-        let (here, forwarded) = (self.registry.node(), caller.forwarded_by.is_some());
+    ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + use<'a>, Fault> {
+        let call = Dispatch { router: self, method, caller, deadline };
         let target = take_target(request.headers_mut())?;
-        // A draining service still serves calls from nodes that do not know yet that it is draining.
-        let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| forwarded));
-        let local = local.filter(|_| target.as_ref().is_none_or(|target| target == here));
-        let processes = local.map_or(&[][..], |_| &method.instances);
-        let mut idempotent = method.is_repeatable();
-        let mut is_long_poll = false;
-        let mut plan = None;
-        if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {
-            if route.queues_for().is_some() && queueing == Queueing::ByRoute && !forwarded && target.is_none()
-            {
-                return Ok(Either::Right(queue::dispatch(self, method, caller, deadline, request).boxed()));
-            }
-            (idempotent, is_long_poll) = (route.idempotent.unwrap_or(idempotent), route.is_long_poll());
-            let drawn = steer::Drawn::take(request.headers_mut()).filter(|_| forwarded);
-            // A caller that names a node has overruled the route.
-            if route.steers() && target.is_none() && forwarded == drawn.is_some() {
-                let entry_node = caller.forwarded_by.as_ref().unwrap_or(here);
-                plan = Some(self.steering.plan(
-                    route,
-                    method,
-                    drawn.as_ref(),
-                    entry_node,
-                    request.headers_mut(),
-                )?);
-            }
+        if route.queues && caller.forwarded_by.is_none() && target.is_none() {
+            return Ok(Either::Right(self.queue.send(call, *route, request).boxed()));
         }
-        // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.
-        if let Some(LocalHandler { handler, process: None }) = local
-            && plan.as_ref().is_none_or(|plan| plan.in_process)
-        {
-            self.introduce(caller, &mut request);
-            if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
-                trail.attempt(here, None);
-            }
-            return Ok(Either::Left(handler(request).map(move |response| {
-                let response = response.map_err(|refused| refused.fault)?;
-                if timed_out(response.headers(), deadline) {
-                    return Err(late());
-                }
-                self.metrics.served_here.inc();
-                Ok((self.served_here(response), here.clone()))
-            })));
-        }
-        let endpoints = match &target {
-            _ if forwarded && processes.is_empty() => {
-                return Err(self.not_provided(method.info.path.as_str()));
-            }
-            Some(target) if processes.is_empty() => Endpoints::only(self.named(method, target)?),
-            Some(_) => Endpoints { local: processes, ..Endpoints::default() },
-            None => Endpoints::of(method, forwarded),
-        };
-        let key = if target.is_some() { Some(0) } else { plan.as_ref().and_then(|plan| plan.key) };
-        let call = Call { router: self, method, caller, deadline, endpoints, idempotent, is_long_poll, key };
-        Ok(Either::Right(match plan {
-            None => async move { call.run(request).await }.boxed(),
-            Some(plan) => {
-                async move { Call { endpoints: plan.endpoints(), ..call }.run(request).await }.boxed()
-            }
-        }))
+        call.send(route, target.as_ref(), request)
     }
 
     /// Whether a route says that calls of `method` must not be repeated, whatever its providers declare.
     pub fn forbids_repetition(&self, method: &Method) -> bool {
-        let policy = self.auth.cluster_policy();
-        policy.route(method.access, method.info.path.as_str()).is_some_and(|it| it.idempotent == Some(false))
+        RouteSettings::of(self, method).forbids_repetition()
     }
 
     /// The refusal of a forwarded call, which its entry node sends elsewhere.
@@ -352,7 +291,7 @@ impl Router {
     /// The deadline of a call that arrives now: its own, or the default if it is unary and carries none. A malformed deadline
     /// counts as none.
     pub fn deadline(&self, method: &Method, headers: &HeaderMap) -> Option<Instant> {
-        self.deadlines.of(method.info.streaming, method, headers).0
+        self.deadlines.of(method.info.streaming, method, &RouteSettings::of(self, method), headers).0
     }
 
     /// [`Self::deadline`] for a call of the kind `streaming`, with its source.
@@ -361,14 +300,21 @@ impl Router {
         &self,
         streaming: StreamingKind,
         method: &Method,
+        route: &RouteSettings,
         headers: &HeaderMap,
     ) -> (Option<Instant>, DeadlineSource) {
-        self.deadlines.of(streaming, method, headers)
+        self.deadlines.of(streaming, method, route, headers)
     }
 
     /// Whether `method` has an instance to which its route lets calls go.
     pub fn can_route(&self, method: &Method) -> bool {
         self.steering.can_route(method)
+    }
+
+    /// [`Self::can_route`] for a call whose `route` is known.
+    #[doc(hidden)]
+    pub fn can_route_by(&self, route: &RouteSettings, method: &Method) -> bool {
+        if route.steers { self.can_route(method) } else { method.is_provided() }
     }
 
     /// Waits while `method` [cannot be routed](Self::can_route) because a node may be restarting, and returns it once it can.
@@ -413,15 +359,6 @@ impl Router {
         caller: &Caller,
     ) -> Result<Option<Arc<Method>>, Fault> {
         self.queue.await_method(path, caller).await
-    }
-
-    /// Whether a route says that the calls of `method` are long polls.
-    #[doc(hidden)]
-    pub fn is_long_poll(&self, method: &Method) -> bool {
-        self.auth
-            .cluster_policy()
-            .route(method.access, method.info.path.as_str())
-            .is_some_and(Route::is_long_poll)
     }
 
     /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.

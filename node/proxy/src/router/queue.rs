@@ -3,7 +3,11 @@
 //! A call waits before its first attempt if no instance is known to serve. News of a stopped server takes a moment to spread,
 //! so with `queue_timeout`, a call also waits after attempts that provably reached no server.
 
-use super::{Router, steer::Steering};
+use super::{
+    RouteSettings,
+    dispatch::{Dispatch, Routed},
+    steer::Steering,
+};
 use crate::{
     insight::reason_in,
     limit::{Limits, Slot},
@@ -119,37 +123,29 @@ impl Queue {
         }
         Ok(Some(found))
     }
-}
 
-/// Dispatches a call again and again while it reaches no server, until its `queue_timeout` has passed.
-pub(super) async fn dispatch(
-    router: &Router,
-    method: &Method,
-    caller: &Arc<Caller>,
-    deadline: Option<Instant>,
-    mut request: Box<Request<Body>>,
-) -> Result<(Response<Body>, NodeId), Fault> {
-    let replay = Replay::of(&mut request);
-    let extensions = request.extensions().clone();
-    let mut renewed: Option<Arc<Method>> = None;
-    loop {
-        let method = renewed.as_deref().unwrap_or(method);
-        let result =
-            async { router.dispatch_as(Queueing::Never, method, caller, deadline, request)?.await }.await;
-        let Some(again) = has_reached_no_server(&result).then(|| replay.again()).flatten() else {
-            return result;
-        };
-        let Some(found) = router.queue.await_retry(method, caller, &replay).await? else { return result };
-        (request, renewed) = (again, Some(found));
-        request.extensions_mut().clone_from(&extensions);
+    /// Sends a call again and again while it reaches no server, until its `queue_timeout` has passed.
+    pub(super) async fn send(
+        &self,
+        call: Dispatch<'_>,
+        mut route: RouteSettings,
+        mut request: Box<Request<Body>>,
+    ) -> Routed {
+        let replay = Replay::of(&mut request);
+        let extensions = request.extensions().clone();
+        let mut renewed: Option<Arc<Method>> = None;
+        loop {
+            let method = renewed.as_deref().unwrap_or(call.method);
+            let result = async { Dispatch { method, ..call }.send(&route, None, request)?.await }.await;
+            let Some(again) = has_reached_no_server(&result).then(|| replay.again()).flatten() else {
+                return result;
+            };
+            let Some(found) = self.await_retry(method, call.caller, &replay).await? else { return result };
+            route = RouteSettings::of(call.router, &found);
+            (request, renewed) = (again, Some(found));
+            request.extensions_mut().clone_from(&extensions);
+        }
     }
-}
-
-/// Whether a call is queued after attempts that reach no server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Queueing {
-    ByRoute,
-    Never,
 }
 
 /// Whether every instance was unreachable, unhealthy or gone, rather than busy. After an attempt that a server may have

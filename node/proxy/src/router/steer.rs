@@ -41,7 +41,9 @@ pub(super) struct Drawn {
 
 impl Drawn {
     pub(super) fn take(headers: &mut HeaderMap) -> Option<Self> {
-        let labels = headers.get_all(SUBSET).iter().nth(1).cloned();
+        let mut values = headers.get_all(SUBSET).iter();
+        values.next()?;
+        let labels = values.next().cloned();
         Some(Self { index: headers.remove(SUBSET)?.to_str().ok()?.parse().ok()?, labels })
     }
 

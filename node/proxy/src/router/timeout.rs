@@ -1,17 +1,13 @@
 //! The limits that nodes put on calls without a deadline and on idle streams, and the setting behind each.
 
-use super::{GRPC_TIMEOUT, grpc_timeout};
+use super::{GRPC_TIMEOUT, RouteSettings, grpc_timeout};
 use crate::registry::Method;
 use http::HeaderMap;
-use p2p_auth::auth::Auth;
 use p2p_core::method::StreamingKind;
 use p2p_runtime::error::{Fault, Reason};
 use prometheus_client::metrics::gauge::Gauge;
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -56,7 +52,6 @@ impl DeadlineSource {
 /// Chooses the deadline of each call.
 #[derive(Debug)]
 pub(super) struct Deadlines {
-    auth: Arc<Auth>,
     /// `rpc_default_timeout`, in nanoseconds.
     default_timeout: AtomicU64,
     /// The metric of that setting.
@@ -64,8 +59,8 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    pub(super) fn new(auth: Arc<Auth>, default_timeout: Duration, shown: Gauge<f64, AtomicU64>) -> Self {
-        let deadlines = Self { auth, default_timeout: AtomicU64::default(), shown };
+    pub(super) fn new(default_timeout: Duration, shown: Gauge<f64, AtomicU64>) -> Self {
+        let deadlines = Self { default_timeout: AtomicU64::default(), shown };
         deadlines.set_default_timeout(default_timeout);
         deadlines
     }
@@ -88,17 +83,13 @@ impl Deadlines {
         &self,
         streaming: StreamingKind,
         method: &Method,
+        route: &RouteSettings,
         headers: &HeaderMap,
     ) -> (Option<Instant>, DeadlineSource) {
         let after = |timeout| Instant::now().checked_add(timeout);
         let streaming = if method.protocol().carries_connections() { StreamingKind::Bidi } else { streaming };
         let may_be_unary = matches!(streaming, StreamingKind::Unary | StreamingKind::Unspecified);
-        let of_route = self
-            .auth
-            .cluster_policy()
-            .route(method.access, method.info.path.as_str())
-            .and_then(|it| it.timeout);
-        match (headers.get(GRPC_TIMEOUT).and_then(grpc_timeout), of_route.filter(|_| may_be_unary)) {
+        match (headers.get(GRPC_TIMEOUT).and_then(grpc_timeout), route.timeout.filter(|_| may_be_unary)) {
             (own, Some(limit)) if own.is_none_or(|own| limit < own) => {
                 return (after(limit), DeadlineSource::Route);
             }

@@ -1,7 +1,7 @@
 //! Generic calls: unary calls that this node makes for callers without stubs, by `RpcService` and `POST /rpc`.
 
 use super::{
-    Router,
+    RouteSettings, Router,
     endpoints::Endpoints,
     messages::{Encoding, PREFIX, envelope},
     retry::Call,
@@ -228,7 +228,7 @@ impl UnaryCall<'_> {
                     deadline,
                     endpoints: Endpoints::only(provider),
                     idempotent: method.is_repeatable(),
-                    is_long_poll: router.is_long_poll(method),
+                    is_long_poll: RouteSettings::of(router, method).is_long_poll,
                     key: Some(0),
                 };
                 within(deadline, Box::pin(call.run(request))).await??

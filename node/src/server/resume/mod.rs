@@ -23,7 +23,7 @@ use crate::{
     error::{Fault, Reason},
     limit::Limits,
     registry::Method,
-    router::Router,
+    router::{RouteSettings, Router},
     shutdown::{Phase, ShutdownWatch},
     telemetry::Metrics,
 };
@@ -203,7 +203,10 @@ impl Parking {
     ) -> Result<Response<Body>, Fault> {
         let elsewhere = call.provider.as_ref().filter(|provider| *provider != self.router.registry().node());
         let mut response = match (call.ask, elsewhere) {
-            (Resume::Offer, _) => self.router.dispatch(method, caller, deadline, request)?.await?.0,
+            (Resume::Offer, _) => {
+                let route = RouteSettings::of(&self.router, method);
+                self.router.dispatch(method, &route, caller, deadline, request)?.await?.0
+            }
             (Resume::Claim(..), Some(provider)) => {
                 self.router.resume_at(provider, method, caller, request).await?
             }

@@ -10,7 +10,7 @@ use crate::{
     error::Fault,
     limit::Client,
     registry::Method,
-    router::DeadlineSource,
+    router::{DeadlineSource, RouteSettings},
     server::{
         body::{
             answer::{AnswerBody, Cutoff},
@@ -64,8 +64,8 @@ where
         match route {
             Route::Method(method) => {
                 let source;
-                (*deadline, source) = deadline_of(stack, method, caller, request.headers());
-                let is_long_poll = stack.router.is_long_poll(method);
+                (*deadline, source) = deadline_of(stack, method, &exchange.route, caller, request.headers());
+                let is_long_poll = exchange.route.is_long_poll;
                 if let Some(call) = &mut exchange.call {
                     call.set_deadline(*deadline);
                     if is_long_poll {
@@ -83,7 +83,7 @@ where
                     exchange.resumable.as_ref(),
                 );
                 ends.cutoff.source = source;
-                ends.registration = register(stack, method, caller, ends.activity.as_ref());
+                ends.registration = register(stack, method, &exchange.route, caller, ends.activity.as_ref());
                 if asks_on(method.info.streaming) && !request.body().is_end_stream() {
                     ends.cover(request.body_mut());
                 }
@@ -113,6 +113,7 @@ fn unary_call(caller: &Caller) -> Entry {
 fn register(
     stack: &Stack,
     method: &Method,
+    route: &RouteSettings,
     caller: &Caller,
     activity: Option<&Activity>,
 ) -> Option<Registration> {
@@ -133,7 +134,7 @@ fn register(
     Some(stack.in_flight.register(Entry {
         direction,
         // A route cannot make a call repeatable here, because its client does not know the route.
-        is_repeatable: is_repeatable && !stack.router.forbids_repetition(method),
+        is_repeatable: is_repeatable && !route.forbids_repetition(),
         activity: activity.cloned(),
         may_be_unary: !method.is_described() && !is_http,
         ..unary_call(caller)
@@ -149,10 +150,11 @@ fn default_deadline(stack: &Stack) -> Option<Instant> {
 fn deadline_of(
     stack: &Stack,
     method: &Method,
+    route: &RouteSettings,
     caller: &Caller,
     headers: &HeaderMap,
 ) -> (Option<Instant>, DeadlineSource) {
-    let (own, source) = stack.router.deadline_as(method.info.streaming, method, headers);
+    let (own, source) = stack.router.deadline_as(method.info.streaming, method, route, headers);
     let brief = method.info.path.is_reserved() && !is_stream(method.info.streaming);
     if brief && Client::of(caller).is_stranger() {
         (own.into_iter().chain(default_deadline(stack)).min(), source)

@@ -7,6 +7,7 @@ use crate::{
     gateway::{Endpoint, secure},
     limit::{Metered, RateClass, Slot, Weight},
     registry::Method,
+    router::RouteSettings,
     server::{
         body::{
             answer::{AnswerBody, Call, without_body},
@@ -59,6 +60,8 @@ pub(super) struct Exchange<'a> {
     pub(super) connection: Arc<Connection>,
     pub(super) request: Box<Request<Body>>,
     pub(super) target: Target,
+    /// Set once a call is authorized.
+    pub(super) route: RouteSettings,
     pub(super) call_id: HeaderValue,
     pub(super) is_anonymous: bool,
     /// Why it has no target. It is refused once its rate limit was charged.
@@ -125,6 +128,7 @@ impl<'a> Exchange<'a> {
             connection,
             request,
             target: Target::Http(None),
+            route: RouteSettings::default(),
             call_id,
             is_anonymous: false,
             mistake: None,

@@ -13,6 +13,7 @@ use crate::{
     gateway::Endpoint,
     limit::Client,
     registry::{Method, Part, Registry},
+    router::RouteSettings,
     server::{body::answer::Call, resume},
     shutdown::Phase,
 };
@@ -223,6 +224,7 @@ pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Author
             if method.protocol().rules().carries_http {
                 http_only::authorize(&caller)?;
             }
+            exchange.route = RouteSettings::of(&exchange.stack.router, method);
             Route::Method(method.clone())
         }
         Target::Http(_) => authorize_http(exchange, &caller)?,

@@ -10,7 +10,7 @@ use crate::{
     gateway::is_metadata,
     registry::Method,
     router::{
-        AnswerLimit, GRPC_TIMEOUT, JsonMethod, Router,
+        AnswerLimit, GRPC_TIMEOUT, JsonMethod, RouteSettings, Router,
         messages::{Encoding, Messages, envelope, packed},
     },
     server::stack::kind::asks_on,
@@ -75,7 +75,8 @@ pub(in crate::server) async fn call(
     });
     headers.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    let routed = router.dispatch(method, caller, deadline, Box::new(std::mem::take(request)))?.await;
+    let route = RouteSettings::of(router, method);
+    let routed = router.dispatch(method, &route, caller, deadline, Box::new(std::mem::take(request)))?.await;
     if let Some(mistake) = dialect.mistake.get() {
         return Err(mistake.clone());
     }
