@@ -18,6 +18,7 @@
 //! | [`gossip`] | the engine: membership, records and revocations of one node as one state machine |
 //! | [`wire`] | the frame around a gossip message, and its compression |
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
+//! | `backlog` | the pace at which waiting calls are released |
 //! | [`outcome`] | how a call ended, and what that counts as |
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
 //! | [`pump`] | one end of a call that carries a TCP connection, and how it detaches for a restart |
@@ -31,6 +32,8 @@
 //! Data flows one way: frame → [`wire::open`] → [`gossip::Engine`] → [`membership`] / [`record`] /
 //! [`revocation`] → effects and a new [`gossip::View`] of the cluster.
 
+#[doc(hidden)]
+pub mod backlog;
 pub mod balancer;
 #[doc(hidden)]
 pub mod bucket;

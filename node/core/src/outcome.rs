@@ -155,6 +155,14 @@ impl CallOutcome {
         if self == Self::Timeout && is_callers_choice { Self::Cancelled } else { self }
     }
 
+    /// Takes into account that the call has ended in the queue, after it had `waited` this long for an instance.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_queue(self, waited: Duration) -> Self {
+        let is_dropped = matches!(self, Self::Cancelled | Self::Timeout);
+        if is_dropped && waited >= MIN_TIMEOUT { Self::Refused } else { self }
+    }
+
     /// Its row of the table.
     pub fn class(self) -> Class {
         match self {
@@ -189,6 +197,15 @@ mod tests {
         assert!(!fails(CallOutcome::Timeout, Some(50), false));
         assert!(!fails(CallOutcome::Timeout, Some(60_000), true));
         assert!(fails(CallOutcome::Reset, Some(1), true));
+    }
+
+    #[test]
+    fn a_call_that_is_dropped_in_the_queue_fails_once_it_has_waited() {
+        let fails =
+            |outcome: CallOutcome, millis| outcome.in_queue(Duration::from_millis(millis)).class().failed;
+        assert!(fails(CallOutcome::Cancelled, 80));
+        assert!(!fails(CallOutcome::Cancelled, 79));
+        assert!(!fails(CallOutcome::Denied, 5000));
     }
 
     #[test]

@@ -62,6 +62,8 @@ pub struct Endpoint {
     pub(crate) state: EndpointState,
     /// Calls and streams from this node.
     pub(crate) in_flight: AtomicU32,
+    /// At a process of this node, the calls in flight that have waited in a queue.
+    pub(crate) backlog: AtomicU32,
     /// Its healthy instances, and the most that any endpoint of its service has.
     instances: AtomicU32,
     most_instances: AtomicU32,
@@ -90,6 +92,7 @@ impl Endpoint {
             relayed: AtomicBool::new(address == p2p_core::relay::OUTBOUND_ONLY),
             state: EndpointState::default(),
             in_flight: AtomicU32::new(0),
+            backlog: AtomicU32::new(0),
             instances: AtomicU32::new(1),
             most_instances: AtomicU32::new(1),
             ejections: Counter::default(),
@@ -104,6 +107,12 @@ impl Endpoint {
     /// The service or pattern under which it is published.
     pub(crate) fn service(&self) -> &str {
         self.service.as_ref().map_or("", ServiceName::as_str)
+    }
+
+    /// Whether its process is serving calls that have waited in a queue.
+    #[doc(hidden)]
+    pub fn has_backlog(&self) -> bool {
+        self.backlog.load(Ordering::Relaxed) > 0
     }
 
     /// Its process, if that is behind this node.

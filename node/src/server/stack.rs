@@ -189,6 +189,7 @@ impl Stack {
             );
         });
         let faults = metrics.register(Faults::register);
+        router.set_stream_idle_timeout(stream_idle_timeout);
         router.open_queue(limits.clone());
         Self {
             parking: Parking::new(router.clone(), limits.clone(), shutdown.clone(), metrics),
@@ -209,6 +210,7 @@ impl Stack {
     /// Sets the node's timeouts for calls that begin from now on.
     pub(crate) fn set_timeouts(&self, call: Duration, stream_idle: Duration) {
         self.router.set_default_timeout(call);
+        self.router.set_stream_idle_timeout(stream_idle);
         self.stream_idle_timeout.set(stream_idle.as_secs_f64());
     }
 

@@ -3,12 +3,15 @@
 use crate::{
     flow::{Budget, Charge},
     lock,
+    resumed::Resumed,
 };
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Uri};
 use http_body::{Body as HttpBody, Frame};
 use std::{
+    collections::VecDeque,
     error::Error,
+    future::{pending, poll_fn},
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, ready},
@@ -20,15 +23,83 @@ const KEPT_MAX: usize = 64 * 1024;
 /// Minimum size counted for a piece of a body, because of the overhead of keeping it.
 const PIECE_MIN: usize = 256;
 
+/// How much of a request is read while it waits in a queue, and is kept if it may have to.
+const QUEUED_MAX: usize = (1 << 20) + KEPT_MAX;
+/// How much is kept of a request that has waited. A busy provider's refusal arrives after one window at most.
+const RELEASED_MAX: usize = 8 << 20;
+
+/// How much of a body is kept.
+#[derive(Clone, Copy, Debug)]
+enum Keeping {
+    Small,
+    /// Up to [`QUEUED_MAX`], as optional buffering.
+    ForQueue,
+    /// Up to [`RELEASED_MAX`], within the whole budget.
+    AfterWait,
+}
+
 #[derive(Debug)]
 struct Source {
     body: Body,
-    kept: Vec<Bytes>,
+    kept: VecDeque<Bytes>,
+    /// The cost of `kept`.
     bytes: usize,
+    charge: Charge,
+    keeping: Keeping,
     /// Whether everything read so far is kept.
     whole: bool,
     /// The index of the most recent body created from it, the only one that may read.
     reader: usize,
+    /// How many of the `kept` pieces that body has read.
+    next: usize,
+}
+
+fn cost(piece: &Bytes) -> usize {
+    piece.len().max(PIECE_MIN)
+}
+
+impl Source {
+    /// Whether the kept pieces may grow to `bytes`, which are then counted.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let fits = match self.keeping {
+            _ if bytes <= KEPT_MAX => return true,
+            Keeping::Small => false,
+            Keeping::ForQueue => bytes <= QUEUED_MAX && Budget::global().has_room_for(0),
+            Keeping::AfterWait => bytes <= RELEASED_MAX,
+        };
+        fits && self.charge.try_set(bytes)
+    }
+
+    fn keep(&mut self, piece: Bytes) {
+        self.bytes += cost(&piece);
+        self.kept.push_back(piece);
+    }
+
+    /// Frees the pieces that the reader has passed, after which the request cannot be sent again.
+    fn forget(&mut self) {
+        self.whole = false;
+        self.bytes -=
+            self.kept.drain(..std::mem::take(&mut self.next)).map(|piece| cost(&piece)).sum::<usize>();
+        self.charge.set(self.charge.bytes().min(self.bytes));
+    }
+
+    /// Reads ahead of the reader as far as there is room. Returns false if the body fails.
+    fn poll_ahead(&mut self, context: &mut Context<'_>) -> Poll<bool> {
+        self.keeping = Keeping::AfterWait;
+        loop {
+            self.charge.set(self.bytes);
+            if self.bytes >= QUEUED_MAX || !Budget::global().has_room_for(0) {
+                return Poll::Ready(true);
+            }
+            let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+            let Some(data) = frame.iter().flatten().find_map(Frame::data_ref) else {
+                let is_whole = frame.as_ref().is_none_or(Result::is_ok);
+                self.body = Body::new(Resumed::new(frame.into_iter().collect(), Body::empty()));
+                return Poll::Ready(is_whole);
+            };
+            self.keep(data.clone());
+        }
+    }
 }
 
 /// Recreates a request, as long as its body is small and completely kept.
@@ -43,8 +114,26 @@ pub struct Replay {
 impl Replay {
     /// Replaces the body of `request` with one that can be replayed.
     pub fn of(request: &mut Request<Body>) -> Self {
-        let body = std::mem::take(request.body_mut());
-        let source = Source { body, kept: Vec::new(), bytes: 0, whole: true, reader: 0 };
+        Self::new(request, Keeping::Small)
+    }
+
+    /// [`Self::of`] for a request that may have to wait in a queue, of which more is kept.
+    #[doc(hidden)]
+    pub fn for_queue(request: &mut Request<Body>) -> Self {
+        Self::new(request, Keeping::ForQueue)
+    }
+
+    fn new(request: &mut Request<Body>, keeping: Keeping) -> Self {
+        let source = Source {
+            body: std::mem::take(request.body_mut()),
+            kept: VecDeque::new(),
+            bytes: 0,
+            charge: Budget::global().charge(0),
+            keeping,
+            whole: true,
+            reader: 0,
+            next: 0,
+        };
         let replay = Self {
             method: request.method().clone(),
             uri: request.uri().clone(),
@@ -63,6 +152,7 @@ impl Replay {
                 return None;
             }
             source.reader += 1;
+            source.next = 0;
             source.reader
         };
         let mut request = Box::new(Request::new(self.body(reader)));
@@ -72,27 +162,23 @@ impl Replay {
         Some(request)
     }
 
-    /// Counts the kept bytes in the memory budget, for a request that waits. Returns `None` if they do not fit.
+    /// Reads the body of a request that waits, within the memory budget. Resolves only if the body fails.
     #[doc(hidden)]
-    pub fn charge(&self) -> Option<Charge> {
-        let mut charge = Budget::global().charge(0);
-        charge.try_set(lock(&self.source).bytes).then_some(charge)
+    pub async fn read_ahead(&self) {
+        if poll_fn(|context| lock(&self.source).poll_ahead(context)).await {
+            pending().await
+        }
     }
 
     fn body(&self, reader: usize) -> Body {
-        Body::new(Kept { source: self.source.clone(), reader, next: 0 })
+        Body::new(Kept { source: self.source.clone(), reader })
     }
 }
 
 /// The call was answered, so nothing needs to be kept any more.
 impl Drop for Replay {
     fn drop(&mut self) {
-        let mut source = lock(&self.source);
-        source.whole = false;
-        // A later reader may not have read all of it yet.
-        if source.reader == 0 {
-            source.kept.clear();
-        }
+        lock(&self.source).forget();
     }
 }
 
@@ -118,7 +204,6 @@ pub fn h2_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a h2::Error> {
 struct Kept {
     source: Arc<Mutex<Source>>,
     reader: usize,
-    next: usize,
 }
 
 impl HttpBody for Kept {
@@ -134,29 +219,29 @@ impl HttpBody for Kept {
         if source.reader != this.reader {
             return Poll::Ready(None);
         }
-        if let Some(kept) = source.kept.get(this.next) {
-            this.next += 1;
-            return Poll::Ready(Some(Ok(Frame::data(kept.clone()))));
+        if let Some(kept) = source.kept.get(source.next).cloned() {
+            source.next += 1;
+            if !source.whole {
+                source.forget();
+            }
+            return Poll::Ready(Some(Ok(Frame::data(kept))));
         }
+        let source = &mut *source;
         let frame = ready!(Pin::new(&mut source.body).poll_frame(context));
         match frame.as_ref().map(|frame| frame.as_ref().ok().and_then(Frame::data_ref)) {
             None => {}
-            Some(Some(data)) if source.whole && source.bytes + data.len().max(PIECE_MIN) <= KEPT_MAX => {
-                source.bytes += data.len().max(PIECE_MIN);
-                source.kept.push(data.clone());
-                this.next += 1;
+            Some(Some(data)) if source.whole && source.reserve(source.bytes + cost(data)) => {
+                source.keep(data.clone());
+                source.next += 1;
             }
-            Some(_) => {
-                source.whole = false;
-                source.kept = Vec::new();
-            }
+            Some(_) => source.forget(),
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
         let source = lock(&self.source);
-        source.reader != self.reader || (self.next >= source.kept.len() && source.body.is_end_stream())
+        source.reader != self.reader || (source.next >= source.kept.len() && source.body.is_end_stream())
     }
 }
 
@@ -191,6 +276,20 @@ mod tests {
         // Once answered, nothing is kept, and nothing is lost.
         drop(replay);
         assert_eq!(rest(second).await, 9);
+    }
+
+    #[tokio::test]
+    async fn a_waiting_request_is_read_up_to_a_limit_but_sent_again_beyond_it() {
+        let mut first = request(&[KEPT_MAX; 40]);
+        let replay = Replay::for_queue(&mut first);
+        assert!(futures_util::FutureExt::now_or_never(replay.read_ahead()).is_none());
+        let source = replay.source.clone();
+        assert_eq!(lock(&source).charge.bytes(), QUEUED_MAX);
+        assert_eq!(rest(first).await, 40 * KEPT_MAX);
+        let second = replay.again().expect("whole");
+        drop(replay);
+        assert_eq!(rest(second).await, 40 * KEPT_MAX);
+        assert_eq!(lock(&source).charge.bytes(), 0);
     }
 
     #[tokio::test]

@@ -53,6 +53,10 @@ struct Known {
     /// Whether it resumes a connection that was counted before.
     is_resumed: bool,
     is_long_poll: bool,
+    /// When it first waited for its `queue_timeout`.
+    queued: Option<Instant>,
+    /// Whether its client has cut the request off while it waited.
+    is_abandoned: bool,
     attempts: u32,
     has_response: bool,
     node: Option<NodeId>,
@@ -85,6 +89,17 @@ struct End {
 }
 
 impl End {
+    /// The end of a call that has `waited` in the queue, and was still there.
+    fn in_queue(self, waited: Duration) -> Self {
+        let outcome = self.outcome.in_queue(waited);
+        let is_unserved = outcome.class().failed && self.code == Code::Cancelled;
+        Self {
+            outcome,
+            error: if is_unserved { Some(code_word(Code::Unavailable)) } else { self.error },
+            ..self
+        }
+    }
+
     /// Whether the caller was served. Callers that are denied, or give up on a hung server, are not, although no call fails.
     fn is_success(&self, known: &Known) -> bool {
         self.error.is_none()
@@ -117,6 +132,20 @@ impl Trail {
         let mut known = lock(&self.known);
         (known.attempts, known.node) = (known.attempts + 1, Some(node.clone()));
         known.name_instance(instance);
+    }
+
+    /// Notes that the call waits in the queue. Until its next attempt, it counts against no instance.
+    pub(crate) fn note_queued(&self) {
+        let mut known = lock(&self.known);
+        known.queued.get_or_insert_with(Instant::now);
+        known.node = None;
+        known.instance = None;
+        known.has_response = false;
+    }
+
+    /// Notes that the client has given up, whatever status it is still sent.
+    pub(crate) fn note_abandoned(&self) {
+        lock(&self.known).is_abandoned = true;
     }
 
     /// Lets the call count as a stream, whose duration and deadline say nothing about the service.
@@ -159,7 +188,7 @@ impl Trail {
     /// When the call began, if an instance has taken it and it may rightly stay open.
     pub(super) fn stream_opened(&self) -> Option<Instant> {
         let known = lock(&self.known);
-        (known.has_response || (known.attempts > 0 && self.is_stream(&known))).then_some(self.began)
+        (known.has_response || (known.node.is_some() && self.is_stream(&known))).then_some(self.began)
     }
 
     /// Its status and outcome if it ends at `now`.
@@ -174,7 +203,8 @@ impl Trail {
                 is_stream,
             };
         }
-        if known.tcp && known.code.is_none_or(tcp::is_end_by_a_program) {
+        let queued = known.queued.filter(|_| known.node.is_none());
+        if known.tcp && queued.is_none() && known.code.is_none_or(tcp::is_end_by_a_program) {
             return End { code: Code::Ok, outcome: CallOutcome::Success, error: None, is_stream };
         }
         let is_due = |deadline| now + EARLY + (now - self.began) / 50 >= deadline;
@@ -192,7 +222,11 @@ impl Trail {
         // Clients open a stream again, so its end by a restart or a drain is no error of the service.
         let is_planned = (is_stream || known.is_resumed) && outcome == CallOutcome::Planned;
         let error = (code != Code::Ok && !is_planned).then(|| code_word(code));
-        End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream }
+        let end = End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream };
+        match queued {
+            Some(since) => end.in_queue(now - since),
+            None => end,
+        }
     }
 
     fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
@@ -296,6 +330,9 @@ impl Tracked {
         let Some(status) = p2p_transport::status::code(headers) else { return };
         let code = Code::from_bytes(status.as_bytes());
         let mut known = lock(&self.trail.known);
+        if known.is_abandoned {
+            return;
+        }
         known.code = Some(code);
         if known.tcp && hang_up::has_failed(headers) {
             known.code = Some(Code::Unavailable);
@@ -306,6 +343,12 @@ impl Tracked {
             known.outcome = call_outcome(headers);
             known.reason = reason_in(headers).map(|reason| reason.row().word);
         }
+    }
+
+    /// Whether an instance may have received the request.
+    #[doc(hidden)]
+    pub fn is_sent(&self) -> bool {
+        lock(&self.trail.known).node.is_some()
     }
 
     /// Its outcome if it ends now.

@@ -3,6 +3,7 @@
 use super::{
     forwarded::Forwarded,
     outcome::{self, AttemptError, CUT},
+    queue::blame_backlog,
 };
 use crate::{
     endpoint::moment,
@@ -54,6 +55,7 @@ pub(super) struct Attempt {
     /// Whether its caller may give up at any time, which says nothing about the endpoint.
     pub(super) is_long_poll: bool,
     is_cut_by_server: bool,
+    is_backlog: bool,
     /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
     tries_closed_port: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
@@ -90,12 +92,19 @@ impl Attempt {
             is_repetition: false,
             is_long_poll: false,
             is_cut_by_server: false,
+            is_backlog: false,
             tries_closed_port: method.tries_closed_ports,
             code: Code::Cancelled,
             connection: None,
             outage_guard: None,
             response_bytes: None,
         }
+    }
+
+    /// Counts the call as one that has waited in a queue.
+    pub(super) fn count_as_backlog(&mut self) {
+        self.is_backlog = true;
+        self.provider.backlog.fetch_add(1, Relaxed);
     }
 
     pub(super) fn provider(&self) -> &Endpoint {
@@ -120,11 +129,14 @@ impl Attempt {
     }
 
     /// Records what the transport returned. The attempt lasts as long as the body of a response.
-    pub(super) fn track<B>(mut self, sent: Result<Response<B>, Box<AttemptError>>) -> outcome::Outcome
+    pub(super) fn track<B>(mut self, mut sent: Result<Response<B>, Box<AttemptError>>) -> outcome::Outcome
     where
         B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
-        if let Err(AttemptError { result: Err(fault), .. }) = sent.as_ref().map_err(Box::as_ref) {
+        if let Err(AttemptError { result: Err(fault), .. }) = sent.as_mut().map_err(Box::as_mut) {
+            if self.provider.has_backlog() {
+                blame_backlog(fault);
+            }
             self.code = fault.reason.row().code;
         }
         let response = sent.inspect_err(|error| match error.reason {
@@ -259,6 +271,9 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         self.settle(CallOutcome::Cancelled);
         self.provider.in_flight.fetch_sub(1, Relaxed);
+        if self.is_backlog {
+            self.provider.backlog.fetch_sub(1, Relaxed);
+        }
         if let Some(upstream) = self.provider.upstream() {
             upstream.count(self.code);
         }

@@ -4,6 +4,7 @@ use super::{
     RouteSettings, Router,
     endpoints::Endpoints,
     late,
+    queue::QUEUED,
     retry::Call,
     steer::{Drawn, Plan},
     timed_out,
@@ -77,6 +78,7 @@ impl<'a> Dispatch<'a> {
             && plan.as_ref().is_none_or(|plan| plan.in_process)
         {
             router.introduce(caller, &mut request);
+            request.headers_mut().remove(QUEUED);
             if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
                 trail.attempt(here, None);
             }

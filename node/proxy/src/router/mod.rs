@@ -84,9 +84,10 @@ use generic::Generic;
 use metrics::RouterMetrics;
 use p2p_transport::{
     head::{self, HEAD_MAX},
+    lock,
     tcp::Parked,
 };
-use queue::Queue;
+use queue::{Queue, Wanted};
 use steer::Steering;
 use timeout::Deadlines;
 
@@ -208,8 +209,8 @@ impl Router {
     ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + use<'a>, Fault> {
         let call = Dispatch { router: self, method, caller, deadline };
         let target = take_target(request.headers_mut())?;
-        if route.queues && caller.forwarded_by.is_none() && target.is_none() {
-            return Ok(Either::Right(self.queue.send(call, *route, request).boxed()));
+        if route.queues && caller.forwarded_by.is_none() {
+            return Ok(Either::Right(self.queue.send(call, *route, target, request).boxed()));
         }
         call.send(route, target.as_ref(), request)
     }
@@ -282,6 +283,12 @@ impl Router {
         self.deadlines.set_default_timeout(timeout);
     }
 
+    /// Sets `rpc_stream_idle_timeout` for the long polls that this node makes on a caller's behalf.
+    #[doc(hidden)]
+    pub fn set_stream_idle_timeout(&self, timeout: Duration) {
+        *lock(&self.deadlines.stream_idle) = timeout;
+    }
+
     /// How long the node waits for a request that it answers itself. Never unlimited, or clients could hold it up.
     #[doc(hidden)]
     pub fn own_timeout(&self) -> Duration {
@@ -347,8 +354,9 @@ impl Router {
         &self,
         method: &Method,
         caller: &Caller,
+        request: &mut Request<Body>,
     ) -> Result<Option<Arc<Method>>, Fault> {
-        self.queue.await_provider(method, caller).await
+        self.queue.await_instance(Wanted::of(method, caller), request).await
     }
 
     /// [`Self::await_provider`] for a method that is not in the registry. Only `queue_timeout` lets its calls wait.
@@ -357,8 +365,9 @@ impl Router {
         &self,
         path: &MethodPath,
         caller: &Caller,
+        request: &mut Request<Body>,
     ) -> Result<Option<Arc<Method>>, Fault> {
-        self.queue.await_method(path, caller).await
+        self.queue.await_instance(Wanted { path, protocol: None, caller }, request).await
     }
 
     /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.
@@ -448,9 +457,9 @@ impl Router {
     ///
     /// If the call did not reach its method. Errors of the method itself are part of the answer.
     pub async fn call(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
-        let provided = call.admit(self).await?;
+        let (provided, begun) = call.admit(self).await?;
         let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
-        call.send(self, message).await.inspect_err(|fault| self.generic.count(fault))
+        call.send(self, message, begun).await.inspect_err(|fault| self.generic.count(fault))
     }
 
     /// Makes a call with a proto3 JSON message and returns the answer as JSON.
@@ -464,14 +473,14 @@ impl Router {
         json: &str,
     ) -> Result<(NodeId, Result<String, Status>), Fault> {
         // Admitted first, so that no schemas are fetched for a caller without access.
-        let provided = call.admit(self).await?;
+        let (provided, begun) = call.admit(self).await?;
         let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
-        call.send_json(self, json).await.inspect_err(|fault| self.generic.count(fault))
+        call.send_json(self, json, begun).await.inspect_err(|fault| self.generic.count(fault))
     }
 
     /// Makes a call that has passed [`Self::check_generic`].
     pub async fn send(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
-        call.send(self, message).await
+        call.send(self, message, None).await
     }
 
     /// Reserves room for a broadcast until the permit is dropped.

@@ -7,7 +7,10 @@ use p2p_core::method::StreamingKind;
 use p2p_runtime::error::{Fault, Reason};
 use prometheus_client::metrics::gauge::Gauge;
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::Instant;
@@ -56,11 +59,13 @@ pub(super) struct Deadlines {
     default_timeout: AtomicU64,
     /// The metric of that setting.
     shown: Gauge<f64, AtomicU64>,
+    /// `rpc_stream_idle_timeout`.
+    pub(super) stream_idle: Mutex<Duration>,
 }
 
 impl Deadlines {
     pub(super) fn new(default_timeout: Duration, shown: Gauge<f64, AtomicU64>) -> Self {
-        let deadlines = Self { default_timeout: AtomicU64::default(), shown };
+        let deadlines = Self { default_timeout: AtomicU64::default(), shown, stream_idle: Mutex::default() };
         deadlines.set_default_timeout(default_timeout);
         deadlines
     }
@@ -100,6 +105,7 @@ impl Deadlines {
             (StreamingKind::Unary | StreamingKind::Unspecified, Some(timeout)) => {
                 (timeout, DeadlineSource::Service)
             }
+            (StreamingKind::Unary, None) if route.is_long_poll => return (None, DeadlineSource::Caller),
             (StreamingKind::Unary, None) => (self.default_timeout(), DeadlineSource::Node),
             // Without a schema, a call may be a watch, which a default must not cut off.
             (

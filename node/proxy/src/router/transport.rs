@@ -7,6 +7,7 @@ use super::{
     endpoints::Rank,
     forwarded::request_cut_off,
     outcome::{AttemptError, Outcome, classify},
+    queue::QUEUED,
     resend,
     retry::Call,
     steer::{ANY_SUBSET, SUBSET},
@@ -69,6 +70,9 @@ impl Call<'_> {
             request.headers_mut().remove(SUBSET);
         } else if self.endpoints.rank(index) == Rank::Eligible {
             request.headers_mut().insert(SUBSET, ANY_SUBSET);
+        }
+        if !matches!(endpoint.transport, Transport::Peer) && request.headers_mut().remove(QUEUED).is_some() {
+            attempt.count_as_backlog();
         }
         let outcome = match &endpoint.transport {
             Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,

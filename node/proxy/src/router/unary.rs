@@ -12,6 +12,7 @@ use crate::{
     registry::{Endpoint, Method},
 };
 use bytes::Bytes;
+use futures_util::{FutureExt as _, future::OptionFuture};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use p2p_auth::{
@@ -24,10 +25,10 @@ use p2p_runtime::{
     telemetry::trace::TraceHeaders,
 };
 use p2p_schema::{decode_json, encode_json};
-use p2p_transport::status;
+use p2p_transport::{lock, status};
 use prost_reflect::MethodDescriptor;
 use std::sync::Arc;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status, body::Body};
 
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
@@ -154,14 +155,52 @@ pub(super) fn check(auth: &Auth, method: &Method, caller: &Caller) -> Result<(),
     Ok(())
 }
 
+/// A call that counts in the statistics. Its request is still empty.
+pub(super) struct Begun {
+    request: Box<Request<Body>>,
+    tracked: Option<Tracked>,
+}
+
+/// Notes the fault of `result` in the statistics.
+fn noted<T>(tracked: Option<&Tracked>, result: Result<T, Fault>) -> Result<T, Fault> {
+    result.inspect_err(|fault| tracked.into_iter().for_each(|tracked| tracked.fail(fault)))
+}
+
 impl UnaryCall<'_> {
-    /// Checks the call, and returns its method anew if the call had to wait for a provider.
-    pub(super) async fn admit(self, router: &Router) -> Result<Option<Arc<Method>>, Fault> {
+    fn begin(self, router: &Router) -> Begun {
+        let call_id = self.inherited.call_id.as_ref();
+        let tracked = router.insight.track(&self.method.info.path, StreamingKind::Unary, call_id);
+        let mut request = Box::default();
+        if let Some(tracked) = &tracked {
+            tracked.by(self.caller);
+            tracked.follow(&mut request, self.deadline);
+        }
+        Begun { request, tracked }
+    }
+
+    /// Checks the call. If it has to wait for a provider, it begins, and gets its method anew.
+    pub(super) async fn admit(self, router: &Router) -> Result<(Option<Arc<Method>>, Option<Begun>), Fault> {
         check(&router.auth, self.method, self.caller)?;
         if router.can_route(self.method) {
-            return Ok(None);
+            return Ok((None, None));
         }
-        within(self.deadline, Box::pin(router.await_provider(self.method, self.caller))).await?
+        let mut begun = self.begin(router);
+        let wait = Box::pin(router.await_provider(self.method, self.caller, &mut begun.request));
+        let provided = within(self.deadline, wait).await.flatten();
+        Ok((noted(begun.tracked.as_ref(), provided)?, Some(begun)))
+    }
+
+    /// Resolves when a long poll must end, as a stream would: at its idle timeout, or when its caller loses access.
+    async fn end_of_long_poll(self, router: &Router) -> Fault {
+        let Self { method, caller, .. } = self;
+        let limit = method.idle_timeout(*lock(&router.deadlines.stream_idle));
+        let idle =
+            limit.map(|(timeout, setting)| sleep(timeout).map(move |()| Fault::idle(timeout, setting)));
+        tokio::select! {
+            Some(fault) = OptionFuture::from(idle) => fault,
+            Some(fault) = OptionFuture::from(router.auth.withdrawn(caller)) => fault,
+            fault = router.auth.denied_later(caller, &method.info.path, false) => fault,
+        }
     }
 
     /// Sends the call with a message in proto3 JSON, and returns the response as JSON.
@@ -169,6 +208,7 @@ impl UnaryCall<'_> {
         self,
         router: &Router,
         json: &str,
+        begun: Option<Begun>,
     ) -> Result<(NodeId, Result<String, Status>), Fault> {
         // A provider with other descriptors might interpret the message differently.
         let method = match self.target {
@@ -176,8 +216,10 @@ impl UnaryCall<'_> {
             Target::Node(node) => self.method.described_by(node),
             Target::Provider(provider) => self.method.described_by(&provider.node),
         };
-        let codec = within(self.deadline, router.json_method(method)).await??;
-        let answer = UnaryCall { method, ..self }.send(router, &codec.encode(json)?).await?;
+        let tracked = begun.as_ref().and_then(|begun| begun.tracked.as_ref());
+        let codec = noted(tracked, within(self.deadline, router.json_method(method)).await.flatten())?;
+        let message = noted(tracked, codec.encode(json))?;
+        let answer = UnaryCall { method, ..self }.send(router, &message, begun).await?;
         let result = match answer.result {
             Ok(bytes) => Ok(codec.decode(bytes, self.limit)?),
             Err(status) => Err(status),
@@ -186,29 +228,31 @@ impl UnaryCall<'_> {
     }
 
     /// Sends the call with an encoded message, and counts it in the statistics.
-    pub(super) async fn send(self, router: &Router, message: &[u8]) -> Result<Answer, Fault> {
-        let call_id = self.inherited.call_id.as_ref();
-        let tracked = router.insight.track(&self.method.info.path, StreamingKind::Unary, call_id);
-        let answer = self.send_tracked(router, message, tracked.as_ref()).await;
-        if let Some((tracked, fault)) = tracked.as_ref().zip(answer.as_ref().err()) {
-            tracked.fail(fault);
-        }
-        answer
+    pub(super) async fn send(
+        self,
+        router: &Router,
+        message: &[u8],
+        begun: Option<Begun>,
+    ) -> Result<Answer, Fault> {
+        let Begun { request, tracked } = begun.unwrap_or_else(|| self.begin(router));
+        let answer = tokio::select! {
+            biased;
+            answer = self.send_tracked(router, message, request, tracked.as_ref()) => answer,
+            fault = self.end_of_long_poll(router), if RouteSettings::of(router, self.method).is_long_poll => Err(fault),
+        };
+        noted(tracked.as_ref(), answer)
     }
 
     async fn send_tracked(
         self,
         router: &Router,
         message: &[u8],
+        mut request: Box<Request<Body>>,
         tracked: Option<&Tracked>,
     ) -> Result<Answer, Fault> {
         let UnaryCall { method, caller, target, deadline, limit, inherited, note } = self;
         let caller = &router.auth.on_behalf_of(caller, method.access, method.info.path.as_str());
-        let mut request = Box::new(Request::new(Body::new(Full::new(framed(message)?))));
-        if let Some(tracked) = tracked {
-            tracked.by(self.caller);
-            tracked.follow(&mut request, deadline);
-        }
+        *request.body_mut() = Body::new(Full::new(framed(message)?));
         if let Some(note) = note {
             request.extensions_mut().insert(note.clone());
         }

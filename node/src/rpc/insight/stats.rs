@@ -94,6 +94,10 @@ fn problem(
         service.state() == ServiceState::Serving
             || findings::has_provider(&members_as_routed(parts), &service.name, unix_seconds())
     };
+    // A backlog fills every place by design. Calls that it delays for too long are a finding of their own.
+    let has_backlog = || {
+        parts.router.registry().instance(&service.name, &provider.instance).is_some_and(|it| it.has_backlog())
+    };
     match own {
         Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
         Some(upstream) if upstream.declines && !upstream.standby => Some((
@@ -110,7 +114,7 @@ fn problem(
         Some(_) if provider.condition == "unresponsive" => {
             Some((OVERLOADED, "its process does not respond".to_owned()))
         }
-        Some(upstream) if (1..=upstream.in_flight).contains(&upstream.max_concurrent) => {
+        Some(upstream) if (1..=upstream.in_flight).contains(&upstream.max_concurrent) && !has_backlog() => {
             Some((OVERLOADED, format!("it is at its limit of {} concurrent calls", upstream.max_concurrent)))
         }
         Some(_) | None => None,

@@ -34,7 +34,7 @@ pub(super) async fn await_instance(
     caller: &Caller,
 ) -> Result<(), Fault> {
     let router = &exchange.stack.router;
-    if let Some(provided) = router.await_provider(method, caller).await? {
+    if let Some(provided) = router.await_provider(method, caller, &mut exchange.request).await? {
         *method = provided;
     }
     exchange.route = RouteSettings::of(router, method);

@@ -31,6 +31,7 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
 use p2p_core::{method::Idempotency, stop::Direction};
+use p2p_proxy::insight::Tracked;
 use p2p_transport::http_call;
 use std::{
     pin::Pin,
@@ -83,6 +84,8 @@ where
                     exchange.resumable.as_ref(),
                 );
                 ends.cutoff.source = source;
+                ends.tracked =
+                    exchange.tracked.as_ref().filter(|_| method.protocol().rules().carries_http).cloned();
                 ends.registration = register(stack, method, &exchange.route, caller, ends.activity.as_ref());
                 if asks_on(method.info.streaming) && !request.body().is_end_stream() {
                     ends.cover(request.body_mut());
@@ -170,6 +173,8 @@ struct Ends {
     /// Set for streams and long polls of user services.
     activity: Option<Activity>,
     registration: Option<Registration>,
+    /// Set for an HTTP request at its entry node.
+    tracked: Option<Arc<Tracked>>,
 }
 
 impl Ends {
@@ -183,10 +188,9 @@ impl Ends {
     ) -> Self {
         let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
         // The node's own streams may be quiet for long until something changes.
-        let limit = (stream && !path.is_reserved())
-            .then(|| method.idle_timeout(stack.stream_idle_timeout()))
-            .flatten();
-        let activity = (is_long_poll || (stream && !path.is_reserved())).then(|| Activity::new(is_long_poll));
+        let is_lasting = is_long_poll || (stream && !path.is_reserved());
+        let limit = is_lasting.then(|| method.idle_timeout(stack.stream_idle_timeout())).flatten();
+        let activity = is_lasting.then(|| Activity::new(is_long_poll));
         let is_http = method.protocol().rules().carries_http;
         if let Some(activity) = &activity {
             activity.set_finite(is_http);
@@ -210,7 +214,7 @@ impl Ends {
                 }
             }
         });
-        let denied = (stream && !path.is_reserved())
+        let denied = is_lasting
             .then(|| stack.router.auth().denied_later(caller, path, method.protocol().needs_rule()));
         let timeout = deadline.filter(|_| !stream).map_or(Duration::MAX, |at| at.into_std() - caller.arrived);
         let withdrawn =
@@ -218,7 +222,7 @@ impl Ends {
         Self {
             cutoff: Cutoff { deadline, withdrawn, drain, ..Cutoff::default() },
             activity,
-            registration: None,
+            ..Self::default()
         }
     }
 
@@ -260,7 +264,8 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
             && let Some(fault) = this.ends.cutoff.cancelled(context)
         {
             let is_http = this.ends.activity.as_ref().is_some_and(Activity::is_finite);
-            return Poll::Ready(Err(if is_http { after_sending(fault) } else { fault }));
+            let may_be_sent = this.ends.tracked.as_deref().is_none_or(Tracked::is_sent);
+            return Poll::Ready(Err(if is_http && may_be_sent { after_sending(fault) } else { fault }));
         }
         if polled.is_pending() && this.timer.as_pin_mut().is_some_and(|timer| timer.poll(context).is_ready())
         {
@@ -268,7 +273,7 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         }
         let source = this.ends.cutoff.source;
         polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
-            let Ends { mut cutoff, activity, registration } = std::mem::take(this.ends);
+            let Ends { mut cutoff, activity, registration, .. } = std::mem::take(this.ends);
             if let Some(activity) = activity.as_ref().filter(|activity| activity.is_finite()) {
                 activity.set_finite(!http_call::is_endless(response.headers()));
                 // A timeout covers the handshake, but not the upgraded connection.

@@ -2,6 +2,7 @@
 //! outside the inner layers, whose limits and timeouts depend on the method.
 
 use super::{
+    call,
     exchange::{Authenticated, Exchange, Target},
     run_inner_layers,
 };
@@ -28,11 +29,12 @@ pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<R
     let stack = exchange.stack;
     let timeout = exchange.request.headers().get(GRPC_TIMEOUT).and_then(grpc_timeout);
     let deadline = timeout.and_then(|timeout| Instant::from_std(caller.arrived).checked_add(timeout));
+    call::follow(exchange, deadline);
     let withdrawn = stack.auth().withdrawn(&caller).unwrap_or_else(|| Box::pin(pending()));
     let found = tokio::select! {
         biased;
         withdrawn = withdrawn => return Err(withdrawn),
-        found = within(deadline, stack.router.await_method(&path, &caller)) => found??,
+        found = within(deadline, stack.router.await_method(&path, &caller, &mut exchange.request)) => found??,
     };
     let Some(method) = found else { return Err(fault) };
 

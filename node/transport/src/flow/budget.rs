@@ -87,7 +87,7 @@ impl Budget {
         self.has_room_for(bytes).then(|| self.charge(bytes))
     }
 
-    fn has_room_for(&self, bytes: usize) -> bool {
+    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         self.held().saturating_add(bytes) <= self.size() / 4
     }
 
