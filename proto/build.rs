@@ -172,6 +172,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.Stats.has_findings", "#[serde(skip)]")
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.hangs", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.standby_accepts", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.hangs", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.http", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_calls", "#[serde(skip)]")

@@ -128,6 +128,7 @@ impl<'a> Controlled<'a> {
 ///
 /// Use it after `disable` or `drain`. It waits until the process has passed a health check and other nodes know. The service
 /// stays enabled across restarts. Exit code 8 means that it was not ready after --wait; it gets calls once it is.
+/// A standby is ready if it declines its check, its port accepts, and another instance serves.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -281,9 +282,12 @@ fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
 
 /// Whether `target` is healthy, and no healthy instance is left to take its calls.
 fn was_last(service: &ServiceInfo, target: &Target) -> bool {
+    target.upstreams(service).any(|upstream| upstream.healthy) && !is_served(service)
+}
+
+fn is_served(service: &ServiceInfo) -> bool {
     let mut serving = service.providers.iter().filter(|it| it.state() == ServiceState::Serving);
-    target.upstreams(service).any(|upstream| upstream.healthy)
-        && !serving.any(|it| it.condition.is_empty() && it.ejection.is_empty())
+    serving.any(|it| it.condition.is_empty() && it.ejection.is_empty())
 }
 
 fn show(service: &ServiceInfo, (target, at): (&Target, &At), output: &Output) -> Result<(), Failure> {
@@ -294,6 +298,9 @@ fn show(service: &ServiceInfo, (target, at): (&Target, &At), output: &Output) ->
 
 fn told(name: &str, upstream: &UpstreamInfo, node: &str) -> String {
     let (state, problem) = match (upstream.state(), upstream.problem.as_str()) {
+        (ServiceState::Serving, problem) if upstream.standby_accepts => {
+            ("on standby", format!("; {problem}"))
+        }
         (ServiceState::Serving, problem) if !problem.is_empty() => {
             ("not serving yet", format!("; the process is not ready: {problem}"))
         }

@@ -32,6 +32,8 @@ use tokio::{
 const SECOND_OPINION: Duration = Duration::from_millis(200);
 /// How long a probe waits for the server to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a connection must stay open to show that a server is behind its port.
+const CONFIRM_TIME: Duration = Duration::from_millis(300);
 
 pub(crate) type Channel = Arc<Pool<UpstreamConnector>>;
 
@@ -112,6 +114,21 @@ impl UpstreamConnector {
     /// Tests whether the process accepts connections, by opening and closing one.
     pub(crate) async fn knock(&self) -> Result<(), Arc<DialError>> {
         self.dialler.knock().await.map_err(Arc::new)
+    }
+
+    /// Tests whether a full connection stays open briefly, or sends a byte. A proxy without a server behind it closes at once.
+    pub(crate) async fn confirm_port(&self) -> Result<(), Problem> {
+        if matches!(self.url().address, p2p_config::UpstreamAddress::Unix(_)) {
+            return Ok(self.knock().await?);
+        }
+        let mut stream = self.dialler.dial_tcp().await.map_err(Arc::new)?;
+        match tokio::time::timeout(CONFIRM_TIME, stream.read_u8()).await {
+            Ok(Ok(_)) | Err(_) => Ok(()),
+            Ok(Err(_)) => Err(Problem::Broken(
+                "each connection at once, as a published port does while nothing listens behind it"
+                    .to_owned(),
+            )),
+        }
     }
 }
 

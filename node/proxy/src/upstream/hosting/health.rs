@@ -106,6 +106,16 @@ pub(crate) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
 }
 
+/// Whether [`check`] only begins a connection.
+pub(crate) fn is_half_open(settings: &Settings) -> bool {
+    let knocks = match settings.health {
+        HealthCheck::Tcp => true,
+        HealthCheck::Auto => !settings.protocol().is_grpc() && !settings.upstream.is_tls(),
+        HealthCheck::None | HealthCheck::Grpc => false,
+    };
+    knocks && settings.health_url.is_none()
+}
+
 /// Those of the `services` of a pattern that say NOT_SERVING. One that does not respond stays as it was `before`.
 pub(crate) async fn not_serving(
     services: impl Iterator<Item = &ServiceName>,

@@ -46,6 +46,8 @@ pub(crate) struct Hosted {
     health: Health,
     /// When it was enabled, until it passes a check.
     starting_since: Option<Instant>,
+    /// Whether its port has kept a connection open since it was enabled; `None` if that is not in question.
+    pub(crate) is_port_confirmed: Option<bool>,
     /// When its last check ended; `None` if none has since it was added or enabled.
     pub(crate) checked: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
@@ -86,6 +88,11 @@ pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
     }
 }
 
+/// Whether a declined check may be on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
+pub(crate) fn may_be_standby(settings: &Settings) -> bool {
+    settings.standby || settings.protocol() == Protocol::Tcp
+}
+
 impl Hosted {
     pub(crate) fn new(
         upstream: Arc<Upstream>,
@@ -99,6 +106,7 @@ impl Hosted {
             learned: None,
             health: Health::default(),
             starting_since: None,
+            is_port_confirmed: None,
             checked: None,
             problem: Some(Problem::Starting),
             has_declined: false,
@@ -140,6 +148,7 @@ impl Hosted {
         self.health.record(check, self.checked.map_or(Duration::ZERO, |at| at.elapsed()), rules);
         self.checked = Some(Instant::now());
         self.starting_since.take_if(|_| check == Check::Passed);
+        self.is_port_confirmed.take_if(|_| check == Check::Passed);
         match result.err().filter(|_| self.health.state() != State::Up) {
             // The negative response still explains its state.
             Some(Failure { problem: Problem::Timeout(_), .. })
@@ -165,6 +174,7 @@ impl Hosted {
         {
             self.health = before.health;
             self.starting_since = before.starting_since;
+            self.is_port_confirmed = before.is_port_confirmed;
             self.checked = before.checked;
             self.problem.clone_from(&before.problem);
             self.has_declined = before.has_declined;
@@ -223,10 +233,9 @@ impl Hosted {
             && !settings.standby
     }
 
-    /// Whether it fails its check on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
+    /// Whether it fails its check on purpose.
     pub(crate) fn is_standby(&self) -> bool {
-        let settings = &self.upstream.settings;
-        (settings.standby || settings.protocol() == Protocol::Tcp) && self.has_declined
+        may_be_standby(&self.upstream.settings) && self.has_declined
     }
 
     /// [`Self::info`] for one of the services that it provides.
@@ -241,6 +250,7 @@ impl Hosted {
             problem,
             declines: true,
             standby: self.upstream.settings.standby,
+            standby_accepts: self.upstream.settings.standby,
             ..info
         }
     }
@@ -267,6 +277,7 @@ impl Hosted {
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),
             standby: self.is_standby(),
+            standby_accepts: self.is_standby() && self.is_port_confirmed == Some(true),
             declines: self.has_declined,
             hangs: !self.is_refusing() && self.upstream.traffic.responses.have_ceased(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),

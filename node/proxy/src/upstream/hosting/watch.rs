@@ -3,7 +3,7 @@
 use super::{
     HostedById, Hosting,
     health::{self, Failure},
-    hosted::{Hosted, offer},
+    hosted::{Hosted, may_be_standby, offer},
 };
 use crate::upstream::{
     call::Upstream,
@@ -126,6 +126,26 @@ impl Watch {
         current(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.update_lease(silent))
     }
 
+    /// After `enable`, adds one full connection to a check that says too little about the port: a half-open one reaches only
+    /// Docker's proxy, and a standby's is declined either way.
+    async fn confirm_port(&self, checked: Result<(), Failure>) -> Result<(), Failure> {
+        let Self { hosting, upstream } = self;
+        let says_too_little = match &checked {
+            Ok(()) => health::is_half_open(&upstream.settings),
+            Err(failure) => failure.has_declined && may_be_standby(&upstream.settings),
+        };
+        let is_due =
+            current(&mut hosting.services(), upstream).is_some_and(|it| it.is_port_confirmed == Some(false));
+        if !(says_too_little && is_due) {
+            return checked;
+        }
+        let confirmed = upstream.channel.connector().confirm_port().await;
+        if let Some(hosted) = current(&mut hosting.services(), upstream) {
+            hosted.is_port_confirmed = Some(confirmed.is_ok());
+        }
+        checked.and(confirmed.map_err(Failure::from))
+    }
+
     /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has.
     async fn look(&self) -> Result<Option<Learned>, Failure> {
         let Self { hosting, upstream } = self;
@@ -136,7 +156,7 @@ impl Watch {
         let Upstream { id, settings, channel, .. } = &**upstream;
         hosting.admission.granted(id, settings, registered)?;
         channel.close_spare();
-        health::check(&id.name, settings, channel).await?;
+        self.confirm_port(health::check(&id.name, settings, channel).await).await?;
         // Another release of the process may answer over a new connection.
         let is_current = |known: &&Learned| {
             !settings.is_reflected() || (known.asked == channel.oldest() && !known.is_due(Instant::now()))

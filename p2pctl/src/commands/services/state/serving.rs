@@ -1,6 +1,6 @@
 //! What `enable` waits for: a health check that passes, and other nodes that know of it.
 
-use super::{Controlled, LOOK};
+use super::{Controlled, LOOK, is_served};
 use crate::{
     error::Failure,
     output::{Output, printable},
@@ -9,7 +9,7 @@ use crate::{
 use futures_util::future::join_all;
 use p2p_client::CallError;
 use p2p_node::config::{format_duration, service::HEALTH_INTERVAL};
-use p2p_proto::v1::{MemberState, ServiceInfo, ServiceState};
+use p2p_proto::v1::{MemberState, ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
@@ -55,6 +55,14 @@ pub(super) async fn until_serving(
     })
 }
 
+/// Why a standby that declines its check is not ready, if it is not.
+fn standby_obstacle(standby: &UpstreamInfo, service: &ServiceInfo) -> Option<&'static str> {
+    if !standby.standby_accepts {
+        return Some("its node has not seen its port accept a connection");
+    }
+    (!is_served(service)).then_some("no other instance serves")
+}
+
 struct Progress<'a> {
     enabled: &'a Controlled<'a>,
     service: &'a mut ServiceInfo,
@@ -69,6 +77,9 @@ impl Progress<'_> {
             let obstacle = self.enabled.target.upstreams(self.service).find_map(|upstream| {
                 if upstream.state() != ServiceState::Serving {
                     Some(format!("it is {} again", upstream.state().word()))
+                } else if upstream.standby && upstream.checked {
+                    standby_obstacle(upstream, self.service)
+                        .map(|why| format!("{}, and {why}", upstream.problem))
                 } else if !upstream.healthy {
                     Some(upstream.problem.clone())
                 } else {
@@ -117,7 +128,7 @@ impl Progress<'_> {
         let services = self.enabled.connection.with_timeout(NODE_TIMEOUT).list_services_at(node).await?;
         let known = services.iter().filter(|it| it.name == self.service.name).flat_map(|it| &it.providers);
         let serving = known.filter(|it| it.node_id == provider && it.state() == ServiceState::Serving);
-        let mut instances = self.enabled.target.upstreams(self.service);
+        let mut instances = self.enabled.target.upstreams(self.service).filter(|upstream| upstream.healthy);
         Ok(instances.all(|upstream| serving.clone().any(|it| it.instance == upstream.instance)))
     }
 }
