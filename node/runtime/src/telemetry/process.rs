@@ -36,8 +36,10 @@ impl Collector for Process {
 /// The memory of this process in RAM; 0 without `/proc`.
 #[doc(hidden)]
 pub fn resident_bytes() -> usize {
-    let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
-    stat.map_or(0, |stat| stat.resident_pages as usize * rustix::param::page_size())
+    // Unlike `stat`, this needs no page size, for which rustix crashes under Valgrind.
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let field = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
+    1024 * field.and_then(|kibibytes| kibibytes.trim().parse::<usize>().ok()).unwrap_or_default()
 }
 
 /// Figures from `/proc`, see proc_pid_stat(5).
