@@ -10,19 +10,21 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import grpc
 import psycopg
 import pytest
 
 import servers
-from nodes import PATIENCE, free_ports, wait_for
+from nodes import PATIENCE, Trouble, free_ports, wait_for
 from proxy_pairs import listens
 
 from .support.node_pair import Pair
-from .test_health import serve
+from .test_health import serve, stats
 
 QUEUED = {"methods": ["*"], "queue_timeout": "60s"}
 # Appends each request's size to a file, so that a test sees what has reached the server, and how often.
@@ -190,8 +192,9 @@ def test_a_wait_ends_with_its_timeout_a_disabled_service_or_lost_access(pair, st
     request = pool.submit(post, port)
     await_queued(pair.entry, 1)
     pair.cluster.p2pctl("policy", "disallow", "web", "--workload=app")
+    assert request.result() == 403
     pair.services("enable", "web")
-    assert request.result() != 204 and not Path("served").exists()
+    assert not Path("served").exists()
 
 
 def test_a_stopping_entry_node_refuses_and_logs_the_calls_that_still_wait(new_cluster, stack, pool):
@@ -281,3 +284,140 @@ def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stoppe
     node.child.terminate()
     assert node.child.wait(PATIENCE) == 0
     assert poll.exception() or poll.result() >= 500
+
+
+class GatedServer:
+    """A web server with two places, which responds to a request once the test lets it."""
+
+    def __init__(self, pair, stack):
+        self.sizes = sizes = queue.Queue()
+        self.gate = gate = threading.Semaphore(0)
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self):
+                sizes.put(len(self.rfile.read(int(self.headers["content-length"]))))
+                gate.acquire(timeout=2 * PATIENCE)
+                self.send_response_only(400 if "p2p-queued" in self.headers else 204)
+                self.end_headers()
+
+        self.port = pair.offer("web", serve(stack, ThreadingHTTPServer, Handler), "http", "--max-concurrent=2")
+        pair.cluster.p2pctl("policy", "allow", "web", "--workload=near", f"--user={os.geteuid()}", "--nodes=provider")
+        pair.route(QUEUED)
+
+    def received(self, count):
+        return [self.sizes.get(timeout=PATIENCE) for _ in range(count)]
+
+
+def test_a_backlog_waits_for_a_busy_server_at_every_entry_node(pair, stack, pool):
+    web = GatedServer(pair, stack)
+    other_entry = pair.reversed().listen("web")
+    pair.services("drain", "web")
+    sizes = [4, 200_000, 3_000_000] * 3
+    requests = [pool.submit(post, web.port, size) for size in sizes]
+    await_queued(pair.entry, 9)
+    pair.services("enable", "web")
+    first = web.received(2)
+    requests += [pool.submit(post, port, 200_001) for port in (web.port, other_entry)]
+    await_queued(pair.entry, 8)
+    await_queued(pair.provider, 1)
+    assert "overloaded" not in str(stats(pair))
+    web.gate.release(11)
+    assert [it.result() for it in requests] == [204] * 11
+    assert sorted(first + web.received(9)) == sorted(sizes + [200_001] * 2)
+
+
+def test_a_busy_server_without_a_backlog_sheds_its_load(pair, stack, pool):
+    web = GatedServer(pair, stack)
+    requests = [pool.submit(post, web.port) for _ in range(2)]
+    web.received(2)
+    assert pool.submit(post, web.port).result(PATIENCE / 2) == 503
+    assert "overloaded" in str(stats(pair))
+    web.gate.release(2)
+    assert [it.result() for it in requests] == [204] * 2
+
+
+def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair, stack):
+    web = GatedServer(pair, stack)
+    pair.services("drain", "web")
+    for length, sent in (0, 0), (60_000, 60_000), (1 << 20, 1 << 20), (1 << 20, 500_000):
+        with socket.create_connection(("127.0.0.1", web.port), PATIENCE) as client:
+            client.sendall(b"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: %d\r\n\r\n" % length + bytes(sent))
+            await_queued(pair.entry, 1)
+            client.settimeout(0.1)
+            with pytest.raises(TimeoutError):
+                client.recv(1)
+        await_queued(pair.entry, 0)
+    wait_for(lambda: any(row["failed"] == 4 for row in stats(pair)["rows"]), "four failures", pause=0.5)
+    assert not [row for row in stats(pair)["rows"] if row["name"] == "provider" and row["calls"]]
+    labels = '{kind="service_failing",service="web"}'
+    wait_for(lambda: pair.entry.metrics().get(f"p2p_findings{labels}"), "a finding", 2 * PATIENCE, 1)
+    pair.services("enable", "web")
+    web.gate.release()
+    assert post(web.port) == 204 and web.received(1) == [4] and web.sizes.empty()
+
+
+def test_enable_waits_for_the_server_behind_a_published_port(pair, stack):
+    has_started = threading.Event()
+    accepted = []
+
+    class Published(BaseRequestHandler):
+        def handle(self):
+            if has_started.is_set():
+                accepted.append(self)
+                with suppress(OSError):
+                    self.request.recv(1)
+
+    pair.offer("cache", serve(stack, ThreadingTCPServer, Published))
+    pair.services("drain", "cache", "--wait=0")
+    with pytest.raises(Trouble, match="published port"):
+        pair.services("enable", "cache", "--wait=2s")
+    has_started.set()
+    pair.services("enable", "cache", "--wait=20s")
+    assert accepted
+
+
+def test_enable_accepts_only_a_standby_that_listens_beside_an_active_instance(pair, stack):
+    class Status(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response_only(int(self.path[1:]))
+            self.end_headers()
+
+    port = serve(stack, ThreadingHTTPServer, Status)
+
+    def deploy(upstream):
+        check = f"--health-url=http://127.0.0.1:{port}/503"
+        pair.services("register", "db", "--instance=replica", f"--upstream=tcp://127.0.0.1:{upstream}", check)
+        pair.services("drain", "db", "--instance=replica", "--wait=0")
+        enable = ["services", "enable", "db", "--instance=replica", "--wait=4s"]
+        return pair.cluster.p2pctl(*enable, at=pair.provider.address)
+
+    with pytest.raises(Trouble, match="no other instance serves"):
+        deploy(port)
+    pair.offer("db", port)
+    assert "on standby on this node, 0 calls in flight; its health check answers HTTP 503" in deploy(port)
+    with pytest.raises(Trouble, match="its port"):
+        deploy(serve(stack, ThreadingTCPServer, BaseRequestHandler))
+
+
+def test_a_long_poll_ends_like_a_stream_instead_of_at_the_default_timeout(new_cluster, stack):
+    pair = Pair(new_cluster("entry", "provider", rpc_default_timeout="2s"))
+    arrived, done = threading.Semaphore(0), threading.Event()
+    stack.callback(done.set)
+    hold = grpc.unary_unary_rpc_method_handler(lambda message, _: arrived.release() or (done.wait() and message))
+    server = grpc.server(ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler("jobs.Queue", {"Poll": hold})])
+    upstream = f"--upstream=http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    stack.callback(server.stop, None)
+    Path("q.proto").write_text('syntax = "proto3"; package jobs; message M {} service Queue {rpc Poll(M) returns (M);}')
+    pair.services("register", "jobs.Queue", upstream, "--proto=q.proto", "--stream-idle-timeout=5s")
+    pair.awaits("jobs.Queue", "serving")
+    pair.cluster.p2pctl("policy", "allow", "jobs.Queue", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
+    pair.route({"methods": ["*"], "long_poll": True})
+    poll = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{pair.listen()}")).unary_unary("/jobs.Queue/Poll")
+    assert "stream_idle_timeout" in poll.future(b"").details() and arrived.acquire()
+
+    call = poll.future(b"")
+    assert arrived.acquire(timeout=PATIENCE)
+    pair.cluster.p2pctl("policy", "default", "deny")
+    pair.cluster.p2pctl("policy", "disallow", "jobs.Queue", "--workload=app")
+    assert call.code() == grpc.StatusCode.PERMISSION_DENIED
