@@ -303,6 +303,11 @@ impl<'a> Session<'a> {
                 };
                 Failure::untrusted(message).hint(&format!("{shown}{ADMIN_ADVICE}"))
             }
+            ConnectError::Tls { .. } if error.is_wrong_name() => Failure::untrusted(message).hint(
+                "Pass one of those names in --endpoint. Or add yours with `p2pctl certs generate --node NODE_ID:ROLE --san NAME \
+                 --force`, which also renews the admin's certificate. The node's ssl_cert_file and ssl_key_file must name the \
+                 files that it prints; restart the node if you change those keys",
+            ),
             ConnectError::Tls { refused_by_node: false, .. } => {
                 let ca = self.global.ca.as_deref().map(Path::display);
                 let ca = ca.map(|path| path.to_string()).unwrap_or_default();

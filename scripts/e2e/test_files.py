@@ -211,6 +211,7 @@ def test_the_first_steps_form_a_cluster_in_either_order(cluster, generate, scrip
     _, worker = start(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
     nodes = ["p2pctl", "--context=p2p-core", f"--endpoint={worker}", "cluster", "nodes"]
     wait_for(lambda: "coordinator-1" in released.run(*nodes), "one cluster", pause=0.2)
+    assert len(list(folder.rglob("ca_key.pem"))) == 1
 
 
 def test_generate_replaces_only_its_own_copy_of_the_worker(cluster):

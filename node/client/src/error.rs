@@ -293,10 +293,28 @@ pub(crate) fn is_of_other_ca(reason: &CertificateError) -> bool {
     matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature)
 }
 
+/// Marks a wrong name in the sentence of [`ConnectError::Tls`], whose released fields have no room for a cause.
+const WRONG_NAME: &str = " is not for ";
+
+impl ConnectError {
+    /// Whether the node's certificate is trusted, but lacks the name that was dialled.
+    #[doc(hidden)]
+    pub fn is_wrong_name(&self) -> bool {
+        matches!(self, Self::Tls { sentence, refused_by_node: false, .. } if sentence.contains(WRONG_NAME))
+    }
+}
+
+/// The host name or address in webpki's notation of a subject's alternative name.
+fn plain_name(name: &str) -> Option<&str> {
+    let inner = name.strip_prefix("DnsName(").or_else(|| name.strip_prefix("IpAddress("))?;
+    Some(inner.trim_matches(['"', ')']))
+}
+
 fn certificate_sentence(reason: &CertificateError, endpoint: &Endpoint) -> String {
     let whose = format!("the certificate of the node at {endpoint}");
     if let CertificateError::NotValidForNameContext { expected, presented } = reason {
-        return format!("{whose} is not for {:?}, only for {}", expected.to_str(), presented.join(", "));
+        let names: Vec<_> = presented.iter().filter_map(|name| plain_name(name)).collect();
+        return format!("{whose}{WRONG_NAME}{:?}, only for {}", expected.to_str(), names.join(", "));
     }
     if matches!(reason, CertificateError::Expired | CertificateError::ExpiredContext { .. }) {
         return format!("{whose} has expired");

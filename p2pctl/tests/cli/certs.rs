@@ -134,3 +134,33 @@ fn a_reader_that_goes_away_is_no_error() {
         .expect("p2pctl runs");
     assert_eq!(status.code(), Some(0));
 }
+
+#[test]
+fn a_reissued_certificate_keeps_its_role_unless_one_is_given() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let holder_after = |line| session(dir.path(), &[line, "certs inspect certs/c_cert.pem -o json"]);
+    holder_after("certs generate --node c:coordinator");
+    assert!(holder_after("certs generate --node c --san mesh.example --force").contains("/coordinator/c"));
+    assert!(holder_after("certs issue --admin c --force").contains("/coordinator/c"));
+    assert!(holder_after("certs generate --node c:worker --force").contains("/worker/c"));
+}
+
+#[test]
+fn a_certificate_that_its_ca_cuts_short_says_so() {
+    let dir = tempfile::tempdir().expect("a directory");
+    assert!(!session(dir.path(), &["certs generate --days 30"]).contains("expires"));
+    for line in ["certs issue --admin ann --days 365", "certs generate --node w2"] {
+        let said = session(dir.path(), &[line]);
+        assert!(said.contains("because its CA expires then") && !said.contains("365d"), "{said}");
+    }
+}
+
+#[test]
+fn the_owner_of_two_ca_keys_is_told_which_to_use() {
+    let dir = tempfile::tempdir().expect("a directory");
+    assert!(!session(dir.path(), &["certs generate", "certs issue --admin a"]).contains("two CA keys"));
+    for file in ["ca_cert.pem", "ca_key.pem"] {
+        std::fs::copy(dir.path().join("certs").join(file), dir.path().join(file)).unwrap();
+    }
+    assert!(session(dir.path(), &["certs issue --admin b"]).contains("--out ."));
+}

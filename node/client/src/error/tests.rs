@@ -30,10 +30,12 @@ fn a_certificate_error_is_found_inside_an_io_error_inside_layers() {
 fn a_wrong_host_name_names_both_sides() {
     let reason = CertificateError::NotValidForNameContext {
         expected: ServerName::try_from("example.com").expect("a name"),
-        presented: vec!["DnsName(\"localhost\")".to_owned()],
+        presented: ["DnsName(\"localhost\")", "UniformResourceIdentifier(\"a\")", "IpAddress(10.0.0.1)"]
+            .map(String::from)
+            .into(),
     };
     let error = connect_error(&wrapped(rustls::Error::InvalidCertificate(reason)), &endpoint()).to_string();
-    assert!(error.contains("\"example.com\"") && error.contains("localhost"), "{error}");
+    assert!(error.ends_with("is not for \"example.com\", only for localhost, 10.0.0.1"), "{error}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! `p2pctl certs generate`
 
+use super::existing::{early_expiry, role_of_node, second_ca};
 use crate::{
     context::{CERTIFICATES, Context, Contexts},
     error::{Exit, Failure, Outcome},
@@ -44,7 +45,7 @@ pub(crate) struct GenerateArgs {
     /// Cluster of the certificates; defaults to that of the CA in --out, or to p2p-core
     #[arg(long, value_name = "ID")]
     cluster_id: Option<ClusterId>,
-    /// Node to create a certificate for, a worker unless followed by :coordinator; repeat for more
+    /// Node to create a certificate for, with :coordinator or :worker; by default it keeps its role, or is a worker. Repeat for more
     #[arg(long = "node", value_name = "NAME[:ROLE]")]
     #[arg(default_values = DEFAULT_NODES)]
     nodes: Vec<NodeRole>,
@@ -66,17 +67,26 @@ pub(crate) struct GenerateArgs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct NodeRole {
     node: NodeId,
-    role: Role,
+    role: Option<Role>,
+}
+
+impl NodeRole {
+    /// The role that is given, or else that of the node's certificate in `directory`.
+    fn role_in(&self, directory: &Path) -> Role {
+        self.role.or_else(|| role_of_node(directory, &self.node)).unwrap_or(Role::Worker)
+    }
 }
 
 impl FromStr for NodeRole {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, role) = text.split_once(':').unwrap_or((text, Role::Worker.as_str()));
+        let (name, role) = text.split_once(':').map_or((text, None), |(name, role)| (name, Some(role)));
         let node = name.parse().map_err(|why| format!("{name:?} is not a node name: {why}"))?;
-        let role: Option<Role> = role.parse().ok().filter(|role: &Role| role.is_node());
-        let role = role.ok_or("the role must be coordinator or worker, as in NAME:coordinator")?;
-        Ok(Self { node, role })
+        let parse = |role: &str| {
+            let role: Option<Role> = role.parse().ok().filter(|role: &Role| role.is_node());
+            role.ok_or("the role must be coordinator or worker, as in NAME:coordinator")
+        };
+        Ok(Self { node, role: role.map(parse).transpose()? })
     }
 }
 
@@ -92,9 +102,9 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
     let needs_copy = args.out != asked && Path::new("coordinator_cert.pem").exists();
     refuse_second_ca(&args)?;
     let request = GenerateRequest {
+        nodes: args.nodes.iter().map(|spec| (spec.node.clone(), spec.role_in(&args.out))).collect(),
         out: args.out,
         cluster_id: args.cluster_id,
-        nodes: args.nodes.into_iter().map(|spec| (spec.node, spec.role)).collect(),
         sans: reached_at(args.sans, endpoint),
         days: args.days,
         self_signed: args.self_signed,
@@ -111,6 +121,7 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
         }
     }
     written(&files, output)?;
+    early_expiry(&files, request.days).inspect(|note| output.note(note));
     let is_new = files.iter().any(|file| file.ends_with("ca_key.pem"));
     if is_new {
         let key = request.out.join("ca_key.pem");
@@ -126,6 +137,9 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
             ));
         }
     }
+    second_ca(&request.out)
+        .filter(|_| !is_new && !request.self_signed)
+        .inspect(|warning| output.note(warning));
     if !request.self_signed
         && let Some(context) = context(&request, endpoint, is_new)
     {
@@ -165,7 +179,8 @@ fn has_only_coordinator(directory: &Path) -> bool {
 
 /// Without flags, adds to the CA and the certificate that a coordinator has made at its first start.
 fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
-    let has_default_nodes = args.nodes.iter().map(|it| format!("{}:{}", it.node, it.role)).eq(DEFAULT_NODES);
+    let has_default_nodes =
+        args.nodes.iter().map(|it| format!("{}:{}", it.node, it.role_in(&args.out))).eq(DEFAULT_NODES);
     if !has_default_nodes || args.self_signed || args.cluster_id.is_some() {
         return;
     }
@@ -174,7 +189,7 @@ fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
         args.out = ".".into();
     }
     if has_only_coordinator(&args.out) && !args.force && args.sans.is_empty() {
-        args.nodes.retain(|it| it.role == Role::Worker);
+        args.nodes.retain(|it| it.role_in(&args.out) == Role::Worker);
     }
 }
 
@@ -197,8 +212,9 @@ fn copy_worker(to: &Path, force: bool) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Workers alone are meant for an existing cluster, which would refuse those of a new CA.
 fn refuse_second_ca(args: &GenerateArgs) -> Result<(), Failure> {
-    let adds_workers =
-        !args.self_signed && args.cluster_id.is_none() && args.nodes.iter().all(|it| it.role == Role::Worker);
+    let adds_workers = !args.self_signed
+        && args.cluster_id.is_none()
+        && args.nodes.iter().all(|it| it.role_in(&args.out) == Role::Worker);
     let Some(directory) = ca_elsewhere(&args.out).filter(|_| adds_workers) else { return Ok(()) };
     Err(Failure::usage(format!(
         "this would create a second CA beside {directory}/ca_key.pem; nothing was written"
@@ -267,10 +283,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_a_worker_unless_it_says_otherwise() {
+    fn a_node_has_a_role_only_if_one_is_given() {
         let read = |text: &str| text.parse::<NodeRole>().map(|spec| (spec.node.to_string(), spec.role));
-        assert_eq!(read("api-1"), Ok(("api-1".to_owned(), Role::Worker)));
-        assert_eq!(read("c:coordinator"), Ok(("c".to_owned(), Role::Coordinator)));
+        assert_eq!(read("api-1"), Ok(("api-1".to_owned(), None)));
+        assert_eq!(read("c:coordinator"), Ok(("c".to_owned(), Some(Role::Coordinator))));
         assert!(read("a:admin").is_err_and(|why| why.contains("coordinator or worker")));
         assert!(read("A").is_err_and(|why| why.contains("lower-case")));
     }

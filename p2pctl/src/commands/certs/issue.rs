@@ -1,8 +1,11 @@
 //! `p2pctl certs issue`
 
-use super::generate::{failure, written};
+use super::{
+    existing::{early_expiry, role_of_node, second_ca},
+    generate::{failure, written},
+};
 use crate::{
-    error::{Exit, Outcome},
+    error::{Exit, Failure, Outcome},
     output::Output,
 };
 use clap::Args;
@@ -37,9 +40,15 @@ pub(crate) struct IssueArgs {
 /// Runs the verb.
 pub(crate) fn run(args: IssueArgs, output: &Output) -> Outcome {
     let out = super::generate::ca_elsewhere(&args.out).map_or(args.out, PathBuf::from);
+    if let Some(role) = role_of_node(&out, &args.admin) {
+        let message = format!("{}_cert.pem is the certificate of a {role}; nothing was written", args.admin);
+        return Err(Failure::other(message).hint("Give the admin another name"));
+    }
     let request = AdminRequest { out, name: args.admin, days: args.days, force: args.force };
     let files = issue_admin(&request, UnixTime::now()).map_err(failure)?;
     written(&files, output)?;
-    output.note(&format!("The certificate expires in {}d; --days sets that.", request.days));
+    let as_requested = || format!("The certificate expires in {}d; --days sets that.", request.days);
+    output.note(&early_expiry(&files, request.days).unwrap_or_else(as_requested));
+    second_ca(&request.out).inspect(|warning| output.note(warning));
     Ok(Exit::Success)
 }

@@ -1,5 +1,6 @@
 //! `p2pctl certs`: certificates as files. Only `revoke` connects to a node.
 
+mod existing;
 pub(crate) mod generate;
 pub(crate) mod inspect;
 pub(crate) mod issue;
