@@ -18,7 +18,7 @@ const ACL: &str = "system.posix_acl_access";
 /// Linux's limit for an extended attribute.
 const ACL_MAX: usize = 64 * 1024;
 
-/// Reads a certificate or key as UTF-8, up to the size that nodes accept.
+/// Reads a certificate, a key or the contexts as UTF-8, up to the size that nodes accept.
 pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_FILE_LEN + 1).read_to_end(&mut bytes)?;
@@ -57,7 +57,10 @@ pub(crate) fn replace(target: &Path, text: &str, like: Option<&Metadata>) -> io:
     if fs::metadata(target).is_ok_and(|there| !there.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
     }
-    write(target, text, 0o600, like, |temporary| fs::rename(temporary, target))
+    write(target, text, 0o600, like, |temporary| fs::rename(temporary, target)).map_err(|error| {
+        let why = "it is bind-mounted, so it cannot be replaced; mount its directory instead, or change it with an editor";
+        if error.kind() == io::ErrorKind::ResourceBusy { io::Error::new(error.kind(), why) } else { error }
+    })
 }
 
 /// Replaces the content of a file, and keeps who may use it. That is atomic unless this user may write only the file itself, or

@@ -2,7 +2,7 @@
 
 use super::{
     error::{ConfigError, ConfigErrors, Origin, Problem},
-    sources::{Entries, MAX_TEXT_LEN, parse},
+    sources::{Entries, MAX_TEXT_LEN, argument, parse},
 };
 use serde_yaml::Value;
 
@@ -45,6 +45,12 @@ pub fn value(text: &str, origin_name: &str) -> Result<Value, ConfigErrors> {
         return Ok(Value::Null);
     }
     within_limit(text).and_then(|()| parse(text)).map_err(|(_, problem)| errors(origin_name, 0, problem))
+}
+
+/// [`value`] as `--set` reads it for `key`.
+#[doc(hidden)]
+pub fn value_for(key: &str, text: &str) -> Result<Value, ConfigErrors> {
+    within_limit(text).and_then(|()| argument(key, text)).map_err(|(_, problem)| errors(key, 0, problem))
 }
 
 fn within_limit(text: &str) -> Result<(), (u64, Problem)> {

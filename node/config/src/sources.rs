@@ -6,14 +6,14 @@
 use super::{
     ENV_PREFIX, GivenBy, Listener, drop_in,
     error::{ConfigError, Origin, Problem, one_line},
-    keys::KEYS,
+    keys::{KEYS, accepts},
     lines::Lines,
     setting::Setting as _,
 };
 use p2p_core::suggest::nearest;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{
-    DuplicateKeyPolicy, MergeKeyPolicy, MessageFormatter, Options, Spanned, UserMessageFormatter,
+    DuplicateKeyPolicy, Error, MergeKeyPolicy, MessageFormatter, Options, Spanned, UserMessageFormatter,
 };
 use serde_yaml::Value;
 use std::{
@@ -23,6 +23,11 @@ use std::{
 
 /// Maximum size of a file, and of a value in the environment or `--set`, in bytes.
 pub(super) const MAX_TEXT_LEN: u64 = 1024 * 1024;
+
+/// The most aliases in a file, and the most anchors: several for each service.
+const ALIASES_MAX: usize = 8 * super::service::MAX_SERVICES;
+const VALUES_MAX: usize = 20_000;
+const DEPTH_MAX: usize = 16;
 
 /// A value given to a key by one source.
 pub(super) struct SourceValue {
@@ -233,14 +238,7 @@ impl Sources {
         if text.len() as u64 > MAX_TEXT_LEN {
             return self.refuse(origin, key, Problem::TooLarge { limit: MAX_TEXT_LEN });
         }
-        if text.trim().is_empty() {
-            return self.add(origin, key, Value::Null, Lines::default());
-        }
-        // As YAML, `::` is a mapping.
-        if text.parse::<Ipv6Addr>().is_ok() {
-            return self.add(origin, key, text.into(), Lines::default());
-        }
-        match parse::<Value>(text) {
+        match argument(&key, text) {
             Ok(value) => self.add(origin, key, value, Lines::default()),
             Err((_, problem)) => self.refuse(origin, key, problem),
         }
@@ -279,6 +277,19 @@ impl Sources {
         self.file_is_readable = false;
         self.errors.push(ConfigError { origin: self.line(line), key: None, problem });
     }
+}
+
+/// The value of `key` in an argument or a variable. It is YAML, unless that would misread a text such as `::` or `01`.
+pub(super) fn argument(key: &str, text: &str) -> Result<Value, (u64, Problem)> {
+    let as_text = Value::from(text.trim());
+    if text.trim().is_empty() {
+        return Ok(Value::Null);
+    } else if text.parse::<Ipv6Addr>().is_ok() {
+        return Ok(as_text);
+    }
+    let value: Value = parse(text)?;
+    let is_text = value.is_number() && !accepts(key, &value) && accepts(key, &as_text);
+    Ok(if is_text { as_text } else { value })
 }
 
 fn names() -> impl Iterator<Item = &'static str> {
@@ -320,23 +331,33 @@ fn options() -> Options {
     options.merge_keys = MergeKeyPolicy::Merge;
     options.emit_comments = false;
     options.with_snippet = false;
-    options.alias_limits.max_total_replayed_events = 10_000;
+    options.alias_limits.max_total_replayed_events = 2 * VALUES_MAX;
     options.budget = serde_saphyr::budget! {
-        max_depth: 16,
+        max_depth: DEPTH_MAX,
         // With 2, a second document gets an error of its own instead of one about the budget.
         max_documents: 2,
-        max_nodes: 20_000,
+        max_nodes: VALUES_MAX,
         max_events: 50_000,
-        max_anchors: 64,
-        max_aliases: 64,
+        max_anchors: ALIASES_MAX,
+        max_aliases: ALIASES_MAX,
+        enforce_alias_anchor_ratio: false,
     };
     options
+}
+
+fn exceeds_budget(error: &Error) -> bool {
+    matches!(error, Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. })
+        || matches!(error, Error::AliasError { error, .. } if exceeds_budget(error))
 }
 
 /// Parses one YAML document. An error comes with its line, or 0 if that is unknown.
 pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64, Problem)> {
     serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
         let line = error.location().map_or(0, |location| location.line());
+        if exceeds_budget(error.without_snippet()) {
+            let limits = format!("{ALIASES_MAX} aliases, {VALUES_MAX} values with those that aliases repeat, and {DEPTH_MAX} levels");
+            return (line, Problem::Syntax(format!("it is too complex; a file may have {limits}")));
+        }
         let message = UserMessageFormatter.format_message(error.without_snippet());
         let at = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
         let value = at.and_then(|at| at.split_whitespace().nth(1)).filter(|value| value.ends_with("::"));

@@ -35,6 +35,11 @@ macro_rules! settings {
             takes_effect: $crate::table::settings!(@when $when),
         } ),+];
 
+        /// Whether `value` has the type of `key`.
+        pub(super) fn accepts(key: &str, value: &serde_yaml::Value) -> bool {
+            $( (key == stringify!($name) && <$type as $crate::setting::Setting>::read(value).is_ok()) )||+
+        }
+
         impl Config {
             /// The keys whose values differ from those in `other`, in the order of the table.
             pub fn differences(&self, other: &Self) -> Vec<&'static $crate::Key> {

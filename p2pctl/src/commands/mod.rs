@@ -34,6 +34,9 @@ use std::{convert::Infallible, future::Future, pin::Pin, process::ExitCode};
 
 /// Runs the verb that the command line names.
 pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
+    if cli.command.connects() || matches!(cli.command, Command::Context(_)) {
+        crate::context::Contexts::load().unwrap_or_default().warn_of_unknown_keys(output);
+    }
     if cli.command.connects()
         && let Err(failure) = crate::context::complete(&mut cli.global, cli.command.shows_token())
         && !matches!(&cli.command, Command::Policy(command) if command.works_offline())

@@ -7,15 +7,14 @@ use serde::{Deserialize, Serialize};
 use serde_yaml::Value;
 use std::{
     collections::BTreeMap,
-    fs::{self, DirBuilder, File},
-    io::{self, Read as _},
+    fs::{self, DirBuilder},
+    io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::{Path, PathBuf},
 };
 
-/// The most bytes read from the file.
-const MAX_LEN: u64 = 1024 * 1024;
-const HEADER: &str = "# Contexts of p2pctl; select one with `p2pctl context use NAME`.\n";
+const HEADER: &str =
+    "# Contexts of p2pctl; select one with `p2pctl context use NAME`. A change keeps no comments.\n";
 
 /// All contexts of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,20 +63,32 @@ impl Contexts {
     }
 
     fn read(path: PathBuf) -> Result<Self, Failure> {
-        let mut text = String::new();
-        match File::open(&path)
-            .and_then(|file| p2p_node::config::text::reader(file).take(MAX_LEN).read_to_string(&mut text))
-        {
+        let text = match files::read_pem(&path) {
             Err(error) if is_nowhere(&path, &error) => return Ok(Self { path, ..Self::default() }),
             Err(error) => return Err(Failure::usage(format!("cannot read {}: {error}", path.display()))),
-            Ok(_) => {}
-        }
+            Ok(text) => text,
+        };
         // A file with nothing but comments is null.
-        let read = serde_yaml::from_str::<Option<Self>>(&text).map_err(|error| {
+        let read = serde_yaml::from_slice::<Option<Self>>(&text).map_err(|error| {
             Failure::usage(format!("{} holds no contexts: {error}", path.display()))
                 .hint("Fix the file, or delete it to start over")
         })?;
         Ok(Self { path, ..read.unwrap_or_default() })
+    }
+
+    /// Warns of keys that have no effect. They stay in the file, since a later release may have written them.
+    pub(crate) fn warn_of_unknown_keys(&self, output: &Output) {
+        for key in self.other.keys().chain(self.contexts.iter().flat_map(|context| context.other.keys())) {
+            let known = nearest(key, ["current", "contexts", "name", "endpoint", "ca", "cert", "key"]);
+            let guess = known
+                .filter(|known| known != key)
+                .map(|known| format!("; did you mean {known}?"))
+                .unwrap_or_default();
+            output.note(&format!(
+                "warning: {}: the unknown key {key:?} is ignored{guess}",
+                self.path.display()
+            ));
+        }
     }
 
     /// Writes the file. The caller has to lock it before reading it, so that no change is lost.

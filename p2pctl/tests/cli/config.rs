@@ -85,8 +85,8 @@ fn what_the_node_would_refuse_is_refused_in_the_same_words() {
         &[
             "config set port 70000 --file node.yaml",
             "config set port 70000 --file node.yaml -o json",
-            "config set zone 5 --file node.yaml",
-            "config set zone '\"5\"' --file node.yaml --dry-run",
+            "config set zone true --file node.yaml",
+            "config set zone 5 --file node.yaml --dry-run",
             "config set gossip_interval_max 3 --file node.yaml",
             "config set access '[{methods: [shop.*]}]' --file node.yaml",
             "config set port '[' --file node.yaml",

@@ -193,3 +193,22 @@ fn files_and_aliases_have_a_budget() {
         assert_eq!(shown.lines().count(), 1);
     }
 }
+
+#[test]
+fn every_service_may_use_aliases() {
+    let service = |n| format!("- {{name: s{n}, upstream: 'tcp://h:1', labels: {{a: *z, b: *z}}}}\n");
+    let file =
+        |services| format!("zone: &z eu\nservices:\n{}", (0..services).map(service).collect::<String>());
+    yaml(&file(128)).unwrap();
+    assert!(yaml(&file(513)).unwrap_err().to_string().contains("a file may have 1024 aliases"));
+}
+
+#[test]
+fn an_argument_is_text_where_its_key_takes_no_number() {
+    for (key, text) in
+        [("bind_address", "::"), ("zone", "01"), ("zone", "1.10"), ("zone", "1e3"), ("node_id", "7")]
+    {
+        assert_eq!(crate::raw::value_for(key, text).unwrap(), text);
+    }
+    assert_eq!(crate::raw::value_for("port", "9001").unwrap(), 9001);
+}

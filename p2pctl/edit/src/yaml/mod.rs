@@ -7,9 +7,11 @@
 //! |---|---|
 //! | `layout` | the position of each entry in the text |
 //! | `splice` `parts` | changes to an entry; changes within a list or mapping that keep its comments |
+//! | `comments` | the check that none is lost |
 //! | `rewrite` | changes to a document with aliases, which lose no comment |
 //! | [`render`] | values as YAML text |
 
+mod comments;
 mod layout;
 mod parts;
 pub mod render;
@@ -33,7 +35,8 @@ pub enum EditError {
     /// The text uses YAML syntax that is not supported here.
     #[error("uses YAML syntax that cannot be edited here; change it by hand")]
     Form,
-    /// The node could not read the file.
+    /// The node could not read the file, or the edit would lose a comment.
+    // Both share a variant, because released programs match this enum exhaustively.
     #[error("{0}")]
     Unreadable(String),
     /// The key occurs more than once.
@@ -66,14 +69,20 @@ pub fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splic
     }
     let layout = Layout::of(text)?;
     let found = layout.entry(key);
+    let line = |at: usize| text[..at].matches('\n').count() + 1;
     if let Some((_, entry)) = found
         && let Some(alias) = layout.needed_by(entry)
     {
-        return Err(EditError::Anchored { line: text[..alias].matches('\n').count() + 1 });
+        return Err(EditError::Anchored { line: line(alias) });
     }
+    let masked = layout.mask_aliases(text);
+    let removed = found
+        .zip(current.zip(value))
+        .map(|((_, entry), (old, new))| comments::removed(&masked, entry, old, new));
     let ways = match (found, value) {
         (Some((_, entry)), Some(value)) => {
-            let within = current.and_then(|current| parts::edit(text, entry, current, value));
+            let within = current
+                .and_then(|current| parts::joined(text, parts::splices(&masked, entry, current, value)?));
             within.into_iter().chain([replace(text, layout.root, entry, value)]).collect()
         }
         (Some((index, entry)), None) => remove(text, &layout, index, entry).into_iter().collect(),
@@ -82,7 +91,14 @@ pub fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splic
     };
     let intended = intended(before, key, value);
     let holds = |way: &Splice| entries(&way.apply(text)).is_ok_and(|after| sorted(after) == intended);
-    ways.into_iter().find(holds).map(Some).ok_or(EditError::Form)
+    let way = ways.into_iter().find(holds).ok_or(EditError::Form)?;
+    match removed.and_then(|removed| comments::first_lost(text, &removed, &way.apply(text))) {
+        Some(at) => Err(EditError::Unreadable(format!(
+            "{key} cannot be changed like this without losing the comment on line {}; change it by hand. Nothing was written",
+            line(at)
+        ))),
+        None => Ok(Some(way)),
+    }
 }
 
 type Entries = Vec<(String, Value)>;

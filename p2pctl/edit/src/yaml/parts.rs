@@ -15,16 +15,12 @@ const PAIRS_MAX: usize = 1_000_000;
 /// A part of a value: its key, if in a mapping, and its value.
 type Part<'a> = (Option<&'a Value>, &'a Value);
 
-/// The edit that changes the value of `entry` from `old` to `new`; none if it cannot be made part by part.
-pub(super) fn edit(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Splice> {
-    joined(text, splices(text, entry, old, new)?)
-}
-
 /// One splice for each part that differs, in order.
 pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Splice>> {
     let layout = Layout::of_value(text, entry).ok()?;
     let same_kind = old.is_sequence() == new.is_sequence();
-    let (old, new) = (parts(old)?, parts(new)?);
+    let old = parts(old)?;
+    let new = in_written_order(&old, parts(new)?);
     if !same_kind || new.is_empty() || old.len() != layout.entries.len() {
         return None;
     }
@@ -54,9 +50,18 @@ pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Op
     splices.is_sorted_by(|one, next| one.range.end <= next.range.start).then_some(splices)
 }
 
-fn parts(value: &Value) -> Option<Vec<Part<'_>>> {
+pub(super) fn parts(value: &Value) -> Option<Vec<Part<'_>>> {
     let items = value.as_sequence().map(|items| items.iter().map(|item| (None, item)).collect());
     items.or_else(|| Some(value.as_mapping()?.iter().map(|(name, value)| (Some(name), value)).collect()))
+}
+
+/// Puts the `new` fields that exist already into their `old` order, which means nothing to a reader of YAML.
+fn in_written_order<'a>(old: &[Part<'_>], new: Vec<Part<'a>>) -> Vec<Part<'a>> {
+    let position = |part: &Part<'_>| part.0.and_then(|_| old.iter().position(|it| it.0 == part.0));
+    let mut existing: Vec<_> = new.iter().copied().filter(|part| position(part).is_some()).collect();
+    existing.sort_by_cached_key(position);
+    let mut existing = existing.into_iter();
+    new.into_iter().map(|part| position(&part).and_then(|_| existing.next()).unwrap_or(part)).collect()
 }
 
 /// Matches old parts to new ones: their longest common subsequence. Fields are equal if their names are, items if their values
@@ -70,7 +75,7 @@ fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<(usize, usize)> {
     (0..head).zip(0..).chain(middle).chain((old.len() - tail..old.len()).zip(new.len() - tail..)).collect()
 }
 
-fn same(one: Part<'_>, other: Part<'_>) -> bool {
+pub(super) fn same(one: Part<'_>, other: Part<'_>) -> bool {
     one.0.map_or_else(|| one.1 == other.1, |name| Some(name) == other.0)
 }
 
@@ -146,7 +151,7 @@ fn insert(text: &str, layout: &Layout, index: usize, new: &[Part<'_>]) -> Option
 }
 
 /// The start of the comment lines directly above `line`, which belong to what is there.
-fn above_comments(text: &str, mut line: usize) -> usize {
+pub(super) fn above_comments(text: &str, mut line: usize) -> usize {
     while let Some(end) = line.checked_sub(1) {
         let above = line_start(text, end);
         if !text[above..end].trim_start().starts_with('#') {

@@ -114,6 +114,14 @@ pub(super) fn remove(text: &str, layout: &Layout, index: usize, entry: &Entry) -
     }
     let spaces = |c: char| c == ' ' || c == '\t';
     let behind = text[end..].trim_start_matches(spaces);
+    let line = line_start(text, start);
+    // An entry that has its lines and its comma to itself takes them along.
+    if let Some((rest, below)) = behind.strip_prefix(',').and_then(|rest| rest.split_once('\n'))
+        && text[line..start].chars().all(spaces)
+        && rest.trim_start().chars().next().is_none_or(|next| next == '#')
+    {
+        return Some(Splice { range: line..text.len() - below.len(), text: String::new() });
+    }
     let range = match behind.strip_prefix(',') {
         Some(rest) if index + 1 < layout.entries.len() => {
             start..text.len() - rest.trim_start_matches(spaces).len()

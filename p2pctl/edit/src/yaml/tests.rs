@@ -66,6 +66,9 @@ access:\n  - 'a' # one | access | [a, b] => access:\n  - 'a' # one\n  - b
 access: [a, # one\n  b] # c\n | access | [a, d, e] => access: [a, # one\n  d, e] # c\n
 access:\n- methods: [a] # m\n  # who\n  allow: [x] # w\n- methods: [b]\n | access | [{methods: [a], allow: [z]}] => access:\n- methods: [a] # m\n  # who\n  allow: [z] # w\n
 labels:\n  disk: ssd # d\n  team: a # t\n | labels | {disk: ssd, rack: 7, team: b} => labels:\n  disk: ssd # d\n  rack: 7\n  team: b # t\n
+zone: &z a\naccess:\n- {b: *z} # one\n- c\n | access | [{b: a}, c, d] => zone: &z a\naccess:\n- {b: *z} # one\n- c\n- d\n
+access: [\n  a, # one\n  b, # two\n]\n | access | [a] => access: [\n  a, # one\n]\n
+labels:\n  team: a # t\n  disk: ssd # d\n | labels | {disk: ssd, rack: r, team: a} => labels:\n  team: a # t\n  rack: r\n  disk: ssd # d\n
 access: &l\n- a\nport: 1\n | access | [b] => access: &l\n- b\nport: 1\n
 access:\n  - {a: b}\n  -\nport: 1\n | access | => port: 1\n
 labels:\n  disk: ssd\n  team: a # c\nport: 1\n | labels | {disk: hdd} => labels:\n  disk: hdd\nport: 1\n
@@ -77,7 +80,7 @@ access:\n- a\n# zone: x\n- b\n | zone | z => access:\n- a\n# zone: x\n- b\nzone:
 join_token_file: |\n  # zone: x\n  y\n | zone | z => join_token_file: |\n  # zone: x\n  y\nzone: z\n
 zone: "a\n  # zone: x\n  b"\nport: 1 | port | 2 => zone: "a\n  # zone: x\n  b"\nport: 2
 ? zone\n: a # c\n | zone | b => ? zone\n: b # c\n
-zone: | # c\n  a\n\n  b\nport: 1\n | zone | c => zone: c\nport: 1\n
+zone: |\n  a\n\n  b\nport: 1\n | zone | c => zone: c\nport: 1\n
 zone: |\n\nport: 1\n | zone | c => zone: c\n\nport: 1\n
 labels:\n  a: |\n    x\n\n# c\nport: 1\n | labels | {b: c} => labels:\n  b: c\n\n# c\nport: 1\n
 zone: a#b # c\nport: 1\n | zone | c#d => zone: "c#d" # c\nport: 1\n
@@ -278,6 +281,33 @@ proptest! {
     }
 
     #[test]
+    fn the_comments_of_parts_that_stay_are_kept_or_the_edit_is_refused(
+        [is_flow, is_mapping, is_nested, has_alias, has_last_comma] in any::<[bool; 5]>(),
+        order in prop::sample::subsequence(Vec::from_iter(0..7), 1..7).prop_shuffle(),
+    ) {
+        let part = |n, zone| format!("{}{{n: {n}, z: {zone}}}", if is_mapping { format!("k{n}: ") } else { String::new() });
+        let (open, close) = if is_mapping { ("{", "}") } else { ("[", "]") };
+        let mut text = format!("zone: &z eu\nlabels:{} {}\n", ["", "\n  in:"][is_nested as usize], ["", open][is_flow as usize]);
+        for n in 0..5 {
+            let dash = if is_flow || is_mapping { "" } else { "- " };
+            let comma = if is_flow && (n < 4 || has_last_comma) { "," } else { "" };
+            text += &format!("    # above {n}\n    {dash}{}{comma} # behind {n}\n", part(n, ["eu", "*z"][has_alias as usize]));
+        }
+        text += &format!("    {}\n", ["", close][is_flow as usize]);
+        let new = format!("{open}{}{close}", order.iter().map(|n| part(*n, "eu")).collect::<Vec<_>>().join(", "));
+        match edited(&text, "labels", &if is_nested { format!("{{in: {new}}}") } else { new }) {
+            Ok(after) => for n in order.iter().filter(|n| **n < 5) {
+                let is_kept = after.contains(&format!("# above {n}")) && after.contains(&format!("# behind {n}"));
+                prop_assert!(is_kept, "{after}");
+            },
+            Err(error) if error.to_string().contains("losing the comment") => {
+                prop_assert!(is_flow || !(is_mapping || order.is_sorted()));
+            }
+            Err(error) => prop_assert!(false, "{error}"),
+        }
+    }
+
+    #[test]
     fn of_a_list_only_the_items_change_that_do_and_every_comment_above_one_stays(
         items in prop::collection::vec((prop::option::of("# [ -~]{0,12}"), "[ -~]{0,12}", 0..4), 1..8),
         indent in 0..3_usize,
@@ -319,5 +349,15 @@ proptest! {
         }
         let behind = format!("{end}# after{end}zone: a{end}");
         prop_assert!(after.ends_with(&behind), "{after}");
+    }
+}
+
+#[test]
+fn an_edit_is_refused_if_it_would_lose_the_comment_behind_its_key() {
+    for (text, new) in [("zone: >- # why\n  a\n", "b"), ("zone: [ # why\n  a\n]\n", "[]")] {
+        assert!(
+            edited(text, "zone", new).unwrap_err().to_string().contains("the comment on line 1"),
+            "{text}"
+        );
     }
 }

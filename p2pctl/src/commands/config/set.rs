@@ -118,7 +118,7 @@ pub(super) async fn run(args: &SetArgs, session: &Session<'_>, output: &Output) 
 
 fn parse(name: &str, yaml: &str, file: &FileOption) -> Result<Edit<'static>, Failure> {
     let key = key(name)?;
-    let value = raw::value(yaml, key.name).map_err(|errors| Failure::usage(errors.to_string()))?;
+    let value = raw::value_for(key.name, yaml).map_err(|errors| Failure::usage(errors.to_string()))?;
     if let Some(comment) = comment(yaml) {
         let message = format!("{}: `#{comment}` is a comment in YAML and would be lost", key.name);
         let text = render::line(&Value::from(yaml), Quotes::Double);
