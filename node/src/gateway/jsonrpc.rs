@@ -38,6 +38,9 @@ const INTERNAL_ERROR: i64 = -32603;
 /// Start of the range that the specification reserves for servers; the gRPC code is subtracted from it.
 const SERVER_ERROR: i64 = -32000;
 
+/// The names that JSON-RPC over HTTP has for JSON.
+pub(super) const MEDIA_TYPES: [&str; 3] = [super::JSON, "application/json-rpc", "application/jsonrequest"];
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with jsonrpc, method, params and id")]
 struct Call<'a> {
@@ -72,7 +75,7 @@ pub(super) async fn answer_request(
     let media_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     // Strict, because a web page can make a browser post simpler media types without a CORS preflight.
     let media_type = media_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
-    if !media_type.eq_ignore_ascii_case("application/json") {
+    if !MEDIA_TYPES.iter().any(|known| media_type.eq_ignore_ascii_case(known)) {
         return Err(Fault::new(Reason::UnsupportedMediaType, "/rpc requires Content-Type: application/json"));
     }
     let mut codings = request.headers().get_all(header::CONTENT_ENCODING).iter();
@@ -219,6 +222,11 @@ impl Batch<'_> {
         let route = RouteSettings::of(router, &method);
         let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &route, self.headers);
         let params = call.params.map_or("{}", RawValue::get);
+        // Libraries send an empty list for no arguments. For a `google.protobuf.ListValue`, that is a message already.
+        let means_none = serde_json::from_str::<[(); 0]>(params).is_ok()
+            && !(router.auth().allows(self.caller, method.access, path.as_str())
+                && router.json_method(&method).await.is_ok_and(|codec| codec.encode(params).is_ok()));
+        let params = if means_none { "{}" } else { params };
         let inherited = &Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers));
         let (caller, limit) = (self.caller, self.limit);
         let node = self.target_node().map_err(|fault| from_fault(&fault))?;

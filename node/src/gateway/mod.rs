@@ -143,7 +143,8 @@ impl Gateway {
             return Ok(options(endpoint.allow()));
         }
         let media = endpoint.media();
-        if media.iter().all(|media| accept::quality(request.headers(), media) == 0.0) {
+        let names: &[&str] = if endpoint == Endpoint::Rpc { &jsonrpc::MEDIA_TYPES } else { media };
+        if names.iter().all(|media| accept::quality(request.headers(), media) == 0.0) {
             let text = format!(
                 "{} answers with {}, which your Accept excludes",
                 endpoint.path(),

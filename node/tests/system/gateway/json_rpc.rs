@@ -114,3 +114,22 @@ async fn json_rpc_keeps_ids_and_the_target_node_and_runs_no_array() {
     let named = json_of(request.header("p2p-target-node", "c1").body(echo("1")).send().await.unwrap()).await;
     assert_eq!(named["result"]["nodeId"], "c1", "{named}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_rpc_serves_what_stock_libraries_send() {
+    let cluster = Cluster::start().await;
+    let admin = &cluster.admin(&cluster.w1).await;
+    let send = async |media: &str| {
+        let request = admin.http(true).post(admin.url("/rpc")).header("content-type", media);
+        let body = r#"{"jsonrpc":"2.0","id":1,"method":"p2p.v1.SystemService/Echo","params":[ ]}"#;
+        request.header("accept", "application/json-rpc").body(body).send().await.unwrap()
+    };
+    for media in ["application/json-rpc", "application/jsonrequest; charset=utf-8"] {
+        assert_eq!(json_of(send(media).await).await["result"]["nodeId"], "w1");
+    }
+    for media in
+        ["text/plain; application/json-rpc", "application/x-www-form-urlencoded", "multipart/form-data"]
+    {
+        assert_eq!(send(media).await.status(), 415);
+    }
+}
