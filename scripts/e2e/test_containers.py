@@ -201,6 +201,15 @@ def test_each_project_is_its_own_workload_whatever_its_subnet(site):
 
 
 @pytest.mark.namespaces
+def test_a_rule_against_ipv6_locks_out_no_ipv4_container(site):
+    site().allow("shop", "--interface=br-shop")
+    network("br-shop", 18)
+    for kind in "prohibit", "blackhole":
+        run("ip", "-6", "rule", "add", kind)
+        assert reach("br-shop") == as_workload("shop")
+
+
+@pytest.mark.namespaces
 def test_a_stranger_is_reset_even_with_a_token_and_an_open_rule(site):
     site = site([*LISTENERS, {"listen": "172.18.0.1:15433", "service": "db"}])
     site.allow("all", "--interface=br-*")

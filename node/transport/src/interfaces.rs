@@ -1,6 +1,7 @@
 //! Asks the kernel about this host's interfaces and routes (see rtnetlink(7)).
 
 use p2p_core::lan::Distance;
+use rustix::io::Errno;
 use std::{
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -103,6 +104,9 @@ impl Interface {
         for to in NOWHERE {
             match find_route(to, RTM_F_FIB_MATCH, &attribute(RTA_OIF, &self.0.to_ne_bytes())) {
                 Ok(_) => return Ok(true),
+                // These are the responses of a rule or route of type `prohibit`, and of one of type `blackhole`.
+                Err(error)
+                    if [Errno::ACCESS, Errno::INVAL].map(Some).contains(&Errno::from_io_error(&error)) => {}
                 // A kernel may lack IPv6.
                 Err(error)
                     if is_unreachable(&error) || (to.is_ipv6() && error.kind() == ErrorKind::Unsupported) => {

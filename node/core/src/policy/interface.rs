@@ -5,7 +5,9 @@ use std::{fmt, str::FromStr};
 /// The longest name of an interface in Linux.
 const NAME_MAX: usize = 15;
 /// The bridges of the default networks of Docker and Podman.
-const DEFAULT_BRIDGES: [&str; 2] = ["docker0", "podman0"];
+const DEFAULT_BRIDGES: [&str; 4] = ["docker0", "docker_gwbridge", "podman0", "cni-podman0"];
+/// Podman names a bridge by one of these and the lowest free number.
+const NUMBERED_BRIDGES: [&str; 2] = ["podman", "cni-podman"];
 
 /// Why a text is no [`InterfaceGlob`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -34,6 +36,9 @@ impl InterfaceGlob {
         let is_id = |id: &str| id.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
         let matches_generated =
             |start: &str| "br-".starts_with(start) || start.strip_prefix("br-").is_some_and(is_id);
+        let is_numbered = |prefix: &str| {
+            self.0.trim_end_matches('*').strip_prefix(prefix).is_some_and(|it| it.parse::<u32>().is_ok())
+        };
         if self.0.strip_prefix("br-").is_some_and(|id| id.len() == 12 && is_id(id)) {
             Some(
                 "Docker makes up this name anew at each `compose up`; name the bridge with the network's option \
@@ -46,6 +51,11 @@ impl InterfaceGlob {
         } else if DEFAULT_BRIDGES.iter().any(|name| self.matches(name)) {
             Some(
                 "all containers without a network of their own share this bridge; give the project a network with a named bridge",
+            )
+        } else if NUMBERED_BRIDGES.into_iter().any(is_numbered) {
+            Some(
+                "Podman gives this name to the next new network once it is free; name the bridge with `podman network create \
+                 --interface-name`",
             )
         } else {
             None
@@ -88,10 +98,22 @@ mod tests {
     #[test]
     fn only_names_that_other_projects_may_get_are_objected_to() {
         let objection = |text: &str| text.parse::<InterfaceGlob>().unwrap().objection();
-        for shared in ["br-0123456789ab", "br-db*", "br-*", "b*", "docker0", "podman*"] {
+        for shared in [
+            "br-0123456789ab",
+            "br-db*",
+            "br-*",
+            "b*",
+            "docker0",
+            "podman*",
+            "podman1",
+            "podman2*",
+            "cni-podman0",
+            "cni-podman12",
+            "docker_gwbridge",
+        ] {
             assert!(objection(shared).is_some(), "{shared}");
         }
-        for own in ["br-db", "br-db-*", "br-shop*", "podman1"] {
+        for own in ["br-db", "br-db-*", "br-shop*", "podman-shop"] {
             assert_eq!(objection(own), None, "{own}");
         }
     }
