@@ -202,7 +202,8 @@ def test_each_project_is_its_own_workload_whatever_its_subnet(site):
 
 @pytest.mark.namespaces
 def test_a_rule_against_ipv6_locks_out_no_ipv4_container(site):
-    site().allow("shop", "--interface=br-shop")
+    site = site()
+    site.allow("shop", "--interface=br-shop")
     network("br-shop", 18)
     for kind in "prohibit", "blackhole":
         run("ip", "-6", "rule", "add", kind)
@@ -378,7 +379,9 @@ def test_the_first_interface_waits_for_members_that_could_not_read_it(site, node
     assert refusal().endswith("evict them: old")
     old.stop()
     wait_for(lambda: site.coordinator.states()["old"] == "left", "it has stopped")
-    assert refusal().endswith("evict them: old")
+    assert refusal().endswith("evict them: old") and "cluster forget" in refusal()
+    site.cluster.p2pctl("cluster", "forget", "old")
+    site.allow("shop", "--interface=br-shop")
 
 
 @pytest.mark.namespaces

@@ -169,6 +169,32 @@ def test_the_name_of_a_worker_that_has_left_is_free_after_a_restart(new_cluster)
     await_alive([*nodes, join(cluster, "two", token)])
 
 
+@pytest.mark.parametrize(("admitted", "settings"), [("web-1", {}), ("web-*", {"ephemeral": False})])
+def test_a_pattern_takes_the_name_of_a_permanent_worker_only_once_it_is_retired(new_cluster, admitted, settings):
+    cluster = new_cluster("c")
+    first = cluster.start("c")
+    wait_for(first.ready, "a start", pause=0.2)
+    own, group = (cluster.p2pctl("cluster", "join-token", "create", f"--node={it}") for it in (admitted, "web-*"))
+    worker = join(cluster, "one", own, **settings)
+    await_alive([first, worker])
+    worker.stop()
+    wait_for(lambda: saved("c") == {"web-1": True}, "the stop is on disk")
+    assert "keeps_name" in Path("c/gossip_state.json").read_text()
+    with pytest.raises(Trouble, match="its holder is permanent"):
+        join(cluster, "two", group)
+    cluster.p2pctl("cluster", "forget", "web-1")
+    await_alive([first, join(cluster, "two", group)])
+    assert cluster.p2pctl("cluster", "nodes", "-owide").endswith(" yes")
+
+
+def test_a_pattern_takes_the_name_of_a_stopped_worker_of_unknown_origin(new_cluster):
+    cluster = new_cluster("c", "web-1")
+    first, worker = nodes = list(map(cluster.start, ["c", "web-1"]))
+    await_alive(nodes)
+    worker.stop()
+    await_alive([first, join(cluster, "two", cluster.p2pctl("cluster", "join-token", "create", "--node=web-*"))])
+
+
 def assert_list_after_rollback(new_cluster, old, expected):
     cluster = new_cluster("c", "stopped", "crashed")
     first, stopped, crashed = nodes = list(map(cluster.start, ["c", "stopped", "crashed"]))

@@ -9,7 +9,9 @@ use std::{
 };
 
 /// The marks of a join, each with whether it has made the node ephemeral. A node without one is permanent.
-const JOINED: [(&str, Option<bool>); 2] = [("joined_ephemeral", Some(true)), ("joined_undeclared", None)];
+const JOINED: [(&str, Option<bool>); 3] =
+    [("joined_ephemeral", Some(true)), ("joined_undeclared", None), (PERMANENT, Some(false))];
+const PERMANENT: &str = "joined_permanent";
 /// Asks the node to retire at its next stop.
 const RETIRE: &str = "retire";
 
@@ -18,7 +20,13 @@ pub fn is_ephemeral(directory: &Path) -> Option<bool> {
     JOINED.iter().find(|(name, _)| directory.join(name).exists()).map_or(Some(false), |(_, value)| *value)
 }
 
-/// Durably sets what [`is_ephemeral`] returns. Returns the mark, if that takes one.
+/// Whether the node is known to have joined without a name pattern. Releases before 0.8.0 have not marked that.
+#[doc(hidden)]
+pub fn has_joined_as_permanent(directory: &Path) -> bool {
+    directory.join(PERMANENT).exists()
+}
+
+/// Durably sets what [`is_ephemeral`] returns. Returns the mark.
 ///
 /// # Errors
 ///

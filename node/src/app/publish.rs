@@ -75,6 +75,7 @@ pub(super) struct Publisher {
     relay_enabled: bool,
     /// Whether the node is ephemeral, if it knows.
     pub(super) ephemeral: watch::Sender<Option<bool>>,
+    pub(super) keeps_name: watch::Sender<bool>,
     /// Whether its stop is its retirement.
     pub(super) is_retiring: watch::Sender<bool>,
     /// The node's zone and labels.
@@ -127,6 +128,7 @@ impl Publisher {
             local_address: watch::Sender::default(),
             relay_enabled: config.relay_enabled,
             ephemeral: watch::Sender::default(),
+            keeps_name: watch::Sender::default(),
             is_retiring: watch::Sender::default(),
             spoken_of: (config.zone.clone(), config.labels.clone()).into(),
             policy,
@@ -191,6 +193,7 @@ impl Publisher {
             stopping: departure.is_some(),
             leaving: exits_within.is_some(),
             ephemeral: *self.ephemeral.borrow(),
+            keeps_name: *self.keeps_name.borrow(),
             retired: exits_within.is_some() && *self.is_retiring.borrow(),
             exits_within_ms: exits_within.map_or(0, |it| it.as_millis().try_into().unwrap_or(u32::MAX)),
             detaching: matches!(departure, Some(Departure::Leaving { detaching: true, .. })),

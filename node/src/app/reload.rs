@@ -100,6 +100,7 @@ pub(super) struct LiveParts {
     pub(super) joined_at: Vec<crate::config::SeedAddress>,
     /// Whether its join has made the node ephemeral, if the coordinator could tell.
     pub(super) joined_ephemeral: Option<bool>,
+    pub(super) has_joined_as_permanent: bool,
     pub(super) stack: Arc<Stack>,
     pub(super) server: Arc<Server>,
     pub(super) publisher: Arc<Publisher>,
@@ -321,6 +322,10 @@ impl Live {
         }
         parts.shared.gossip.roll_call().set_absent_after(config.member_absent_after);
         parts.publisher.ephemeral.send_replace(config.ephemeral.or(parts.joined_ephemeral));
+        parts
+            .publisher
+            .keeps_name
+            .send_replace(config.ephemeral.map_or(parts.has_joined_as_permanent, |it| !it));
         parts.shared.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);

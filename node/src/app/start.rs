@@ -444,9 +444,12 @@ impl Host {
             super::address::follow_local_address(self.listening, &publisher);
         }
         let state_directory = config.state_directory.clone();
+        let read_marks =
+            move || (marks::is_ephemeral(&state_directory), marks::has_joined_as_permanent(&state_directory));
+        let (joined_ephemeral, has_joined_as_permanent) = tokio::task::spawn_blocking(read_marks).await?;
         let reloadable = LiveParts {
-            joined_ephemeral: tokio::task::spawn_blocking(move || marks::is_ephemeral(&state_directory))
-                .await?,
+            joined_ephemeral,
+            has_joined_as_permanent,
             shared: shared.clone(),
             joined_at: self.joined_at.clone(),
             stack: stack.clone(),

@@ -66,7 +66,7 @@ fn conflicts(parts: &Parts) -> impl Iterator<Item = Finding> {
 
 /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
 pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
-    let (held, view) = (parts.gossip.policy().borrow().0.clone(), parts.gossip.view().borrow().clone());
+    let held = parts.gossip.policy().borrow().0.clone();
     let mut findings = overruled(parts);
     findings.extend(namespace_clashes(parts).chain(conflicts(parts)));
     let mut report = |what, why, fix: &str| {
@@ -97,13 +97,14 @@ pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
             "`p2pctl policy get --discarded` at this node shows it; merge it, and `p2pctl policy apply FILE`",
         );
     }
+    let view = parts.gossip.roll_call().view_without_retired();
     let old: Vec<_> =
         PolicyKeeper::too_old(&view, state.policy().map_or(FEATURE, |it| it.feature())).take(10).collect();
     if !old.is_empty() {
         report(
             format!("these members are too old to enforce the policy: {}", old.join(", ")),
             "they serve by their own rules if they know no policy at all, and otherwise refuse all calls",
-            "upgrade them, or `p2pctl cluster evict NODE`",
+            "upgrade them; `p2pctl cluster forget NODE` if one is gone for good; or `p2pctl cluster evict NODE`",
         );
     }
     findings

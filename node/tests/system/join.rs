@@ -199,7 +199,7 @@ async fn a_pattern_reuses_the_name_of_a_worker_that_left_but_not_of_a_live_one()
     let join = ["--join", token.as_str()];
     assert!(fails(host("db-1").path(), &join).contains("is for nodes named web-*"));
     let old_host = host("web-1");
-    let old = start(old_host.path(), &["--join", &cluster.token(CreateJoinTokenRequest::default()).await]);
+    let old = start(old_host.path(), &join);
     let epoch = cluster.sees("web-1").await;
     let new_host = host("web-1");
     assert!(fails(new_host.path(), &join).contains("its holder is alive"));

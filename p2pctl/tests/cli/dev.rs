@@ -52,3 +52,20 @@ fn the_next_cluster_replaces_dev_as_the_current_context_and_errors_name_it() {
     let said = support::text(&run("cluster nodes").stderr);
     assert!(said.contains("You are using the context shop"), "{said}");
 }
+
+#[test]
+fn a_smaller_cluster_misses_no_worker_of_a_larger_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = p2p_testkit::reserve_ports(3).to_string();
+    for (workers, is_expected) in [("2", true), ("1", false), ("2", true)] {
+        let arguments = ["dev", "--once", "--workers", workers, "--base-port", &port];
+        let output = support::p2pctl(dir.path()).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{}", support::text(&output.stderr));
+        let state = std::fs::read(dir.path().join(".p2p-dev/coordinator-1/data/gossip_state.json")).unwrap();
+        let state: serde_json::Value = serde_json::from_slice(&state).unwrap();
+        assert_eq!(
+            ["expected", "stopped"].iter().any(|list| state[list]["worker-2"].is_object()),
+            is_expected
+        );
+    }
+}

@@ -3,7 +3,11 @@
 use p2p_auth::revocation::Revocations;
 use p2p_core::{
     Epoch, NodeId,
-    gossip::{View, expected::ExpectedMembers, roll::Roll},
+    gossip::{
+        View,
+        expected::ExpectedMembers,
+        roll::{self, Roll},
+    },
 };
 use p2p_persist::GossipFile;
 use p2p_runtime::unix_ms;
@@ -110,6 +114,19 @@ impl RollCall {
     pub(crate) fn is_dismissed(&self, node: &NodeId, epoch: Epoch) -> bool {
         let said = &self.revocations;
         said.is_evicted(node) || said.is_retired(node, epoch) || said.is_forgotten(node, epoch)
+    }
+
+    /// The view without the members that are gone for good.
+    #[doc(hidden)]
+    pub fn view_without_retired(&self) -> View {
+        let all = self.view.borrow().clone();
+        let mut view = View::clone(&all);
+        for (node, member) in all.members.iter().filter(|(_, member)| roll::is_gone(member)) {
+            if roll::has_retired(member) || self.is_dismissed(node, member.epoch) {
+                view.members.remove(node);
+            }
+        }
+        view
     }
 
     /// The expected members that the view lacks. Those without `down_since` may still be booting.

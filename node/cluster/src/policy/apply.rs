@@ -80,7 +80,7 @@ impl PolicyKeeper {
             parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
         // A member that cannot read the policy in force either must not keep an admin from taking access away.
         if feature != V0_7_FEATURE || !needs_0_7(held.as_deref()).await? {
-            self.check_members(&view, feature)?;
+            self.check_members(feature)?;
         }
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
@@ -107,13 +107,15 @@ impl PolicyKeeper {
 
     /// Refuses a policy that needs `feature` while a member lacks it. An absent member may, unless it has said that it is
     /// permanent, which came with 0.7.0.
-    fn check_members(&self, view: &View, feature: &str) -> Result<(), Fault> {
+    fn check_members(&self, feature: &str) -> Result<(), Fault> {
+        let view = &self.gossip.roll_call().view_without_retired();
         let old: Vec<_> = Self::too_old(view, feature).take(10).collect();
         let absent = self.gossip.roll_call().absent().into_iter().filter(|(_, member)| !member.is_permanent);
         let absent: Vec<_> = absent.take(10).map(|(node, _)| node.to_string()).collect();
         let why = if !old.is_empty() {
             format!(
-                "these members are too old to enforce this policy; upgrade or evict them: {}",
+                "these members are too old to enforce this policy; upgrade them, `p2pctl cluster forget` those that are \
+                 gone for good, or evict them: {}",
                 old.join(", ")
             )
         } else if feature == V0_7_FEATURE && !absent.is_empty() {

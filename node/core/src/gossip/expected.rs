@@ -29,6 +29,10 @@ pub struct ExpectedMember {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_permanent: bool,
+    /// Whether it has said that no name pattern may take its name.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub keeps_name: bool,
     /// Whether it has stopped in order.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Not::not")]

@@ -200,6 +200,7 @@ fn entry(member: &MemberView, known: Option<&ExpectedMember>, services_max: usiz
         services: services.map(|(name, _)| name.to_string()).collect(),
         down_since: is_gone(member).then(|| ended.unwrap_or(member.since_unix_ms)),
         is_permanent: record.ephemeral == Some(false),
+        keeps_name: record.keeps_name,
         has_stopped: member.state == MemberState::Left,
         is_overdue: known.is_some_and(|known| known.is_overdue),
         withdrawn: withdrawn.map(|(name, it)| (name.to_string(), it.state().word().to_owned())).collect(),

@@ -77,7 +77,9 @@ fn own_upstream<'a>(
 /// Whether `upstream` hangs. While a member is too old for `long_poll`, a health URL is the only way to excuse long polls.
 fn hangs(parts: &Parts, upstream: &UpstreamInfo) -> bool {
     let has_url = upstream.health.parse::<crate::config::HealthCheck>().is_err();
-    let lacks_key = || PolicyKeeper::too_old(&parts.gossip.view().borrow(), V0_7_FEATURE).next().is_some();
+    let lacks_key = || {
+        PolicyKeeper::too_old(&parts.gossip.roll_call().view_without_retired(), V0_7_FEATURE).next().is_some()
+    };
     upstream.hangs && !(has_url && lacks_key())
 }
 

@@ -118,7 +118,7 @@ impl PolicyService for Policies {
             Some(revision) => self.spread(&revision, CONFIRM_TIMEOUT).await,
             None => PolicyInfo::default(),
         };
-        let view = self.parts.gossip.view().borrow().clone();
+        let view = self.parts.gossip.roll_call().view_without_retired();
         // That feature came in the same release as `others:default`.
         let outdated =
             PolicyKeeper::too_old(&view, HYPHENS_FEATURE).take(OUTDATED_MAX).map(str::to_owned).collect();

@@ -69,7 +69,7 @@ impl Watched for Vec<NodeInfo> {
 fn table(nodes: &[NodeInfo], detail: Detail, now: i64) -> Table {
     let mut header = vec!["NODE", "ROLE", "STATE", "ADDRESS", "SERVICES", "RTT", "LAST CHANGE"];
     if detail == Detail::Wide {
-        header.extend(["ZONE", "LABELS", "EPOCH", "VERSION", "CERT EXPIRES", "MAY PROVIDE"]);
+        header.extend(["ZONE", "LABELS", "EPOCH", "VERSION", "CERT EXPIRES", "MAY PROVIDE", "EPHEMERAL"]);
     }
     let mut table = Table::new(&header).yielding(&["RTT", "LAST CHANGE", "ROLE"]);
     for node in nodes {
@@ -85,13 +85,14 @@ fn table(nodes: &[NodeInfo], detail: Detail, now: i64) -> Table {
         if detail == Detail::Wide {
             let labels: Vec<String> =
                 node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            row.extend::<[Cell; 6]>([
+            row.extend::<[Cell; 7]>([
                 node.zone.as_str().into(),
                 labels.join(",").into(),
                 node.epoch.to_string().into(),
                 node.version.as_str().into(),
                 expiry(node, now),
                 node.grant.join(",").into(),
+                if node.ephemeral { "yes" } else { "no" }.into(),
             ]);
         }
         table.row(row);
@@ -193,7 +194,7 @@ worker-1       worker       suspect  127.0.0.1:8002  a.A,b.B +2            0.4ms
     fn the_wide_table_hides_nothing() {
         let wide = table(&nodes(), Detail::Wide, 1_000).render(false);
         let columns = |line: &str| line.split("  ").map(str::trim).filter(|c| !c.is_empty()).count();
-        assert!(wide.lines().all(|line| columns(line) == 13), "{wide}");
+        assert!(wide.lines().all(|line| columns(line) == 14), "{wide}");
         for text in ["ZONE", "CERT EXPIRES", "rack=b", "10.0.0.2:8002", "d.D", "in 30d", "eu-1"] {
             assert!(wide.contains(text), "{text} is missing:\n{wide}");
         }

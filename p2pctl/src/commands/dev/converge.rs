@@ -6,7 +6,8 @@ use super::{
 };
 use crate::{commands::members::nodes_at, error::Failure};
 use anyhow::Context as _;
-use p2p_client::{ConnectOptions, Connection, Identity};
+use p2p_client::{CallError, ConnectOptions, Connection, Identity};
+use p2p_core::NodeId;
 use p2p_proto::v1::{MemberState, NodeInfo, call_response};
 use std::{fs, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -39,7 +40,21 @@ pub(super) async fn all_see_all(plan: &Plan) -> Result<(Connection, RoutedCall),
         coordinator.get_or_insert(connection);
     }
     let connection = coordinator.context("a plan has at least one node")?;
+    forget_surplus(plan, &connection).await.context("cannot retire the workers of an earlier run")?;
     call(plan, &connection).await.map(|call| (connection, call))
+}
+
+/// Retires the workers of an earlier, larger run, which the cluster would miss. A later run may start them again.
+async fn forget_surplus(plan: &Plan, coordinator: &Connection) -> Result<(), CallError> {
+    let members = coordinator.list_nodes().await?;
+    for member in members.iter().filter(|it| it.state() != MemberState::Alive && !it.evicted) {
+        let is_surplus =
+            |id: NodeId| plan.config(&id).exists() && plan.nodes.iter().all(|node| node.id != id);
+        if member.node_id.parse().is_ok_and(is_surplus) {
+            coordinator.forget(&member.node_id).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Polls the node until it sees all others. `state` describes its last answer.

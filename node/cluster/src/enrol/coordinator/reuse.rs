@@ -47,6 +47,11 @@ pub(super) fn check_reusable(
     let assigned = enrolment.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
     match member {
         _ if is_forgotten(enrolment, node, &view) => {}
+        _ if !member.is_some_and(|it| is_there(it)) && is_reserved(enrolment, store, node) => {
+            let why =
+                format!("its holder is permanent, and is expected back until `p2pctl cluster forget {node}`");
+            return Err(taken(&why));
+        }
         Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
         None if enrolment.workers.sighting(node).is_some_and(|seen| seen.has_left) => {}
         None if enrolment.replication.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
@@ -68,6 +73,18 @@ pub(super) fn check_reusable(
         return Err(taken("another host has just joined with it"));
     }
     Ok(true)
+}
+
+/// Whether `node` is expected, and known to be permanent. Without a mark of its join, a worker only assumes that it is.
+fn is_reserved(enrolment: &Enrolment, store: &TokenStore, node: &NodeId) -> bool {
+    let uses = store.tokens().iter().flat_map(|token| token.used.iter().map(move |used| (used, token)));
+    let last_join = uses.filter(|(used, _)| used.node_id == *node).max_by_key(|(used, _)| used.not_after);
+    let has_joined_by_name = last_join.is_some_and(|(_, token)| token.node_pattern.is_none());
+    enrolment.replication.gossip().is_some_and(|gossip| {
+        gossip.roll_call().with(|roll, _| {
+            roll.get(node).is_some_and(|it| it.is_permanent && (it.keeps_name || has_joined_by_name))
+        })
+    })
 }
 
 fn check_departed(view: &View, node: &NodeId, holder: &MemberView, now: UnixTime) -> Result<(), String> {
