@@ -67,7 +67,9 @@ def test_a_run_as_root_changes_nothing_through_the_link_of_any_file(new_cluster,
         run("sh", "-c", "rm -r c c.log && cp -a clean c")
         as_user_links(state / name, precious(name), is_hard)
         before = fingerprint()
+        is_refused = subprocess.call(["p2p-node", "--config=c.yaml", "--check"]) != 0
         said = run_node("deny")
+        assert is_refused == (" listening " not in said or name == "access.jsonl"), name
         assert fingerprint() == before, name
         if name.endswith(".journal") and not is_hard:
             assert f"{name}.corrupt-" in said
@@ -85,6 +87,7 @@ def test_a_run_as_root_follows_a_users_link_only_to_a_directory_of_that_user(new
     refused = cluster.start("c", joins=False)
     assert refused.child.wait(30) == 1
     assert "home/state is a user's symbolic link" in Path(refused.log).read_text()
+    assert "symbolic link" in subprocess.getoutput("p2p-node --config=c.yaml --check")
     assert fingerprint() == before
 
     as_user_links(Path("home/state"), Path("disk").resolve())
@@ -149,3 +152,21 @@ def test_a_node_does_not_connect_to_itself_at_the_port_of_a_stopped_server(new_c
     pair.provider.child.wait()
     # Not even a TIME_WAIT, which would keep a server without SO_REUSEADDR from its port.
     assert run("ss", "-Htan", f"sport = :{SERVER_PORT} and dport = :{SERVER_PORT}") == ""
+
+
+@pytest.mark.namespaces
+def test_an_edit_of_a_bind_mounted_file_says_why_it_fails(new_cluster):
+    new_cluster("c")
+    Path("node.yaml").write_text("zone: a\n")
+    run("mount", "--bind", "node.yaml", "node.yaml")
+    said = subprocess.getoutput("p2pctl config set zone b --file node.yaml")
+    run("umount", "node.yaml")
+    assert "bind-mounted" in said and Path("node.yaml").read_text() == "zone: a\n"
+
+
+def test_a_file_of_contexts_is_never_read_in_part(new_cluster):
+    new_cluster("c")
+    Path("p2pctl/config.yaml").write_text("contexts: [{name: a, endpiont: b}]\n")
+    assert "did you mean endpoint?" in subprocess.getoutput("p2pctl context list")
+    Path("p2pctl/config.yaml").write_text("# a comment\n" * 100_000 + "contexts: [{name: a}]\n")
+    assert "larger than 1 MiB" in subprocess.getoutput("p2pctl context list")

@@ -86,6 +86,15 @@ pub fn open_or_create(options: &OpenOptions, path: &Path) -> io::Result<File> {
     }
 }
 
+/// Fails if [`open_or_create`] would refuse a link at or above `path`. Changes nothing.
+#[doc(hidden)]
+pub fn check_links(path: &Path) -> io::Result<()> {
+    let check = || Pinned::new(path)?.follow_roots_links()?.unless_linked();
+    let error = is_roots_node().then(check).and_then(Result::err);
+    let no_file = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
+    error.filter(|error| !no_file.contains(&error.kind())).map_or(Ok(()), Err)
+}
+
 /// Renames a file, as [`fs::rename`] does.
 #[doc(hidden)]
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {

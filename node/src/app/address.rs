@@ -37,7 +37,9 @@ pub(super) async fn stay_reachable(
         let publish_address = async {
             loop {
                 sleep(LOOK_PAUSE).await;
+                let before = *publisher.local_address.borrow();
                 if follow_local_address(listening, &publisher) {
+                    sever_if_gone(before, &gossip);
                     publish(&publisher).await;
                 }
             }
@@ -53,9 +55,7 @@ pub(super) async fn stay_reachable(
             };
             let before = publisher.move_to(address);
             tracing::warn!(%address, "this host's address has changed");
-            if before.is_some_and(|before| !advertise::is_local(before.ip())) {
-                pool.sever();
-            }
+            sever_if_gone(before, &gossip);
             gossip.move_to(address).await;
             publish(&publisher).await;
         }
@@ -64,13 +64,19 @@ pub(super) async fn stay_reachable(
     }
 }
 
-/// Updates the local address of an outbound-only node, which stays while there is no route. Returns whether it has changed.
+/// Resets the connections to other nodes if the host has lost the address that it had `before`. They would only hang.
+fn sever_if_gone(before: Option<SocketAddr>, gossip: &Gossip) {
+    if before.is_some_and(|before| !advertise::is_local(before.ip())) {
+        gossip.pool().sever();
+    }
+}
+
+/// Updates the local address of an outbound-only node, and returns whether it has changed. The address is that of the default
+/// route, since the route to other members may lead into a VPN. It stays while there is no such route.
 pub(super) fn follow_local_address(listening: SocketAddr, publisher: &Publisher) -> bool {
     let current = publisher.local_address.borrow().map_or(Ipv4Addr::LOCALHOST.into(), |it| it.ip());
     let ip = match listening.ip().is_unspecified() {
-        true => {
-            advertise::successor(current, listening, &others(&publisher.gossip.view().borrow(), publisher))
-        }
+        true => advertise::successor(current, listening, &[]),
         false => Some(listening.ip()),
     };
     let address = ip.map(|ip| SocketAddr::new(ip, listening.port())).filter(|it| lan::is_usable(*it));

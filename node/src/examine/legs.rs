@@ -3,6 +3,7 @@
 use crate::{auth::CALL_ID, peer::PeerPool};
 use futures_util::{StreamExt as _, stream};
 use p2p_core::{NodeId, gossip::View};
+use p2p_peer::{DIAL_TIMEOUT, DialError, relay::DetourCause};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     v1::{Leg, MemberState},
@@ -37,9 +38,17 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Rece
     let called = u32::try_from(members.len()).unwrap_or(u32::MAX);
     let deadline = tokio::time::Instant::now() + WALK_TIMEOUT;
     let legs = members.into_iter().map(|(node, address, state)| async move {
-        let limit = deadline.min(tokio::time::Instant::now() + ANSWER_TIMEOUT);
+        let began = tokio::time::Instant::now();
+        let limit = deadline.min(began + ANSWER_TIMEOUT);
         let answered = tokio::time::timeout_at(limit, ask(pool, &node, address)).await;
-        let answered = answered.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned()));
+        let is_silent = matches!(answered, Err(_) | Ok(Err(Unanswered::Timeout(_))));
+        let stalls = is_silent && began + DIAL_TIMEOUT <= limit && accepts_tcp(address).await;
+        let answered = match answered {
+            _ if stalls => Err(DetourCause::Stalled.to_string()),
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(Unanswered::Timeout(why) | Unanswered::Other(why))) => Err(why),
+            Err(_elapsed) => Err("no answer in time".to_owned()),
+        };
         // One that is still alive after it has not answered is running: gossip hears from it on other paths.
         let now = views.borrow().members.get(&node).map(|member| member.state);
         let state = now.filter(|_| answered.is_err()).unwrap_or(state);
@@ -51,7 +60,7 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Rece
                 let cause = pool.relays().detour_cause(&node).to_string();
                 leg(node, address, state, Err(cause)).map(|leg| Leg { via, ..leg })
             }
-            None => leg(node, address, state, answered),
+            None => leg(node, address, state, answered).map(|leg| Leg { stalls, ..leg }),
         }
     });
     let mut broken: Vec<Leg> =
@@ -67,20 +76,36 @@ fn leg(node: NodeId, address: String, state: MemberState, answered: Result<(), S
         address,
         state: state.into(),
         reason: answered.err().unwrap_or_default(),
-        via: String::new(),
+        ..Leg::default()
     })
 }
 
+/// Whether a port is open. If so, a dial that has timed out there was no matter of a firewall's rules.
+pub(super) async fn accepts_tcp(address: Option<SocketAddr>) -> bool {
+    let Some(address) = address.filter(|it| *it != p2p_core::relay::OUTBOUND_ONLY) else { return false };
+    let connecting = p2p_transport::connect::dial(address);
+    tokio::time::timeout(ANSWER_TIMEOUT - DIAL_TIMEOUT, connecting).await.is_ok_and(|it| it.is_ok())
+}
+
+enum Unanswered {
+    Timeout(String),
+    Other(String),
+}
+
 /// Any response shows that the node can be reached, even one that says that it is shutting down.
-async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -> Result<(), String> {
-    let address = address.ok_or("its current address is not known")?;
-    let connection = pool.get(node, address).await.map_err(|error| error.to_string())?;
+async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -> Result<(), Unanswered> {
+    let address = address.ok_or_else(|| Unanswered::Other("its current address is not known".to_owned()))?;
+    let connection =
+        pool.get(node, address).await.map_err(|error| match matches!(*error, DialError::Timeout { .. }) {
+            true => Unanswered::Timeout(error.to_string()),
+            false => Unanswered::Other(error.to_string()),
+        })?;
     let mut client = HealthClient::new(connection.channel());
     match client.check(HealthCheckRequest { service: String::new() }).await {
         Ok(_) => Ok(()),
         // Every response of a node has this header, and no connection error does.
         Err(status) if status.metadata().contains_key(CALL_ID.as_str()) => Ok(()),
-        Err(status) => Err(status.message().to_owned()),
+        Err(status) => Err(Unanswered::Other(status.message().to_owned())),
     }
 }
 

@@ -7,7 +7,7 @@ use super::finding;
 use crate::{enrol::resolve_all, gossip::Gossip, revocation::Live};
 use futures_util::future::join_all;
 use p2p_core::Role;
-use p2p_peer::{DIAL_TIMEOUT, dial};
+use p2p_peer::{DIAL_TIMEOUT, dial, relay::DetourCause};
 use p2p_proto::v1::{Finding, MemberState};
 use std::net::SocketAddr;
 use tokio::time::timeout;
@@ -20,10 +20,25 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     if role != Role::Worker {
         return None;
     }
+    if gossip.has_nobody_to_dial() {
+        return Some(finding(
+            "coordinator_addresses",
+            "it is a worker that knows no other member, and has no coordinator_addresses".to_owned(),
+            "it stays alone until another node dials it, so it can call only its own services",
+            "on its host, `p2pctl config set coordinator_addresses '[\"HOST:8001\"]' --reload`".to_owned(),
+        ));
+    }
     let view = gossip.view().borrow().clone();
     let coordinators = || view.members.values().filter(|it| it.role() == Role::Coordinator && !it.evicted);
     let seeds = gossip.seeds();
     let listed = timeout(DIAL_TIMEOUT, resolve_all(&seeds)).await.unwrap_or_default();
+    if view.members.len() <= 1 {
+        return join_all(listed.into_iter().map(|address| stalled(address, gossip)))
+            .await
+            .into_iter()
+            .flatten()
+            .next();
+    }
     // A coordinator that is down or unreachable is another finding, and no fault of the list.
     let mut advertised = coordinators().flat_map(|it| &it.records.node.addresses).flat_map(|it| it.parse());
     if advertised.any(|address| listed.contains(&address)) {
@@ -39,6 +54,20 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
             format!("its coordinator_addresses, {seeds:?}, lead to no coordinator"),
             "if its certificate expires while its host is off, it needs them to get a new one",
             format!("on its host, `p2pctl config set coordinator_addresses '{advised:?}' --reload`"),
+        )
+    })
+}
+
+/// The finding if TCP connects to the seed at `address`, and TLS gets no response.
+async fn stalled(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
+    let config = gossip.pool().identity().current().peer_client_config();
+    timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await.err()?;
+    super::legs::accepts_tcp(Some(address)).await.then(|| {
+        finding(
+            "unreachable_leg",
+            format!("it cannot reach {address}: {}", DetourCause::Stalled),
+            "it knows no other member, so it can call only its own services",
+            "restart that node if it hangs; otherwise lower this host's MTU, or let its router clamp TCP's MSS".to_owned(),
         )
     })
 }

@@ -57,7 +57,7 @@ async fn a_node_finds_files_that_others_may_read_and_a_file_that_it_does_not_go_
     open(0o755);
     node.rewrite(|config| config.set("zone", "east").set("port", "1"));
     let answer = examine(&admin).await.expect("an admin may");
-    assert_eq!(checks(&answer), ["file_permissions", "config_drift"]);
+    assert_eq!(checks(&answer), ["file_permissions", "config_drift", "coordinator_addresses"]);
     assert!(answer.findings.iter().all(|finding| finding.subject == "w1"));
     assert!(answer.findings[0].what.contains("(mode 0755)"), "{answer:?}");
     assert!(answer.findings[1].what.ends_with("is not in force: zone, port"), "{answer:?}");
@@ -67,7 +67,7 @@ async fn a_node_finds_files_that_others_may_read_and_a_file_that_it_does_not_go_
         config.keys.remove("zone");
         config.set("port", "0")
     });
-    assert_eq!(checks(&examine(&admin).await.expect("an answer")), [""; 0]);
+    assert_eq!(checks(&examine(&admin).await.expect("an answer")), ["coordinator_addresses"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

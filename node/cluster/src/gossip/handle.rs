@@ -41,12 +41,23 @@ pub struct Gossip {
     pub(super) roll_call: Arc<super::RollCall>,
     /// The members that were on disk at the start.
     pub(crate) saved_members: Arc<[p2p_persist::KnownMember]>,
+    /// Whether this node is a worker that other nodes may trust.
+    pub(super) is_meant_to_join: bool,
     pub(super) revocations_compared: watch::Receiver<bool>,
     pub(super) knows_members: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
 }
 
 impl Gossip {
+    /// Whether this is a worker without seeds that knows no other member, now or from an earlier start.
+    #[doc(hidden)]
+    pub fn has_nobody_to_dial(&self) -> bool {
+        self.is_meant_to_join
+            && self.seeds().is_empty()
+            && self.saved_members.is_empty()
+            && self.view.borrow().members.len() <= 1
+    }
+
     /// The cluster as this node sees it, updated as it changes.
     pub fn view(&self) -> watch::Receiver<Arc<View>> {
         self.view.clone()

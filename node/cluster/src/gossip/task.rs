@@ -25,7 +25,7 @@ use backlog::Backlog;
 use clock::Clock;
 use links::Links;
 use p2p_core::{
-    Epoch, NodeId,
+    Epoch, NodeId, Role,
     gossip::{Effect, Engine, EngineConfig, FrameError},
     relay::OUTBOUND_ONLY,
 };
@@ -68,6 +68,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     let pool = setup.pool.clone();
     let anchors = setup.anchors.clone();
     let roll_call = super::RollCall::new(&setup, published.view.clone());
+    let is_meant_to_join = setup.may_have_peers && setup.identity.current().spiffe().role == Role::Worker;
     let mut task = Task {
         engine: Engine::new(config, setup.own.clone(), unix_ms(), keyring, rng),
         clock,
@@ -95,11 +96,17 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         twin_noticed: published.twin_noticed,
         seeds: task.seeds.subscribe(),
         roll_call,
+        is_meant_to_join,
         saved_members: task.file.members().into(),
         revocations_compared: task.enforcer.compared(),
         knows_members: published.knows_members,
         policy: published.policy,
     };
+    if gossip.has_nobody_to_dial() {
+        p2p_runtime::warn!(
+            "this worker has no coordinator_addresses, and stays alone until another node dials it"
+        );
+    }
     // Before the first call is served.
     task.enforcer.load(&mut task.engine);
     (gossip, tokio::spawn(task.run(receiver, anchors, pool)))

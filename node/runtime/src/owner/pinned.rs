@@ -76,6 +76,12 @@ impl Pinned {
 
     /// Opens the file, unless it is a link that another user may have made.
     pub(super) fn open_existing(&self, options: &OpenOptions) -> io::Result<File> {
+        let file = self.unless_linked()?;
+        options.open(file.path())
+    }
+
+    /// The file, unless it is such a link.
+    pub(super) fn unless_linked(&self) -> io::Result<Handle> {
         let file = self.handle()?;
         if file.metadata.is_symlink() && !file.is_in_proc() {
             return Err(file.refusal("a symbolic link that another user may have made"));
@@ -86,7 +92,7 @@ impl Pinned {
         if self.foreign_directory().is_some() && !is_only_name {
             return Err(file.refusal("a hard link in another user's directory"));
         }
-        options.open(file.path())
+        Ok(file)
     }
 
     /// Opens a directory that is no link.
@@ -97,7 +103,7 @@ impl Pinned {
 
 /// An open file, directory or link.
 #[derive(Debug)]
-struct Handle {
+pub(super) struct Handle {
     file: File,
     metadata: Metadata,
     /// Its path without links.

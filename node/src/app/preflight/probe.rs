@@ -1,5 +1,6 @@
 //! Tests whether ports and files could be opened, without leaving any or disturbing a node that runs.
 
+use p2p_runtime::owner;
 use rustix::fs::{Access, access};
 use std::{
     collections::BTreeSet,
@@ -52,6 +53,7 @@ pub(super) fn readable(path: &Path) -> io::Result<()> {
 
 /// A file that is appended to, and created if it is missing.
 pub(super) fn log(path: &Path) -> io::Result<()> {
+    owner::check_links(path)?;
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
         Ok(_) => Ok(access(path, Access::WRITE_OK)?),
@@ -68,12 +70,19 @@ pub(super) fn socket(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_ok_and(|found| !found.file_type().is_socket()) {
         return Err(io::Error::other("there is a file that is not a socket"));
     }
+    owner::Pinned::new(path)?;
     writable_directory(parent(path))
 }
 
-/// A directory that is created with its parents if it is missing.
+/// The state directory, which is created with its parents if it is missing.
 pub(super) fn directory(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
+    owner::check_links(&path.join("lock"))?;
+    // Journals are written in place, too. A start moves one aside that is a symbolic link.
+    let files = fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut journals =
+        files.filter(|it| it.extension().is_some_and(|it| it == "journal") && !it.is_symlink());
+    journals.try_for_each(|journal| owner::check_links(&journal))?;
     writable_directory(path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path))
 }
 

@@ -23,7 +23,7 @@ pub(super) fn cut_off(examined: &ExamineResponse) -> Option<Finding> {
 }
 
 /// Reports each member that some node cannot reach.
-pub(super) fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
+pub(super) fn broken(seen: &[Seen<'_>], coordinators: &[&str]) -> Vec<Finding> {
     let mut members: BTreeMap<&str, Vec<(&str, &Leg)>> = BTreeMap::new();
     for Seen { by, legs, .. } in seen {
         for leg in *legs {
@@ -41,7 +41,7 @@ pub(super) fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
             silent.into_iter().partition(|(_, leg)| !leg.via.is_empty());
         let examined = seen.iter().any(|seen| seen.by == member);
         let findings = [
-            unreached(member, &silent, &others, examined),
+            unreached(member, &silent, &others, examined, coordinators.contains(&member)),
             detoured(member, &relayed),
             held_for_dead(member, &held, seen),
         ];
@@ -50,7 +50,13 @@ pub(super) fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
     found.collect()
 }
 
-fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], examined: bool) -> Option<Finding> {
+fn unreached(
+    member: &str,
+    silent: &[(&str, &Leg)],
+    reach: &[&str],
+    examined: bool,
+    is_coordinator: bool,
+) -> Option<Finding> {
     let (_, leg) = silent.first()?;
     let (address, reason) = (&leg.address, &leg.reason);
     // An outbound-only member has none.
@@ -73,7 +79,11 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], examined: bo
             "calls from one to the other fail; and if more such connections break, each side considers the other down",
         )
     };
-    let fix = if reach.is_empty() && !examined && !considered_alive {
+    let fix = if leg.stalls {
+        format!(
+            "its port is open; restart it if it hangs, and otherwise lower the MTU of {by}, or let the router between them clamp TCP's MSS"
+        )
+    } else if reach.is_empty() && !examined && !considered_alive {
         format!(
             "start it with `systemctl start p2p-node` on its host, or restart it if it hangs; if it is gone for good, run `p2pctl cluster forget {member}`"
         )
@@ -81,6 +91,10 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], examined: bo
         format!(
             "run `p2pctl doctor` on its host; if it is outbound-only, it needs a node with relay_enabled that {by} can connect \
              to as well"
+        )
+    } else if reach.is_empty() && is_coordinator {
+        format!(
+            "check the routes and firewalls from {by} to its port; or on its host, set advertise_addresses, and restart it"
         )
     } else if reach.is_empty() {
         "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config unset advertise_addresses` and \
@@ -140,9 +154,28 @@ fn names(legs: &[(&str, &Leg)]) -> String {
 mod tests {
     use super::*;
 
+    fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
+        super::broken(seen, &[])
+    }
+
+    #[test]
+    fn no_coordinator_is_advised_to_become_outbound_only() {
+        let legs = [Leg {
+            node_id: "c".into(),
+            address: "10.0.0.1:8001".into(),
+            state: MemberState::Alive.into(),
+            reason: "silent".into(),
+            ..Leg::default()
+        }];
+        let seen = [Seen { by: "w", at: "", legs: &legs }];
+        assert!(broken(&seen)[0].fix.contains("outbound_only"));
+        assert!(!super::broken(&seen, &["c"])[0].fix.contains("outbound_only"));
+    }
+
     fn leg(node: &str, reason: &str, state: MemberState) -> Leg {
         Leg {
             via: String::new(),
+            stalls: false,
             node_id: node.into(),
             address: "10.0.0.7:8001".into(),
             state: state.into(),

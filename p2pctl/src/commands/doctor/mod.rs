@@ -179,7 +179,9 @@ async fn of_cluster(
         ));
     }
     findings.extend(clocks::apart(&survey.clocks()));
-    findings.extend(legs::broken(&survey.seen()));
+    let coordinators = nodes.iter().filter(|node| node.role == p2p_core::Role::Coordinator.as_str());
+    let coordinators: Vec<_> = coordinators.map(|node| node.node_id.as_str()).collect();
+    findings.extend(legs::broken(&survey.seen(), &coordinators));
     // Several nodes may report the same about a third.
     for finding in survey.findings {
         if !findings.contains(&finding) {

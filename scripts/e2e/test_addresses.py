@@ -1,0 +1,83 @@
+"""A node that cannot find or reach the others says why, and one whose address changes follows it."""
+
+import json
+import socket
+import subprocess
+from pathlib import Path
+from socketserver import ThreadingTCPServer
+
+import pytest
+
+import namespaces
+from nodes import wait_for
+from released import run
+
+from .test_containers import Echo, connect, echoes
+from .test_health import serve
+from .test_watch import await_alive
+
+HUB = f"{namespaces.SUBNET}.254"
+
+
+def doctor(cluster, node):
+    command = ["p2pctl", f"--endpoint={node.address}", *cluster.tls_arguments("admin"), "doctor"]
+    return subprocess.run(command, capture_output=True, text=True).stdout
+
+
+def test_a_worker_without_seeds_names_the_key_until_it_knows_a_member(new_cluster):
+    cluster = new_cluster("c", "first", "second")
+    first = cluster.start("first")
+    wait_for(first.ready, "a start")
+    assert "coordinator_addresses" in Path(first.log).read_text() and "coordinator_addresses" in doctor(cluster, first)
+    await_alive([first, cluster.start("second")])
+    assert "coordinator_addresses" not in doctor(cluster, first)
+
+
+def test_a_seed_whose_port_is_open_but_silent_suggests_the_mtu(new_cluster, stack):
+    port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+    cluster = new_cluster("c", "w")
+    worker = cluster.start("w", settings={"coordinator_addresses": [f"127.0.0.1:{port}"]})
+    wait_for(worker.ready, "a start", 60)
+    assert "MTU" in doctor(cluster, worker)
+
+
+@pytest.mark.namespaces
+@pytest.mark.parametrize("has_vpn", [False, True])
+def test_an_outbound_only_host_follows_a_new_lease_on_its_lan(new_cluster, stack, has_vpn):
+    def lease(number):
+        address = f"{namespaces.SUBNET}.{number}"
+        namespaces.on("office", "ip addr flush dev eth0", f"ip addr add {address}/24 dev eth0")
+        namespaces.on("office", f"ip route add default via {HUB}")
+        return f"{address}:8001"
+
+    def local_address():
+        members = json.loads(hub.get("/cluster/nodes")[1])["items"]
+        return echoes_once() and members[-1].get("local_address")
+
+    def echoes_once():
+        with connect("office", "127.0.0.1", 7000) as connection:
+            return echoes(connection)
+
+    namespaces.create_bridge()
+    namespaces.add_host("office", f"{namespaces.SUBNET}.2")
+    lease(2)
+    run("sh", "-ec", "ip link add vpn up type veth peer name wg0 netns office; ip addr add 10.9.0.1/24 dev vpn")
+    namespaces.on("office", "ip addr add 10.9.0.2/24 dev wg0", "ip link set wg0 up")
+    seed = f"{'10.9.0.1' if has_vpn else HUB}:8001"
+    cluster = new_cluster("hub", "office", bind_address="0.0.0.0")
+    ThreadingTCPServer.daemon_threads = True
+    service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve(stack, ThreadingTCPServer, Echo)}"}
+    hub = cluster.start("hub", port=8001, settings={"advertise_addresses": [seed], "services": [service]})
+    wait_for(hub.ready, "a start")
+    cluster.p2pctl("policy", "allow", "db", "--workload=app", "--user=0", "--nodes=office")
+    settings = {"outbound_only": True, "advertise_addresses": [], "coordinator_addresses": [seed]}
+    settings["listeners"] = [{"listen": 7000, "service": "db"}]
+    cluster.start("office", port=8001, before=["ip", "netns", "exec", "office"], settings=settings)
+    wait_for(lambda: hub.states().get("office") == "alive" and echoes_once(), "the service is reached", pause=0.2)
+
+    with connect("office", "127.0.0.1", 7000) as connection:
+        assert echoes(connection)
+        address = lease(3)
+        with pytest.raises(ConnectionResetError):
+            connection.recv(1)
+    wait_for(lambda: local_address() == address, "the new address is used", 60, 0.5)
