@@ -1,7 +1,9 @@
 """The examples of docs/clients.md, with one name at two nodes. Each runs eight loops, and prints a line per call."""
 
+import json
 import os
 import re
+import signal
 import sys
 import time
 from concurrent import futures
@@ -30,7 +32,8 @@ for _ in range(8): threading.Thread(target=loop).start()
 """
 GO = """
 package main
-import ("context"; "fmt"; "os"; "google.golang.org/grpc"; "google.golang.org/grpc/credentials"
+import ("context"; "fmt"; "os"; "time"; "google.golang.org/grpc"; "google.golang.org/grpc/credentials"
+    "google.golang.org/grpc/keepalive"
     "google.golang.org/grpc/metadata"; "google.golang.org/protobuf/types/known/emptypb")
 func main() {
     token := os.Getenv("TOKEN")
@@ -94,8 +97,8 @@ def serve_prices(stack):
     return entered
 
 
-@pytest.mark.namespaces
-def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_cluster, binaries, tmp_path, stack):
+def start_cluster(new_cluster, tmp_path, stack):
+    """Returns the cluster, the entry nodes of its calls so far, and a function that starts such a node."""
     cluster = new_cluster("provider", *ENTRIES)
     Path("hosts").write_text("".join(f"{ip} {NAME}\n" for ip in ENTRIES.values()))
     run("mount", "--bind", "hosts", "/etc/hosts")
@@ -115,6 +118,13 @@ def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_c
         run(*retrying, *at, f"https://{NAME}:8001/readyz")
         return node
 
+    return cluster, entered, start
+
+
+@pytest.mark.namespaces
+def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_cluster, binaries, tmp_path, stack):
+    cluster, entered, start = start_cluster(new_cluster, tmp_path, stack)
+
     def has_served(count):
         lines = Path("client.log").read_text().split("\n")[:-1]
         assert [line for line in lines if line != "served"] == []
@@ -129,3 +139,28 @@ def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_c
         wait_for(partial(has_served, len(entered) + 50), "calls at the other node")
         assert entered[-1] != used
         nodes[used] = start(used)
+
+
+@pytest.mark.namespaces
+@pytest.mark.parametrize("client", ["python"], indirect=True)
+@pytest.mark.parametrize("fault", ["vanishes", pytest.param("is cut off", marks=pytest.mark.release), "deploy"])
+def test_the_python_examples_outlast_a_fault(client, fault, new_cluster, tmp_path, stack):
+    cluster, entered, start = start_cluster(new_cluster, tmp_path, stack)
+    lost, _other = map(start, ENTRIES)
+    os.environ["GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"] = f"{tmp_path}/public.pem"
+    example = {"grpc": grpc, "json": json, "token": os.environ["TOKEN"]}
+    plain, with_checks = re.findall("```python\n(.*?)```", PAGE, re.DOTALL)
+    exec(plain if fault == "vanishes" else plain + with_checks, example)
+    ask = partial(example["channel"].unary_unary("/shop.Prices/Ask").future, b"")
+    wait_for(lambda: not ask(timeout=5).exception() and set(entered) == set(ENTRIES), "both nodes are used")
+    if fault == "deploy":
+        cluster.p2pctl("services", "drain", "shop.Prices")
+        call = ask()
+        cluster.p2pctl("services", "enable", "shop.Prices")
+        assert call.result() == b""
+        return
+    if fault == "vanishes":
+        lost.child.send_signal(signal.SIGSTOP)
+    else:
+        cluster.p2pctl("cluster", "evict", lost.name, "--yes")
+    wait_for(lambda: not any(ask(timeout=2).exception() for _ in range(6)), "the other node gets all calls", 40)
