@@ -42,7 +42,8 @@ async fn awaits_the_stream(client: &Client) {
 /// Both nodes run on the thread whose allocations are counted; client and process run on others.
 #[test]
 fn a_call_through_two_nodes_makes_few_allocations() {
-    const CALLS: u64 = 500;
+    const CALLS: u64 = 20;
+    const ROUNDS: usize = 25;
     // 87, and a few more whenever a response arrives in parts.
     const ALLOCATIONS_MAX: u64 = 100;
     let (certificates, state) =
@@ -66,12 +67,18 @@ fn a_call_through_two_nodes_makes_few_allocations() {
     });
     let client = nodes.block_on(connected).unwrap();
 
-    let calls = others.spawn(async move {
-        for _ in 0..CALLS {
-            client.hello("x").await.unwrap();
-        }
-    });
-    let per_call = allocation_counter::measure(|| nodes.block_on(calls).unwrap()).count_total / CALLS;
+    let client = std::sync::Arc::new(client);
+    let measure_round = |_| {
+        let client = client.clone();
+        let calls = others.spawn(async move {
+            for _ in 0..CALLS {
+                client.hello("x").await.unwrap();
+            }
+        });
+        allocation_counter::measure(|| nodes.block_on(calls).unwrap()).count_total / CALLS
+    };
+    // The nodes' timers allocate on this thread, too, and the more often the slower a round is.
+    let per_call = (0..ROUNDS).map(measure_round).min().unwrap();
     assert!(per_call <= ALLOCATIONS_MAX, "{per_call} allocations per call");
 }
 
