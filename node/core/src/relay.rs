@@ -101,8 +101,22 @@ pub fn towards(
     usable: impl Fn(&NodeId) -> bool,
     rng: &mut impl Rng,
 ) -> Vec<NodeId> {
+    towards_preferring(view, own, target, usable, |_| false, rng)
+}
+
+/// [`towards`], in which a relay that `is_preferred` comes before others that are as near.
+#[doc(hidden)]
+pub fn towards_preferring(
+    view: &View,
+    own: &NodeId,
+    target: &NodeId,
+    usable: impl Fn(&NodeId) -> bool,
+    is_preferred: impl Fn(&NodeId) -> bool,
+    rng: &mut impl Rng,
+) -> Vec<NodeId> {
     let Some(member) = view.members.get(target).filter(|member| !member.evicted) else { return Vec::new() };
-    let mut rank = |relay: &NodeId| (locality(view, own, target, relay), rng.random::<u32>());
+    let mut rank =
+        |relay: &NodeId| (locality(view, own, target, relay), (!is_preferred(relay), rng.random::<u32>()));
     if member.records.node.outbound_only {
         let mut listed: Vec<_> = listed(view, member)
             .map(|(node, relay)| ((node != own, !usable(node), !relay.serves(), rank(node)), node))

@@ -1,6 +1,6 @@
 //! The connector of one peer.
 
-use crate::{DialError, Key, PeerConnection, PeerPool};
+use crate::{BackgroundDial, DialError, Key, PeerConnection, PeerPool};
 use p2p_core::balancer::{SILENCE_TIMEOUT, TICK};
 use p2p_transport::{
     liveness::beside,
@@ -28,6 +28,8 @@ pub(crate) enum Paths {
     Any,
     /// For a leg of a tunnel.
     Direct,
+    /// Any, with patience for a slow handshake.
+    Background(BackgroundDial),
 }
 
 #[derive(Debug)]

@@ -7,9 +7,10 @@
 //! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
 //! `relay`.
 //!
-//! `slots` holds the connections, and `direct` dials them. TCP services have further connections (`class`), which silence does not end,
+//! `slots` holds the connections, `direct` dials them, and `background` does so for gossip. TCP services have further connections (`class`), which silence does not end,
 //! but membership does (`departures`).
 
+mod background;
 mod class;
 mod connector;
 mod departures;
@@ -25,6 +26,8 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use background::{BackgroundDial, CONNECTED_TIMEOUT};
 pub use dial::{DialError, OVERTIME, PeerConnection, dial};
 pub use p2p_transport::{connection::address, error_chain};
 #[expect(deprecated, reason = "it is released")]
@@ -275,11 +278,20 @@ impl PeerPool {
         address: SocketAddr,
         dialling: impl Future<Output = Result<PeerConnection, DialError>>,
     ) -> Result<PeerConnection, DialError> {
+        self.checked_within(DIAL_TIMEOUT, address, dialling).await
+    }
+
+    async fn checked_within(
+        &self,
+        timeout: Duration,
+        address: SocketAddr,
+        dialling: impl Future<Output = Result<PeerConnection, DialError>>,
+    ) -> Result<PeerConnection, DialError> {
         let is_banned = |dialled: &PeerConnection| {
             let certificate = dialled.caller.certificate.as_ref();
             certificate.is_some_and(|certificate| self.identity.bans().banned_of(certificate).is_some())
         };
-        let result = match tokio::time::timeout(DIAL_TIMEOUT, dialling).await {
+        let result = match tokio::time::timeout(timeout, dialling).await {
             // Checked after the connection was registered: an eviction after this check closes it.
             Ok(Ok(dialled)) if is_banned(&dialled) => Err(DialError::Evicted { address, node: dialled.node }),
             Ok(result) => result,

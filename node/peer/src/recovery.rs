@@ -103,8 +103,8 @@ impl PeerPool {
         self.unreachable.subscribe()
     }
 
-    /// Follows the cluster. The connection to a member that is no longer alive is probed, even if no call waits there: it may
-    /// be the cause of the suspicion, or carry idle streams.
+    /// Follows the cluster. When a member is no longer alive, the connections that calls have used are probed, even if no call
+    /// waits there: they may carry idle streams. Gossip replaces its own connections, within its budget.
     pub fn follow(self: &Arc<Self>, view: &Arc<View>) {
         let before = self.view.send_replace(view.clone());
         self.streams.close_earlier(&before, view);
@@ -112,14 +112,21 @@ impl PeerPool {
         self.relays.paths.follow(self, view);
         self.relays.lan.follow(self, &before, view);
         self.departures.follow(view);
-        self.check_all(|(node, address)| {
-            let (Some(known), Some(member)) = (before.members.get(node), view.members.get(node)) else {
-                return false;
-            };
-            member.state != MemberState::Alive
-                && known.state != member.state
-                && known.address == Some(*address)
+        let new_state = |(node, address): &Place| {
+            let known = before.members.get(node).filter(|known| known.address == Some(*address))?;
+            Some(view.members.get(node)?.state)
+                .filter(|state| ![MemberState::Alive, known.state].contains(state))
+        };
+        let in_doubt = self.slots.matching(|key, slot| {
+            new_state(&key.place).is_some() && !slot.has(PeerConnection::has_tcp_streams)
         });
+        for slot in in_doubt {
+            if slot.has(|open| open.liveness().is_monitored()) {
+                self.check(&slot);
+            } else if new_state(&slot.connector().key.place) == Some(MemberState::Down) {
+                slot.all().iter().for_each(|open| open.as_ref().pinger().ping_or_close());
+            }
+        }
     }
 
     /// Closes all connections, with their calls: the address that they were made from is gone.

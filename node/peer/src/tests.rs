@@ -263,3 +263,23 @@ async fn a_visit_leaves_no_connection_open() {
     ends(ended).await;
     assert_eq!(pool.slots.open(), 0);
 }
+
+#[tokio::test]
+async fn a_call_does_not_wait_behind_a_background_dial() {
+    let directory = tempfile::tempdir().unwrap();
+    let pool = pool(directory.path(), 8);
+    let node = "c".parse().unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let call = async {
+        let _stalled = listener.accept().await.unwrap();
+        let acceptor = TlsAcceptor::from(pool.identity().current().server_config());
+        let serve = async { acceptor.accept(listener.accept().await.unwrap().0).await.unwrap() };
+        tokio::join!(pool.connection_for_call(&node, address), serve).0
+    };
+    let options = BackgroundDial { seeks_relay: true, replaces: false };
+    tokio::select! {
+        ended = pool.get_in_background(&node, address, options) => panic!("{ended:?}"),
+        connected = call => assert_eq!(connected.unwrap().node, node),
+    }
+}

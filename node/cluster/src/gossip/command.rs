@@ -2,7 +2,7 @@
 
 use super::{
     inbox::Room,
-    link::{DialFailure, Link},
+    link::{DialFailure, Link, Urgency},
 };
 use p2p_config::SeedAddress;
 use p2p_core::{
@@ -23,6 +23,7 @@ pub(super) enum Command {
     Linked(Link),
     Dialled {
         node: NodeId,
+        urgency: Urgency,
         result: Result<Link, DialFailure>,
     },
     SeedAnswered(PeerConnection),

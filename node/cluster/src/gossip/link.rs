@@ -78,6 +78,16 @@ pub(super) struct Link {
     pub(super) _held: oneshot::Sender<()>,
 }
 
+/// How a stream is dialled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Urgency {
+    /// Outside the budget, and not behind a dial within it.
+    Urgent,
+    Background,
+    /// In the background, beside a stream that has fallen silent.
+    Replacement,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialFailure {
     #[error(transparent)]

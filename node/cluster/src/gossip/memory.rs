@@ -62,7 +62,8 @@ impl Memory {
     async fn new_member(&self) {
         let mut view = self.view.clone();
         loop {
-            tokio::time::sleep(NEWS_PAUSE).await;
+            let members = u32::try_from(view.borrow().members.len()).unwrap_or(u32::MAX);
+            tokio::time::sleep(NEWS_PAUSE.max(super::roll_call::PAUSE_PER_MEMBER * members)).await;
             let saved: HashSet<_> = self.file.members().iter().map(|member| member.address).collect();
             let now = view.borrow_and_update().clone();
             let others = now.members.iter().filter(|(node, member)| **node != self.own && !member.evicted);

@@ -27,7 +27,7 @@ const BOOT_GRACE: Duration = Duration::from_secs(20);
 /// The longest pause between two updates, since time and retirements change the list without the view.
 const UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is this long for each member, because each one reads and may write all of them.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
+pub(super) const PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
 
 /// The list, with the inputs from which it was last computed.
 #[derive(Debug)]

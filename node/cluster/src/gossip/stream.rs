@@ -14,7 +14,7 @@ use p2p_core::{
     membership::LifeId,
     wire::{FEATURE_LZ4_HISTORY, History, MAX_FRAME},
 };
-use p2p_peer::PeerConnection;
+use p2p_peer::{CONNECTED_TIMEOUT, PeerConnection};
 use p2p_proto::v1::{GossipFrame, Hello, gossip_message::Kind, gossip_service_client::GossipServiceClient};
 use p2p_runtime::unix_ms;
 use std::{
@@ -79,7 +79,10 @@ impl Streams {
         let history_permit = self.reserve_history();
         let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
         let mut client = GossipServiceClient::new(connection.channel()).max_decoding_message_size(MAX_FRAME);
-        let answer = tokio::time::timeout(HELLO_TIMEOUT, client.exchange(flow))
+        // A new connection is known to work, so a late response means that the peer is busy.
+        let timeout =
+            HELLO_TIMEOUT.max(CONNECTED_TIMEOUT.saturating_sub(connection.as_ref().opened().elapsed()));
+        let answer = tokio::time::timeout(timeout, client.exchange(flow))
             .await
             .map_err(|_elapsed| LinkError::NoHello { peer: peer.clone() })?;
         let mut frames = answer.map_err(stream_error)?.into_inner();

@@ -25,7 +25,7 @@ use backlog::Backlog;
 use clock::Clock;
 use links::Links;
 use p2p_core::{
-    Epoch, NodeId, Role,
+    Epoch, Moment, NodeId, Role,
     gossip::{Effect, Engine, EngineConfig, FrameError},
     relay::OUTBOUND_ONLY,
 };
@@ -194,7 +194,9 @@ impl Task {
         let engine = &mut self.engine;
         match command {
             Command::Linked(link) => self.links.linked(engine, now, link),
-            Command::Dialled { node, result } => self.links.dialled(engine, now, &node, result),
+            Command::Dialled { node, urgency, result } => {
+                self.links.dialled(engine, now, &node, urgency, result)
+            }
             Command::SeedAnswered(connection) => self.seed_answered(&connection),
             Command::SeedsDone => self.seeds.round_ended(),
             Command::SetSeeds(seeds) => self.seeds.replace(engine, seeds),
@@ -226,7 +228,7 @@ impl Task {
                 self.backlog.push(peer, message, room);
             }
             Command::Received { peer, message, .. } => self.receive(&peer, message),
-            Command::Unlinked { peer, id, broke } => self.links.unlinked(engine, &peer, id, broke),
+            Command::Unlinked { peer, id, broke } => self.links.unlinked(engine, now, &peer, id, broke),
             Command::Publish { records, done } => {
                 answer(done, engine.publish(now, unix_ms(), *records));
             }
@@ -266,10 +268,7 @@ impl Task {
             return;
         }
         self.seeds.answered();
-        match self.links.peer(&connection.node) {
-            Some(peer) => self.engine.connected(self.clock.now(), peer),
-            None => self.links.dial(&self.engine, connection.node.clone(), connection.address),
-        }
+        self.links.introduce(&mut self.engine, self.clock.now(), &connection.node, connection.address);
     }
 
     fn stop_dialling(&mut self) {
@@ -298,12 +297,13 @@ impl Task {
         self.enforcer.tidy(&mut self.engine);
         self.engine.settle(now, unix_ms());
         while let Some(effect) = self.engine.next_effect() {
-            self.carry_out(effect);
+            self.carry_out(now, effect);
         }
+        self.links.dial_within_budget(&mut self.engine, now);
         self.enforcer.give_receipts();
         self.enforcer.make_good(&self.engine);
         self.links.close_idle();
-        self.links.prefer_lan(&self.engine);
+        self.links.prefer_lan(&mut self.engine, now);
         if let Some(address) = self.engine.rival(self.clock.now()) {
             self.rival.start(address, &self.commands);
         }
@@ -327,9 +327,11 @@ impl Task {
         self.metrics.links.set(i64::try_from(self.links.peers().len()).unwrap_or(i64::MAX));
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn carry_out(&mut self, now: Moment, effect: Effect) {
         match effect {
-            Effect::Send { to, address, message } => self.links.send(&self.engine, to, address, message),
+            Effect::Send { to, address, message } => {
+                self.links.send(&mut self.engine, now, to, address, message)
+            }
             Effect::DialSeeds => self.seeds.dial(&self.engine),
             Effect::PersistEpoch(epoch) => self.persist(epoch),
             Effect::Revoked { segment, entries, signed_at } => {

@@ -65,7 +65,7 @@ use spread::{
 
 use crate::{
     ClusterId, Epoch, Moment, NodeId,
-    membership::{Life, LifeId, Membership},
+    membership::{Dial, Life, LifeId, Membership},
     policy::Revision,
     record::{Keyring, OwnRecords, Refusal, Store},
     revocation::{Bans, SegmentRefusal},
@@ -177,9 +177,11 @@ impl Engine {
     pub fn connected(&mut self, now: Moment, peer: &Peer) {
         let cx = &mut self.cx;
         let node = &peer.identity.node;
+        let waiting = cx.membership.dials.connected(node);
         if cx.membership.has_left() || cx.is_banned(node) {
             return;
         }
+        waiting.into_iter().for_each(|message| cx.send(&peer.identity, message));
         self.policy.introduce(cx, peer, self.roster.view());
         self.anti_entropy.connected(node);
         self.defence.told(peer.known_epoch);
@@ -259,7 +261,7 @@ impl Engine {
             if owner == *self.cx.node() {
                 self.defence.heard(&self.cx);
             }
-            self.missing.arrived(now, &owner);
+            self.missing.arrived(&self.cx, now, &owner);
             self.roster.arrived(&self.cx, now, owner);
         }
         self.defence.told(received.own_epoch);
@@ -292,6 +294,7 @@ impl Engine {
         let deadlines = [
             self.cx.membership.next_deadline(),
             (!self.cx.membership.has_left()).then(|| self.interval.next_deadline()),
+            self.cx.membership.dials.next_deadline(),
             self.revocations.next_deadline(),
             self.dissemination.next_deadline(),
             self.policy.next_deadline(),
@@ -358,6 +361,7 @@ impl Engine {
             if cx.is_banned(&node) {
                 cx.membership.expel(now, &node);
             }
+            cx.membership.dials.retry_soon(&node);
             self.neighbours.update(cx, &node);
             self.missing.update(cx, &node);
             let Some((from, to)) = self.roster.update(cx, now, unix_ms, &node) else { continue };
@@ -376,7 +380,7 @@ impl Engine {
         }
         if missing_before == 0 && self.missing.count() > 0 {
             // They are most likely on their way.
-            self.missing.wait(now);
+            self.missing.wait(cx, now);
         }
     }
 
@@ -387,6 +391,7 @@ impl Engine {
         self.purge_at = now + PURGE_PAUSE;
         self.cx.patience.tidy(now);
         self.cx.responses.tidy(now);
+        self.cx.membership.dials.tidy(now);
         self.cx.membership.forget_strangers(now);
         self.dissemination.tidy(now);
         self.anti_entropy.tidy(now);
@@ -410,6 +415,36 @@ impl Engine {
     /// Takes the next event to log.
     pub fn next_event(&mut self) -> Option<Event> {
         self.cx.output.next_event()
+    }
+}
+
+/// The budget for dials. A caller that uses it gives [`Self::send_after_dial`] each message that has no stream or a silent
+/// one, and drains [`Self::next_dial`] after the effects.
+#[doc(hidden)]
+impl Engine {
+    /// Keeps `message` until [`Self::connected`], if it is worth a dial. Returns false if too many wait already.
+    pub fn send_after_dial(&mut self, now: Moment, to: NodeId, address: SocketAddr, message: Kind) -> bool {
+        self.cx.membership.request_dial(now, to, address, message)
+    }
+
+    /// Notes a message over an open stream. Returns whether that stream should be replaced, because `to` owes a response.
+    pub fn has_silent_stream(&mut self, now: Moment, to: &NodeId) -> bool {
+        self.cx.membership.has_silent_stream(now, to)
+    }
+
+    /// Takes the next dial for which the budget has room.
+    pub fn next_dial(&mut self, now: Moment) -> Option<Dial> {
+        self.cx.membership.next_dial(now)
+    }
+
+    /// Notes a dial that does not wait for the budget, so that messages wait for it instead of causing another.
+    pub fn dial_begun(&mut self, now: Moment, node: NodeId, address: SocketAddr) {
+        self.cx.membership.dials.begin(now, node, address);
+    }
+
+    /// Drops the messages that have waited for a dial, and starts a backoff.
+    pub fn dial_failed(&mut self, now: Moment, node: &NodeId) {
+        self.cx.membership.dials.failed(now, node, &mut self.cx.rng);
     }
 }
 

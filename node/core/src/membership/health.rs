@@ -1,8 +1,9 @@
 //! How well this node itself keeps up: the score by which Lifeguard (Dadgar et al. 2018, section IV-A) tells whether a node's
 //! own host or network is the problem, and not the members that do not answer it.
 //!
-//! The score only informs. Lifeguard also lengthens the delays of a node's own probes by it; the documentation of `membership`
-//! says why that is left out.
+//! While the score is above 0, the node dials for no other member.
+
+use super::LifeId;
 
 /// The worst score, as in Lifeguard.
 const WORST: u8 = 8;
@@ -12,8 +13,8 @@ const WORST: u8 = 8;
 pub(super) struct LocalHealth {
     score: u8,
     times_late: u64,
-    /// The incarnation in the last packet that foca has sent.
-    incarnation: u16,
+    /// The life and the incarnation in the last packet that foca has sent.
+    sent: Option<(LifeId, u16)>,
 }
 
 impl LocalHealth {
@@ -44,11 +45,16 @@ impl LocalHealth {
     }
 
     /// Looks at the incarnation of a packet that foca sends. foca raises it only to refute a suspicion about this node.
-    pub(super) fn sent(&mut self, incarnation: u16) {
-        if incarnation > self.incarnation {
+    pub(super) fn sent(&mut self, own: &LifeId, incarnation: u16) {
+        if incarnation > self.incarnation(own) {
             self.worse();
         }
-        self.incarnation = incarnation;
+        self.sent = Some((own.clone(), incarnation));
+    }
+
+    /// The incarnation of this node's life `own`, which foca does not expose.
+    pub(super) fn incarnation(&self, own: &LifeId) -> u16 {
+        self.sent.as_ref().filter(|(life, _)| life == own).map_or(0, |(_, incarnation)| *incarnation)
     }
 
     /// Forgets the score: without other members, there is nothing to conclude it from.

@@ -19,6 +19,7 @@
 //!   first message that arrives. The node was cut off itself, and its return would otherwise have living members declared
 //!   down.
 //! - **Another node's verdict waits until its member has had time to refute here.** It may come from beyond a partition.
+//! - **Hearsay opens no connection at once**, and a dial that has not begun is no evidence against anybody.
 //! - **News for an earlier life of this process counts.** Two members that renew at once would otherwise ignore each other.
 //! - **A suspect that talks is told that it is suspected**, so that it can refute. foca tells it only while the news is
 //!   fresh, which may be over after an interruption of a few seconds.
@@ -28,9 +29,8 @@
 //! - This node renews itself at most once per [`RENEWAL_PAUSE`], whoever declares it down, and however.
 //!
 //! Papers: SWIM (Das, Gupta, Motivala 2002) for probes, suspicion and piggybacked dissemination; Lifeguard (Dadgar et
-//! al. 2018) for how confirmations shorten a suspicion. Lifeguard's local health multiplier is left out: in ten minutes with
-//! 16 to 128 nodes, with stalls of 2 to 8 s or 5 % loss, slowing down a node's own probes prevented nothing. The score behind
-//! it is kept for operators (`health`).
+//! al. 2018) for how confirmations shorten a suspicion. As in Lifeguard, a node that does not keep up gives its probes more
+//! time, but it goes by its late timers (`lag`): failed probes would also slow it down when many members have really failed.
 //!
 //! This file passes each input to the parts, which own their state:
 //!
@@ -42,8 +42,10 @@
 //! | `suspicion` `refusals` `evidence` | the time that suspects have; refused connections; why a member's state has changed |
 //! | `renewals` `isolation` `health` `lag` | this node itself: its later lives, whether it is cut off, whether it keeps up |
 //! | `outbox` `packet` `identity` | what is sent to whom, and its encoding |
+//! | `dials` | which messages are worth a new connection, and when |
 //! | `settings` | the times and counts |
 
+mod dials;
 mod evidence;
 mod health;
 mod identity;
@@ -65,6 +67,8 @@ mod swim;
 mod tests;
 mod timers;
 
+#[doc(hidden)]
+pub use dials::{Dial, takes_turn_for_lost};
 pub use evidence::{Finding, Reason};
 pub use identity::{CodecError, Life, LifeId, LifeId as Identity};
 pub use receive::PacketError;
@@ -78,6 +82,7 @@ use crate::{
     time::Moment,
 };
 use bytes::Bytes;
+use dials::{Dials, Need};
 use evidence::{Cause, Witness};
 use foca::{Header, Identity as _, Member, Message, State, Timer};
 use health::LocalHealth;
@@ -85,6 +90,7 @@ use identity::WireCodec;
 use isolation::Isolation;
 use lag::Lag;
 use outbox::Outbox;
+use p2p_proto::v1::gossip_message::Kind;
 use packet::Packet;
 use probe::{PROBE_SLACK, ProbeResult, Prober};
 use rand::{SeedableRng as _, rngs::StdRng};
@@ -92,7 +98,8 @@ use receive::Arrival;
 use refusals::Refusals;
 use renewals::Renewals;
 use rtt::Rtts;
-use std::{collections::BTreeSet, time::Duration};
+use settings::PROBE_RTT;
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 use strangers::Strangers;
 use suspicion::{OVERSLEPT, Suspicion, Suspicions};
 use swim::Swim;
@@ -128,6 +135,7 @@ pub struct Membership {
     health: LocalHealth,
     lag: Lag,
     outbox: Outbox,
+    pub(crate) dials: Dials,
     rng: StdRng,
     held_until: Option<Moment>,
     left: bool,
@@ -170,6 +178,11 @@ impl Membership {
     /// `interval`, or longer while this node's timers fire late.
     pub(crate) fn stretch(&self, interval: Duration) -> Duration {
         self.lag.stretch(interval)
+    }
+
+    /// Records that a timer has fired this `late` at a node that knows no member, and so has no timers here.
+    pub(crate) fn note_lag(&mut self, late: Duration) {
+        self.lag.note(late);
     }
 
     /// The known life of each other node, including those that are down.
@@ -280,6 +293,7 @@ impl Membership {
             health: LocalHealth::default(),
             lag: Lag::default(),
             outbox: Outbox::default(),
+            dials: Dials::default(),
             rng: own_rng,
             held_until: None,
             left: false,
@@ -291,6 +305,7 @@ impl Membership {
         if self.is_silent(now) {
             return;
         }
+        self.lag.set_joining(self.prober.warming_among().unwrap_or_default());
         let late = self.next_deadline().map(|due| now.since(due)).unwrap_or_default();
         if self.next_deadline().is_some_and(|due| due <= now) {
             self.suspicions.busy(self.lag.note(late));
@@ -308,7 +323,15 @@ impl Membership {
             self.suspicions.watch(now, self.swim.active_count(), self.swim.active());
         }
         while let Some(timer) = self.swim.timers.pop_due(now) {
+            let is_skipped = matches!(timer, Timer::PeriodicAnnounceDown(_)) && {
+                let lost = self.swim.others().count() - self.active_count();
+                !takes_turn_for_lost(lost, self.active_count(), &mut self.rng)
+            };
             self.swim.handle_timer(timer);
+            if is_skipped {
+                // That keeps the next timer, and drops the announcements.
+                self.swim.take_output(now, |delay| delay);
+            }
             self.drain(now);
         }
         self.probe(now);
@@ -373,8 +396,14 @@ impl Membership {
                 && !self.suspicions.of(life).is_some_and(|suspicion| suspicion.has_run_out_elsewhere(now))
         };
         let deferred: Vec<_> = read.members.iter().filter(is_early).cloned().collect();
+        // foca would answer each copy of a refuted suspicion with gossip to three members.
+        let is_own_suspicion = |it: &&Member<LifeId>| it.id() == self.own() && it.state() == State::Suspect;
+        let suspected = read.members.iter().filter(is_own_suspicion);
+        let owes_refutation = suspected.clone().next().is_some() && !matches!(message, Message::Ping(_));
+        let outdated = suspected.filter(|it| it.incarnation() < self.health.incarnation(self.own()));
+        let withheld: Vec<_> = outdated.chain(&deferred).cloned().collect();
         let taken =
-            arrival.filter_packet(read, packet, &deferred, may_renew, &mut self.swim, &mut self.strangers)?;
+            arrival.filter_packet(read, packet, &withheld, may_renew, &mut self.swim, &mut self.strangers)?;
         let result = self.swim.receive(&taken);
         self.drain(now);
         if !news.is_empty() {
@@ -383,11 +412,10 @@ impl Membership {
         for verdict in deferred {
             self.defer(now, peer, verdict);
         }
-        if !refuted.is_empty() {
-            self.tell(&src, refuted);
-        }
-        if let Some(suspicion) = self.suspicions.of(&src) {
-            self.tell(&src, vec![Member::new(src.clone(), suspicion.incarnation, State::Suspect)]);
+        let suspicion = self.suspicions.of(&src).map(|suspicion| suspicion.update(State::Suspect));
+        let corrections: Vec<_> = suspicion.into_iter().chain(refuted).take(CONTRADICTIONS).collect();
+        if owes_refutation || !corrections.is_empty() {
+            self.tell(&src, corrections);
         }
         result.map_err(|error| PacketError::Refused(error.to_string()))
     }
@@ -451,7 +479,7 @@ impl Membership {
         self.doubt(now, &member, Reason::Refused { address: member.id().address });
         if self.suspicions.accuse(now, member.id(), member.incarnation(), &self.swim.own().node) {
             let accusation = Accusation { life: member.id().clone(), incarnation: member.incarnation() };
-            self.refusals.accuse(&accusation, &self.swim, &mut self.rng);
+            self.refusals.accuse(&accusation, self.prober.observed(&self.swim), &mut self.rng);
         }
     }
 
@@ -495,7 +523,7 @@ impl Membership {
 
     /// Delays the first probe, unless that was sent: this node is still getting to know its cluster.
     pub(crate) fn warm_up(&mut self, now: Moment) {
-        self.prober.warm_up(now, self.swim.active_count(), &mut self.rng);
+        self.prober.warm_up(now, self.swim.active_count(), &self.lag, &mut self.rng);
     }
 
     /// Puts failed probes down to this node itself, `until` then.
@@ -543,10 +571,63 @@ impl Membership {
     }
 }
 
+/// Dials. [`crate::gossip::Engine`] explains the caller's part.
+impl Membership {
+    pub(crate) fn request_dial(
+        &mut self,
+        now: Moment,
+        node: NodeId,
+        address: SocketAddr,
+        message: Kind,
+    ) -> bool {
+        let need = self.need(now, &node);
+        self.dials.request(now, node, address, need, message)
+    }
+
+    pub(crate) fn next_dial(&mut self, now: Moment) -> Option<Dial> {
+        let mut dials = std::mem::take(&mut self.dials);
+        let dial = dials.next(now, self.probe_period(), |node| self.need(now, node));
+        self.dials = dials;
+        dial
+    }
+
+    pub(crate) fn has_silent_stream(&mut self, now: Moment, node: &NodeId) -> bool {
+        if matches!(self.need(now, node), Some(Need::Suspect | Need::Lost)) && self.get(node).is_some() {
+            self.dials.asked(now, node);
+        }
+        self.dials.unanswered_since(node).is_some_and(|since| now.since(since) >= self.probe_period())
+    }
+
+    /// Why `node` is worth a dial, if it is.
+    fn need(&self, now: Moment, node: &NodeId) -> Option<Need> {
+        let suspicion = self.suspicions.0.get(node);
+        if self.left {
+            None
+        } else if suspicion.is_some_and(|it| it.is_worth_a_dial(now)) {
+            Some(Need::Suspect)
+        } else if !self.is_active(node) {
+            Some(Need::Lost)
+        } else if self.prober.is_probing(node) {
+            Some(Need::Probe)
+        } else if self.prober.observes(node) {
+            Some(Need::Neighbour)
+        } else {
+            // Errands multiply in a partition or on a starved host, which this node's own health shows.
+            let is_healthy = self.health.score() == 0 && self.lag.probe_timeout() == PROBE_RTT;
+            (is_healthy && suspicion.is_none() && !self.prober.has_just_refuted(node)).then_some(Need::Errand)
+        }
+    }
+}
+
 /// The steps that inputs share.
 impl Membership {
     fn is_silent(&self, now: Moment) -> bool {
         self.left || self.held_until.is_some_and(|until| now < until)
+    }
+
+    /// [`PROBE_PERIOD`], or longer while this node's timers fire late.
+    fn probe_period(&self) -> Duration {
+        settings::probe_period(self.lag.probe_timeout())
     }
 
     /// Takes the next step of the probe in progress if it is due, and starts the next probe.
@@ -554,7 +635,12 @@ impl Membership {
         match self.prober.step(now, &self.swim, &mut self.outbox, &mut self.rng) {
             None => return,
             Some(ProbeResult::Inconclusive) => {}
-            Some(ProbeResult::Answered) => self.health.better(),
+            Some(ProbeResult::Answered) => {
+                self.health.better();
+                self.lag.relax();
+            }
+            Some(ProbeResult::Failed { member, .. })
+                if self.dials.is_untried(now, &member.id().node, PROBE_RTT) => {}
             Some(ProbeResult::Failed { member, helpers }) => {
                 self.health.worse();
                 if !self.isolation.is_assumed(now) {
@@ -565,7 +651,7 @@ impl Membership {
             }
         }
         self.tell_suspects(|suspicion| suspicion.is_asked(now));
-        self.prober.begin(now, &self.swim, &mut self.outbox, &mut self.rng);
+        self.prober.begin(now, self.lag.probe_timeout(), &self.swim, &mut self.outbox, &mut self.rng);
     }
 
     /// Suspects an active `member`, or confirms that it is suspect.
@@ -581,7 +667,7 @@ impl Membership {
         self.decide(now, suspect, &Cause::Own(reason), true);
     }
 
-    /// Holds back the `verdict` of `peer`. Its member is asked, and refutes it for all by a renewal.
+    /// Holds back the `verdict` of `peer`. Its member is asked if a stream is open, and refutes it for all by a renewal.
     fn defer(&mut self, now: Moment, peer: &NodeId, verdict: Member<LifeId>) {
         let known = self.swim.mirror.active(&verdict.id().node).filter(|known| known.id() == verdict.id());
         let Some(known) = known.cloned() else { return };
@@ -591,11 +677,17 @@ impl Membership {
             self.decide(now, suspect, &Cause::Packet(peer.clone()), false);
         }
         if self.suspicions.defer(now, &life.node, peer) {
-            self.tell(life, vec![verdict]);
-            // Only an announcement is answered by a later life, too.
-            self.swim.announce(life.clone());
-            self.drain(now);
+            self.confront(now, verdict);
         }
+    }
+
+    /// Tells a member of the `verdict` on it, and asks for a response.
+    fn confront(&mut self, now: Moment, verdict: Member<LifeId>) {
+        let life = verdict.id().clone();
+        self.tell(&life, vec![verdict]);
+        // Only an announcement is answered by a later life, too.
+        self.swim.announce(life);
+        self.drain(now);
     }
 
     /// Applies this node's own verdict on a member, and gossips it if `is_told`.
@@ -609,6 +701,10 @@ impl Membership {
     /// Declares suspects down whose time has run out. If nobody has spoken to this node in all that time, it may be cut off
     /// itself: it then tells nobody, and drops the verdict in [`Self::hear`].
     fn expire_suspicions(&mut self, now: Moment) {
+        for verdict in self.suspicions.take_unrefuted_verdicts(now) {
+            self.confront(now, verdict);
+        }
+        self.suspicions.postpone_hearsay(now, |node| self.dials.is_untried(now, node, PROBE_PERIOD));
         let asked = self.suspicions.ask_last(now, self.isolation.heard_at());
         if !asked.is_empty() {
             self.tell_suspects(|suspicion| asked.contains(&suspicion.identity.node));
@@ -625,6 +721,7 @@ impl Membership {
     /// Records that `peer` speaks to this node. Verdicts from the silence before are dropped, since others know better.
     fn hear(&mut self, now: Moment, peer: &NodeId) {
         self.refusals.heard_from(peer);
+        self.dials.heard(peer);
         let last = self.isolation.heard_at();
         for life in self.isolation.end(now) {
             self.swim.handle_timer(Timer::RemoveDown(life));
@@ -636,7 +733,10 @@ impl Membership {
     }
 
     fn tell(&mut self, to: &LifeId, updates: Vec<Member<LifeId>>) {
-        self.outbox.send(Packet::new(self.swim.own(), to, Message::Gossip, updates));
+        let mut packet = Packet::new(self.swim.own(), to, Message::Gossip, updates);
+        // Without this refutation, two nodes that suspect each other would tell each other so at the speed of the network.
+        packet.header.src_incarnation = self.health.incarnation(self.own());
+        self.outbox.send(packet);
     }
 
     /// Tells the `wanted` suspects that they are suspected here, and asks for an answer: nobody else may have told them.
@@ -664,6 +764,15 @@ impl Membership {
     fn compare(&mut self, now: Moment, cause: &Cause, concerns: impl Fn(u64) -> bool) {
         let count = self.active_count();
         self.swim.compare(concerns, |before, member| {
+            let was_suspect = before.is_some_and(|it| it.state() == State::Suspect && it.id() == member.id());
+            if was_suspect && member.state() == State::Alive {
+                self.prober.note_refutation(now, &member.id().node);
+            }
+            if before.is_some_and(|it| {
+                it.id().epoch == member.id().epoch && it.id().generation < member.id().generation
+            }) {
+                self.prober.spare(now, &member.id().node, count);
+            }
             self.suspicions.look_at(now, count, member);
             self.witness.note_change(now, cause, before, member);
         });
@@ -674,7 +783,7 @@ impl Membership {
         let output = self.swim.take_output(now, |delay| self.lag.stretch(delay));
         for (to, packet) in output.packets {
             let Ok(header) = WireCodec.peek(&packet) else { continue };
-            self.health.sent(header.src_incarnation);
+            self.health.sent(&header.src, header.src_incarnation);
             match header.message == Message::Gossip {
                 true => self.outbox.send_gossip(to, packet),
                 false => self.outbox.send_encoded(to, packet),
@@ -692,7 +801,7 @@ impl Membership {
             self.prober.stop();
             self.health.forget();
         } else {
-            self.prober.schedule(now, self.swim.active_count(), &mut self.rng);
+            self.prober.schedule(now, self.swim.active_count(), &self.lag, &mut self.rng);
         }
         if output.renewals > 0 {
             self.prober.clear();

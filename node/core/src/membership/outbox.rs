@@ -49,7 +49,11 @@ impl Outbox {
             let mut read = Packet::read(&packet).ok()?;
             read.header.dst = self.audience[turn].clone();
             // foca may have filled the packet up to the limit for a recipient with a shorter name.
-            let bytes = read.write().ok().filter(|bytes| bytes.len() <= MAX_PACKET)?;
+            let mut bytes = read.write().ok()?;
+            while bytes.len() > MAX_PACKET {
+                read.members.pop()?;
+                bytes = read.write().ok()?;
+            }
             Some((read.header.dst, bytes))
         });
         self.packets.push_back(readdressed.unwrap_or((to, packet)));

@@ -11,29 +11,38 @@
 
 use super::{
     LifeId, PROBE_PERIOD,
+    lag::Lag,
     outbox::Outbox,
     packet::Packet,
-    settings::{HELPERS, PROBE_RTT},
+    settings::{HELPERS, PROBE_TIMEOUT_MAX, probe_period},
     swim::Swim,
 };
-use crate::{id::NodeId, time::Moment};
+use crate::{bucket::LeakyBucket, id::NodeId, time::Moment};
 use foca::{Header, Member, Message};
 use rand::{
     RngExt as _,
     rngs::StdRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// The delay before a node's first probe after it has met the last newcomer, per tenfold of the cluster. It has connections to
 /// open and records to check, and if many nodes start at once, the others are as busy. Refused dials count from the start.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// How long after the first member further ones delay the first probe.
-const WARM_UP_MAX: Duration = Duration::from_secs(60);
+const WARM_UP_MAX: Duration = Duration::from_secs(120);
 
 /// A node that wakes this late is busy, or its machine is. It then discards the probe in progress, since the answer may be
 /// waiting to be read.
 pub(super) const PROBE_SLACK: Duration = Duration::from_millis(100);
+
+/// A member that refutes more than one suspicion in this time is slow rather than gone. Each further suspicion would cause
+/// gossip that slows it down more, so its probes get the longest timeout.
+const REFUTATION_INTERVAL: Duration = Duration::from_secs(20);
+
+/// How long [`Prober::spare`] pauses for each member beyond the neighbours, and at most.
+const SPARED_PER_ASKER: Duration = Duration::from_millis(500);
+const SPARED_MAX: Duration = Duration::from_secs(30);
 
 struct Current {
     target: LifeId,
@@ -41,6 +50,8 @@ struct Current {
     incarnation: u16,
     number: u8,
     sent: Moment,
+    /// The time for a direct answer.
+    timeout: Duration,
     /// The members that were asked to probe it, too, once the time for a direct answer had passed.
     helpers: Option<Vec<LifeId>>,
     answered: bool,
@@ -69,13 +80,16 @@ pub(super) struct Prober {
     next_at: Option<Moment>,
     /// Until the first probe: when the first member was met, and how many are known.
     warming: Option<(Moment, usize)>,
+    refutations: BTreeMap<NodeId, LeakyBucket>,
+    /// The members that are not probed, and until when.
+    spared: BTreeMap<NodeId, Moment>,
 }
 
 impl Prober {
     /// The time of the next step.
     pub(super) fn next(&self) -> Option<Moment> {
         let waiting = self.current.as_ref().filter(|probe| !probe.answered && probe.helpers.is_none());
-        waiting.map(|probe| probe.sent + PROBE_RTT).into_iter().chain(self.next_at).min()
+        waiting.map(|probe| probe.sent + probe.timeout).into_iter().chain(self.next_at).min()
     }
 
     /// Processes the header of a received packet. Returns the round-trip time if it is the direct answer.
@@ -118,23 +132,41 @@ impl Prober {
         self.neighbours = neighbours;
     }
 
+    pub(super) fn note_refutation(&mut self, now: Moment, node: &NodeId) {
+        let recent = self.refutations.entry(node.clone()).or_default();
+        recent.cap(now, REFUTATION_INTERVAL);
+        recent.add(now, REFUTATION_INTERVAL);
+    }
+
+    /// Pauses the probes of a member that has just refuted a verdict. It still owes a response to each of the `members` that
+    /// have asked it about that, so a probe would fail and begin the next round.
+    pub(super) fn spare(&mut self, now: Moment, node: &NodeId, members: usize) {
+        let askers = u32::try_from(members.saturating_sub(self.neighbours.len())).unwrap_or(u32::MAX);
+        self.spared.insert(node.clone(), now + (SPARED_PER_ASKER * askers).min(SPARED_MAX));
+    }
+
     /// Schedules the first probe among this many other `members`, at a random offset within the period.
-    pub(super) fn schedule(&mut self, now: Moment, members: usize, rng: &mut StdRng) {
+    pub(super) fn schedule(&mut self, now: Moment, members: usize, lag: &Lag, rng: &mut StdRng) {
         if self.next_at.is_none() {
             self.warming = Some((now, 0));
         }
         if self.warming.is_some_and(|(_, known)| members > known) {
-            self.warm_up(now, members, rng);
+            self.warm_up(now, members, lag, rng);
         }
     }
 
-    pub(super) fn warm_up(&mut self, now: Moment, members: usize, rng: &mut StdRng) {
+    pub(super) fn warm_up(&mut self, now: Moment, members: usize, lag: &Lag, rng: &mut StdRng) {
         let Some((began, _)) = self.warming.filter(|(began, _)| now.since(*began) < WARM_UP_MAX) else {
             return;
         };
         self.warming = Some((began, members));
-        let delay = WARM_UP * members.max(10).ilog10() + PROBE_PERIOD.mul_f64(rng.random());
+        let delay = lag.stretch(WARM_UP) * members.max(10).ilog10() + PROBE_PERIOD.mul_f64(rng.random());
         self.next_at = Some(now + delay);
+    }
+
+    /// The number of members that are known, until the first probe.
+    pub(super) fn warming_among(&self) -> Option<usize> {
+        self.warming.map(|(_, members)| members)
     }
 
     /// Takes the step that is due. At the end of a period, it returns the result, and [`Self::begin`] must follow.
@@ -165,8 +197,21 @@ impl Prober {
     }
 
     /// Starts the next probe.
-    pub(super) fn begin(&mut self, now: Moment, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
+    pub(super) fn begin(
+        &mut self,
+        now: Moment,
+        timeout: Duration,
+        swim: &Swim,
+        outbox: &mut Outbox,
+        rng: &mut StdRng,
+    ) {
+        self.spared.retain(|_, until| *until > now);
         let Some(target) = self.next_target(swim, rng) else { return };
+        self.refutations.retain(|_, recent| !recent.level(now).is_zero());
+        let is_slow =
+            self.refutations.get(&target.id().node).is_some_and(|it| it.level(now) > REFUTATION_INTERVAL);
+        let timeout = if is_slow { PROBE_TIMEOUT_MAX } else { timeout };
+        self.next_at = Some(now + probe_period(timeout));
         self.number = self.number.wrapping_add(1);
         outbox.send(Packet::new(swim.own(), target.id(), Message::Ping(self.number), Vec::new()));
         self.current = Some(Current {
@@ -174,6 +219,7 @@ impl Prober {
             incarnation: target.incarnation(),
             number: self.number,
             sent: now,
+            timeout,
             helpers: None,
             answered: false,
         });
@@ -187,16 +233,29 @@ impl Prober {
         }
         // Members that have left the view in the meantime are observed by others.
         std::iter::from_fn(|| self.round.pop())
-            .filter(|node| observed.iter().any(|life| life.node == *node))
+            .filter(|node| observed.iter().any(|life| life.node == *node) && !self.spared.contains_key(node))
             .find_map(|node| swim.mirror.active(&node))
     }
 
     /// The members that this node probes: its active view, or all members as long as it has none.
-    fn observed(&self, swim: &Swim) -> Vec<LifeId> {
+    pub(super) fn observed(&self, swim: &Swim) -> Vec<LifeId> {
         match self.neighbours.is_empty() {
             true => swim.active().map(|member| member.id().clone()).collect(),
             false => self.neighbours.clone(),
         }
+    }
+
+    /// Whether an active `node` is among [`Self::observed`].
+    pub(super) fn observes(&self, node: &NodeId) -> bool {
+        self.neighbours.is_empty() || self.neighbours.iter().any(|life| life.node == *node)
+    }
+
+    pub(super) fn has_just_refuted(&self, node: &NodeId) -> bool {
+        self.refutations.contains_key(node)
+    }
+
+    pub(super) fn is_probing(&self, node: &NodeId) -> bool {
+        self.current.as_ref().is_some_and(|probe| probe.target.node == *node)
     }
 
     fn ask_helpers(&mut self, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
@@ -207,5 +266,26 @@ impl Prober {
             let request = Message::PingReq { target: target.clone(), probe_number: *number };
             outbox.send(Packet::new(swim.own(), helper, request, Vec::new()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::SeedableRng as _;
+
+    #[test]
+    fn endless_newcomers_delay_the_first_probe_only_for_a_while() {
+        let (mut prober, mut rng) = (Prober::default(), StdRng::seed_from_u64(1));
+        for second in 0..600_u16 {
+            prober.schedule(
+                Moment::at(Duration::from_secs(second.into())),
+                second.into(),
+                &Lag::default(),
+                &mut rng,
+            );
+        }
+        let first = prober.next().unwrap().elapsed();
+        assert!((WARM_UP_MAX..WARM_UP_MAX + 3 * WARM_UP).contains(&first), "{first:?}");
     }
 }

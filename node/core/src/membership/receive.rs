@@ -71,17 +71,20 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `deferred` ones.
+    /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `withheld` ones.
     pub(super) fn filter_packet(
         &self,
         packet: Packet,
         bytes: &[u8],
-        deferred: &[Member<LifeId>],
+        withheld: &[Member<LifeId>],
         may_renew: bool,
         swim: &mut Swim,
         strangers: &mut Strangers,
     ) -> Result<Bytes, PacketError> {
         packet.retain(bytes, |member| {
+            if withheld.contains(member) {
+                return false;
+            }
             let id = member.id();
             let own = swim.own();
             if id.node == own.node {
@@ -94,7 +97,7 @@ impl Arrival<'_> {
             }
             if swim.mirror.get(&id.node).is_some() {
                 // Most updates are already known, and foca would scan its members for each.
-                return swim.mirror.is_news(member) && !deferred.contains(member);
+                return swim.mirror.is_news(member);
             }
             let is_met = id.node == *self.peer || (self.proven)(&id.node);
             if !is_met && strangers.keep(self.now, self.peer, member, true) {

@@ -1,6 +1,6 @@
 //! Refused connections as evidence against a member, and their reports to others.
 
-use super::{EVIDENCE_PAUSE, LifeId, swim::Swim};
+use super::{EVIDENCE_PAUSE, LifeId};
 use crate::{id::NodeId, tag::ByNode, time::Moment};
 use foca::{Member, State};
 use rand::{rngs::StdRng, seq::IteratorRandom as _};
@@ -62,11 +62,11 @@ impl Refusals {
         self.last.len()
     }
 
-    /// Tells a few members that this node was refused. Since every refused node does so, enough members learn of it, and the
+    /// Tells a few `neighbours` that this node was refused. Since every refused node does so, enough members learn of it, and the
     /// first one whose timeout ends tells all.
-    pub(super) fn accuse(&mut self, accusation: &Accusation, swim: &Swim, rng: &mut StdRng) {
-        let others = swim.active().map(Member::id).filter(|id| id.node != accusation.life.node);
-        let told: Vec<LifeId> = others.cloned().sample(rng, ACCUSATION_FAN_OUT);
+    pub(super) fn accuse(&mut self, accusation: &Accusation, neighbours: Vec<LifeId>, rng: &mut StdRng) {
+        let others = neighbours.into_iter().filter(|id| id.node != accusation.life.node);
+        let told: Vec<LifeId> = others.sample(rng, ACCUSATION_FAN_OUT);
         self.accusations.extend(told.into_iter().map(|to| (to, accusation.clone())));
     }
 

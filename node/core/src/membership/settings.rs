@@ -10,6 +10,8 @@ use std::{
 pub const PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// The time for a direct answer, after which others are asked to probe.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(400);
+/// The most that a probe gets in place of [`PROBE_RTT`], if this node or its target does not keep up.
+pub(super) const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The number of members that are asked to probe, too.
 pub(super) const HELPERS: usize = 3;
 /// How long a silent suspect has to refute in a small cluster; see [`suspicion_timeout`]. Routing avoids it from the first
@@ -33,6 +35,11 @@ const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 60 * 60);
 /// refutation needs about log(n) rounds to reach everybody.
 pub fn suspicion_timeout(members: usize) -> Duration {
     SUSPICION_BASE + Duration::from_secs(u64::from(members.max(1).ilog10()))
+}
+
+/// [`PROBE_PERIOD`] for a probe with this `timeout`.
+pub(super) fn probe_period(timeout: Duration) -> Duration {
+    PROBE_PERIOD.mul_f64(timeout.div_duration_f64(PROBE_RTT))
 }
 
 /// The time that a suspect has to refute, depending on how many members it has refused.

@@ -35,10 +35,12 @@ pub(super) struct Suspicion {
     accused_at: Moment,
     /// When it failed a probe of this node. Without that or an accuser, the suspicion is hearsay.
     witnessed: Option<Moment>,
-    /// When it was asked once more because this node hears nobody.
+    /// When it was asked once more because this node hears nobody, or last waited for its dial.
     asked_last: Option<Moment>,
-    /// Who has told of a verdict before the suspect had time to refute here, and when. The suspect was asked then.
+    /// Who has told of a verdict before the suspect had time to refute here, and when the suspect was asked.
     pub(super) verdict: Option<(NodeId, Moment)>,
+    /// Whether that question was worth a dial.
+    is_confronted: bool,
     patience: Patience,
     /// Time during which this node did not run, and so could not hear a refutation.
     slept: Duration,
@@ -71,6 +73,26 @@ impl Suspicion {
         self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
     }
 
+    /// Whether this node asks the suspect even if that takes a new connection.
+    pub(super) fn is_worth_a_dial(&self, now: Moment) -> bool {
+        self.is_asked(now) || (self.is_confronted && self.accusers.is_empty())
+    }
+
+    /// Whether a verdict on a silent member has come too early to be believed. A timely one waits only because this node is
+    /// busy. So are the others, whose questions would keep the member down.
+    fn must_ask_about_verdict(&self) -> bool {
+        let is_early = |(_, heard): &(NodeId, Moment)| *heard < self.since + self.hearing() + self.slept;
+        self.accusers.is_empty() && self.verdict.as_ref().is_some_and(is_early)
+    }
+
+    /// When to dial the subject of another node's verdict. Before, not even a refused dial could confirm the verdict, and a
+    /// living member has usually refuted it by then.
+    fn confront_at(&self) -> Option<Moment> {
+        let (_, heard) =
+            self.verdict.as_ref().filter(|_| !self.is_confronted && self.must_ask_about_verdict())?;
+        Some((self.since + self.patience.least() + self.slept + self.gained).max(*heard))
+    }
+
     /// About how long it must have lasted at a node that declares its member down.
     fn hearing(&self) -> Duration {
         if self.accusers.is_empty() { self.patience.of(0) - ASKING } else { self.patience.least() }
@@ -101,9 +123,9 @@ impl Suspicions {
         self.0.clear();
     }
 
-    /// The time when the next suspicion runs out.
+    /// The time when the next suspicion runs out, or its suspect is dialled.
     pub(super) fn next(&self) -> Option<Moment> {
-        self.0.values().map(Suspicion::until).min()
+        self.0.values().flat_map(|it| it.confront_at().into_iter().chain([it.until()])).min()
     }
 
     /// The suspicion of exactly this life.
@@ -128,6 +150,27 @@ impl Suspicions {
             node.clone()
         })
         .collect()
+    }
+
+    /// Takes the verdicts whose subjects must now be asked, by a dial if need be.
+    pub(super) fn take_unrefuted_verdicts(&mut self, now: Moment) -> Vec<Member<LifeId>> {
+        let due = self.0.values_mut().filter(|it| it.confront_at().is_some_and(|at| at <= now));
+        due.map(|suspicion| {
+            suspicion.is_confronted = true;
+            suspicion.verdict.iter_mut().for_each(|(_, asked)| *asked = now);
+            suspicion.update(State::Down)
+        })
+        .collect()
+    }
+
+    /// Gives more time to the suspects that would be declared down on hearsay while the question to them `is_unsent`.
+    pub(super) fn postpone_hearsay(&mut self, now: Moment, is_unsent: impl Fn(&NodeId) -> bool) {
+        for (node, suspicion) in &mut self.0 {
+            let is_hearsay = suspicion.witnessed.is_none() && suspicion.accusers.is_empty();
+            if is_hearsay && suspicion.until() <= now && is_unsent(node) {
+                suspicion.asked_last = Some(now);
+            }
+        }
     }
 
     /// Takes the suspicions that have run out without a refutation.
@@ -178,7 +221,7 @@ impl Suspicions {
     pub(super) fn defer(&mut self, now: Moment, node: &NodeId, by: &NodeId) -> bool {
         let Some(suspicion) = self.0.get_mut(node).filter(|it| it.verdict.is_none()) else { return false };
         suspicion.verdict = Some((by.clone(), now));
-        suspicion.accusers.is_empty()
+        suspicion.must_ask_about_verdict()
     }
 
     /// Records that `life` has answered a probe, however late. It is busy rather than gone, so its time starts again.
@@ -224,6 +267,7 @@ impl Suspicions {
             witnessed: None,
             asked_last: None,
             verdict: None,
+            is_confronted: false,
             patience: patience(count + 1),
             slept: Duration::ZERO,
             gained: Duration::ZERO,

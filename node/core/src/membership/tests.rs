@@ -2,6 +2,7 @@
 
 mod accusations;
 mod crowd;
+mod dials;
 mod group;
 mod health;
 mod measure;

@@ -26,6 +26,7 @@ mod relays;
 mod revoked;
 mod sites;
 mod snapshot;
+mod storm;
 mod tail;
 mod view;
 mod world;

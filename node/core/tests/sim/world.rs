@@ -25,6 +25,9 @@ const EVIDENCE: usize = 16;
 /// The number of inputs to one node at a single moment above which it is assumed to be in an endless loop.
 const INPUTS_PER_MOMENT: u32 = 100_000;
 
+/// TCP tries once a second until a dial times out.
+const CONNECT_RETRIES: u32 = 5;
+
 /// A running or stopped process.
 pub struct Process {
     pub engine: Engine,
@@ -60,12 +63,26 @@ enum Input {
     Refused {
         node: NodeId,
     },
+    /// TCP repeats its attempt to connect, this many more times.
+    Connecting {
+        to: usize,
+        retries: u32,
+    },
+}
+
+/// How long a process is busy with its work. Its other inputs wait meanwhile.
+#[derive(Clone, Copy, Default)]
+pub struct Costs {
+    pub input: Duration,
+    /// At each end.
+    pub handshake: Duration,
 }
 
 pub struct World {
     pub now: Moment,
     pub processes: Vec<Process>,
     pub links: Links,
+    pub costs: Costs,
     /// The interval between exchanges for nodes that are started from now on.
     pub interval: Duration,
     pub services: usize,
@@ -117,6 +134,7 @@ impl World {
             now: Moment::default(),
             processes: Vec::new(),
             links: Links::new(),
+            costs: Costs::default(),
             interval: Duration::from_secs(5),
             services: 1,
             tally: Tally::default(),
@@ -300,6 +318,12 @@ impl World {
         }
         let (now, unix_ms) = (self.now, self.unix_ms(self.processes[to].clock));
         self.count_input(to);
+        self.processes[to].stalled = now
+            + match input {
+                Input::Connected { .. } => self.costs.handshake,
+                Input::Connecting { .. } => Duration::ZERO,
+                Input::Wake(_) | Input::Message { .. } | Input::Refused { .. } => self.costs.input,
+            };
         match input {
             Input::Wake(_) => {
                 let engine = &mut self.processes[to].engine;
@@ -321,7 +345,9 @@ impl World {
                 self.note(Happening::Met { own: to, other: with });
                 self.meet(to, with);
             }
+            Input::Connecting { to: target, retries } => self.connect(to, target, retries),
             Input::Refused { node } => {
+                self.processes[to].engine.dial_failed(now, &node);
                 self.mark(21, to, to);
                 self.processes[to].engine.refused(now, &node);
                 self.note(Happening::Refused { own: to, by: node });
@@ -360,6 +386,14 @@ impl World {
                 Effect::PersistEpoch(_) | Effect::Revoked { .. } | Effect::Banned(_) => {}
             }
         }
+        while let Some(dial) = self.processes[index].engine.next_dial(now) {
+            let target = number(&dial.node);
+            // A stream that is open has fallen silent.
+            self.links.close(index, target);
+            let has_path =
+                self.listeners.get(&dial.address) == Some(&target) && self.finds_path(index, target);
+            self.connect(index, target, if has_path { CONNECT_RETRIES } else { 0 });
+        }
         let process = &mut self.processes[index];
         if !quiet {
             let own = process.engine.members().get(&process.node);
@@ -397,6 +431,26 @@ impl World {
         self.links.trip(&mut self.rng) + self.links.trip(&mut self.rng)
     }
 
+    /// One attempt of a dial that the engine has started.
+    fn connect(&mut self, from: usize, to: usize, retries: u32) {
+        let there = &self.processes[to];
+        let node = there.node.clone();
+        if retries == 0 {
+            self.processes[from].engine.dial_failed(self.now, &node);
+        } else if self.can_reach(from, to) {
+            self.dial(from, to);
+        } else if there.refuses && there.island == self.processes[from].island {
+            let trip = self.there_and_back();
+            self.enqueue(self.now + trip, from, Input::Refused { node });
+        } else {
+            self.enqueue(
+                self.now + Duration::from_secs(1),
+                from,
+                Input::Connecting { to, retries: retries - 1 },
+            );
+        }
+    }
+
     /// Opens a connection, unless there is one. The first frames arrive after the handshake.
     fn dial(&mut self, from: usize, to: usize) {
         if self.links.is_open(from, to) {
@@ -408,9 +462,18 @@ impl World {
         self.enqueue(ready, to, Input::Connected { with: from });
     }
 
-    /// Sends over the open connection, or dials one.
+    /// Sends over the open connection, or asks for a dial.
     fn send(&mut self, from: usize, to: &NodeId, address: SocketAddr, message: Kind) {
         assert_ne!(*to, self.processes[from].node, "an engine sends to itself");
+        let number = number(to);
+        let is_open = self.links.is_open(from, number);
+        let engine = &mut self.processes[from].engine;
+        if !is_open || engine.has_silent_stream(self.now, to) {
+            engine.send_after_dial(self.now, to.clone(), address, message.clone());
+        }
+        if !is_open {
+            return;
+        }
         let message = GossipMessage { kind: Some(message) };
         self.encoded.clear();
         message.encode(&mut self.encoded).expect("a Vec takes everything");
@@ -418,24 +481,6 @@ impl World {
         let sent = &mut self.processes[from].sent;
         sent.frames += 1;
         sent.bytes += self.encoded.len() as u64;
-        let number = number(to);
-        if !self.links.is_open(from, number) {
-            // Nobody knows the address of a node that only answered.
-            let target = self.listeners.get(&address).copied().filter(|target| *target == number);
-            let Some(target) = target else { return };
-            if !self.finds_path(from, target) {
-                return;
-            }
-            let there = &self.processes[target];
-            if !there.running && there.refuses && there.island == self.processes[from].island {
-                let trip = self.there_and_back();
-                return self.enqueue(self.now + trip, from, Input::Refused { node: to.clone() });
-            }
-            if !self.can_reach(from, target) {
-                return;
-            }
-            self.dial(from, target);
-        }
         if !self.can_reach(from, number) {
             // The sender waits for an acknowledgement that does not come.
             return self.links.close(from, number);

@@ -6,7 +6,9 @@ use super::{
     lock,
     tunnel::{self, holding, pipe},
 };
-use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place, recovery::RELAY_PAUSE};
+use crate::{
+    Class, DIAL_TIMEOUT, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place, recovery::RELAY_PAUSE,
+};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
     NodeId,
@@ -55,6 +57,16 @@ pub enum DetourCause {
         "TCP connects, but TLS or larger packets get no response; is the MTU too large, or does a firewall inspect TLS?"
     )]
     Stalled,
+}
+
+/// Which relays a dial tries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RelayChoice {
+    Any,
+    /// Preferably those that need no dial themselves.
+    Connected,
+    /// Only the first of `Connected`.
+    One,
 }
 
 /// Counts a connection through a relay, until this is dropped.
@@ -120,19 +132,28 @@ impl PathFinder {
             if address == OUTBOUND_ONLY {
                 return self.reach_outbound_only(pool, place, class).await;
             }
-            let may_relay = paths == Paths::Any;
+            let may_relay = paths != Paths::Direct;
             let is_detoured = may_relay && self.detours.borrow().contains_key(node);
             let connected = AtomicUsize::new(0);
             let is_connected = || connected.load(Relaxed) > 0;
+            let background = if let Paths::Background(options) = paths { Some(options) } else { None };
+            let seeks_relay = is_detoured || background.map_or(may_relay, |options| options.seeks_relay);
+            let choice = if background.is_some() { RelayChoice::Connected } else { RelayChoice::Any };
             let relayed = async {
-                if !is_detoured {
+                if !is_detoured && background.is_none() {
                     head_start(&connected).await;
+                } else if !is_detoured && is_stalled(&connected, seeks_relay).await {
+                    return self.relayed(pool, place, class, RelayChoice::One).await;
                 }
-                self.relayed_after_restart(pool, place, class).await
+                self.relayed_after_restart(pool, place, class, choice).await
+            };
+            let unconnected = async {
+                sleep(DIAL_TIMEOUT).await;
+                !is_connected()
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
-                let in_doubt = || is_detoured || pool.unreachable.borrow().contains(node);
+                let in_doubt = || is_detoured || background.is_some_and(|options| options.replaces) || pool.unreachable.borrow().contains(node);
                 let dialled = pool.direct.dial(pool, place, class, in_doubt, &connected).await;
                 if is_connected() {
                     lock(&self.refusing).remove(node);
@@ -142,12 +163,13 @@ impl PathFinder {
             let relayed = tokio::select! {
                 biased;
                 direct = direct => match direct {
-                    Err(error) if may_relay && !is_connected() && self.is_cut_off(node, &error) => {
-                        self.relayed(pool, place, class).await.or(Err(error))?
+                    Err(error) if may_relay && !is_connected() && self.is_cut_off(node, &error) && seeks_relay => {
+                        self.relayed(pool, place, class, choice).await.or(Err(error))?
                     }
                     direct => return direct,
                 },
                 Ok(relayed) = relayed, if may_relay => relayed,
+                true = unconnected, if background.is_some() => return Err(DialError::Timeout { address }),
             };
             if !is_detoured {
                 let cause = if is_connected() { DetourCause::Stalled } else { DetourCause::NoConnection };
@@ -168,20 +190,20 @@ impl PathFinder {
         let lan = &pool.relays.lan;
         let Some(target) = Target::of(pool, &place.0) else {
             lan.forget(&place.0);
-            return self.relayed(pool, place, class).await;
+            return self.relayed(pool, place, class, RelayChoice::Any).await;
         };
         let connected = AtomicUsize::new(0);
         let beside = async {
             head_start(&connected).await;
-            self.relayed_after_restart(pool, place, class).await
+            self.relayed_after_restart(pool, place, class, RelayChoice::Any).await
         };
         let dialled = match lan.has_failed(&target) {
-            true => self.relayed(pool, place, class).await,
+            true => self.relayed(pool, place, class, RelayChoice::Any).await,
             false => tokio::select! {
                 biased;
                 direct = target.dial(pool, class, &connected) => match direct {
                     Ok(direct) => Ok(direct),
-                    Err(_) => self.relayed(pool, place, class).await,
+                    Err(_) => self.relayed(pool, place, class, RelayChoice::Any).await,
                 },
                 Ok(relayed) = beside => Ok(relayed),
             },
@@ -201,9 +223,10 @@ impl PathFinder {
         pool: &Arc<PeerPool>,
         place: &Place,
         class: &Class,
+        choice: RelayChoice,
     ) -> Result<PeerConnection, DialError> {
         loop {
-            match self.relayed(pool, place, class).await {
+            match self.relayed(pool, place, class, choice).await {
                 Err(_) if self.awaits_relay(pool, place) => sleep(RELAY_PAUSE).await,
                 result => return result,
             }
@@ -221,13 +244,27 @@ impl PathFinder {
         pool: &Arc<PeerPool>,
         place: &Place,
         class: &Class,
+        choice: RelayChoice,
     ) -> Result<PeerConnection, DialError> {
         let own = pool.own_node();
         let view = pool.view.borrow().clone();
         let usable = |node: &NodeId| {
             !pool.unreachable.borrow().contains(node) && !self.detours.borrow().contains_key(node)
         };
-        let mut relays = relay::towards(&view, &own, &place.0, usable, &mut rand::rng());
+        let open =
+            pool.slots.matching(|_, slot| choice != RelayChoice::Any && slot.has(PeerConnection::is_usable));
+        let open: BTreeSet<_> = open.iter().map(|slot| slot.connector().key.place.0.clone()).collect();
+        let mut relays = relay::towards_preferring(
+            &view,
+            &own,
+            &place.0,
+            usable,
+            |it| open.contains(it),
+            &mut rand::rng(),
+        );
+        if choice == RelayChoice::One {
+            relays.truncate(1);
+        }
         // The view does not list this node while it leaves, and only a moment after it has become a relay.
         if relays.is_empty() && pool.relays.forwarder.has_listener(&place.0) {
             relays.push(own.clone());
@@ -390,6 +427,19 @@ async fn head_start(connected: &AtomicUsize) {
     if connected.load(Relaxed) > 0 {
         sleep(HANDSHAKE_HEAD_START).await;
     }
+}
+
+/// [`head_start`] for a background dial. Returns whether TCP has connected, and the handshake has then taken a whole timeout:
+/// the host is probably busy, but the link may drop large packets.
+async fn is_stalled(connected: &AtomicUsize, seeks_relay: bool) -> bool {
+    sleep(HEAD_START).await;
+    // On a starved host, the news of the connection may be due at the same time.
+    tokio::task::yield_now().await;
+    if seeks_relay && connected.load(Relaxed) == 0 {
+        return false;
+    }
+    sleep(DIAL_TIMEOUT - HEAD_START).await;
+    connected.load(Relaxed) > 0 || std::future::pending().await
 }
 
 async fn open_tunnel(

@@ -4,7 +4,9 @@ use super::{
     gossip::{Liar, framed, refused, states},
     raw::Raw,
 };
-use crate::support::{Binary, Certificates, Client, TestNode, endpoint, eventually, sample};
+use crate::support::{
+    Binary, Certificates, Client, PATIENCE, TestNode, endpoint, eventually, sample, within,
+};
 use p2p_core::Epoch;
 use p2p_node::identity::UnixTime;
 use p2p_proto::v1::{
@@ -123,7 +125,7 @@ async fn forged_records_without_end_are_looked_at_for_a_while_only() {
     cluster.observer.awaits_sample(&refused("flood"), 1.0).await;
     // Those that were admitted may still wait for their check.
     let looked_at = async || sample(&cluster.observer.metrics().await, &refused("owner")).expect("a count");
-    crate::support::eventually("the checks", async || match looked_at().await {
+    eventually("the checks", async || match looked_at().await {
         500.0.. => Ok(()),
         fewer => Err(format!("{fewer} of 960")),
     })
@@ -192,7 +194,8 @@ async fn peers_that_say_nothing_are_waited_for_in_vain_and_not_for_long() {
     assert!(line.contains("did not answer within 5s"), "{line}");
     let client = cluster.certificates.observer(&node).await;
     client.awaits_state("w1", MemberState::Alive).await;
-    eventually("the dial to be counted", async || {
+    // TCP has connected, so the handshake has outlived its round.
+    within(p2p_peer::CONNECTED_TIMEOUT + PATIENCE, "the dial to be counted", async || {
         let counted = sample(&client.metrics().await, "p2p_peer_dials_total{result=\"timeout\"}");
         counted.filter(|count| *count >= 1.0).map(drop).ok_or_else(|| format!("it is {counted:?}"))
     })

@@ -3,7 +3,7 @@
 use crate::gossip::{
     command::{Command, Commands},
     frame::Outgoing,
-    link::{DialFailure, Link, LinkError},
+    link::{DialFailure, Link, LinkError, Urgency},
     metrics::{FrameSize, GossipMetrics},
     outbox::Room,
     setup::GossipSetup,
@@ -11,12 +11,8 @@ use crate::gossip::{
     stream::Streams,
 };
 use p2p_auth::revocation::Live;
-use p2p_core::{
-    Moment, NodeId,
-    gossip::{Engine, Peer},
-    relay::OUTBOUND_ONLY,
-};
-use p2p_peer::{DialError, PeerPool};
+use p2p_core::{Moment, NodeId, gossip::Engine, membership::Dial, relay::OUTBOUND_ONLY};
+use p2p_peer::{BackgroundDial, DialError, PeerPool};
 use p2p_proto::v1::gossip_message::Kind;
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -25,14 +21,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Frames queued for a peer while it is being dialled.
-const PENDING: usize = 64;
 /// The maximum number of streams with one peer. There is one each way when both sides dial at once.
 const LINKS_PER_PEER: usize = 3;
 /// How long an idle stream stays open. Peers in an active view are probed more often than that.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Pause between checks for idle streams.
 const IDLE_PAUSE: Duration = Duration::from_secs(15);
+/// Pause between introductions to a seed that has not responded. It may be busy with hundreds of them.
+const INTRODUCTION_PAUSE: Duration = Duration::from_secs(10);
 /// Pause between searches for outbound-only peers on this node's own network.
 const LAN_PAUSE: Duration = Duration::from_secs(1);
 
@@ -41,18 +37,20 @@ struct PeerLinks {
     links: VecDeque<Link>,
     /// When the last frame was sent or received.
     last_used: Instant,
+    /// When this node introduced itself, if no frame has arrived since.
+    introduced: Option<Instant>,
 }
 
 impl Default for PeerLinks {
     fn default() -> Self {
-        Self { links: VecDeque::new(), last_used: Instant::now() }
+        Self { links: VecDeque::new(), last_used: Instant::now(), introduced: None }
     }
 }
 
 pub(super) struct Links {
     open: HashMap<NodeId, PeerLinks>,
-    /// Messages waiting for a dial in progress.
-    dialling: HashMap<NodeId, VecDeque<Outgoing>>,
+    /// The dials in progress.
+    dialling: HashSet<(NodeId, Urgency)>,
     /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
     estranged: HashSet<NodeId>,
     idle_at: Instant,
@@ -76,7 +74,7 @@ impl Links {
     ) -> Self {
         Self {
             open: HashMap::new(),
-            dialling: HashMap::new(),
+            dialling: HashSet::new(),
             estranged: HashSet::new(),
             idle_at: Instant::now(),
             lan_at: Instant::now(),
@@ -96,9 +94,17 @@ impl Links {
         self.open.keys()
     }
 
-    /// What `node` said in the hello of its newest stream.
-    pub(super) fn peer(&self, node: &NodeId) -> Option<&Peer> {
-        self.open.get(node)?.links.back().map(|link| &link.peer)
+    /// Introduces this node to a seed that has answered at `address`.
+    pub(super) fn introduce(&mut self, engine: &mut Engine, now: Moment, node: &NodeId, address: SocketAddr) {
+        let Some(entry) = self.open.get_mut(node) else {
+            return self.dial(engine, now, node.clone(), address);
+        };
+        if let Some(link) = entry.links.back()
+            && entry.introduced.is_none_or(|at| at.elapsed() >= INTRODUCTION_PAUSE)
+        {
+            entry.introduced = Some(Instant::now());
+            engine.connected(now, &link.peer);
+        }
     }
 
     /// Whether no stream is open, and none is being dialled.
@@ -122,10 +128,8 @@ impl Links {
 
     pub(super) fn linked(&mut self, engine: &mut Engine, now: Moment, link: Link) {
         let node = link.peer.identity.node.clone();
-        // Also for a banned node: an entry here prevents it from being dialled again.
-        let waiting = self.dialling.remove(&node).unwrap_or_default();
         if engine.is_banned(&node) {
-            return;
+            return engine.dial_failed(now, &node);
         }
         p2p_runtime::debug!(peer.id = %node, peer.address = %link.peer.identity.address, "gossip stream open");
         self.estranged.remove(&node);
@@ -148,9 +152,6 @@ impl Links {
         // The peer's hello.
         engine.received_elsewhere();
         engine.connected(now, &peer);
-        for outgoing in waiting {
-            self.send_linked(&node, outgoing);
-        }
     }
 
     /// Closes the streams of the least recently used peer if there are too many.
@@ -181,6 +182,7 @@ impl Links {
     /// Records that a frame has arrived from `peer`.
     pub(super) fn heard(&mut self, peer: &NodeId) {
         if let Some(entry) = self.open.get_mut(peer) {
+            entry.introduced = None;
             entry.last_used = Instant::now();
         }
     }
@@ -201,7 +203,7 @@ impl Links {
 
     /// Opens a direct stream to outbound-only peers on this node's own network. The one that such a peer has opened may lead
     /// through a relay, and end with the uplink.
-    pub(super) fn prefer_lan(&mut self, engine: &Engine) {
+    pub(super) fn prefer_lan(&mut self, engine: &mut Engine, moment: Moment) {
         let now = Instant::now();
         if now < self.lan_at || self.is_leaving {
             return;
@@ -217,11 +219,11 @@ impl Links {
         };
         let due: Vec<_> = self.open.iter().filter(is_due).map(|(node, _)| node.clone()).collect();
         for node in due {
-            self.dial(engine, node, OUTBOUND_ONLY);
+            self.dial(engine, moment, node, OUTBOUND_ONLY);
         }
     }
 
-    pub(super) fn unlinked(&mut self, engine: &Engine, peer: &NodeId, id: u64, broke: bool) {
+    pub(super) fn unlinked(&mut self, engine: &mut Engine, now: Moment, peer: &NodeId, id: u64, broke: bool) {
         let Some(entry) = self.open.get_mut(peer) else { return };
         entry.links.retain(|link| link.id != id);
         if !entry.links.is_empty() {
@@ -234,25 +236,26 @@ impl Links {
         if let Some(address) = alive.and_then(|member| member.address)
             && !self.is_leaving
         {
-            self.dial(engine, peer.clone(), address);
+            self.dial(engine, now, peer.clone(), address);
         }
     }
 
-    pub(super) fn send(&mut self, engine: &Engine, to: NodeId, address: SocketAddr, message: Kind) {
-        let outgoing = Outgoing::of(message);
+    pub(super) fn send(
+        &mut self,
+        engine: &mut Engine,
+        now: Moment,
+        to: NodeId,
+        address: SocketAddr,
+        message: Kind,
+    ) {
+        let may_dial = address.port() != 0;
         if self.open.contains_key(&to) {
-            self.send_linked(&to, outgoing);
-        } else if let Some(waiting) = self.dialling.get_mut(&to) {
-            if waiting.len() < PENDING {
-                waiting.push_back(outgoing);
-            } else {
-                self.metrics.dropped.inc();
+            if may_dial && engine.has_silent_stream(now, &to) {
+                engine.send_after_dial(now, to.clone(), address, message.clone());
             }
-        } else if address.port() == 0 || self.is_leaving {
+            self.send_linked(&to, Outgoing::of(message));
+        } else if !(may_dial && engine.send_after_dial(now, to, address, message)) {
             self.metrics.dropped.inc();
-        } else {
-            self.dial(engine, to.clone(), address);
-            self.dialling.entry(to).or_default().push_back(outgoing);
         }
     }
 
@@ -289,22 +292,54 @@ impl Links {
         }
     }
 
-    pub(super) fn dial(&mut self, engine: &Engine, node: NodeId, address: SocketAddr) {
-        if self.dialling.contains_key(&node) {
+    /// Dials at once, outside the budget.
+    pub(super) fn dial(&mut self, engine: &mut Engine, now: Moment, node: NodeId, address: SocketAddr) {
+        engine.dial_begun(now, node.clone(), address);
+        self.start(engine, Dial { node, address, seeks_relay: true }, Urgency::Urgent);
+    }
+
+    /// Starts the dials for which the budget has room.
+    pub(super) fn dial_within_budget(&mut self, engine: &mut Engine, now: Moment) {
+        while let Some(dial) = engine.next_dial(now) {
+            if self.is_leaving {
+                engine.dial_failed(now, &dial.node);
+            } else if self.open.contains_key(&dial.node) {
+                self.start(engine, dial, Urgency::Replacement);
+            } else {
+                self.start(engine, dial, Urgency::Background);
+            }
+        }
+    }
+
+    fn start(&mut self, engine: &Engine, Dial { node, address, seeks_relay }: Dial, urgency: Urgency) {
+        if !self.dialling.insert((node.clone(), urgency)) {
             return;
         }
-        self.dialling.insert(node.clone(), VecDeque::new());
         let own = engine.own().clone();
         let known = engine.known_epoch(&node);
         let pool = self.pool.clone();
         let streams = self.streams.clone();
         let commands = self.commands.clone();
         tokio::spawn(async move {
-            let result = match pool.get(&node, address).await {
-                Err(error) => Err(DialFailure::Dial(error)),
-                Ok(connection) => streams.open(connection, &own, known).await.map_err(DialFailure::Link),
+            let connection = match urgency {
+                Urgency::Urgent => pool.get(&node, address).await,
+                Urgency::Background | Urgency::Replacement => {
+                    let replaces = urgency == Urgency::Replacement;
+                    pool.get_in_background(&node, address, BackgroundDial { seeks_relay, replaces }).await
+                }
             };
-            commands.send(Command::Dialled { node, result }).await;
+            let result = match connection {
+                Err(error) => Err(DialFailure::Dial(error)),
+                Ok(connection) => {
+                    let opened = streams.open(connection.clone(), &own, known).await;
+                    if matches!(opened, Err(LinkError::NoHello { .. })) {
+                        // It may have died while it was idle.
+                        pool.discard(&connection);
+                    }
+                    opened.map_err(DialFailure::Link)
+                }
+            };
+            commands.send(Command::Dialled { node, urgency, result }).await;
         });
     }
 
@@ -313,12 +348,22 @@ impl Links {
         engine: &mut Engine,
         now: Moment,
         node: &NodeId,
+        urgency: Urgency,
         result: Result<Link, DialFailure>,
     ) {
+        self.dialling.remove(&(node.clone(), urgency));
+        if urgency == Urgency::Replacement
+            && let Some(entry) = self.open.get_mut(node)
+        {
+            // The peer may be replacing a stream, too, so its own stay unless it cannot be reached at all.
+            let is_lost = result.is_err() && engine.has_silent_stream(now, node);
+            entry.links.retain(|link| !link.dialled && !is_lost);
+            self.open.retain(|_, entry| !entry.links.is_empty());
+        }
         match result {
             Ok(link) => self.linked(engine, now, link),
             Err(failure) => {
-                self.dialling.remove(node);
+                engine.dial_failed(now, node);
                 if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
                     self.metrics.refused("hello");
                 }

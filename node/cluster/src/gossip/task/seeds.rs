@@ -11,16 +11,18 @@ use p2p_config::SeedAddress;
 use p2p_core::{
     NodeId, Role,
     gossip::{Engine, MemberView, View},
+    membership::takes_turn_for_lost,
 };
-use p2p_peer::PeerPool;
+use p2p_peer::{DIAL_TIMEOUT, DialError, PeerPool};
 use p2p_persist::GossipFile;
 use p2p_proto::v1::MemberState;
 use p2p_runtime::unix_ms;
+use p2p_transport::lock;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use std::{
     collections::HashSet,
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 use tokio::sync::watch;
@@ -46,18 +48,23 @@ enum Place {
     OnLan(NodeId, SocketAddr),
 }
 
+/// The addresses that are being dialled, also by earlier rounds.
+type InProgress = Arc<Mutex<HashSet<SocketAddr>>>;
+
 /// One round of dials.
 struct Round {
     pool: Arc<PeerPool>,
     commands: Commands,
     /// Addresses of live members.
     reached: HashSet<SocketAddr>,
+    in_progress: InProgress,
 }
 
 pub(super) struct Seeds {
     addresses: watch::Sender<Vec<SeedAddress>>,
     /// Seeds that were already warned about. Cleared when one answers.
     complaints: HashSet<String>,
+    in_progress: InProgress,
     is_dialling: bool,
     has_dialled: bool,
     is_leaving: bool,
@@ -79,6 +86,7 @@ impl Seeds {
         Self {
             addresses: watch::Sender::new(setup.seeds.clone()),
             complaints: HashSet::new(),
+            in_progress: InProgress::default(),
             is_dialling: false,
             has_dialled: false,
             is_leaving: false,
@@ -146,9 +154,14 @@ impl Seeds {
         // Sampled apart, so that many members that are long gone do not crowd out the recent ones.
         let (recent, forgotten): (Vec<_>, Vec<_>) =
             members.iter().partition(|member| member.forgotten_at == 0);
-        let remembered = [recent, forgotten]
-            .map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
-            .concat();
+        let alive = engine.members().values().filter(live).count().saturating_sub(1);
+        let remembered: Vec<SocketAddr> = [recent, forgotten]
+            .into_iter()
+            .filter(|members| {
+                self.is_coordinator_absent() || takes_turn_for_lost(members.len(), alive, &mut rand::rng())
+            })
+            .flat_map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
+            .collect();
         let on_lan = self.file.local_addresses().into_iter().filter(|_| self.may_have_peers);
         let on_lan = on_lan.filter(|(node, _)| engine.members().get(node).filter(live).is_none());
         let on_lan = on_lan.sample(&mut rand::rng(), if alone { REMEMBERED } else { 1 });
@@ -170,7 +183,12 @@ impl Seeds {
         // Before addresses that may be silent for want of an uplink.
         places.extend(on_lan.into_iter().map(|(node, address)| Place::OnLan(node, address)));
         places.extend(remembered.into_iter().map(Place::Remembered));
-        let round = Round { pool: self.pool.clone(), commands: self.commands.clone(), reached };
+        let round = Round {
+            pool: self.pool.clone(),
+            commands: self.commands.clone(),
+            reached,
+            in_progress: self.in_progress.clone(),
+        };
         tokio::spawn(async move {
             let round = &round;
             stream::iter(places).for_each_concurrent(AT_ONCE, |place| round.look_at(place)).await;
@@ -244,13 +262,23 @@ impl Round {
         }
     }
 
-    /// Dials one address, unless a live member is there, and reports who answered to the task.
-    async fn dial(&self, address: SocketAddr) -> Result<(), Arc<p2p_peer::DialError>> {
-        if !self.reached.contains(&address) {
-            let connection = self.pool.get_any(address).await?;
-            self.commands.send(Command::SeedAnswered(connection)).await;
+    /// Dials one address, unless a live member is there, and reports who answered to the task. A slow handshake outlives its
+    /// round: a seed that hundreds join at once would otherwise work only on handshakes that they have given up.
+    async fn dial(&self, address: SocketAddr) -> Result<(), DialError> {
+        if self.reached.contains(&address) || !lock(&self.in_progress).insert(address) {
+            return Ok(());
         }
-        Ok(())
+        let pool = self.pool.clone();
+        let commands = self.commands.clone();
+        let in_progress = self.in_progress.clone();
+        let dial = tokio::spawn(async move {
+            let dialled = pool.get_any_in_background(address).await;
+            lock(&in_progress).remove(&address);
+            commands.send(Command::SeedAnswered(dialled?)).await;
+            Ok(())
+        });
+        let ended = tokio::time::timeout(DIAL_TIMEOUT, dial).await;
+        ended.ok().and_then(Result::ok).unwrap_or(Err(DialError::Timeout { address }))
     }
 }
 

@@ -32,6 +32,9 @@ impl Discovery {
             return;
         }
         let lonely = cx.membership.active_count() == 0;
+        if lonely && self.due > Moment::default() {
+            cx.membership.note_lag(now.since(self.due));
+        }
         self.due = now + if lonely { LONELY_PAUSE } else { SEED_PAUSE };
         cx.output.act(Effect::DialSeeds);
         if lonely {

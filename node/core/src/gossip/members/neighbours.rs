@@ -21,8 +21,8 @@ use std::{
 const ROTATE_PAUSE: Duration = Duration::from_secs(120);
 /// The interval at which the present sample takes effect.
 const REDRAW_PAUSE: Duration = Duration::from_secs(3);
-/// How long the sample waits after the cluster has grown by an eighth. If it is too short for a busy machine, the handshakes of
-/// the first nodes delay the rest, whose wait then ends too.
+/// How long the sample waits after the cluster has grown by an eighth. A busy machine waits longer, or the handshakes of
+/// the first nodes would delay the rest, whose wait would then end too.
 const GROWTH_PAUSE: Duration = Duration::from_secs(6);
 /// The number of neighbours that a node takes during that wait.
 const FAN_OUT_WHILE_GROWING: usize = 3;
@@ -46,8 +46,8 @@ pub(crate) struct Neighbours {
     rotate_at: Moment,
     /// The number of members from which growth is measured.
     size: usize,
-    /// When they last grew by an eighth.
-    grew_at: Option<Moment>,
+    /// The end of the wait after they last grew by an eighth.
+    growing_until: Option<Moment>,
 }
 
 impl Neighbours {
@@ -56,30 +56,33 @@ impl Neighbours {
         self.met.len()
     }
 
-    fn grew_within(&self, now: Moment, time: Duration) -> bool {
-        self.grew_at.is_some_and(|at| now.since(at) < time)
-    }
-
     /// If so, pushes may have missed this node, because nodes had few neighbours.
     pub(crate) fn grew_recently(&self, now: Moment) -> bool {
-        self.grew_within(now, 2 * GROWTH_PAUSE)
+        self.growing_until.is_some_and(|until| now < until + GROWTH_PAUSE)
     }
 
     /// Lets the sample take effect, as far as it is due. `expected` members are known, but their records are not here yet.
-    fn choose(&mut self, now: Moment, expected: usize) {
+    fn choose(&mut self, cx: &Context, now: Moment, expected: usize) {
         let members = self.met.len();
         self.size = self.size.min(members);
         if members + expected > SMALL_CLUSTER && members > self.size + self.size / 8 {
             self.size = members;
-            self.grew_at = Some(now);
-            self.redraw_at = now + GROWTH_PAUSE;
+            self.redraw_at = now + 4 * cx.membership.stretch(GROWTH_PAUSE / 4);
+            self.growing_until = Some(self.redraw_at);
         }
         if now >= self.redraw_at && self.chosen != self.drawn {
-            self.redraw_at = now + REDRAW_PAUSE;
+            self.redraw_at = now + cx.membership.stretch(REDRAW_PAUSE);
             self.chosen.clone_from(&self.drawn);
         }
-        let places =
-            if self.grew_within(now, GROWTH_PAUSE) { FAN_OUT_WHILE_GROWING } else { fan_out(members) };
+        let is_growing = self.growing_until.is_some_and(|until| now < until);
+        if is_growing && self.chosen.len() == 1 {
+            // A newcomer has only its seed. If all kept that, or took the first members of its snapshot, these would drown.
+            if expected > members {
+                return;
+            }
+            self.chosen.clear();
+        }
+        let places = if is_growing { FAN_OUT_WHILE_GROWING } else { fan_out(members) };
         for node in &self.drawn {
             if self.chosen.len() < places && !self.chosen.contains(node) {
                 self.chosen.push(node.clone());
@@ -156,7 +159,7 @@ impl Neighbours {
             self.drawn.extend(more);
         }
         self.guests.retain(|(_, until)| now < *until);
-        self.choose(now, expected);
+        self.choose(cx, now, expected);
         cx.membership.set_neighbours(self.chosen(cx), self.guests(cx));
     }
 }

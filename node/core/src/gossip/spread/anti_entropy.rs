@@ -26,9 +26,9 @@ use std::{
 
 /// The delay of an additional comparison after a change of members.
 pub(crate) const COMPARE_SOON: Duration = Duration::from_secs(1);
-/// How long a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison, and a peer asks
-/// again while they are on their way.
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(3);
+/// For how many such delays a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison,
+/// and a peer asks again while they are on their way.
+const SNAPSHOT_PAUSES: u32 = 3;
 /// After comparing with neighbours for this long without hearing of a member, a node compares with one that it has just been
 /// connected to. Its records of the neighbours may lack the relays through which they can be reached.
 const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
 pub(crate) struct AntiEntropy {
     due: Moment,
     exchanges: usize,
-    /// The states of which each peer was just sent many, and when that began.
+    /// The states of which each peer was just sent many, and until when that counts.
     snapshots: BTreeMap<NodeId, (Moment, BTreeSet<Hash>)>,
     lists: MemberLists,
     agreement: Agreement,
@@ -143,7 +143,8 @@ impl AntiEntropy {
             held.filter(|(state, _)| sent.is_none_or(|sent| !sent.contains(&state.hash))).collect();
         held.truncate(cx.responses.grant(now, to, held.iter().map(|(state, _)| state.state.encoded_len())));
         if held.len() > REPAIRED_PASSED_ON {
-            let (_, sent) = self.snapshots.entry(to.clone()).or_insert_with(|| (now, BTreeSet::new()));
+            let until = now + SNAPSHOT_PAUSES * cx.membership.stretch(COMPARE_SOON);
+            let (_, sent) = self.snapshots.entry(to.clone()).or_insert_with(|| (until, BTreeSet::new()));
             sent.extend(held.iter().map(|(state, _)| state.hash));
         }
         let owners: Vec<NodeId> = held.into_iter().map(|(_, owner)| owner).collect();
@@ -151,7 +152,7 @@ impl AntiEntropy {
     }
 
     pub(crate) fn tidy(&mut self, now: Moment) {
-        self.snapshots.retain(|_, (at, _)| now.since(*at) < SNAPSHOT_PAUSE);
+        self.snapshots.retain(|_, (until, _)| now < *until);
     }
 }
 

@@ -54,16 +54,16 @@ impl Missing {
     }
 
     /// Notes a new state of `owner`. If it was missing, the others are probably on their way too.
-    pub(crate) fn arrived(&mut self, now: Moment, owner: &NodeId) {
+    pub(crate) fn arrived(&mut self, cx: &Context, now: Moment, owner: &NodeId) {
         if self.owners.contains(owner) {
-            self.wait(now);
+            self.wait(cx, now);
         }
     }
 
     /// Gives the records time to arrive by themselves.
-    pub(crate) fn wait(&mut self, now: Moment) {
+    pub(crate) fn wait(&mut self, cx: &Context, now: Moment) {
         self.pause = PAUSE;
-        self.due = now + PAUSE;
+        self.due = now + cx.membership.stretch(PAUSE);
     }
 
     pub(crate) fn clear(&mut self) {
@@ -77,7 +77,7 @@ impl Missing {
             return;
         }
         self.pause = (2 * self.pause).min(PAUSE_MAX);
-        self.due = now + self.pause;
+        self.due = now + cx.membership.stretch(self.pause);
         cx.membership.warm_up(now);
         let missing = self.owners.iter().cloned().sample(&mut cx.rng, ASKED);
         for node in &missing {

@@ -204,7 +204,8 @@ fn a_member_gone_for_a_day_is_forgotten_and_welcome_again() {
     let (_, announce) = n1.next_packet().expect("an announce");
     receive(engine, now, Kind::Membership(announce));
     engine.settle(now, START_MS);
-    now = now + Duration::from_secs(1);
+    // Those steps have made all its timers late.
+    now = now + engine.cx.membership.stretch(Duration::from_secs(1));
     engine.tick(now);
     engine.settle(now, START_MS);
     let asks = drain(engine).0.into_iter().any(|effect| {

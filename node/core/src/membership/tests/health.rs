@@ -43,7 +43,7 @@ fn a_suspicion_that_a_node_must_refute_counts_once() {
 fn who_always_wakes_late_gets_the_worst_score_and_no_more() {
     let mut group = healthy(3);
     for round in 1..=12 {
-        let late = group.now + secs(2 * round);
+        let late = group.nodes[0].next_deadline().unwrap() + secs(2);
         group.nodes[0].tick(late);
         assert_eq!(u64::from(group.nodes[0].local_health()), round.min(8));
     }
