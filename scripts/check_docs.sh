@@ -11,7 +11,7 @@
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Debian's Go and its
 # gRPC, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
-# --links-only, --tutorial-only (with the two nodes by hand)
+# --links-only, --tutorial-only (with the two nodes by hand, and team.md)
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -98,6 +98,7 @@ follow() {
 follow README.md#two-nodes-by-hand README.md#two-nodes-by-hand --with-files
 follow docs/by-hand.md docs/certificates.md#recovery-drill --with-files
 follow docs/tutorial.md
+follow docs/team.md
 [ -z "$tutorial_only" ] || exit 0
 # Each guide stands alone.
 follow docs/grpc.md

@@ -5,7 +5,7 @@
 //! flags ─► environment ─► the current context ─► the socket of this host's node ─► 127.0.0.1:8001
 //! ```
 
-use crate::{cli::GlobalOptions, error::Failure};
+use crate::{cli::GlobalOptions, error::Failure, session::TokenSource};
 use p2p_node::identity::{self, UnixTime};
 use serde::{Deserialize, Serialize};
 use serde_yaml::Value;
@@ -40,6 +40,9 @@ pub(crate) struct Context {
     pub(crate) cert: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<PathBuf>,
+    /// The file of an access token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<PathBuf>,
     /// Fields written by another release, which are kept.
     #[serde(flatten)]
     other: BTreeMap<String, Value>,
@@ -57,7 +60,7 @@ impl Context {
             ca: Some(file("ca_cert.pem")?),
             cert: Some(file("admin_cert.pem")?),
             key: Some(file("admin_key.pem")?),
-            other: BTreeMap::new(),
+            ..Self::default()
         })
     }
 
@@ -164,6 +167,9 @@ pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<
     global.chosen = Some(context.clone());
     if !evidence && global.ca.is_none() {
         (global.cert, global.key) = (context.cert.clone(), context.key.clone());
+        if shows_token {
+            global.token = context.token.clone().map(TokenSource::File);
+        }
     }
     if global.ca.is_none() {
         global.ca.clone_from(&context.ca);

@@ -9,7 +9,7 @@ use crate::{
 use p2p_client::{
     CallError, ConnectError, ConnectOptions, Connection, CredentialFiles, ErrorKind, Identity, Token,
 };
-use p2p_core::Role;
+use p2p_core::{Role, rights::Right};
 use std::{
     cell::OnceCell,
     io,
@@ -33,6 +33,10 @@ pub(crate) struct Session<'a> {
     /// Cached, because standard input can be read only once.
     token: OnceCell<Option<Token>>,
 }
+
+/// Why an older node refuses a token with rights.
+pub(crate) const TOO_OLD_FOR_RIGHTS: &str =
+    "the node is too old for --view, --deploy and --policy, which came with 0.8.0";
 
 /// The progress text of a slow call.
 pub(crate) const WAITING: &str = "waiting for the answer";
@@ -61,12 +65,29 @@ impl<'a> Session<'a> {
 
     /// Connects to the node.
     pub(crate) async fn connect(&self) -> Result<Connection, Failure> {
-        self.dial(&self.connect_options()?).await.map_err(|error| self.connect_failure(&error))
+        self.connect_as(&self.connect_options()?).await
     }
 
-    /// Connects with the certificate alone, for verbs that act on the token instead of authenticating with it.
-    pub(crate) async fn connect_without_token(&self) -> Result<Connection, Failure> {
-        self.dial(&self.options_without_token()?).await.map_err(|error| self.connect_failure(&error))
+    /// Connects without a token, to a node that may see `token` in a request.
+    pub(crate) async fn connect_to_show(&self, token: Option<&Token>) -> Result<Connection, Failure> {
+        self.connect_as(&guarded(self.options_without_token()?, token)?).await
+    }
+
+    async fn connect_as(&self, options: &ConnectOptions) -> Result<Connection, Failure> {
+        match self.dial(options).await {
+            Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
+                Err(self.withheld(options).await)
+            }
+            result => result.map_err(|error| self.connect_failure(&error)),
+        }
+    }
+
+    /// Why a token that may write was not sent: the node is no coordinator, unless it cannot be trusted at all.
+    async fn withheld(&self, options: &ConnectOptions) -> Failure {
+        match self.dial(&ConnectOptions { role: None, token: None, ..options.clone() }).await {
+            Ok(_) => not_sent(options),
+            Err(error) => self.connect_failure(&error),
+        }
     }
 
     /// The connection follows the files that `options` came from, since a command may outlive their contents.
@@ -144,6 +165,11 @@ impl<'a> Session<'a> {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             },
+            Err(ConnectError::Tls { refused_by_node: false, .. })
+                if options.token.as_ref().is_some_and(Token::may_write) =>
+            {
+                return Err(self.withheld(&options).await);
+            }
             Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
                 self.refusal(&options).await?
             }
@@ -152,7 +178,9 @@ impl<'a> Session<'a> {
         // The rights of a caller at a worker's socket end at this host.
         if options.endpoint.socket().is_some() && options.ca_pem.is_none() && !error.coordinators().is_empty()
         {
-            return Err(self.call_failure(&error).hint("Run this command on a coordinator's host"));
+            return Err(self
+                .call_failure(&error)
+                .hint("Run this command on a coordinator's host: one of those that are named"));
         }
         let why = error.to_string();
         for endpoint in error.coordinators().into_iter().take(COORDINATORS_TRIED) {
@@ -172,9 +200,16 @@ impl<'a> Session<'a> {
     async fn refusal(&self, options: &ConnectOptions) -> Result<CallError, Failure> {
         let anybody = ConnectOptions { role: None, ..options.clone() };
         let connection = self.dial(&anybody).await.map_err(|error| self.connect_failure(&error))?;
-        match waiting(WAITING, connection.list_join_tokens()).await {
+        let request = async {
+            match options.token.as_ref().and_then(Token::scope).is_some_and(|it| it.rights().next().is_some())
+            {
+                true => connection.policy_history().await.map(drop),
+                false => connection.list_join_tokens().await.map(drop),
+            }
+        };
+        match waiting(WAITING, request).await {
             Err(error) => Ok(error),
-            Ok(_) => Err(Failure::untrusted(format!(
+            Ok(()) => Err(Failure::untrusted(format!(
                 "{} answers like a coordinator, but its certificate lacks that role. Nothing was done",
                 options.endpoint
             ))
@@ -187,6 +222,11 @@ impl<'a> Session<'a> {
         self.token.get().is_some_and(Option::is_some)
     }
 
+    /// Whether `refusal` comes from a node that does not know the rights of the session's token.
+    fn is_refused_for_age(&self, refusal: &str) -> bool {
+        is_refused_for_age(self.token.get().and_then(Option::as_ref), refusal)
+    }
+
     /// The connection options, with all files read.
     pub(crate) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
         if self.token.get().is_none() {
@@ -195,7 +235,8 @@ impl<'a> Session<'a> {
             self.token.get_or_init(|| token);
         }
         let token = self.token.get().cloned().flatten();
-        Ok(ConnectOptions { token, ..self.options_without_token()? })
+        let options = guarded(self.options_without_token()?, token.as_ref())?;
+        Ok(ConnectOptions { token, ..options })
     }
 
     /// Reads a file that the flags or the context name.
@@ -330,12 +371,12 @@ impl<'a> Session<'a> {
         };
         let message = error.to_string();
         match error.kind() {
-            ErrorKind::Unauthenticated | ErrorKind::Denied if self.has_shown_token() => {
-                let denied = error.kind() == ErrorKind::Denied;
-                let failure =
-                    if denied { Failure::denied(message) } else { Failure::unauthenticated(message) };
-                failure.hint("`p2pctl token inspect` shows your token's claims and why a node refuses it")
-            }
+            ErrorKind::Unauthenticated if self.has_shown_token() => Failure::unauthenticated(message)
+                .hint("`p2pctl token inspect` shows your token's claims and why a node refuses it"),
+            ErrorKind::Denied if self.has_shown_token() => match self.is_refused_for_age(&message) {
+                true => Failure::denied(TOO_OLD_FOR_RIGHTS).hint("Upgrade it, or pass another --endpoint"),
+                false => Failure::denied(message),
+            },
             ErrorKind::Unauthenticated | ErrorKind::Tls => {
                 Failure::unauthenticated(message).hint(ADMIN_ADVICE)
             }
@@ -344,10 +385,6 @@ impl<'a> Session<'a> {
                     && (error.refuses_principal() || self.global.endpoint.socket().is_none()) =>
             {
                 Failure::denied(message).hint(ADMIN_ADVICE)
-            }
-            // Another certificate helps only if the caller's identity is the reason.
-            ErrorKind::Denied if error.refuses_principal() => {
-                Failure::denied(message).hint("`p2pctl certs inspect` shows the role of your certificate")
             }
             ErrorKind::Denied => Failure::denied(message),
             ErrorKind::NotFound => Failure::not_found(message),
@@ -384,6 +421,37 @@ impl<'a> Session<'a> {
 /// The options, restricted to nodes whose certificate has the coordinator role.
 fn proven(options: ConnectOptions) -> ConnectOptions {
     ConnectOptions { role: Some(Role::Coordinator), ..options }
+}
+
+/// The options, restricted to nodes that may see `token`. A stolen worker could use one that may write.
+fn guarded(options: ConnectOptions, token: Option<&Token>) -> Result<ConnectOptions, Failure> {
+    let Some(scope) = token.and_then(Token::scope).filter(|scope| scope.may_write()) else {
+        return Ok(options);
+    };
+    // Without TLS, no role is proven. A deploy on the service's own host trusts that host anyway.
+    let is_local_deploy =
+        options.endpoint.socket().is_some() && scope.rights().all(|right| right != Right::Policy);
+    if options.endpoint.is_plain() && !is_local_deploy {
+        Err(not_sent(&options))
+    } else {
+        Ok(proven(options))
+    }
+}
+
+/// Whether `refusal` is an older node's of a method that a right of `token` includes. Such nodes say it only in words.
+pub(crate) fn is_refused_for_age(token: Option<&Token>, refusal: &str) -> bool {
+    let Some(scope) = token.and_then(Token::scope) else { return false };
+    let rest = ["scope does not include ", " may not use "].into_iter().find_map(|it| refusal.split_once(it));
+    let path = rest.and_then(|(_, rest)| rest.split([' ', ';']).next()).unwrap_or_default();
+    scope.rights().any(|right| p2p_node::auth::rights::includes(right, path))
+}
+
+fn not_sent(options: &ConnectOptions) -> Failure {
+    Failure::denied(format!(
+        "your token may change the cluster, so it was not sent to {}, which has not shown a coordinator's certificate",
+        options.endpoint
+    ))
+    .hint("Pass a coordinator's --endpoint HOST:PORT. From there, `services drain` and `enable` reach other nodes with --node")
 }
 
 #[cfg(test)]

@@ -151,6 +151,16 @@ class Company:
         del self.nodes[host.name]
         self.providers["shop.Orders"].remove(host)
 
+    def as_git(self, coordinator: Host) -> str:
+        """p2pctl with a token that may only change the policy."""
+        token = coordinator.run(f"p2pctl token issue --subject git --policy --ttl {TOKEN_TTL}s")
+        return f"p2pctl --endpoint {coordinator.address}:8001 --ca /etc/p2p/certs/ca_cert.pem --token {token}"
+
+    def as_ci(self, verb: str, arguments: str) -> str:
+        """A verb of `p2pctl services`, with a token that may only deploy the service in `arguments`."""
+        token = self.root.run(f"p2pctl token issue --subject ci --deploy {arguments.split()[0]} --ttl {TOKEN_TTL}s")
+        return f"p2pctl --endpoint unix:/run/p2p/node.sock --token {token} services {verb} {arguments}"
+
     def allow(self, coordinator: Host, user: str, options: str) -> None:
         for service in REGISTRATIONS:
             coordinator.run(f"p2pctl policy allow {service} --workload {user} --user {user} {options}")

@@ -77,10 +77,11 @@ def apply_and_roll_back_policy(company: Company, random: Random) -> None:
         host = random.choice(company.coordinators)
         (host.folder / "policy.yaml").write_text(host.run("p2pctl policy get"))
         company.allow(host, "report", "--nodes 'web-*' --file policy.yaml")
-        host.run("p2pctl policy apply policy.yaml")
+        host.run(f"{company.as_git(host)} policy apply policy.yaml")
     company.settle()
     with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
-        random.choice(company.coordinators).run("p2pctl policy rollback")
+        host = random.choice(company.coordinators)
+        host.run(f"{company.as_git(host)} policy rollback")
         time.sleep(SPREAD)
         company.report_denied = company.deny_report()
 
@@ -104,10 +105,10 @@ def mistype_policy(company: Company, random: Random) -> None:
         company.ledger.tolerating("the policy has a typo", lambda it: it.kind in (*NEED_DATABASE, "cache")),
         company.alarms.fault("db.orders", "db.cache", "shop-api"),
     ):
-        host.run("p2pctl policy apply policy.yaml")
+        host.run(f"{company.as_git(host)} policy apply policy.yaml")
         company.alarms.await_finding("db.orders", "all_denied")
         company.alarms.await_alert("db.orders", "P2pAllCallsDenied")
-        host.run("p2pctl policy rollback")
+        host.run(f"{company.as_git(host)} policy rollback")
         company.settle()
 
 
@@ -136,11 +137,11 @@ def refused_reload(company: Company, random: Random) -> None:
 def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
     with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind == "watch" and it.provider == host.name):
         # Exit code 8 says to run it again, as while a hung call waits for its deadline.
-        drain = "p2pctl services drain shop.Orders --wait 3s --end-streams"
-        wait_for(lambda: host.attempt(drain).returncode == 0, f"{host.name} drains")
+        drain = "shop.Orders --wait 3s --end-streams"
+        wait_for(lambda: host.attempt(company.as_ci("drain", drain)).returncode == 0, f"{host.name} drains")
     host.stop("orders")
     host.start("orders", f"orders_server.py {host.name} {seconds_to_start} {fault}", "shop")
-    host.run("p2pctl services enable shop.Orders --wait 30s")
+    host.run(company.as_ci("enable", "shop.Orders --wait 30s"))
 
 
 @operation
@@ -158,11 +159,11 @@ def rolling_deploy_of_api(company: Company, random: Random) -> None:
     company.settle()
     for host in hosts:
         with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind in ("websocket", "poll")):
-            host.run("p2pctl services drain shop-api --wait 3s --end-streams")
+            host.run(company.as_ci("drain", "shop-api --wait 3s --end-streams"))
         # Killed, so that only the drain protects running requests.
         host.stop("api", signal.SIGKILL)
         host.start("api", f"api_server.py {host.name} {random.uniform(0, 3)}", "shop")
-        host.run("p2pctl services enable shop-api --wait 30s")
+        host.run(company.as_ci("enable", "shop-api --wait 30s"))
     company.settle()
     company.stop_clients(busy, "shop")
 

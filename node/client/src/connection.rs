@@ -128,6 +128,20 @@ impl Token {
     pub fn header(&self) -> &HeaderValue {
         &self.0
     }
+
+    /// The scope that it claims, without any verification.
+    #[doc(hidden)]
+    pub fn scope(&self) -> Option<p2p_core::Scope> {
+        use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+        let claims = URL_SAFE_NO_PAD.decode(self.0.to_str().ok()?.split('.').nth(1)?).ok()?;
+        serde_json::from_slice::<serde_json::Value>(&claims).ok()?["scope"].as_str()?.parse().ok()
+    }
+
+    /// Whether it may change the cluster, so that no worker may see it.
+    #[doc(hidden)]
+    pub fn may_write(&self) -> bool {
+        self.scope().is_some_and(|scope| scope.may_write())
+    }
 }
 
 impl fmt::Debug for Token {

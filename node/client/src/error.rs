@@ -136,6 +136,15 @@ impl CallError {
         status.get_details_error_info().is_some_and(|info| info.metadata.contains_key("principal"))
     }
 
+    /// The protocol of a service that has no schema because it is not gRPC.
+    #[doc(hidden)]
+    pub fn protocol(&self) -> Option<String> {
+        let Self::Status(status) = self else { return None };
+        let named = status.get_details_error_info().and_then(|mut info| info.metadata.remove("protocol"));
+        // Nodes before 0.8.0 say it only in their message.
+        named.or_else(|| Some(status.message().split_once(" speaks ")?.1.split(' ').next()?.to_owned()))
+    }
+
     /// Whether a change of the policy has failed because another came first.
     pub fn is_conflict(&self) -> bool {
         let Self::Status(status) = self else { return false };

@@ -57,6 +57,9 @@ impl Follower {
         // One by one, so that a broken file does not hold back the others.
         let mut renewed = None;
         let token = token.as_deref().and_then(read_token);
+        // A connection that began with a weaker token may lead to a worker.
+        let token =
+            token.filter(|new| !new.may_write() || current.token.as_ref().is_some_and(Token::may_write));
         if token.is_some() && token != current.token {
             renewed = Some(ConnectOptions { token, ..current.clone() });
         }

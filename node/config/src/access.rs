@@ -98,6 +98,9 @@ impl AccessRule {
             if open || admins {
                 return None;
             }
+            if within(&LOCAL_ACTS, glob) {
+                return Some(format!("only admins and uid:N can be listed for {glob}"));
+            }
             Some(format!(
                 "{glob} can be opened to admins only (admin, or spiffe://CLUSTER/admin/NAME): it changes who may do \
                  what, or includes methods that do; name the methods one by one"

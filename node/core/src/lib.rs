@@ -7,6 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`id`] [`spiffe`] [`method`] [`principal`] [`grant`] [`scope`] | shared types that only parse if valid |
+//! | `rights` | what a token may do with the cluster itself |
 //! | [`portable`] | globs with hyphens, as older nodes can parse them |
 //! | [`Protocol`] | what a service speaks, and the rules that follow from it |
 //! | `tag` | fast maps keyed by node, and interning of values that are read often |
@@ -64,6 +65,8 @@ pub mod redact;
 pub mod relay;
 pub mod retry;
 pub mod revocation;
+#[doc(hidden)]
+pub mod rights;
 pub mod scope;
 #[doc(hidden)]
 pub mod snapshots;

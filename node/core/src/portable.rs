@@ -3,13 +3,18 @@
 //! Those refuse a whole credential if one of its globs has a hyphen. Escaped, the glob names a service that does not exist for them,
 //! and an older coordinator keeps it when it renews the certificate.
 
-use crate::method::is_hyphenated;
+use crate::method::{is_hyphenated, is_reserved};
 
 const PACKAGE: &str = "_hyphenated.";
 
-/// `glob` without hyphens; unchanged if it has none.
+/// A reserved name is never escaped: wildcards cover the escaped form, and must not come to cover a right.
+fn needs_escape(glob: &str) -> bool {
+    is_hyphenated(glob) && !is_reserved(glob)
+}
+
+/// `glob` without hyphens; unchanged if it has none, or lies in the reserved package.
 pub fn escape(glob: &str) -> String {
-    if is_hyphenated(glob) {
+    if needs_escape(glob) {
         format!("{PACKAGE}{}", glob.replace('_', "_u").replace('-', "_h"))
     } else {
         glob.to_owned()
@@ -19,7 +24,7 @@ pub fn escape(glob: &str) -> String {
 /// The reverse of [`escape`].
 pub fn unescape(glob: &str) -> String {
     let plain = glob.strip_prefix(PACKAGE).map(|rest| rest.replace("_h", "-").replace("_u", "_"));
-    plain.filter(|plain| is_hyphenated(plain)).unwrap_or_else(|| glob.to_owned())
+    plain.filter(|plain| needs_escape(plain)).unwrap_or_else(|| glob.to_owned())
 }
 
 #[cfg(test)]

@@ -54,6 +54,14 @@ impl MethodGlob {
         self.reaches(service) && self.method.as_deref().is_none_or(|own| own == method)
     }
 
+    /// The service, if the glob is `package.Service/*`.
+    pub(crate) fn whole_service(&self) -> Option<&ServiceName> {
+        match &self.service {
+            Glob::Exactly(name) => self.method.is_none().then_some(name),
+            Glob::All | Glob::Below(_) => None,
+        }
+    }
+
     fn reaches(&self, service: &str) -> bool {
         let named = match &self.service {
             Glob::Exactly(_) => true,

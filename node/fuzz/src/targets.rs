@@ -177,7 +177,7 @@ fn proxy(bytes: &[u8]) {
 fn portable_globs(bytes: &[u8]) {
     for glob in String::from_utf8_lossy(bytes).lines().map(portable::unescape) {
         let escaped = portable::escape(&glob);
-        assert!(!escaped.contains('-'), "{escaped:?}");
+        assert!(!escaped.contains('-') || glob.starts_with("p2p."), "{escaped:?}");
         assert_eq!(portable::unescape(&escaped), glob);
     }
 }

@@ -216,6 +216,8 @@ impl Batch<'_> {
         })?;
         namespace::confine(router.registry(), namespace::of(self.headers).as_ref(), path.service())
             .map_err(|fault| from_fault(&fault))?;
+        p2p_auth::auth::rights::check_generic(self.caller, CALL, path.as_str())
+            .map_err(|fault| from_fault(&fault))?;
         let method = router.registry().resolve(path.as_wire()).map_err(|fault| from_fault(&fault))?;
         let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
         charged.map_err(|fault| from_fault(&fault))?;

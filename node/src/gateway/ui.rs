@@ -99,7 +99,8 @@ mod tests {
             assert!(!SCRIPT.contains(name) && !PAGE.contains(name), "{name}");
         }
         for text in [PAGE, STYLE, SCRIPT] {
-            let outside = text.replace("http://www.w3.org/2000/svg", "").replace("http://localhost:8001", "");
+            let outside =
+                text.replace("http://www.w3.org/2000/svg", "").replace("https://localhost:8001", "");
             assert!(!outside.contains("http:") && !outside.contains("https:") && !outside.contains("url("));
         }
     }

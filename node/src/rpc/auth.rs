@@ -1,6 +1,6 @@
 //! `p2p.v1.AuthService`: access tokens, issued by coordinators and verified anywhere.
 
-use super::{Parts, caller, note, revoke};
+use super::{Parts, caller, note, note_made, revoke};
 use crate::{
     auth::{Caller, not_coordinator},
     error::{Fault, Reason},
@@ -35,10 +35,16 @@ impl AuthService for AccessTokens {
         let caller = caller(request.extensions())?;
         note(request.extensions(), || {
             let message = request.get_ref();
-            format!("subject {}, scope {}", message.subject, message.scope.join(" "))
+            let may_issue: String =
+                message.may_issue.iter().map(|glob| format!(", may issue {glob}")).collect();
+            format!("subject {}, scope {}{may_issue}", message.subject, message.scope.join(" "))
         });
-        let issued = self.issue(&caller, request.into_inner()).await;
-        issued.map(Response::new).map_err(|fault| fault.to_status())
+        let (_, extensions, message) = request.into_parts();
+        let issued = self.issue(&caller, message).await.map_err(|fault| fault.to_status())?;
+        if let Some(AccessTokenInfo { jti, expires_at: Some(end), .. }) = &issued.info {
+            note_made(&extensions, &format!("token {jti}, expires {end}"));
+        }
+        Ok(Response::new(issued))
     }
 
     async fn verify_token(
@@ -82,6 +88,7 @@ impl AccessTokens {
                 format!("rules use {} for another kind of caller; choose another name", new.subject),
             ));
         }
+        new.scope.check_rights().map_err(|error| invalid("scope", error))?;
         if let Some(own) = caller.token() {
             within_minter(own, &mut new, now)?;
         }
@@ -159,7 +166,10 @@ fn within_minter(own: &AccessToken, new: &mut NewAccessToken, now: UnixTime) -> 
     if new.ttl > left || left.is_zero() {
         return Err(Fault::new(
             Reason::Denied,
-            format!("this token expires in {} s and cannot issue one that lives longer", left.as_secs()),
+            format!(
+                "this token expires in {} s and cannot issue one that lives longer; pass a shorter --ttl",
+                left.as_secs()
+            ),
         ));
     }
     new.minters = own.minters_below();

@@ -101,6 +101,7 @@ pub(super) async fn broadcast(parts: &Parts, request: Request<BroadcastRequest>)
     let filter = Filter::new(&role, labels)?;
     let router = &parts.router;
     let method = router.registry().resolve(method_path(parts, &headers, &method)?.as_wire())?;
+    p2p_auth::auth::rights::check_generic(&caller, BROADCAST, method.info.path.as_str())?;
     router.check_generic(&method, &caller)?;
     parts.limits.charge_target(method.info.path.as_str(), BROADCAST, &caller)?;
     let mut act = generic_act(parts, method.info.path.as_str(), &caller);

@@ -51,6 +51,7 @@ impl CallService {
         };
         let target = node.as_ref().map_or(Target::Any, Target::Node);
         let router = &self.0.router;
+        p2p_auth::auth::rights::check_generic(&caller, CALL, path.as_str())?;
         let method = router.registry().resolve(path.as_wire())?;
         self.0.limits.charge_target(path.as_str(), CALL, &caller)?;
         let route = RouteSettings::of(router, &method);

@@ -95,7 +95,7 @@ impl EnrollmentService for Enrollment {
                 |text: &str, other: &str| if text.is_empty() { other.to_owned() } else { text.to_owned() };
             format!("role {}, node {}", or(&message.role, "worker"), or(&message.node_id, "any"))
         });
-        let mut message = request.into_inner();
+        let (_, extensions, mut message) = request.into_parts();
         let pattern = message.node_id.contains('*').then(|| std::mem::take(&mut message.node_id));
         let new = new_token(message, by).map_err(|fault| fault.to_status())?;
         let created = match pattern {
@@ -103,6 +103,10 @@ impl EnrollmentService for Enrollment {
             None => self.0.create(new).await,
         };
         let (token, info) = created.map_err(|fault| fault.to_status())?;
+        super::note_made(
+            &extensions,
+            &format!("join token {}, expires {}", info.id, info.expires_at.unwrap_or_default()),
+        );
         Ok(Response::new(CreateJoinTokenResponse { token: token.to_text(), info: Some(info) }))
     }
 

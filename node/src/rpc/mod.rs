@@ -1,5 +1,7 @@
 //! The gRPC services that every node has: thin translations between messages and the parts that do the work.
 //!
+//! Tokens also have the methods of their scope, and those of their rights (`p2p_auth::auth::rights`).
+//!
 //! | service | who may call | file |
 //! |---|---|---|
 //! | `p2p.v1.GossipService` | nodes | `gossip` |
@@ -247,6 +249,13 @@ pub(crate) fn generic_act(parts: &Parts, path: &str, caller: &Caller) -> Option<
 fn note(extensions: &Extensions, text: impl FnOnce() -> String) {
     if let Some(note) = extensions.get::<Note>() {
         note.set(text());
+    }
+}
+
+/// Notes for the audit log what an act has made; never a secret.
+fn note_made(extensions: &Extensions, text: &str) {
+    if let Some(note) = extensions.get::<Note>() {
+        note.set_made(text);
     }
 }
 

@@ -1,8 +1,8 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
 use super::{
-    Parts, caller, coordinator_only, from_root_coordinator, note, reflection::may_see, root_coordinator_only,
-    services,
+    Parts, caller, coordinator_only, from_root_coordinator, note, note_made, reflection::may_see,
+    root_coordinator_only, services,
 };
 use crate::{
     auth::{Access, Caller},
@@ -10,17 +10,18 @@ use crate::{
     registry::{Method, Registry},
     server::stack::namespace,
 };
+use p2p_auth::auth::rights;
 use p2p_core::suggest;
 use p2p_proto::v1::{
     ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, DeregisterServiceResponse,
     EndStreamsRequest, EndStreamsResponse, GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest,
     ListMethodsResponse, ListServicesRequest, ListServicesResponse, RegisterServiceRequest,
-    RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithSettingsRequest, SetServiceStateRequest,
-    SetServiceStateResponse, registry_service_client::RegistryServiceClient,
+    RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithSettingsRequest, ServiceState,
+    SetServiceStateRequest, SetServiceStateResponse, registry_service_client::RegistryServiceClient,
     registry_service_server::RegistryService,
 };
 use std::sync::Arc;
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 const GET_DESCRIPTORS: &str = "p2p.v1.RegistryService/GetDescriptors";
 
@@ -77,12 +78,12 @@ impl RegistryService for Methods {
         &self,
         request: Request<RegisterServiceRequest>,
     ) -> Result<Response<RegisterServiceResponse>, Status> {
-        let by = caller(request.extensions())?.principal.to_string();
-        note(request.extensions(), || format!("service {}", request.get_ref().name));
-        let mut upstream = RegisterUpstreamRequest::default();
-        upstream.service = Some(request.into_inner());
-        let registered = services::register(&self.0, upstream, Default::default(), by).await;
-        registered.map(Response::new).map_err(|fault| fault.to_status())
+        let as_upstream = request.map(|service| {
+            let mut request = RegisterUpstreamRequest::default();
+            request.service = Some(service);
+            request
+        });
+        self.register_upstream(as_upstream).await
     }
 
     async fn register_upstream(
@@ -112,8 +113,11 @@ impl RegistryService for Methods {
         if !request.tls_cert_file.is_empty() || !request.tls_key_file.is_empty() {
             self.0.router.auth().authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
         }
-        let registered = services::register(&self.0, request, switches, by).await;
-        registered.map(Response::new).map_err(|fault| fault.to_status())
+        let address = request.service.as_ref().map(|service| service.upstream.clone()).unwrap_or_default();
+        let registered =
+            services::register(&self.0, request, switches, by).await.map_err(|fault| fault.to_status())?;
+        note_made(&extensions, &format!("upstream {address}"));
+        Ok(Response::new(registered))
     }
 
     async fn deregister_service(
@@ -132,6 +136,7 @@ impl RegistryService for Methods {
         request: Request<EndStreamsRequest>,
     ) -> Result<Response<EndStreamsResponse>, Status> {
         note(request.extensions(), || format!("service {}", request.get_ref().name));
+        check_deploy(request.extensions(), &request.get_ref().name, ServiceState::Unspecified)?;
         let ended = services::end_streams(&self.0, &request.into_inner().name);
         ended.map(|ended| Response::new(EndStreamsResponse { ended })).map_err(|fault| fault.to_status())
     }
@@ -141,6 +146,8 @@ impl RegistryService for Methods {
         request: Request<ControlServiceRequest>,
     ) -> Result<Response<ControlServiceResponse>, Status> {
         note(request.extensions(), || controlled(request.get_ref()));
+        // The member will see only this node.
+        check_deploy(request.extensions(), &request.get_ref().name, request.get_ref().state())?;
         let request = request.into_inner();
         let is_own =
             self.0.facts.role == p2p_core::Role::Coordinator && request.node_id == self.0.facts.node.as_str();
@@ -181,10 +188,20 @@ impl RegistryService for Methods {
             let message = request.get_ref();
             format!("service {}: {}", message.name, message.state().as_str_name())
         });
+        check_deploy(request.extensions(), &request.get_ref().name, request.get_ref().state())?;
         let set = services::set_state(&self.0, &request.into_inner()).await;
         set.map(|service| Response::new(SetServiceStateResponse { service: Some(service) }))
             .map_err(|fault| fault.to_status())
     }
+}
+
+fn check_deploy(extensions: &Extensions, name: &str, state: ServiceState) -> Result<(), Status> {
+    let caller = caller(extensions)?;
+    if caller.token().is_none() {
+        return Ok(());
+    }
+    let checked = services::selector(name).and_then(|it| rights::check_deploy(&caller, &it.name, state));
+    checked.map_err(|fault| fault.to_status())
 }
 
 fn controlled(request: &ControlServiceRequest) -> String {

@@ -43,11 +43,20 @@ pub(super) fn named(parts: &Parts, request: &RevokeTokenRequest) -> String {
     match &request.what {
         None => "nothing".to_owned(),
         Some(Asked::Jti(jti)) => format!("token {jti}"),
-        Some(Asked::Token(token)) => match parts.router.auth().verifier().verify(token, UnixTime::now()) {
-            Ok(token) => format!("token {}", token.holder.jti),
+        Some(Asked::Token(token)) => match id_of(parts, token, UnixTime::now()) {
+            Ok((jti, _)) => format!("token {jti}"),
             Err(_refusal) => "a token that is not accepted".to_owned(),
         },
         Some(Asked::Subject(RevokeSubject { subject, .. })) => format!("subject {subject}"),
+    }
+}
+
+/// The id and the expiry of a valid token, also if it is revoked already: its signature was checked before that.
+fn id_of(parts: &Parts, token: &str, now: UnixTime) -> Result<(String, u64), TokenRefusal> {
+    match parts.router.auth().verifier().verify(token, now) {
+        Ok(token) => Ok((token.holder.jti.to_string(), token.expires_at)),
+        Err(TokenRefusal::Revoked) => p2p_auth::token::claimed_id(token).ok_or(TokenRefusal::Revoked),
+        Err(refusal) => Err(refusal),
     }
 }
 
@@ -65,16 +74,11 @@ fn entry(parts: &Parts, request: RevokeTokenRequest, now: UnixTime) -> Result<Re
             }
             Ok(Revocation { expires_at: longest, what: Some(What::Token(jti)) })
         }
-        Some(Asked::Token(token)) => match parts.router.auth().verifier().verify(&token, now) {
-            Ok(token) => Ok(Revocation {
-                expires_at: token.expires_at + LEEWAY,
-                what: Some(What::Token(token.holder.jti.to_string())),
-            }),
-            Err(TokenRefusal::Revoked) => {
-                Err(Fault::new(Reason::Precondition, "the token is revoked already"))
-            }
-            Err(refusal) => Err(invalid(format!("nothing to revoke: {refusal}"))),
-        },
+        Some(Asked::Token(token)) => {
+            let (jti, expires_at) = id_of(parts, &token, now)
+                .map_err(|refusal| invalid(format!("nothing to revoke: {refusal}")))?;
+            Ok(Revocation { expires_at: expires_at + LEEWAY, what: Some(What::Token(jti)) })
+        }
         Some(Asked::Subject(RevokeSubject { subject, before })) => {
             let subject: Subject = subject.parse().map_err(|error| invalid(format!("subject: {error}")))?;
             if before > longest {

@@ -129,7 +129,7 @@ fn with_instance(text: &str) -> Result<(&str, Option<InstanceName>), Fault> {
     Ok((name, Some(instance.parse().map_err(invalid)?)))
 }
 
-fn selector(text: &str) -> Result<Selector, Fault> {
+pub(super) fn selector(text: &str) -> Result<Selector, Fault> {
     let (text, instance) = with_instance(text)?;
     Ok(Selector { name: name(text)?, instance })
 }

@@ -206,7 +206,7 @@ async fn who_may_not_revoke_is_told_so_and_nonsense_changes_nothing() {
         assert_eq!(refused.code(), Code::InvalidArgument, "{what:?}: {refused}");
     }
     admin.awaits_verdict(&token, "").await;
-    admin.revoke(What::Token(token.clone())).await.expect("revoked");
-    let again = admin.revoke(What::Token(token)).await.expect_err("already");
-    assert_eq!(again.code(), Code::FailedPrecondition, "{again}");
+    for _ in 0..2 {
+        admin.revoke(What::Token(token.clone())).await.expect("revoked");
+    }
 }

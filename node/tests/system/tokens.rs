@@ -120,7 +120,10 @@ async fn a_token_with_a_scope_can_call_exactly_that_through_any_node() {
         ] {
             assert_eq!(status.code(), Code::PermissionDenied, "{status}");
             let expected = match path.starts_with("p2p.") {
-                true => format!("this token's scope does not include {path}"),
+                true if path.ends_with("IssueToken") => format!("this token's scope does not include {path}"),
+                true => format!(
+                    "this token's scope does not include {path}; that takes one from `p2pctl token issue --view`"
+                ),
                 false => format!(
                     "the token of \"ci\" may not call {path}: this token's scope does not include the method"
                 ),

@@ -29,7 +29,8 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<Answer, Fai
     let started = Instant::now();
     let response = loop {
         let mut request = client.get(options.endpoint.uri(path));
-        if let Some(token) = &options.token {
+        // This client cannot check a node's role, and no right that writes includes what it asks for.
+        if let Some(token) = options.token.as_ref().filter(|token| !token.may_write()) {
             request = request.header("authorization", token.header().clone());
         }
         let response = match waiting(&format!("waiting for {}", options.endpoint), request.send()).await {
@@ -60,10 +61,14 @@ impl Answer {
         let reason = self.problem().unwrap_or_else(|| self.status.to_string());
         let message = format!("{endpoint} did not return {what}: {reason}");
         if self.status == StatusCode::UNAUTHORIZED {
-            return Failure::unauthenticated(message).hint("Pass --cert FILE --key FILE of an admin");
+            return Failure::unauthenticated(message).hint(
+                "Pass --cert FILE --key FILE of an admin, or a --token from `p2pctl token issue --view`",
+            );
         }
         if self.status == StatusCode::FORBIDDEN {
-            return Failure::denied(message).hint("Pass --cert FILE --key FILE of an admin");
+            return Failure::denied(message).hint(
+                "Pass --cert FILE --key FILE of an admin, or a --token from `p2pctl token issue --view`",
+            );
         }
         if self.status == StatusCode::NOT_FOUND {
             return Failure::not_found(message).hint("Is this a P2P node?");

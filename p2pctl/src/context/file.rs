@@ -73,13 +73,26 @@ impl Contexts {
             Failure::usage(format!("{} holds no contexts: {error}", path.display()))
                 .hint("Fix the file, or delete it to start over")
         })?;
-        Ok(Self { path, ..read.unwrap_or_default() })
+        let contexts = Self { path, ..read.unwrap_or_default() };
+        // Messages and lists print the path, so it must not be the secret itself.
+        let is_token = |file: &PathBuf| {
+            file.to_string_lossy().parse().is_ok_and(|it: p2p_client::Token| it.scope().is_some())
+        };
+        match contexts.contexts.iter().find(|context| context.token.as_ref().is_some_and(is_token)) {
+            Some(context) => Err(Failure::usage(format!(
+                "context {}: `token` takes the path of a file, not the token itself",
+                context.name
+            ))
+            .hint(&format!("Fix it in {}", contexts.path.display()))),
+            None => Ok(contexts),
+        }
     }
 
     /// Warns of keys that have no effect. They stay in the file, since a later release may have written them.
     pub(crate) fn warn_of_unknown_keys(&self, output: &Output) {
         for key in self.other.keys().chain(self.contexts.iter().flat_map(|context| context.other.keys())) {
-            let known = nearest(key, ["current", "contexts", "name", "endpoint", "ca", "cert", "key"]);
+            let known =
+                nearest(key, ["current", "contexts", "name", "endpoint", "ca", "cert", "key", "token"]);
             let guess = known
                 .filter(|known| known != key)
                 .map(|known| format!("; did you mean {known}?"))
@@ -174,7 +187,7 @@ impl Contexts {
         match self.contexts.iter_mut().find(|known| known.name == new.name) {
             Some(known) => {
                 known.endpoint = new.endpoint.or_else(|| known.endpoint.take());
-                (known.ca, known.cert, known.key) = (new.ca, new.cert, new.key);
+                (known.ca, known.cert, known.key, known.token) = (new.ca, new.cert, new.key, new.token);
             }
             None => self.contexts.push(new),
         }

@@ -63,7 +63,7 @@ fn the_anonymous_are_told_which_flags_to_pass() {
 }
 
 #[test]
-fn a_certificate_is_looked_at_only_where_another_would_help() {
+fn the_refusal_of_a_certificate_is_left_to_name_its_own_remedy() {
     let told = |metadata: &[(&str, &str)]| {
         let facts = metadata.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         let details =
@@ -73,7 +73,7 @@ fn a_certificate_is_looked_at_only_where_another_would_help() {
         let error = CallError::new(status, &global.endpoint, Duration::from_secs(1));
         Session::new(&global).call_failure(&error).message
     };
-    assert!(told(&[("principal", "spiffe://c/worker/w")]).contains("p2pctl certs inspect"));
+    assert_eq!(told(&[("principal", "spiffe://c/worker/w")]), "no");
     assert_eq!(told(&[]), "no");
 }
 

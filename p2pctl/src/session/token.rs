@@ -46,6 +46,9 @@ impl TokenSource {
     /// Reads the token's text.
     pub(crate) fn read(&self) -> Result<String, Failure> {
         let text = match self {
+            Self::Text(text) if std::path::Path::new(text).is_file() => {
+                Err(anyhow::anyhow!("{text} is a file, not a token; write @{text}"))
+            }
             Self::Text(text) => Ok(text.clone()),
             Self::File(path) => File::open(path)
                 .map_err(anyhow::Error::from)

@@ -144,7 +144,7 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     let worker = worker.output().expect("ran");
     let note = text(&worker.stderr);
     assert!(
-        note.contains("Not examined, because this requires an admin's --cert and --key: coordinator-1"),
+        note.contains("Not examined, because this requires a --view token, or an admin's --cert and --key: coordinator-1"),
         "{note}"
     );
     assert_eq!(worker.status.code(), Some(6), "that all is well is not known: {note}");

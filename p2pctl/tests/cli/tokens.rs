@@ -25,7 +25,7 @@ fn a_token_is_issued_through_a_worker_inspected_and_shown() {
         denied.contains("this token's scope does not include p2p.v1.ClusterService/GetStatus"),
         "{denied}"
     );
-    assert!(denied.contains("`p2pctl token inspect` shows your token's claims"), "{denied}");
+    assert!(denied.contains("`p2pctl token issue --view`"), "{denied}");
 
     let inspected = dev.at_worker(true, &["token", "inspect", token, "-o", "json"]);
     assert!(inspected.status.success(), "{}", text(&inspected.stderr));

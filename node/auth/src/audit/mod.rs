@@ -71,19 +71,34 @@ pub struct Entry {
 
 /// A service's note on whom or what the act concerned, found in the extensions of audited requests.
 #[derive(Clone, Debug, Default)]
-pub struct Note(Arc<OnceLock<String>>);
+pub struct Note(Arc<NoteParts>);
+
+#[derive(Debug, Default)]
+struct NoteParts {
+    subject: OnceLock<String>,
+    made: OnceLock<String>,
+}
+
+fn printable(text: &str) -> String {
+    let mut text = p2p_core::redact::message(text);
+    text.truncate(text.floor_char_boundary(NOTE_MAX));
+    text
+}
 
 impl Note {
     /// Sets the note. Only the first call counts.
     pub fn set(&self, text: String) {
-        let mut text = p2p_core::redact::message(&text);
-        let end = (0..=NOTE_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-        text.truncate(end.unwrap_or_default());
-        self.0.get_or_init(|| text);
+        self.0.subject.get_or_init(|| printable(&text));
+    }
+
+    /// Names what the act has made; never a secret.
+    #[doc(hidden)]
+    pub fn set_made(&self, text: &str) {
+        self.0.made.get_or_init(|| printable(text));
     }
 
     fn get(&self) -> Option<&str> {
-        self.0.get().map(String::as_str)
+        self.0.subject.get().map(String::as_str)
     }
 }
 
@@ -95,6 +110,8 @@ struct Line<'a> {
     result: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    made: Option<&'a String>,
 }
 
 /// The audit log of a node; without a target, it records nothing.
@@ -126,7 +143,7 @@ impl Audit {
         let Some(writer) = &self.writer else { return };
         let now = time::OffsetDateTime::from(SystemTime::now());
         let time = now.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
-        let line = Line { time, entry, result, note: note.get() };
+        let line = Line { time, entry, result, note: note.get(), made: note.0.made.get() };
         writer.write(&(serde_json::to_string(&line).expect("texts and numbers are JSON") + "\n"));
     }
 

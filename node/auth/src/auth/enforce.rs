@@ -3,7 +3,7 @@
 use super::{
     Access, Auth, Caller, Withdrawn,
     callers::Outcome,
-    listener::{advice_for_bridge, command_to_allow, lines_to_allow},
+    listener::{advice_for_bridge, command_to_allow, command_to_allow_caller, lines_to_allow},
     policy,
 };
 use arc_swap::Guard;
@@ -166,6 +166,15 @@ impl Auth {
                     None => format!(", or without a policy list uid:{uid} in `access`"),
                 };
                 format!("; make the user a workload with `p2pctl policy allow`{otherwise}")
+            }
+            (_, Principal::Token(_), _) if !requester.in_scope || !requester.subject_vouched => String::new(),
+            (None, Principal::Token(_) | Principal::Certificate(_), None) if decision.is_unlisted() => {
+                let command = command_to_allow_caller(
+                    caller,
+                    self.cluster_policy.load().policy().map(Arc::as_ref),
+                    path,
+                );
+                command.map(|command| format!("; `{command}` would admit it")).unwrap_or_default()
             }
             _ => String::new(),
         };

@@ -411,11 +411,18 @@ impl Caller {
         headers.insert(ENTRY_NODE, forwarder.unwrap_or_else(|| here.clone()));
     }
 
-    /// Tells the next node who calls: by the token, which it verifies itself, or else by name.
+    /// Whether its token may change the cluster, and so must not leave this node.
+    #[doc(hidden)]
+    pub fn has_writing_token(&self) -> bool {
+        self.token().is_some_and(|token| token.scope.may_write())
+    }
+
+    /// Tells the next node who calls: by the token, which it verifies itself, or else by name. For a token that may write, this
+    /// node calls in its own name.
     pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
         self.identify_as(self.header.as_ref().filter(|_| self.shown.is_none()), headers, here);
         headers.insert(HOP, HeaderValue::from_static("1"));
-        if let Some(shown) = &self.shown {
+        if let Some(shown) = self.shown.as_ref().filter(|_| !self.has_writing_token()) {
             headers.append(AUTHORIZATION, shown.header.clone());
         }
     }

@@ -39,13 +39,8 @@ pub(super) fn command_to_allow(
     policy: Option<&Policy>,
     path: &str,
 ) -> Option<String> {
-    if matches!(caller.principal, Principal::Token(_)) || !is_shell_word(path) {
-        return None;
-    }
-    let (service, _) = path.split_once('/')?;
-    let rule = |path: &str| policy?.access.find(path).map(std::ptr::from_ref);
-    let has_own_rule = rule(path) != rule(&format!("{service}/*"));
-    let target = if has_own_rule { path } else { service };
+    let target =
+        target_to_allow(policy, path).filter(|_| !matches!(caller.principal, Principal::Token(_)))?;
     let workload = match caller.workload() {
         Some(name) => name.to_string(),
         None => {
@@ -61,6 +56,25 @@ pub(super) fn command_to_allow(
         }
     };
     Some(format!("p2pctl policy allow {target} --workload {workload} --nodes {}", via.node))
+}
+
+/// The command that admits a token's subject or a certificate to `path`.
+pub(super) fn command_to_allow_caller(
+    caller: &Caller,
+    policy: Option<&Policy>,
+    path: &str,
+) -> Option<String> {
+    let name = caller.name();
+    let target = target_to_allow(policy, path).filter(|_| is_shell_word(&name.replace([':', '@'], "")))?;
+    Some(format!("p2pctl policy allow {target} --caller {name}"))
+}
+
+/// The service of `path`, or the method if that has a rule of its own.
+fn target_to_allow<'a>(policy: Option<&Policy>, path: &'a str) -> Option<&'a str> {
+    let (service, _) = path.split_once('/').filter(|_| is_shell_word(path))?;
+    let rule = |path: &str| policy?.access.find(path).map(std::ptr::from_ref);
+    let has_own_rule = rule(path) != rule(&format!("{service}/*"));
+    Some(if has_own_rule { path } else { service })
 }
 
 /// What admits the containers on `bridge`, which `policy` does not name, at a `listener` of `node`.

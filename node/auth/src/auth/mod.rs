@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
 //! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
+//! | `rights` | the methods of tokens that may view, deploy or change the policy |
 //! | `enforce` `callers` | the cluster's policy; who calls which service |
 //! | [`session`] | the certificate that a node has last proved on its connection |
 //! | `bearer` | which header has the cluster's token, and which belongs to the service |
@@ -30,6 +31,8 @@ mod metrics;
 mod model;
 pub mod policy;
 mod proxies;
+#[doc(hidden)]
+pub mod rights;
 pub mod session;
 #[cfg(test)]
 mod tests;

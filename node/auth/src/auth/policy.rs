@@ -10,14 +10,18 @@
 //! | [`Access::Node`]: gossip | | yes | | |
 //! | [`Access::Admin`]: acts that change who may do what | | | yes | |
 //!
-//! A workload on this host has [`Access::Proven`], and may make generic calls.
+//! A workload on this host has [`Access::Proven`], and may make generic calls. A token also has the methods of its
+//! rights, whatever their class; `rights.rs` lists them.
 //!
 //! The user who operates this node (root, or the one it runs as) may also do what affects only this node. No user of this
 //! host can act as a node towards others, even one who counts as this node. An admin or node that a forwarding node merely
 //! asserts counts for user services only. HTTP endpoints have the access class of the equivalent method: `/cluster/nodes`
 //! that of `ClusterService/ListNodes`.
 
-use super::evidence::{Caller, LocalUser};
+use super::{
+    evidence::{Caller, LocalUser},
+    rights,
+};
 use p2p_config::{
     AccessRules, Allow,
     access::{LOCAL_ACTS, may_list_users},
@@ -225,7 +229,8 @@ fn authorize_method(
     let reserved = is_reserved(path.split_once('/').map_or(path, |(service, _)| service));
     // Assertions count for user services only; everything else needs credentials that this node has verified.
     let principal = if reserved { caller.proven() } else { &caller.principal };
-    let in_scope = caller.token().is_some_and(|token| token.scope.matches(path));
+    let has_right = rights::grant(caller, path);
+    let in_scope = has_right || caller.token().is_some_and(|token| token.scope.matches(path));
     // Port forwarders run as a user, too, so on a listener nobody gets rights over the node for being one.
     let user = caller.user().filter(|_| caller.connection.listener().is_none());
     // One that another node claims counts for user services only.
@@ -235,6 +240,12 @@ fn authorize_method(
             let allowed = rule.allow.iter().any(|who| admits(who, principal, in_scope, user))
                 || workload
                     .is_some_and(|name| rule.allow.iter().any(|who| who.workload() == Some(name.as_str())));
+            if !allowed && has_right {
+                let text = format!(
+                    "this node's `access` rule for {path} does not list this token, and overrides its rights"
+                );
+                return Err(Fault::new(Reason::Denied, text));
+            }
             (allowed, "a caller that this node's `access` rules list for it")
         }
         None => {
@@ -244,7 +255,12 @@ fn authorize_method(
             // Each call that it makes is checked.
             let generic =
                 workload.is_some() && (access == Access::Proven || path == "p2p.v1.RpcService/Call");
-            (here || generic || (grants(access, principal, in_scope) && !speaks_for_node), access.takes())
+            // Whoever may begin a drain must be able to finish it.
+            let deploys = rights::DEPLOY_HERE.contains(&path)
+                && (user.zip(rules.find(rights::SET_SERVICE_STATE)))
+                    .is_some_and(|(user, rule)| rule.allow.contains(&Allow::User(user.uid)));
+            let by_class = grants(access, principal, in_scope) && !speaks_for_node;
+            (here || generic || deploys || has_right || by_class, access.takes())
         }
     };
     if allowed {
@@ -254,6 +270,8 @@ fn authorize_method(
         Principal::Anonymous if let Some(LocalUser { uid, .. }) = user => {
             let advice = if may_list_users(path) {
                 format!("root may, or list uid:{uid} in `access`")
+            } else if rights::DEPLOY_HERE.contains(&path) && rules.find(path).is_none() {
+                format!("root may, or list uid:{uid} for {} in `access`", rights::SET_SERVICE_STATE)
             } else if OPERATOR_ACTS.contains(&path) {
                 "only root and admins may".to_owned()
             } else {
@@ -262,6 +280,17 @@ fn authorize_method(
             Fault::new(Reason::Denied, format!("user {uid} of this host may not use {what}; {advice}"))
         }
         Principal::Anonymous => needs_credentials(caller, what),
+        Principal::Token(_)
+            if rules.find(path).is_none()
+                && let Some(flag) = rights::flag_for(path) =>
+        {
+            let lack =
+                if in_scope { "this token may not use" } else { "this token's scope does not include" };
+            Fault::new(
+                Reason::Denied,
+                format!("{lack} {path}; that takes one from `p2pctl token issue {flag}`"),
+            )
+        }
         Principal::Token(_) if !in_scope && !matches!(access, Access::Node | Access::Admin) => {
             Fault::new(Reason::Denied, format!("this token's scope does not include {path}"))
         }

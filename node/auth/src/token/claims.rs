@@ -108,6 +108,14 @@ pub(crate) fn claimed_subject(compact: &str) -> Option<Subject> {
     Claims::read(&Parts::split(compact).ok()?.claims).ok()?.sub?.parse().ok()
 }
 
+/// The id and the expiry that the token `compact` names, without any verification.
+#[doc(hidden)]
+pub fn claimed_id(compact: &str) -> Option<(String, u64)> {
+    let parts = Parts::split(compact).ok()?;
+    let claims = Claims::read(&parts.claims).ok()?;
+    claims.jti.map(Cow::into_owned).zip(claims.exp)
+}
+
 fn refusal(error: &serde_json::Error, otherwise: &'static str) -> TokenRefusal {
     let text = error.to_string();
     // serde's wording, which a test checks. The name is one of ours, not the sender's.

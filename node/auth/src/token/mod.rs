@@ -31,6 +31,8 @@ pub mod signers;
 pub(crate) mod tests;
 pub mod verifier;
 
+#[doc(hidden)]
+pub use claims::claimed_id;
 pub(crate) use claims::claimed_subject;
 #[doc(hidden)]
 pub use delegation::Delegation;

@@ -309,6 +309,12 @@ impl Decision {
         }
     }
 
+    /// Whether the policy denies the call because no rule lists its caller.
+    #[doc(hidden)]
+    pub fn is_unlisted(&self) -> bool {
+        !self.audited && matches!(self.verdict, Verdict::Denied(_) | Verdict::DeniedByDefault)
+    }
+
     /// The deciding rule, in words.
     pub fn reason(&self, requester: &Requester<'_>) -> String {
         if self.needs_rule {

@@ -72,7 +72,8 @@ impl Descriptors {
             let why = format!(
                 "{service} speaks {protocol} and has no schema; reach it through a listener, or `p2pctl services connect`"
             );
-            return Fault::new(Reason::Unknown, why);
+            let metadata = Some(Box::new(("protocol", protocol.to_owned())));
+            return Fault { metadata, ..Fault::new(Reason::Unknown, why) };
         }
         // A provider that is starting has not learned its methods yet.
         if method.providers.is_empty() && method.instances.is_empty() {

@@ -18,9 +18,9 @@ use futures_util::{
     future::{BoxFuture, Either},
 };
 use http::{HeaderMap, Request, Response};
-use p2p_auth::auth::Caller;
+use p2p_auth::auth::{Access, Caller};
 use p2p_core::NodeId;
-use p2p_runtime::error::Fault;
+use p2p_runtime::error::{Fault, Reason};
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -95,6 +95,11 @@ impl<'a> Dispatch<'a> {
         let endpoints = match target {
             _ if is_forwarded && processes.is_empty() => {
                 return Err(router.not_provided(method.info.path.as_str()));
+            }
+            // This node would ask in its own name, which is safe only for reads that it has authorized in full.
+            Some(_) if caller.has_writing_token() && method.access != Access::Member => {
+                let text = "a token that may write is never forwarded; ask a coordinator without naming a target node";
+                return Err(Fault::new(Reason::Denied, text));
             }
             Some(target) if processes.is_empty() => Endpoints::only(router.named(method, target)?),
             Some(_) => Endpoints { local: processes, ..Endpoints::default() },

@@ -5,15 +5,12 @@ use p2p_client::Connection;
 use p2p_proto::v1::IssueTokenRequest;
 
 const SUBJECT: &str = "dev-page";
-/// What the page reads, as its own sign-in form says.
-const SCOPE: [&str; 3] =
-    ["p2p.v1.ClusterService/*", "p2p.v1.SystemService/GetMetrics", "p2p.v1.InsightService/GetStats"];
 
 /// A token of the default lifetime. Without one, the page asks for credentials.
 pub(super) async fn token(coordinator: &Connection, output: &Output) -> Option<String> {
     let request = IssueTokenRequest {
         subject: SUBJECT.to_owned(),
-        scope: SCOPE.map(str::to_owned).into(),
+        scope: vec![p2p_core::rights::Right::View.glob()],
         ..IssueTokenRequest::default()
     };
     let issued = coordinator.issue_token(request).await;

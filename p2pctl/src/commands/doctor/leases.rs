@@ -2,6 +2,7 @@
 
 use super::Finding;
 use crate::output::{Output, printable, quoted, time::relative};
+use crate::session::Session;
 use futures_util::{StreamExt as _, stream};
 use p2p_client::{CallError, Connection};
 use p2p_core::stats::findings::Kind;
@@ -14,7 +15,12 @@ const AT_ONCE: usize = 16;
 const NOTICE_SECONDS: i64 = 7 * 86_400;
 
 /// Asks the nodes with an instance that does not serve. The requests go through `entry`, and so reach nodes behind NAT.
-pub(super) async fn ending(entry: &Connection, output: &Output, now: i64) -> Result<Vec<Finding>, CallError> {
+pub(super) async fn ending(
+    entry: &Connection,
+    session: &Session<'_>,
+    output: &Output,
+    now: i64,
+) -> Result<Vec<Finding>, CallError> {
     let providers = entry.list_services().await?.into_iter().flat_map(|service| service.providers);
     let nodes: BTreeSet<_> =
         providers.filter(|it| it.state() != ServiceState::Serving).map(|it| it.node_id).collect();
@@ -23,6 +29,7 @@ pub(super) async fn ending(entry: &Connection, output: &Output, now: i64) -> Res
     let mut findings = Vec::new();
     while let Some((node, response)) = responses.next().await {
         let services = response.unwrap_or_else(|error| {
+            let error = session.call_failure(&error).message;
             output.note(&printable(&format!("Leases at {node} were not examined: {error}")));
             Vec::new()
         });

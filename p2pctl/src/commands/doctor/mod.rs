@@ -45,7 +45,7 @@ use std::{borrow::Cow, time::Duration};
 /// fixes it. It names instances that fail or are overloaded, and leases that run out.
 /// It checks whether the certificates of --ca and
 /// --cert expire soon, whether nodes are late in renewing theirs, and
-/// whether nodes run different releases. It also asks each node, at its own address and as an admin, for its clock, the members
+/// whether nodes run different releases. It also asks each node, at its own address and with your credentials, for its clock, the members
 /// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
 /// permissions, the limit of open files, another holder of its id, a CA without a backup, addresses that lead to no
 /// coordinator. If connected over the socket of this
@@ -148,7 +148,7 @@ async fn of_cluster(
         output.note(&format!("This report lacks {gap}."));
     }
     let mut findings: Vec<_> = stats::findings(&stats).iter().map(Finding::from).collect();
-    match waiting("asking for leases", leases::ending(&entry, output, now)).await {
+    match waiting("asking for leases", leases::ending(&entry, session, output, now)).await {
         Ok(ending) => ending.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
@@ -174,8 +174,14 @@ async fn of_cluster(
     }
     if !survey.closed.is_empty() {
         output.note(&format!(
-            "Not examined, because this requires an admin's --cert and --key: {}",
+            "Not examined, because this requires a --view token, or an admin's --cert and --key: {}",
             survey.closed.join(", ")
+        ));
+    }
+    if !survey.too_old.is_empty() {
+        output.note(&format!(
+            "Not examined, because they are too old for --view: {}",
+            survey.too_old.join(", ")
         ));
     }
     findings.extend(clocks::apart(&survey.clocks()));
@@ -201,8 +207,7 @@ fn nobody_examined() -> Finding {
         subject: "the cluster".to_owned(),
         what: "no node could be examined".to_owned(),
         why: "what only the nodes themselves know, such as their files and limits, was not checked".into(),
-        fix: "run it where the nodes can be reached, with an admin's --cert and --key; `p2pctl certs issue --admin NAME` \
-               creates them on the host with the CA's key"
+        fix: "run it where the nodes can be reached, with a token from `p2pctl token issue --view`, or an admin's --cert and --key"
             .to_owned(),
     }
 }

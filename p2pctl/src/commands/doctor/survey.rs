@@ -3,7 +3,7 @@
 use super::{Finding, legs::Seen};
 use crate::{
     error::Failure,
-    session::{Session, endpoints_of},
+    session::{Session, TOO_OLD_FOR_RIGHTS, endpoints_of, is_refused_for_age},
 };
 use futures_util::{StreamExt as _, stream};
 use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, Endpoint, ErrorKind};
@@ -45,6 +45,8 @@ pub(super) struct Clock {
 pub(super) enum Unasked {
     /// It does not accept the caller as an admin.
     NoAdmin,
+    /// It does not know the right to view.
+    TooOld,
     /// It cannot be reached from here, or does not support the request.
     Failed(String),
     /// Another node answers at its address.
@@ -60,6 +62,8 @@ pub(super) struct Survey {
     pub(super) findings: Vec<Finding>,
     /// Nodes that refused, because the caller is not an admin.
     pub(super) closed: Vec<String>,
+    /// Nodes that do not know the right to view.
+    pub(super) too_old: Vec<String>,
 }
 
 /// Asks every node that should be running: the one behind `entry` over that connection, and the others at their addresses.
@@ -75,8 +79,11 @@ pub(super) async fn survey(
     let asked = asked.filter(|node| !node.outbound_only || node.node_id == own).map(|node| {
         let (options, own) = (&options, &own);
         async move {
-            let result =
-                if node.node_id == *own { ask(entry, node).await } else { dial(options, node).await };
+            let result = if node.node_id == *own {
+                ask(entry, options, node).await
+            } else {
+                dial(options, node).await
+            };
             (node, result)
         }
     });
@@ -90,6 +97,7 @@ pub(super) async fn survey(
                 survey.answers.push(answer);
             }
             Err(Unasked::NoAdmin) => survey.closed.push(node.node_id.clone()),
+            Err(Unasked::TooOld) => survey.too_old.push(node.node_id.clone()),
             // The other nodes report it.
             Err(Unasked::Failed(_)) if node.state() == MemberState::Down => {}
             Err(why) => survey.findings.push(unasked(node, &why)),
@@ -121,7 +129,8 @@ fn address(node: &NodeInfo) -> &str {
 async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
     let attempts = endpoints_of(node).map(|endpoint| dial_at(options, node, endpoint)).collect();
     first_of(attempts, HEAD_START).await.map_err(|errors| {
-        let telling = errors.into_iter().min_by_key(|error| !matches!(error, Unasked::NoAdmin));
+        let telling =
+            errors.into_iter().min_by_key(|error| !matches!(error, Unasked::NoAdmin | Unasked::TooOld));
         telling.unwrap_or_else(|| Unasked::Failed("it has no address".to_owned()))
     })
 }
@@ -130,15 +139,18 @@ async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) 
     let options = ConnectOptions { endpoint, others: Vec::new(), ..options.clone() };
     let connect = async { crate::session::connect(&options.for_member(&node.node_id)?).await };
     match connect.await {
-        Ok(connection) => ask(&connection, node).await,
+        Ok(connection) => ask(&connection, &options, node).await,
         // The entry was reached over its socket, without files; other nodes require some.
         Err(ConnectError::NoCa) => Err(Unasked::NoAdmin),
         Err(error) => Err(Unasked::Failed(error.to_string())),
     }
 }
 
-async fn ask(connection: &Connection, node: &NodeInfo) -> Result<Answer, Unasked> {
+async fn ask(connection: &Connection, options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
     let unasked = |error: CallError| match error.kind() {
+        ErrorKind::Denied if is_refused_for_age(options.token.as_ref(), &error.to_string()) => {
+            Unasked::TooOld
+        }
         ErrorKind::Denied | ErrorKind::Unauthenticated => Unasked::NoAdmin,
         ErrorKind::Unreachable
         | ErrorKind::Tls
@@ -183,6 +195,7 @@ fn unasked(node: &NodeInfo, why: &Unasked) -> Finding {
             ),
         },
         Unasked::Failed(reason) => not_examined(id, address, reason),
+        Unasked::TooOld => not_examined(id, address, TOO_OLD_FOR_RIGHTS),
         Unasked::NoAdmin => not_examined(id, address, "it requires an admin"),
     }
 }

@@ -79,7 +79,7 @@ pub(super) async fn at_cluster(
     let checked = tokio::time::timeout(CLUSTER_TIMEOUT, session.at_any_coordinator(output, check)).await;
     let checked = checked.ok().and_then(Result::ok);
     if checked.is_none() {
-        output.note("Its names were not compared with a cluster; that takes an admin and a coordinator.");
+        output.note("Its names were not compared with a cluster; that takes a coordinator, and an admin or a --policy token.");
     }
     checked
 }

@@ -70,7 +70,7 @@ pub(crate) struct ConnectArgs {
     /// PORT, localhost:PORT, or a loopback address and port
     #[arg(long, value_name = "ADDRESS", value_parser = loopback)]
     listen: Option<SocketAddr>,
-    /// What NAME speaks; needed for HTTP if your token may not list methods
+    /// What NAME speaks; by default, the node is asked
     #[arg(long, value_parser = ["tcp", "http"], requires_all = ["name", "listen"])]
     protocol: Option<String>,
     /// The namespace of the services
@@ -247,7 +247,9 @@ impl Port {
             Err(CallError::Status(status))
                 if [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
             {
-                return Some(false);
+                // Any token may ask for the schema of what it may call, and the refusal names the protocol.
+                let refusal = self.node.descriptors(service, "GET").await.err()?;
+                return refusal.protocol().map(|protocol| protocol == "http");
             }
             Err(_) => return None,
         };

@@ -9,7 +9,7 @@ use crate::{
     session::{RATE_LIMIT_WAIT, Session},
 };
 use clap::Args;
-use p2p_client::{CallError, Connection};
+use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_core::NodeId;
 use p2p_node::config::format_duration;
 use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, ServiceState, UpstreamInfo};
@@ -26,7 +26,7 @@ const WAITING: &str = "waiting for calls in flight";
 /// The node whose service is changed.
 #[derive(Debug, Args)]
 struct At {
-    /// Act on this member, such as one behind NAT, through a coordinator; for admins
+    /// Act on this member, such as one behind NAT, through the first coordinator
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
 }
@@ -59,6 +59,20 @@ impl<'a> Controlled<'a> {
         let Some(member) = node else {
             let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
             let this = Self::before(to, target, node, connection, output).await;
+            // A caller who may not watch the drain must fail before it, or a script would stop with the service drained.
+            if to == ServiceState::Draining
+                && !wait.is_zero()
+                && session.global().cert.is_none()
+                && session.global().token.is_none()
+                && let Err(error) = this.look().await
+                && error.kind() == ErrorKind::Denied
+            {
+                // An invalid state changes nothing, and its refusal names the rule that grants the reads, too.
+                let act =
+                    this.connection.set_service_state(&target.to_string(), ServiceState::Unspecified).await;
+                return Err(session
+                    .call_failure(&act.err().filter(|it| it.kind() == ErrorKind::Denied).unwrap_or(error)));
+            }
             let service = session.answer(this.connection.set_service_state(&target.to_string(), to)).await?;
             return Ok((this, service));
         };
@@ -208,6 +222,10 @@ pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Ou
 
 /// Runs `disable`.
 pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    if session.global().token.is_some() {
+        return Err(Failure::denied("no token may disable a service")
+            .hint("Use `p2pctl services drain`, or ask an admin"));
+    }
     let question =
         format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
     confirm(&question, args.yes)?;

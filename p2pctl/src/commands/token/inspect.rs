@@ -72,7 +72,7 @@ pub(crate) async fn run(args: &InspectArgs, session: &Session<'_>, output: &Outp
 
 /// Connects without the token: the node would refuse a request that is authenticated with an invalid one.
 async fn verdict(token: &str, session: &Session<'_>) -> Result<Verdict, Failure> {
-    let connection = session.connect_without_token().await?;
+    let connection = session.connect_to_show(token.parse().ok().as_ref()).await?;
     let answer = session.answer(connection.verify_token(token)).await?;
     let VerifyTokenResponse { node_id, accepted, reason, message, info: _ } = answer;
     let given = |text: String| (!text.is_empty()).then_some(text);

@@ -8,18 +8,25 @@ use crate::{
     },
     session::Session,
 };
-use clap::Args;
-use p2p_client::Connection;
-use p2p_core::{Scope, Subject, policy::NameGlob};
+use clap::{ArgGroup, Args};
+use p2p_client::{Connection, Token};
+use p2p_core::{
+    Scope, ServiceName, Subject,
+    method::is_reserved,
+    policy::NameGlob,
+    rights::{ISSUE_TOKEN, Right},
+    scope::MethodGlob,
+    suggest::nearest,
+};
+use p2p_node::auth::{Access, access_of, rights::flag_for};
 use p2p_proto::v1::{AccessTokenInfo, IssueTokenRequest};
+use prost_reflect::DescriptorPool;
 use serde::Serialize;
 use std::time::Duration;
 
-const ISSUE_TOKEN: &str = "p2p.v1.AuthService/IssueToken";
-
 /// Issues an access token and prints it to stdout
 ///
-/// Use it to let a program or person without a certificate call certain methods through any node. Anyone who
+/// Use it to let a program or person without a certificate call services, view the cluster, deploy or change the policy. Anyone who
 /// has the token can use it until it expires, so choose the narrowest scope and the shortest lifetime that work.
 /// A token whose scope names p2p.v1.AuthService/IssueToken can issue other tokens, whose scope and lifetime
 /// cannot exceed its own. Only coordinators issue tokens; if necessary, p2pctl finds one.
@@ -27,19 +34,30 @@ const ISSUE_TOKEN: &str = "p2p.v1.AuthService/IssueToken";
 #[command(after_help = "\
 Examples:
   p2pctl token issue --subject ci --scope shop.Orders/Get --scope 'shop.Stock/*'
-  p2pctl token issue --subject viewer --scope p2p.v1.ClusterService/ListNodes
+  p2pctl token issue --subject oncall --view
+  p2pctl token issue --subject ci --deploy shop-api
   p2pctl token issue --subject ci --ttl 1h --scope 'shop.*' \\
       --scope p2p.v1.AuthService/IssueToken | tee ci.token
   p2pctl --token @ci.token token issue --subject ci-job-7 \\
       --scope shop.Orders/Get --ttl 10m")]
+#[command(group = ArgGroup::new("grants").required(true).multiple(true))]
 pub(crate) struct IssueArgs {
     /// Name of the token's holder, as services, logs and revocations show it
     #[arg(long, value_name = "NAME")]
     subject: Subject,
-    /// Methods that the token can call: shop.Orders/Get, 'shop.Orders/*', 'shop.*' or '*'; the last two
+    /// Methods that the token can call: shop.Orders/Get, shop.Orders, 'shop.*' or '*'; the last two
     /// never match p2p. and grpc. services
-    #[arg(long, value_name = "GLOB", required = true, num_args = 1..)]
+    #[arg(long, value_name = "GLOB", group = "grants", num_args = 1..)]
     scope: Vec<String>,
+    /// Let it use /ui, top, doctor and the verbs that list or explain
+    #[arg(long, group = "grants")]
+    view: bool,
+    /// Let it drain and enable this service; repeatable
+    #[arg(long, value_name = "NAME", group = "grants", value_parser = deployed)]
+    deploy: Vec<ServiceName>,
+    /// Let it use every verb of `p2pctl policy`
+    #[arg(long, group = "grants")]
+    policy: bool,
     /// Lifetime of the token, as in 15m, 24h or 30d
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = ttl)]
     ttl: Duration,
@@ -66,14 +84,34 @@ fn ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Runs the verb.
-pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output) -> Outcome {
+fn deployed(text: &str) -> Result<ServiceName, &'static str> {
+    let name = text.parse().ok().filter(|name: &ServiceName| !name.is_reserved());
+    name.ok_or(
+        "expected one of your services, as in shop-api or staging.shop-api, without a pattern or an instance",
+    )
+}
+
+fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
     // One --scope may hold several globs, like the scope in the token.
-    let mut globs: Vec<&str> = args.scope.iter().flat_map(|text| text.split_whitespace()).collect();
-    if !args.may_issue.is_empty() && !globs.contains(&ISSUE_TOKEN) {
-        globs.push(ISSUE_TOKEN);
+    let words = args.scope.iter().flat_map(|text| text.split_whitespace());
+    let expand =
+        |word: &str| word.parse().map_or_else(|_| word.to_owned(), |name: ServiceName| format!("{name}/*"));
+    let mut globs: Vec<String> = words.map(expand).collect();
+    globs.extend(args.view.then(|| Right::View.glob()));
+    globs.extend(args.deploy.iter().map(|name| Right::Deploy(name.as_str()).glob()));
+    globs.extend(args.policy.then(|| Right::Policy.glob()));
+    if !args.may_issue.is_empty() && !globs.iter().any(|glob| glob == ISSUE_TOKEN) {
+        globs.push(ISSUE_TOKEN.to_owned());
     }
     let scope = Scope::parse(&globs).map_err(|error| Failure::usage(format!("--scope: {error}")))?;
+    // An older coordinator would issue the mixture.
+    scope.check_rights().map_err(|error| Failure::usage(error.to_string()))?;
+    Ok(scope)
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let scope = scope(args)?;
     let request = IssueTokenRequest {
         subject: args.subject.to_string(),
         scope: scope.globs().iter().map(ToString::to_string).collect(),
@@ -81,10 +119,20 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
         may_issue: args.may_issue.iter().map(ToString::to_string).collect(),
     };
     let issue = async |connection: &Connection| connection.issue_token(request.clone()).await;
-    let issued = session.at_any_coordinator(output, issue).await?;
+    let issued = match scope.may_write() {
+        true => session.at_coordinator(output, issue).await?,
+        false => session.at_any_coordinator(output, issue).await?,
+    };
     let info = issued.info.unwrap_or_default();
     if info.may_issue.len() < args.may_issue.len() {
         return Err(Failure::other("the coordinator is too old for --may-issue; upgrade it"));
+    }
+    let signed = issued.token.parse().ok().as_ref().and_then(Token::scope);
+    if signed.is_some_and(|signed| !signed.rights().eq(scope.rights())) {
+        return Err(Failure::other("the coordinator is too old for --deploy; upgrade it"));
+    }
+    for warning in scope.globs().iter().filter_map(why_unusable) {
+        output.note(&format!("warning: {warning}"));
     }
     output.note(&hint(&info, unix_now()));
     let body = Issued { token: &issued.token, info: &info };
@@ -93,12 +141,53 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
     Ok(Exit::Success)
 }
 
+/// Why no token can use `glob`, if it names built-in methods and that is so.
+fn why_unusable(glob: &MethodGlob) -> Option<String> {
+    let text = glob.to_string();
+    if !is_reserved(&text) || Right::of(glob).is_some() {
+        return None;
+    }
+    let mut paths = Vec::new();
+    for service in DescriptorPool::decode(p2p_proto::DESCRIPTORS).ok()?.services() {
+        paths.extend(service.methods().map(|method| format!("{}/{}", service.full_name(), method.name())));
+    }
+    let mut matching = paths.iter().filter(|path| glob.matches(path)).peekable();
+    let Some(first) = matching.peek().copied() else {
+        let guess =
+            nearest(&text, paths.iter().map(String::as_str)).map(|it| format!("; did you mean {it}?"));
+        return Some(format!("{glob} matches no built-in method{}", guess.unwrap_or_default()));
+    };
+    matching.all(|path| matches!(access_of(path), Access::Admin | Access::Node)).then(|| {
+        match flag_for(first) {
+            Some(flag) => format!("no token can call {glob} by its --scope; use {flag}"),
+            None => format!("no token can call {glob}, which takes a certificate"),
+        }
+    })
+}
+
+fn abilities(globs: &[String]) -> String {
+    let (mut abilities, mut methods) = (Vec::new(), Vec::new());
+    for glob in globs.iter().filter_map(|glob| glob.parse().ok()).filter(|glob| why_unusable(glob).is_none())
+    {
+        match Right::of(&glob) {
+            Some(Right::View) => abilities.push("view the cluster".to_owned()),
+            Some(Right::Deploy(service)) => abilities.push(format!("deploy {service}")),
+            Some(Right::Policy) => abilities.push("change the policy".to_owned()),
+            None => methods.push(glob.to_string()),
+        }
+    }
+    if !methods.is_empty() {
+        abilities.push(format!("call {}", methods.join(", ")));
+    }
+    if abilities.is_empty() { "do nothing".to_owned() } else { abilities.join(" and ") }
+}
+
 fn hint(info: &AccessTokenInfo, now: i64) -> String {
     format!(
-        "{} can call {} with this token. It expires {}; its id is {}\nKeep it secret. Pass it with --token or \
+        "{} can {} with this token. It expires {}; its id is {}\nKeep it secret. Pass it with --token or \
          as `authorization: Bearer TOKEN`",
         info.subject,
-        info.scope.join(", "),
+        abilities(&info.scope),
         relative(info.expires_at.as_ref(), now),
         info.jti
     )
@@ -107,6 +196,18 @@ fn hint(info: &AccessTokenInfo, now: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_scope_that_no_token_can_use_is_explained() {
+        let why = |glob: &str| why_unusable(&glob.parse().unwrap()).unwrap_or_default();
+        assert!(why("p2p.v1.ClusterService/Evict").ends_with("takes a certificate"));
+        assert!(why("p2p.v1.GossipService/*").ends_with("takes a certificate"));
+        assert!(why("p2p.v1.PolicyService/ApplyPolicy").ends_with("use --policy"));
+        assert!(why("p2p.v1.ClusterService/ListNode").ends_with("ListNodes?"));
+        for usable in ["p2p.v1.ClusterService/*", "p2p.view/*", "shop.*", "grpc.health.v1.Health/List"] {
+            assert_eq!(why(usable), "");
+        }
+    }
     use p2p_proto::Timestamp;
 
     #[test]

@@ -11,6 +11,9 @@ use std::{
     time::Instant,
 };
 
+/// Why a node before 0.8.0 gives a viewer no metrics.
+pub(super) const TOO_OLD: &str = "too old for --view";
+
 /// The most events kept.
 const EVENTS: usize = 500;
 
@@ -211,6 +214,14 @@ impl Model {
     /// Why the most important of the failing queries fails.
     pub(super) fn trouble(&self) -> Option<&str> {
         self.troubles.first().map(|(_, trouble)| trouble.as_str())
+    }
+
+    /// The nodes whose metrics are missing because they do not know the right to view, sorted.
+    pub(super) fn too_old(&self) -> Vec<&str> {
+        let old = self.told.iter().filter(|(_, told)| told.silent.as_deref() == Some(TOO_OLD));
+        let mut nodes: Vec<_> = old.map(|(node, _)| node.as_str()).collect();
+        nodes.sort_unstable();
+        nodes
     }
 
     /// Sums over all nodes, per second: calls, errors, and bytes of gossip sent.

@@ -1,7 +1,10 @@
 //! Polls the cluster and sends updates. Every call has the deadline of `--timeout`, except the stream of events.
 
 use super::model::{Question, Update};
-use crate::{error::Failure, session::Session};
+use crate::{
+    error::Failure,
+    session::{Session, is_refused_for_age},
+};
 use p2p_client::{CallError, Connection, Events};
 use p2p_proto::v1::{
     BroadcastRequest, BroadcastResponse, GetMetricsResponse, broadcast_request, broadcast_response,
@@ -20,6 +23,7 @@ use tokio::{
 /// The source of updates.
 pub(super) struct Source {
     connection: Connection,
+    token: Option<p2p_client::Token>,
 }
 
 impl Source {
@@ -28,7 +32,7 @@ impl Source {
         let (connection, nodes) = session.connect_to_any().await?;
         let asked = async { tokio::try_join!(connection.cluster_status(), connection.list_services()) };
         let (status, services) = session.answer(asked).await?;
-        let source = Self { connection };
+        let source = Self { connection, token: session.connect_options()?.token };
         let stats = source.stats().await;
         Ok((source, vec![Update::Status(status), Update::Members(nodes), Update::Services(services), stats]))
     }
@@ -121,7 +125,12 @@ impl Source {
             ..BroadcastRequest::default()
         };
         let mut answers = self.connection.broadcast(request).await?;
-        while let Some(response) = answers.next().await? {
+        while let Some(mut response) = answers.next().await? {
+            if let Some(broadcast_response::Result::Error(error)) = &mut response.result
+                && is_refused_for_age(self.token.as_ref(), &error.message)
+            {
+                super::model::TOO_OLD.clone_into(&mut error.message);
+            }
             if updates.send(node_update(response)).await.is_err() {
                 break;
             }

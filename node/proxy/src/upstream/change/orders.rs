@@ -340,6 +340,18 @@ impl Orders {
             .sum())
     }
 
+    /// Another live member that provides `name`.
+    fn other_provider(&self, name: &ServiceName) -> Option<p2p_core::NodeId> {
+        let view = self.hosting.registry.cluster();
+        let mut others = view
+            .members
+            .iter()
+            .filter(|(node, member)| *node != self.hosting.registry.node() && member.may_serve());
+        let found =
+            others.find(|(_, member)| member.records.services.values().any(|it| it.name == name.as_str()));
+        found.map(|(node, _)| node.clone())
+    }
+
     /// The upstreams that `selector` names; at least one.
     fn select(&self, Selector { name, instance }: &Selector) -> Result<Vec<UpstreamId>, Fault> {
         let services = self.hosting.services();
@@ -355,12 +367,14 @@ impl Orders {
             format!("{name} has no instance {instance} on this node, only {}", known.join(", "))
         } else if let Some(pattern) = names.iter().rev().find(|known| known.includes(name.as_str())) {
             format!("this node provides {name} as part of '{pattern}'; name that instead")
+        } else if let Some(node) = self.other_provider(name) {
+            format!(
+                "this node has no upstream for {name}, but {node} has; to drain, enable or disable it there, use `--node {node}`"
+            )
         } else if let Some(known) = suggest::nearest(name.as_str(), names.iter().map(|name| name.as_str())) {
             format!("this node has no upstream for {name}; did you mean {known}?")
         } else {
-            format!(
-                "this node has no upstream for {name}; ask the node that has one (`p2pctl services list -o wide`)"
-            )
+            format!("this node has no upstream for {name}; `p2pctl services list -o wide` shows all services")
         };
         Err(Fault::new(Reason::NotFound, why))
     }

@@ -74,7 +74,10 @@ fn wrong(model: &Model) -> Option<(String, Tone)> {
         return Some((format!("Not up to date: {trouble}"), Tone::Bad));
     }
     let problems = model.problems();
-    let (first, others) = problems.split_first()?;
+    let Some((first, others)) = problems.split_first() else {
+        let old = model.too_old();
+        return (!old.is_empty()).then(|| (format!("Too old for --view: {}", old.join(", ")), Tone::Warn));
+    };
     let text = if others.is_empty() { first.clone() } else { format!("(1 of {}) {first}", others.len() + 1) };
     Some((text, Tone::Warn))
 }

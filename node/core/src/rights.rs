@@ -1,0 +1,119 @@
+//! Rights between "may call" and "is admin". Each is a glob in the reserved package, so no wildcard covers it, and older nodes
+//! accept its token but refuse its acts.
+
+use crate::{Scope, ServiceName, scope::MethodGlob};
+
+/// The method that lets a token issue others.
+pub const ISSUE_TOKEN: &str = "p2p.v1.AuthService/IssueToken";
+
+/// What a token may do with the cluster itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Right<'a> {
+    /// Read its state.
+    View,
+    /// Drain and enable the service of this name.
+    Deploy(&'a str),
+    /// Change its policy.
+    Policy,
+}
+
+impl<'a> Right<'a> {
+    /// The right that `glob` stands for.
+    pub fn of(glob: &'a MethodGlob) -> Option<Self> {
+        match glob.whole_service()?.as_str().strip_prefix("p2p.")? {
+            "view" => Some(Self::View),
+            "policy" => Some(Self::Policy),
+            other => other.strip_prefix("deploy.").map(Self::Deploy),
+        }
+    }
+
+    /// Its glob in a scope.
+    pub fn glob(self) -> String {
+        match self {
+            Self::View => "p2p.view/*".to_owned(),
+            Self::Deploy(service) => format!("p2p.deploy.{service}/*"),
+            Self::Policy => "p2p.policy/*".to_owned(),
+        }
+    }
+
+    /// Whether it changes the cluster.
+    pub fn writes(self) -> bool {
+        self != Self::View
+    }
+}
+
+/// A scope that may write, but whose other globs would take its token to workers.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "--deploy and --policy combine only with each other and --may-issue, because no worker may receive such a token; issue \
+     a second token for {0}"
+)]
+pub struct MixedRights(MethodGlob);
+
+#[doc(hidden)]
+impl Scope {
+    /// The rights in force. An older coordinator may have issued a mixture, which then cannot write.
+    pub fn rights(&self) -> impl Iterator<Item = Right<'_>> {
+        self.globs()
+            .iter()
+            .filter_map(Right::of)
+            .filter(|right| !right.writes() || self.check_rights().is_ok())
+    }
+
+    /// Whether its token must be kept from workers.
+    pub fn may_write(&self) -> bool {
+        self.rights().any(Right::writes)
+    }
+
+    /// Whether its token may drain and enable `service`.
+    pub fn may_deploy(&self, service: &ServiceName) -> bool {
+        self.rights().any(|right| right == Right::Deploy(service.as_str()))
+    }
+
+    /// Checks that a scope which may write does nothing else.
+    pub fn check_rights(&self) -> Result<(), MixedRights> {
+        let writes = |glob: &MethodGlob| Right::of(glob).is_some_and(Right::writes);
+        let only_issues = |glob: &MethodGlob| glob.whole_service().is_none() && glob.matches(ISSUE_TOKEN);
+        match self.globs().iter().find(|glob| !writes(glob) && !only_issues(glob)) {
+            Some(other) if self.globs().iter().any(writes) => Err(MixedRights(other.clone())),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::portable::{escape, unescape};
+
+    fn scope(text: &str) -> Scope {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_mixture_cannot_write() {
+        for other in ["p2p.view/*", "*", "api/GET", "p2p.v1.AuthService/*", "p2p.v1.RpcService/Call"] {
+            let mixed = scope(&format!("p2p.policy/* p2p.deploy.api/* {other}"));
+            assert!(mixed.check_rights().is_err() && !mixed.may_write(), "{other}");
+        }
+        assert!(scope(&format!("p2p.policy/* p2p.deploy.api/* {ISSUE_TOKEN}")).may_write());
+        assert!(scope("p2p.view/* shop.*").check_rights().is_ok());
+    }
+
+    #[test]
+    fn a_deployer_has_exactly_its_service() {
+        let deployer = scope("p2p.deploy.shop/* p2p.deploy.staging.api/*");
+        let may = |name| deployer.may_deploy(&ServiceName::or_pattern(name).unwrap());
+        assert!(may("shop") && may("staging.api"));
+        for other in ["shop.*", "shop.Orders", "shop-api", "Shop", "api", "staging.shop"] {
+            assert!(!may(other), "{other}");
+        }
+    }
+
+    /// `*` covers the escaped form, so a token that may issue others could ask for it.
+    #[test]
+    fn no_escaped_glob_becomes_a_right() {
+        assert!(!scope(&unescape("_hyphenated.p2p.deploy.shop_hapi/*")).may_write());
+        assert!(scope(&unescape(&escape("p2p.deploy.shop-api/*"))).may_write());
+    }
+}
