@@ -26,6 +26,12 @@ pub enum InvalidSubject {
 pub struct Subject(Arc<str>);
 
 impl Subject {
+    /// Its text, without a copy.
+    #[doc(hidden)]
+    pub fn shared(&self) -> Arc<str> {
+        self.0.clone()
+    }
+
     /// The subject as text.
     pub fn as_str(&self) -> &str {
         &self.0

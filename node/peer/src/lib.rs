@@ -158,8 +158,12 @@ impl PeerPool {
 
     /// An open peer stream to `node`, preferably over a connection that this side dialled. Never dials.
     pub fn stream(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
+        self.stream_at(node, address, tokio::time::Instant::now())
+    }
+
+    fn stream_at(&self, node: &NodeId, address: SocketAddr, now: tokio::time::Instant) -> Option<PeerStream> {
         let ours = self.slots.existing(&(node.clone(), address)).and_then(|slot| {
-            slot.connector().last_used.store(self.slots.now(), Ordering::Relaxed);
+            slot.connector().last_used.store(self.slots.age_at(now), Ordering::Relaxed);
             slot.peek(|open| open.stream(&self.streams))?
         });
         ours.or_else(|| self.streams.accepted(node, address))

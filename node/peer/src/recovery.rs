@@ -193,8 +193,13 @@ impl PeerPool {
     }
 
     /// [`Self::stream`] for a call, in the same way.
-    pub fn stream_for_call(self: &Arc<Self>, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
-        let stream = self.stream(node, address)?;
+    pub fn stream_for_call(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+        now: tokio::time::Instant,
+    ) -> Option<PeerStream> {
+        let stream = self.stream_at(node, address, now)?;
         let liveness = stream.0.liveness();
         if stream.0.accepted || !liveness.is_monitored() {
             let place = (node.clone(), address);

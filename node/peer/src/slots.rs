@@ -58,7 +58,11 @@ impl SlotTable {
 
     /// Milliseconds since it was created. Zero stands for "never".
     pub(crate) fn now(&self) -> u64 {
-        millis(self.start.elapsed()).max(1)
+        self.age_at(tokio::time::Instant::now())
+    }
+
+    pub(crate) fn age_at(&self, now: tokio::time::Instant) -> u64 {
+        millis(now.into_std() - self.start).max(1)
     }
 
     /// The current lane's slot for calls, if there is one.

@@ -222,7 +222,13 @@ impl Batch<'_> {
         let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
         charged.map_err(|fault| from_fault(&fault))?;
         let route = RouteSettings::of(router, &method);
-        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &route, self.headers);
+        let (deadline, source) = router.deadline_as(
+            StreamingKind::Unary,
+            &method,
+            &route,
+            self.headers,
+            tokio::time::Instant::now(),
+        );
         let params = call.params.map_or("{}", RawValue::get);
         // Libraries send an empty list for no arguments. For a `google.protobuf.ListValue`, that is a message already.
         let means_none = serde_json::from_str::<[(); 0]>(params).is_ok()

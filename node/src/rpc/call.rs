@@ -55,7 +55,8 @@ impl CallService {
         let method = router.registry().resolve(path.as_wire())?;
         self.0.limits.charge_target(path.as_str(), CALL, &caller)?;
         let route = RouteSettings::of(router, &method);
-        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &route, &headers);
+        let (deadline, source) =
+            router.deadline_as(StreamingKind::Unary, &method, &route, &headers, tokio::time::Instant::now());
         let (limit, inherited) = (router.answer_limit(), &Inherited::of(&headers));
         let mut act = generic_act(&self.0, path.as_str(), &caller);
         let note = act.as_ref().map(Act::note);

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `steps` `deadline` `layer` | the layers that decide at once; the one that ends requests; a function as a layer |
-//! | `exchange` `traced` | a request on its way through them; the same within a span |
+//! | `exchange` `held_request` `traced` | a request on its way through them; the same within a span |
 //! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
 //! | `call` `http_only` | the steps around the router; what only requests to HTTP services need |
 //! | `unlisted` | the wait of a call whose method no provider has listed yet |
@@ -13,6 +13,7 @@ mod call;
 mod deadline;
 mod exchange;
 mod faults;
+mod held_request;
 pub(super) mod host;
 mod http_only;
 pub(super) mod kind;
@@ -55,7 +56,7 @@ use std::{
     time::Duration,
 };
 use steps::{Authorized, Route};
-use tokio::sync::SetOnce;
+use tokio::{sync::SetOnce, time::Instant};
 use tonic::body::Body;
 use tower::{Service as _, ServiceBuilder};
 
@@ -130,7 +131,7 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     if let Some(adapter) = call::adapter(exchange) {
         return Box::pin(adapter.call(exchange, method, &caller, deadline)).await;
     }
-    let request = std::mem::take(&mut exchange.request);
+    let request = exchange.request.take();
     let routed = stack.router.dispatch(method, &exchange.route, &caller, deadline, request)?;
     let response = routed.await?.0;
     call::admit_response(exchange, method, &caller, response)
@@ -270,9 +271,11 @@ impl Stack {
             // Others hear of a starting node a moment before it has the policy.
             if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {
                 Box::pin(exchange.stack.ready.wait()).await;
+                exchange.now = Instant::now();
             }
             if exchange.connection.unnamed_user().is_some_and(|uid| needs_user_name(&exchange, uid)) {
                 Box::pin(super::listener::users::retry_name(&exchange.connection)).await;
+                exchange.now = Instant::now();
             }
             let result = run_layers(&mut exchange).await;
             let finishing = match (result, &exchange.target) {

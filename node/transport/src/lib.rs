@@ -18,12 +18,15 @@
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
 //! | [`cork`] [`read_ahead`] [`tap`] [`lane`] | byte streams that batch writes, batch reads or inspect them; the runtime of a connection |
+//! | `arena` | short byte strings without an allocation of their own |
 //! | [`count`] | how many calls or connections are in some state |
 //! | [`text`] | the encodings of credentials and other files that users write |
 //!
 //! Whom to trust is not decided here: each [`pool::Connector`] brings its own TLS. The sizes of windows are decided in
 //! `p2p_core::flow`.
 
+#[doc(hidden)]
+pub mod arena;
 pub mod connect;
 pub mod connection;
 pub mod cork;

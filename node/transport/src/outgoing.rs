@@ -89,6 +89,9 @@ impl Outgoing {
     }
 }
 
+/// Most small requests arrive in one part.
+type Parts = smallvec::SmallVec<[Bytes; 1]>;
+
 /// Reads the body of a request completely if it is small; otherwise leaves the request intact.
 async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> {
     if request.body().size_hint().lower() > REQUEST_MAX as u64 {
@@ -96,7 +99,7 @@ async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> 
     }
     let mut body = std::mem::take(request.body_mut());
     // `taken` is the memory that it occupies, to which small pieces contribute more than their length.
-    let (mut read, mut bytes, mut taken) = (Vec::new(), 0, 0);
+    let (mut read, mut bytes, mut taken) = (Parts::new(), 0, 0);
     loop {
         let frame = match ahead {
             Ahead::ToItsEnd | Ahead::Not => body.frame().await,
@@ -140,7 +143,7 @@ async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> 
 }
 
 /// The body, with the parts that were already read put back in front.
-fn resumed(read: Vec<Bytes>, last: Option<Result<Frame<Bytes>, Status>>, rest: Body) -> Body {
+fn resumed(read: Parts, last: Option<Result<Frame<Bytes>, Status>>, rest: Body) -> Body {
     let read = read.into_iter().map(|data| Ok(Frame::data(data))).chain(last);
     Body::new(Resumed::new(read.collect(), rest))
 }

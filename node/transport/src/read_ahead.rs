@@ -7,6 +7,7 @@ use crate::{
 };
 use bytes::{Buf as _, BytesMut};
 use std::{
+    cell::Cell,
     io,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -17,7 +18,12 @@ use tokio_util::io::poll_read_buf;
 /// A read of this many bytes suggests that more will follow. It is the least that rustls asks for.
 const LARGE: usize = 4096;
 
-/// A read buffer that exists only while it has data, and only after a large read. Small calls are not copied.
+thread_local! {
+    /// The last buffer that was emptied on this thread.
+    static SPARE: Cell<Option<BytesMut>> = const { Cell::new(None) };
+}
+
+/// A read buffer that its connection holds only while it has data, and only after a large read. Small calls are not copied.
 #[derive(Debug, Default)]
 pub struct ReadAhead {
     unread: Option<(BytesMut, Charge)>,
@@ -43,8 +49,13 @@ impl Reading for ReadAhead {
             && buffer.remaining() < BULK / 2
             && let Some(charge) = Budget::global().try_charge(BULK)
         {
-            let mut bytes = BytesMut::with_capacity(BULK);
-            self.was_large = ready!(poll_read_buf(stream.as_mut(), context, &mut bytes))? >= LARGE;
+            let spare = SPARE.take().and_then(|mut spare| spare.try_reclaim(BULK).then_some(spare));
+            let mut bytes = spare.unwrap_or_else(|| BytesMut::with_capacity(BULK));
+            let Poll::Ready(read) = poll_read_buf(stream.as_mut(), context, &mut bytes)? else {
+                SPARE.set(Some(bytes));
+                return Poll::Pending;
+            };
+            self.was_large = read >= LARGE;
             self.unread = Some((bytes, charge));
         }
         let Some((bytes, _)) = &mut self.unread else {
@@ -56,7 +67,9 @@ impl Reading for ReadAhead {
         let length = bytes.len().min(buffer.remaining());
         buffer.put_slice(&bytes[..length]);
         bytes.advance(length);
-        self.unread.take_if(|(bytes, _)| bytes.is_empty());
+        if let Some((bytes, _)) = self.unread.take_if(|(bytes, _)| bytes.is_empty()) {
+            SPARE.set(Some(bytes));
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -63,6 +63,18 @@ pub struct Connection {
     pub(super) via: Option<Box<Via>>,
     /// The header for which a request has lost the rights of its connection.
     pub(super) page_header: Option<&'static str>,
+    /// Those of the first workload that has called over it. Only a new policy brings another.
+    workload_names: OnceLock<Arc<WorkloadNames>>,
+}
+
+/// The names of a workload, which are too costly to format for each call.
+#[derive(Debug, PartialEq, Eq)]
+struct WorkloadNames {
+    workload: NodeId,
+    /// As rules write it.
+    subject: Option<Subject>,
+    /// As services see it.
+    header: Option<HeaderValue>,
 }
 
 /// A user of this host.
@@ -94,6 +106,7 @@ impl Connection {
             user_name: None,
             via: None,
             page_header: None,
+            workload_names: OnceLock::new(),
         }
     }
 
@@ -315,8 +328,30 @@ impl Caller {
     }
 
     pub(super) fn act_as(&mut self, cluster: &ClusterId, workload: &NodeId) {
-        self.header = workload_header(cluster, workload);
         self.workload = Some(workload.clone());
+        let header = || workload_header(cluster, workload);
+        let names = || WorkloadNames {
+            workload: workload.clone(),
+            subject: self.name().parse().ok(),
+            header: header(),
+        };
+        self.connection.workload_names.get_or_init(|| Arc::new(names()));
+        self.header = self.workload_names().map_or_else(header, |names| names.header.clone());
+    }
+
+    fn workload_names(&self) -> Option<&Arc<WorkloadNames>> {
+        self.connection.workload_names.get().filter(|names| self.workload.as_ref() == Some(&names.workload))
+    }
+
+    /// [`Self::name`], if it is a workload or has a token.
+    #[doc(hidden)]
+    pub fn subject(&self) -> Option<Subject> {
+        match (&self.workload, &self.principal) {
+            _ if let Some(names) = self.workload_names() => names.subject.clone(),
+            (None, Principal::Token(holder)) if !holder.subject.is_reserved() => Some(holder.subject.clone()),
+            (Some(_), _) | (None, Principal::Token(_)) => self.name().parse().ok(),
+            (None, Principal::Anonymous | Principal::Certificate(_)) => None,
+        }
     }
 
     /// Sets who services and other nodes are told that it is.
@@ -479,9 +514,10 @@ pub(super) fn authenticate(
     headers: &mut HeaderMap,
     reading: Reading<'_>,
     verifier: &Verifier,
-    now: UnixTime,
+    arrived: Instant,
+    wall_clock: fn() -> UnixTime,
 ) -> Result<Caller, Failure> {
-    let (own, arrived) = (&connection.principal, Instant::now());
+    let own = &connection.principal;
     let forwarded_by = headers.remove(HOP).and(connection.peer()).cloned();
     let asserted = headers.remove(PRINCIPAL).filter(|_| forwarded_by.is_some());
     headers.remove(ENTRY_NODE);
@@ -489,7 +525,7 @@ pub(super) fn authenticate(
         None => None,
         Some(header) => {
             let token = verifier
-                .verify_bytes(bearer::bytes(&header), now)
+                .verify_bytes(bearer::bytes(&header), wall_clock())
                 .map_err(|refusal| Failure::of_token(refusal, &header))?;
             if connection.peer().is_none() {
                 connection.rests_on(&token);

@@ -73,7 +73,7 @@ use std::{
     net::IpAddr,
     pin::{Pin, pin},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::sync::Notify;
 
@@ -174,30 +174,33 @@ impl Auth {
         connection: &Arc<Connection>,
         headers: &mut HeaderMap,
     ) -> Result<Caller, Fault> {
-        self.authenticate_for(None, connection, headers)
+        self.authenticate_for(Instant::now(), None, connection, headers)
     }
 
     /// [`Self::authenticate`] for a call that may go to `method` of a user service, which may have credentials of its own.
     #[doc(hidden)]
     pub fn authenticate_for(
         &self,
+        arrived: Instant,
         method: Option<&str>,
         connection: &Arc<Connection>,
         headers: &mut HeaderMap,
     ) -> Result<Caller, Fault> {
-        self.authenticate_at(UnixTime::now(), method, connection, headers)
+        self.authenticate_at(arrived, UnixTime::now, method, connection, headers)
     }
 
     fn authenticate_at(
         &self,
-        now: UnixTime,
+        arrived: Instant,
+        wall_clock: fn() -> UnixTime,
         method: Option<&str>,
         connection: &Arc<Connection>,
         headers: &mut HeaderMap,
     ) -> Result<Caller, Fault> {
         let (address, reading) =
             (self.origin(connection, headers), self.reading(method, connection, headers));
-        let caller = evidence::authenticate(connection, headers, reading, &self.verifier, now);
+        let caller =
+            evidence::authenticate(connection, headers, reading, &self.verifier, arrived, wall_clock);
         let identified = |mut caller: Caller| {
             self.cluster_policy.load().identify(&mut caller, method);
             caller.coming_from(address)

@@ -274,8 +274,16 @@ impl Scenario {
         };
         let enter = |auth: &Auth, connection: Connection, headers: &mut HeaderMap, generic: bool| {
             let method = Some(self.path).filter(|_| !generic);
-            let caller =
-                Arc::new(auth.authenticate_at(NOW, method, &Arc::new(connection), headers).expect("known"));
+            let caller = Arc::new(
+                auth.authenticate_at(
+                    std::time::Instant::now(),
+                    || NOW,
+                    method,
+                    &Arc::new(connection),
+                    headers,
+                )
+                .expect("known"),
+            );
             if generic { auth.on_behalf_of(&caller, Access::Authenticated, self.path) } else { caller }
         };
         let admits = |auth: &Auth, caller: &Caller| {

@@ -38,7 +38,14 @@ impl Gate {
 
     fn enter(&self, id: Option<&str>, sent: &mut HeaderMap) -> Result<Caller, evidence::Failure> {
         let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
-        evidence::authenticate(&connection(id), sent, reading, &self.coordinator.verifier, NOW)
+        evidence::authenticate(
+            &connection(id),
+            sent,
+            reading,
+            &self.coordinator.verifier,
+            Instant::now(),
+            || NOW,
+        )
     }
 
     fn caller(&self, id: Option<&str>, sent: &[(HeaderName, &str)]) -> Caller {
@@ -279,8 +286,15 @@ fn users_of_this_host_are_known_by_their_number() {
     let local = |id: Option<&str>, uid: u32, operator: bool| {
         let connection = Arc::new(connection(id).as_ref().clone().of_user(LocalUser { uid, operator }));
         let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
-        evidence::authenticate(&connection, &mut HeaderMap::new(), reading, &gate.coordinator.verifier, NOW)
-            .expect("known")
+        evidence::authenticate(
+            &connection,
+            &mut HeaderMap::new(),
+            reading,
+            &gate.coordinator.verifier,
+            Instant::now(),
+            || NOW,
+        )
+        .expect("known")
     };
     let (listed, other) = (local(None, 1000, false), local(None, 1001, false));
     gate.may(&listed, list).expect("listed");

@@ -53,7 +53,9 @@ impl<T> Rules<T> {
         if self.entries.is_empty() {
             return Matches { exact: None, other_case: Vec::new() };
         }
-        let lower = path.to_ascii_lowercase();
+        let mut lower = smallvec::SmallVec::<[u8; 128]>::from_slice(path.as_bytes());
+        lower.make_ascii_lowercase();
+        let lower = str::from_utf8(&lower).expect("only ASCII letters have changed");
         let is_boundary = |end: &usize| {
             *end == path.len() || matches!(path.as_bytes().get(..*end), Some([] | [.., b'.' | b'/']))
         };

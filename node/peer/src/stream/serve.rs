@@ -24,7 +24,8 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct Serving {
     pub(super) task: AbortHandle,
     pub(super) credit: Arc<Credit>,
-    pub(super) began: Instant,
+    /// Set for a client, whose cancellations are limited.
+    pub(super) began: Option<Instant>,
 }
 
 /// How much of an answer may be sent, with a notification when that grows.
@@ -67,7 +68,7 @@ pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body
         answer.send(&mut first, body).await;
     };
     let task = tokio::spawn(answering).abort_handle();
-    Serving { task, credit, began: Instant::now() }
+    Serving { task, credit, began: shared.guest.is_some().then(Instant::now) }
 }
 
 /// An answer that is being sent.

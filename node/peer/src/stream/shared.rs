@@ -36,7 +36,7 @@ pub struct Shared {
     pub(super) service: Service,
     pub(super) is_unary: IsUnary,
     pub(super) connection: Arc<Connection>,
-    guest: Option<Guest>,
+    pub(super) guest: Option<Guest>,
     /// That of the connection if this side dialled it, otherwise the stream's own.
     liveness: Arc<Liveness>,
     /// Whether the peer opened the stream.
@@ -127,7 +127,12 @@ impl Shared {
             Some(Kind::Cancel(_)) => {
                 if let Some(serving) = lock(&self.served).cancelled(call)? {
                     serving.task.abort();
-                    if self.guest.as_ref().is_some_and(|guest| guest.takes_back(serving.began)) {
+                    if self
+                        .guest
+                        .as_ref()
+                        .zip(serving.began)
+                        .is_some_and(|(guest, began)| guest.takes_back(began))
+                    {
                         return Err(Violation::Resets);
                     }
                 }

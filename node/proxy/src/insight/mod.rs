@@ -97,14 +97,15 @@ impl Insight {
         path: &MethodPath,
         streaming: StreamingKind,
         call_id: Option<&HeaderValue>,
+        now: Instant,
     ) -> Option<Tracked> {
         if !Traffic::counts(path) {
             return None;
         }
-        let trail = Arc::new(Trail::new(path.clone(), streaming, call_id.cloned()));
+        let trail = Arc::new(Trail::new(path.clone(), streaming, call_id.cloned(), now));
         let shard = own_shard();
         let place = lock(&self.shards[shard]).in_flight.insert(trail.clone());
-        Some(Tracked { insight: self.clone(), trail, shard, place })
+        Some(Tracked { insight: self.clone(), trail, shard, place, ended: None })
     }
 
     fn moment(&self, now: Instant) -> Moment {

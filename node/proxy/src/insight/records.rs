@@ -168,7 +168,12 @@ mod tests {
         request.methods = "shop.Stock/*".to_owned();
         let mut tap = insight.tap(request).unwrap();
         for path in ["shop.Stock/Get", "shop.Orders/Get"].repeat(QUEUE + 7) {
-            drop(insight.track(&path.parse().unwrap(), StreamingKind::Unary, None));
+            drop(insight.track(
+                &path.parse().unwrap(),
+                StreamingKind::Unary,
+                None,
+                std::time::Instant::now(),
+            ));
         }
         assert_eq!(tap.next().await, Some(Event::Missed(7)));
         assert_eq!(tap.records.len(), QUEUE);

@@ -148,7 +148,12 @@ mod tests {
         let metrics = Metrics::default();
         let insight = Arc::new(Insight::new("w1".parse().unwrap(), &metrics));
         for number in 0..3 * SERVICES_MAX {
-            drop(insight.track(&format!("made.Up{number}/Get").parse().unwrap(), StreamingKind::Unary, None));
+            drop(insight.track(
+                &format!("made.Up{number}/Get").parse().unwrap(),
+                StreamingKind::Unary,
+                None,
+                std::time::Instant::now(),
+            ));
         }
         assert!(insight.shards.iter().all(|shard| lock(shard).unexported.0.len() <= SERVICES_MAX + 2));
         let registry = Arc::new(Registry::new(insight.node.clone(), &metrics));

@@ -47,7 +47,7 @@ pub(crate) struct Trail {
 
 #[derive(Debug, Default)]
 struct Known {
-    caller: Option<String>,
+    caller: Option<Arc<str>>,
     deadline: Option<Instant>,
     tcp: bool,
     /// Whether it resumes a connection that was counted before.
@@ -123,8 +123,13 @@ impl Known {
 }
 
 impl Trail {
-    pub(super) fn new(path: MethodPath, streaming: StreamingKind, call_id: Option<HeaderValue>) -> Self {
-        Self { path, streaming, call_id, began: Instant::now(), known: Mutex::default() }
+    pub(super) fn new(
+        path: MethodPath,
+        streaming: StreamingKind,
+        call_id: Option<HeaderValue>,
+        began: Instant,
+    ) -> Self {
+        Self { path, streaming, call_id, began, known: Mutex::default() }
     }
 
     /// Notes an attempt at `node`. Only its own node knows the `instance` yet.
@@ -278,12 +283,14 @@ pub struct Tracked {
     pub(super) trail: Arc<Trail>,
     pub(super) shard: usize,
     pub(super) place: usize,
+    pub(super) ended: Option<Instant>,
 }
 
 impl Tracked {
     /// Notes who calls.
     pub fn by(&self, caller: &Caller) {
-        lock(&self.trail.known).caller = Some(caller.name());
+        lock(&self.trail.known).caller =
+            Some(caller.subject().map_or_else(|| caller.name().into(), |it| it.shared()));
     }
 
     /// Notes that the call resumes a TCP connection. It then counts only if it fails.
@@ -351,9 +358,12 @@ impl Tracked {
         lock(&self.trail.known).node.is_some()
     }
 
-    /// Its outcome if it ends now.
-    pub fn outcome(&self) -> CallOutcome {
-        self.trail.end(Instant::now()).outcome
+    /// Its outcome if it ends `now`, which it does unless others hold it, too.
+    pub fn release(mut self: Arc<Self>, now: Instant) -> CallOutcome {
+        if let Some(last) = Arc::get_mut(&mut self) {
+            last.ended = Some(now);
+        }
+        self.trail.end(now).outcome
     }
 
     /// Notes that this node has ended the call.
@@ -364,8 +374,8 @@ impl Tracked {
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        let Self { insight, trail, shard, place } = &*self;
-        let now = Instant::now();
+        let Self { insight, trail, shard, place, ended } = &*self;
+        let now = ended.unwrap_or_else(Instant::now);
         let end = trail.end(now);
         let is_success = end.is_success(&lock(&trail.known));
         let End { code, outcome, error, is_stream } = end;

@@ -11,7 +11,7 @@ use tower::{Layer, Service};
 
 /// An authenticated request that can be charged.
 pub trait Metered {
-    /// The request, with its [`Caller`] in the extensions.
+    /// The request, with its [`Caller`] in the extensions unless a node has forwarded it.
     fn request(&self) -> &Request<Body>;
     /// Who makes it.
     fn caller(&self) -> &Caller;
@@ -54,8 +54,8 @@ impl<R: Metered, S: Service<R, Error = Fault>> Service<R> for RateLimit<'_, S> {
 
     fn call(&mut self, request: R) -> Self::Future {
         let (class, method) = request.charged_as();
-        let charged =
-            if request.is_paid() { Ok(()) } else { self.limits.charge(class, method, request.request()) };
+        let is_free = request.is_paid() || super::is_exempt(request.caller());
+        let charged = if is_free { Ok(()) } else { self.limits.charge(class, method, request.request()) };
         match charged {
             Ok(()) => Either::Left(self.inner.call(request)),
             Err(fault) => Either::Right(ready(Err(self.limits.refuse(request.caller(), fault)))),

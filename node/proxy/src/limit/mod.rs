@@ -121,18 +121,10 @@ impl Client {
     pub fn of(caller: &Caller) -> Self {
         match &caller.principal {
             Principal::Certificate(id) => Self::Principal(id.clone()),
-            Principal::Token(holder) if !holder.subject.is_reserved() => {
-                Self::Subject(holder.subject.clone())
-            }
             Principal::Token(holder) => {
-                Self::Subject(caller.name().parse().unwrap_or_else(|_| holder.subject.clone()))
+                Self::Subject(caller.subject().unwrap_or_else(|| holder.subject.clone()))
             }
-            Principal::Anonymous
-                if caller.workload().is_some()
-                    && let Ok(name) = caller.name().parse() =>
-            {
-                Self::Subject(name)
-            }
+            Principal::Anonymous if let Some(workload) = caller.subject() => Self::Subject(workload),
             Principal::Anonymous => match caller.user() {
                 Some(user) => Self::User(user.uid),
                 None => Self::at(caller.address),

@@ -77,9 +77,10 @@ impl Attempt {
         method: &Method,
         workload: CallKind,
         key: Option<u64>,
+        now: Instant,
     ) -> Self {
         provider.in_flight.fetch_add(1, Relaxed);
-        let began = now();
+        let began = moment(now);
         Self {
             provider: provider.clone(),
             method: method.balancer().clone(),
@@ -314,7 +315,8 @@ mod tests {
         let lost =
             || p2p_runtime::error::Fault::new(p2p_runtime::error::Reason::ProviderLost, "down").to_status();
         let answers = |status: Status| {
-            Attempt::start(&process, &method, method.workload(), None).head(&status.into_http::<Body>());
+            Attempt::start(&process, &method, method.workload(), None, Instant::now())
+                .head(&status.into_http::<Body>());
             process.snapshot().circuit
         };
         for _ in 0..4 {

@@ -35,11 +35,7 @@ pub fn grpc_timeout(value: &HeaderValue) -> Option<Duration> {
 
 /// The time left until `deadline`, for the next hop.
 pub fn timeout_header(deadline: Instant) -> HeaderValue {
-    let left = text_of(deadline.saturating_duration_since(Instant::now()));
-    let mut value = HeaderValue::try_from(left).unwrap_or(HeaderValue::from_static("0n"));
-    // Each differs, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
-    value.set_sensitive(true);
-    value
+    header_of(deadline.saturating_duration_since(Instant::now()))
 }
 
 /// Whether an answer is a failure that came when its time was over. A process may enforce `grpc-timeout` itself and answer
@@ -56,7 +52,7 @@ pub(super) fn timed_out(answer: &HeaderMap, deadline: Option<Instant>) -> bool {
 }
 
 /// Formats `left`, rounded down, in the smallest unit for which [`COUNT_MAX`] is enough.
-fn text_of(left: Duration) -> String {
+pub(super) fn header_of(left: Duration) -> HeaderValue {
     let seconds = u128::from(left.as_secs());
     let counts = [
         (left.as_micros(), "u"),
@@ -67,7 +63,12 @@ fn text_of(left: Duration) -> String {
     ];
     let fitting = counts.into_iter().find(|(count, _)| *count <= COUNT_MAX);
     let (count, unit) = fitting.unwrap_or((COUNT_MAX, "H"));
-    [itoa::Buffer::new().format(count), unit].concat()
+    let value =
+        p2p_transport::arena::header_value(&[itoa::Buffer::new().format(count).as_bytes(), unit.as_bytes()]);
+    let mut value = value.unwrap_or(HeaderValue::from_static("0n"));
+    // Each differs, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
+    value.set_sensitive(true);
+    value
 }
 
 #[cfg(test)]
@@ -121,7 +122,7 @@ mod tests {
             (hours(2_000_000), "2000000H"),
             (Duration::MAX, "99999999H"),
         ] {
-            assert_eq!(text_of(left), text);
+            assert_eq!(header_of(left), text);
         }
     }
 }

@@ -87,6 +87,7 @@ impl<'a> Endpoints<'a> {
         self,
         method: &'a Method,
         workload: CallKind,
+        now: Instant,
         deadline: Option<Instant>,
         has_zone: impl FnOnce() -> bool,
     ) -> Option<usize> {
@@ -100,7 +101,6 @@ impl<'a> Endpoints<'a> {
         let index = |nth: usize| self.preferred.map_or(nth, |among| among[nth]);
         let state = method.balancer();
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };
-        let now = Instant::now();
         let picker = Picker {
             method: state,
             workload,

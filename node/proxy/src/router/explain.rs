@@ -24,7 +24,7 @@ fn row(node: &str, instance: &str, chosen: bool, reason: String) -> ExplainedEnd
 /// The places of the endpoints that the balancer chooses for first attempts now.
 fn draw(method: &Method, endpoints: Endpoints<'_>, has_zone: bool) -> Vec<usize> {
     let once = |_| {
-        let at = endpoints.pick(method, method.workload(), None, || has_zone)?;
+        let at = endpoints.pick(method, method.workload(), std::time::Instant::now(), None, || has_zone)?;
         // The trial of an ejected one says nothing about its neighbours.
         endpoints.get(at).ejection().is_none().then(|| place(endpoints, at))
     };

@@ -235,7 +235,7 @@ impl Router {
 
     /// Tells a service of this node who is calling.
     fn introduce(&self, caller: &Arc<Caller>, request: &mut Request<Body>) {
-        // Missing in calls that this node makes on a caller's behalf.
+        // Missing in forwarded calls, and in those that this node makes on a caller's behalf.
         if request.extensions().get::<Arc<Caller>>().is_none() {
             request.extensions_mut().insert(caller.clone());
         }
@@ -267,7 +267,11 @@ impl Router {
     }
 
     fn now(&self) -> Moment {
-        Moment::at(self.started.elapsed())
+        self.moment(Instant::now())
+    }
+
+    fn moment(&self, at: Instant) -> Moment {
+        Moment::at(at - self.started)
     }
 }
 
@@ -298,7 +302,9 @@ impl Router {
     /// The deadline of a call that arrives now: its own, or the default if it is unary and carries none. A malformed deadline
     /// counts as none.
     pub fn deadline(&self, method: &Method, headers: &HeaderMap) -> Option<Instant> {
-        self.deadlines.of(method.info.streaming, method, &RouteSettings::of(self, method), headers).0
+        self.deadlines
+            .of(method.info.streaming, method, &RouteSettings::of(self, method), headers, Instant::now())
+            .0
     }
 
     /// [`Self::deadline`] for a call of the kind `streaming`, with its source.
@@ -309,8 +315,9 @@ impl Router {
         method: &Method,
         route: &RouteSettings,
         headers: &HeaderMap,
+        now: Instant,
     ) -> (Option<Instant>, DeadlineSource) {
-        self.deadlines.of(streaming, method, route, headers)
+        self.deadlines.of(streaming, method, route, headers, now)
     }
 
     /// Whether `method` has an instance to which its route lets calls go.

@@ -20,7 +20,7 @@ pub(super) struct Observer {
 
 impl Observer {
     /// Takes the extensions out of `request`, since no endpoint may see them.
-    pub(super) fn take_from(call: &Call<'_>, request: &mut Request<Body>) -> Self {
+    pub(super) fn take_from(call: &Call<'_>, request: &mut Request<Body>, now: Instant) -> Self {
         let trail: Option<Arc<Trail>> = request.extensions_mut().remove();
         if let Some(trail) = trail.as_ref().filter(|_| call.is_long_poll) {
             trail.note_long_poll();
@@ -28,12 +28,7 @@ impl Observer {
         let has_client = call.method.protocol().rules().carries_http && call.is_entry();
         let client = has_client.then(|| ClientConnection::take_from(request)).flatten();
         let is_from_caller = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
-        Self { trail, client, overhead: is_from_caller.then(|| call.caller.arrived.elapsed()) }
-    }
-
-    /// Adds to the overhead.
-    pub(super) fn worked_since(&mut self, start: Instant) {
-        self.overhead = self.overhead.map(|spent| spent + start.elapsed());
+        Self { trail, client, overhead: is_from_caller.then(|| now - call.caller.arrived) }
     }
 
     pub(super) fn attempt(&self, endpoint: &Endpoint) {

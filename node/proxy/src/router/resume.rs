@@ -50,7 +50,8 @@ pub(super) fn here(
         trail.attempt(router.registry.node(), name);
     }
     let response = seat.resume(parked, request.into_body())?;
-    let tracked = Attempt::start(&endpoint, method, method.workload(), Some(0)).track(Ok(response));
+    let tracked = Attempt::start(&endpoint, method, method.workload(), Some(0), std::time::Instant::now())
+        .track(Ok(response));
     let mut response = router.served_here(tracked.or_else(|error| error.result)?);
     response.headers_mut().extend(name.map(|name| (INSTANCE, name.clone())));
     Ok(response)

@@ -33,7 +33,12 @@ use p2p_transport::{
     connection::OutboundRequest,
     outgoing::{Ahead, Outgoing},
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 
@@ -63,7 +68,9 @@ impl Call<'_> {
         if endpoints.local.is_empty() && endpoints.remote.is_empty() {
             return Err(router.registry.no_provider(&method.info.path));
         }
-        let mut observer = Observer::take_from(self, &mut request);
+        // The clock is read again after each wait.
+        let mut now = Instant::now();
+        let observer = Observer::take_from(self, &mut request, now.into_std());
         let carries_http = method.protocol().rules().carries_http;
         if let Some(entry_node) = self.caller.forwarded_by.as_ref().filter(|_| carries_http) {
             router.close_notices.read(entry_node, request.headers());
@@ -73,10 +80,10 @@ impl Call<'_> {
             StreamingKind::Unspecified => Ahead::AsItIs,
             StreamingKind::Client | StreamingKind::Bidi => Ahead::Not,
         };
-        let mut request = Resendable::new(Outgoing::of(request, ahead).await);
-        let began = Instant::now();
+        let mut request = Resendable::new(timed(&mut now, pin!(Outgoing::of(request, ahead))).await);
+        let began = now;
         if self.is_entry() {
-            router.budget().called(router.now());
+            router.budget().called(router.moment(now));
         }
         let can_hedge = self.idempotent && request.is_complete();
 
@@ -84,15 +91,16 @@ impl Call<'_> {
         let mut running = Running::new();
         let mut failure = Failure { began, reported: None };
         let deadline = self.deadline.map(Instant::into_std);
-        let first = endpoints.pick(method, self.workload(), deadline, || router.registry.has_zone());
+        let first =
+            endpoints.pick(method, self.workload(), now.into_std(), deadline, || router.registry.has_zone());
         let mut next = first.map(|endpoint| attempts.first_at(endpoint));
-        observer.worked_since(began.into_std());
         let (response, endpoint) = loop {
             if let Some(endpoint) = next.take() {
                 observer.attempt(endpoints.get(endpoint));
                 let copy = self.request_for(endpoint, &mut request, &mut attempts);
-                running
-                    .start(attempts.tried().len() - 1, endpoint, |sent| self.attempt(endpoint, copy, sent));
+                running.start(attempts.tried().len() - 1, endpoint, |sent| {
+                    self.attempt(endpoint, copy, sent, now)
+                });
             } else if running.all().is_empty() {
                 break self.give_up(failure.reported)?;
             }
@@ -120,6 +128,7 @@ impl Call<'_> {
                     self.count_retry(next, reason);
                 }
             }
+            now = Instant::now();
         };
         observer.responded(endpoints.get(endpoint), response.headers());
         if timed_out(response.headers(), self.deadline) {
@@ -191,6 +200,18 @@ impl Call<'_> {
         p2p_runtime::debug!(peer.id = %node, method = %self.method.info.path, why = reason.word(), "retrying call");
         self.router.metrics.retried(reason);
     }
+}
+
+/// Awaits `step`, and brings `now` up to date if that took a wait.
+pub(super) fn timed<F: Future>(now: &mut Instant, mut step: Pin<&mut F>) -> impl Future<Output = F::Output> {
+    let mut has_waited = false;
+    poll_fn(move |context| {
+        let polled = step.as_mut().poll(context);
+        if std::mem::replace(&mut has_waited, true) {
+            *now = Instant::now();
+        }
+        polled
+    })
 }
 
 /// The failed attempts of a call.

@@ -6,6 +6,7 @@ use super::{
 };
 use futures_util::FutureExt as _;
 use http::Response;
+use smallvec::SmallVec;
 use std::{
     future::poll_fn,
     pin::Pin,
@@ -47,11 +48,11 @@ pub(super) enum Event {
 }
 
 /// The attempts in progress, the oldest first.
-pub(super) struct Running<F>(Vec<Started<F>>);
+pub(super) struct Running<F>(SmallVec<[Started<F>; 1]>);
 
 impl<F: Future<Output = Outcome>> Running<F> {
     pub(super) fn new() -> Self {
-        Self(Vec::with_capacity(1))
+        Self(SmallVec::new())
     }
 
     /// Starts `attempt`, which reports through its argument when the request is sent.

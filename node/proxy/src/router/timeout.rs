@@ -90,8 +90,9 @@ impl Deadlines {
         method: &Method,
         route: &RouteSettings,
         headers: &HeaderMap,
+        now: Instant,
     ) -> (Option<Instant>, DeadlineSource) {
-        let after = |timeout| Instant::now().checked_add(timeout);
+        let after = |timeout| now.checked_add(timeout);
         let streaming = if method.protocol().carries_connections() { StreamingKind::Bidi } else { streaming };
         let may_be_unary = matches!(streaming, StreamingKind::Unary | StreamingKind::Unspecified);
         match (headers.get(GRPC_TIMEOUT).and_then(grpc_timeout), route.timeout.filter(|_| may_be_unary)) {

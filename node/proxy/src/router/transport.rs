@@ -4,14 +4,14 @@ use super::{
     GRPC_TIMEOUT, ViaRelay,
     attempt::Attempt,
     buffer::hold,
+    deadline::header_of,
     endpoints::Rank,
     forwarded::request_cut_off,
     outcome::{AttemptError, Outcome, classify},
     queue::QUEUED,
     resend,
-    retry::Call,
+    retry::{Call, timed},
     steer::{ANY_SUBSET, SUBSET},
-    timeout_header,
 };
 use crate::{
     endpoint::{Endpoint, Transport},
@@ -35,6 +35,7 @@ use p2p_transport::{
     stream::Packed,
 };
 use std::sync::{Arc, Mutex, PoisonError};
+use tokio::time::Instant;
 use tonic::body::Body;
 
 /// The connection that has taken an attempt's request. While there is none, the attempt can be cancelled without a trace.
@@ -58,13 +59,14 @@ impl Call<'_> {
         index: usize,
         mut request: OutboundRequest,
         sent: Arc<SentOver>,
+        mut now: Instant,
     ) -> Outcome {
         let sent = &*sent;
         let (endpoint, unary) =
             (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
         let span = self.span(endpoint, request.headers_mut());
         let is_repetition = self.idempotent && resend::is_repetition(request.headers_mut());
-        let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key);
+        let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key, now.into_std());
         (attempt.is_repetition, attempt.is_long_poll) = (is_repetition, self.is_long_poll);
         if !self.endpoints.steered.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
             request.headers_mut().remove(SUBSET);
@@ -75,11 +77,11 @@ impl Call<'_> {
             attempt.count_as_backlog();
         }
         let outcome = match &endpoint.transport {
-            Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,
+            Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent, now).await,
             Transport::Upstream(upstream) if upstream.protocol() == Protocol::Tcp => {
                 let response =
                     Box::pin(upstream.connect_tcp(self.method.info.path.method())).await.map(|serve| {
-                        self.commit(request.headers_mut(), &Arc::default(), sent);
+                        self.commit(request.headers_mut(), &Arc::default(), sent, Instant::now());
                         serve(request.into_streaming().into_body())
                     });
                 attempt.track(response).map(|response| self.router.served_here(response))
@@ -96,10 +98,11 @@ impl Call<'_> {
             Transport::Upstream(upstream) => {
                 self.caller.identify(request.headers_mut(), &self.router.entry_node);
                 let response = async {
-                    let permit = upstream.connect(matches!(request, OutboundRequest::Streaming(_))).await?;
-                    self.commit(request.headers_mut(), permit.liveness(), sent);
+                    let is_streaming = matches!(request, OutboundRequest::Streaming(_));
+                    let permit = timed(&mut now, std::pin::pin!(upstream.connect(is_streaming))).await?;
+                    self.commit(request.headers_mut(), permit.liveness(), sent, now);
                     if unary {
-                        let sent = upstream.unless_drained(std::pin::pin!(permit.send(request))).await;
+                        let sent = upstream.unless_drained(now, std::pin::pin!(permit.send(request))).await;
                         sent.unwrap_or_else(|fault| Ok(fault.to_status().into_http()))
                     } else {
                         Box::pin(permit.send_stream(request)).await
@@ -110,7 +113,7 @@ impl Call<'_> {
             Transport::Handler(handler) => {
                 let mut request = request.into_streaming();
                 self.router.introduce(self.caller, &mut request);
-                self.commit(request.headers_mut(), &Arc::default(), sent);
+                self.commit(request.headers_mut(), &Arc::default(), sent, Instant::now());
                 let response = handler(request).await.map_err(|refused| {
                     AttemptError::new(
                         if refused.tried { RetryReason::Lost } else { RetryReason::Refused },
@@ -133,12 +136,12 @@ impl Call<'_> {
     }
 
     /// The last step before a request is sent over `connection`.
-    fn commit(&self, headers: &mut HeaderMap, connection: &Arc<Liveness>, sent: &SentOver) {
+    fn commit(&self, headers: &mut HeaderMap, connection: &Arc<Liveness>, sent: &SentOver, now: Instant) {
         // A provider of 0.3.0 would apply the timeout of an upgrade to the WebSocket, too.
         if let Some(deadline) = self.deadline
             && !self.is_upgrade(headers)
         {
-            headers.insert(GRPC_TIMEOUT, timeout_header(deadline));
+            headers.insert(GRPC_TIMEOUT, header_of(deadline.saturating_duration_since(now)));
         }
         sent.set(Some(connection));
     }
@@ -150,6 +153,7 @@ impl Call<'_> {
         mut request: OutboundRequest,
         mut attempt: Attempt,
         sent: &SentOver,
+        now: Instant,
     ) -> Outcome {
         let (pool, node) = (&self.router.pool, &endpoint.node);
         let headers = request.headers_mut();
@@ -159,16 +163,16 @@ impl Call<'_> {
         let is_transfer = attempt.is_transfer(headers);
         let stream = match (self.method.info.streaming, &request) {
             _ if is_transfer => None,
-            (StreamingKind::Unary, _) => pool.stream_for_call(node, endpoint.address),
+            (StreamingKind::Unary, _) => pool.stream_for_call(node, endpoint.address, now),
             // Most such calls are unary, but any may be a watch.
-            (StreamingKind::Unspecified, OutboundRequest::Complete(_)) => {
-                pool.stream_for_call(node, endpoint.address).filter(|stream| stream.0.takes_lasting_calls())
-            }
+            (StreamingKind::Unspecified, OutboundRequest::Complete(_)) => pool
+                .stream_for_call(node, endpoint.address, now)
+                .filter(|stream| stream.0.takes_lasting_calls()),
             _ => None,
         };
         let request = match (&stream, request) {
             (Some(stream), OutboundRequest::Complete(mut request)) => {
-                self.commit(request.headers_mut(), stream.0.liveness(), sent);
+                self.commit(request.headers_mut(), stream.0.liveness(), sent, now);
                 attempt.guard(stream.0.liveness());
                 let packed = Packed::of(&request);
                 drop(request);
@@ -218,7 +222,7 @@ impl Call<'_> {
             }
         };
         pool.streams().sent(Way::Passthrough);
-        self.commit(request.headers_mut(), connection.liveness(), sent);
+        self.commit(request.headers_mut(), connection.liveness(), sent, Instant::now());
         attempt.guard(connection.liveness());
         let closed = |text| Err(unprocessed(RetryReason::Closed, text));
         let response = match connection.as_ref().send(request) {

@@ -169,7 +169,12 @@ fn noted<T>(tracked: Option<&Tracked>, result: Result<T, Fault>) -> Result<T, Fa
 impl UnaryCall<'_> {
     fn begin(self, router: &Router) -> Begun {
         let call_id = self.inherited.call_id.as_ref();
-        let tracked = router.insight.track(&self.method.info.path, StreamingKind::Unary, call_id);
+        let tracked = router.insight.track(
+            &self.method.info.path,
+            StreamingKind::Unary,
+            call_id,
+            std::time::Instant::now(),
+        );
         let mut request = Box::default();
         if let Some(tracked) = &tracked {
             tracked.by(self.caller);

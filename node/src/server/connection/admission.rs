@@ -250,7 +250,8 @@ impl Activity {
 #[derive(Debug)]
 pub(in crate::server) struct Begun {
     entry: Arc<Entry>,
-    began: u64,
+    /// In milliseconds since the connection was opened.
+    pub(super) began: u64,
     answered: bool,
 }
 
@@ -273,8 +274,12 @@ impl Begun {
 impl Drop for Begun {
     fn drop(&mut self) {
         let entry = &self.entry;
-        entry.idle_since.store(entry.age().max(1), Ordering::Relaxed);
-        entry.calls.fetch_sub(1, Ordering::Relaxed);
+        // Only the last call reads the clock, and does so before the connection counts as idle.
+        let leaves_others = |calls| (calls > 1).then(|| calls - 1);
+        if entry.calls.fetch_update(Ordering::Relaxed, Ordering::Relaxed, leaves_others).is_err() {
+            entry.idle_since.store(entry.age().max(1), Ordering::Relaxed);
+            entry.calls.fetch_sub(1, Ordering::Relaxed);
+        }
         if !self.answered {
             entry.taken_back(self.began);
         }

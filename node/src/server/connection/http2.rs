@@ -91,7 +91,8 @@ pub(super) async fn serve(
                 connection = Arc::new(renewed);
             }
             let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
-            let request = RequestBody::wrap(request.map(|stream| flow.body(stream)), activity.clone());
+            let request =
+                RequestBody::wrap(request.map(|stream| flow.body(stream)), activity.clone(), begun.began);
             let header_limit = flow.header_limit();
             tokio::spawn(respond(responder, move || async move {
                 limit_headers(stack.answer(connection, request).await, header_limit)

@@ -65,7 +65,8 @@ where
         match route {
             Route::Method(method) => {
                 let source;
-                (*deadline, source) = deadline_of(stack, method, &exchange.route, caller, request.headers());
+                (*deadline, source) =
+                    deadline_of(stack, method, &exchange.route, caller, request.headers(), exchange.now);
                 let is_long_poll = exchange.route.is_long_poll;
                 if let Some(call) = &mut exchange.call {
                     call.set_deadline(*deadline);
@@ -156,8 +157,9 @@ fn deadline_of(
     route: &RouteSettings,
     caller: &Caller,
     headers: &HeaderMap,
+    now: Instant,
 ) -> (Option<Instant>, DeadlineSource) {
-    let (own, source) = stack.router.deadline_as(method.info.streaming, method, route, headers);
+    let (own, source) = stack.router.deadline_as(method.info.streaming, method, route, headers, now);
     let brief = method.info.path.is_reserved() && !is_stream(method.info.streaming);
     if brief && Client::of(caller).is_stranger() {
         (own.into_iter().chain(default_deadline(stack)).min(), source)

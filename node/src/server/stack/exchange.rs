@@ -1,6 +1,6 @@
 //! A request on its way through the stack, and the response that ends it.
 
-use super::{HttpLabels, Stack, kind::Asked, steps, unlisted};
+use super::{HttpLabels, Stack, held_request::HeldRequest, kind::Asked, steps, unlisted};
 use crate::{
     auth::{CALL_ID, Caller, Connection},
     error::{Fault, Reason},
@@ -22,6 +22,7 @@ use http_body::Body as _;
 use p2p_core::{MethodPath, NodeId};
 use p2p_proxy::insight::Tracked;
 use std::sync::Arc;
+use tokio::time::Instant;
 use tonic::body::Body;
 
 /// What a request is for; `None` if that is unknown.
@@ -58,7 +59,9 @@ impl Target {
 pub(super) struct Exchange<'a> {
     pub(super) stack: &'a Stack,
     pub(super) connection: Arc<Connection>,
-    pub(super) request: Box<Request<Body>>,
+    pub(super) request: HeldRequest,
+    /// When it last entered the layers. None of them waits before the router.
+    pub(super) now: Instant,
     pub(super) target: Target,
     /// Set once a call is authorized.
     pub(super) route: RouteSettings,
@@ -126,7 +129,8 @@ impl<'a> Exchange<'a> {
         Box::new(Self {
             stack,
             connection,
-            request,
+            request: HeldRequest::from(request),
+            now: Instant::now(),
             target: Target::Http(None),
             route: RouteSettings::default(),
             call_id,
@@ -254,7 +258,7 @@ fn call_id(connection: &Connection, headers: &HeaderMap) -> HeaderValue {
     let given = headers.get(CALL_ID).filter(|_| connection.peer().is_some());
     let mut id = given.cloned().unwrap_or_else(|| {
         let digits = rand::random::<[u8; 16]>().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
-        HeaderValue::from_bytes(&digits).expect("digits are a value")
+        p2p_transport::arena::header_value(&[&digits]).expect("digits are a value")
     });
     // Not secret but unique, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
     id.set_sensitive(true);

@@ -91,7 +91,7 @@ fn endpoint_of(request: &Request<Body>) -> Result<Endpoint, Fault> {
 pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
     if let Target::Grpc(Some(method)) = &exchange.target {
         let part = if exchange.connection.peer().is_some() { Part::Provider } else { Part::Entry };
-        exchange.call = Some(Call::start(method.clone(), part));
+        exchange.call = Some(Call::start(method.clone(), part, exchange.now));
     }
     let called = match &exchange.target {
         Target::Grpc(Some(method)) => Some((&method.info.path, method.info.streaming)),
@@ -100,8 +100,12 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
     };
     let is_forwarded = exchange.connection.peer().is_some() && exchange.request.headers().contains_key(HOP);
     if let Some((path, streaming)) = called.filter(|_| !is_forwarded) {
-        exchange.tracked =
-            exchange.stack.router.insight().track(path, streaming, Some(&exchange.call_id)).map(Arc::new);
+        exchange.tracked = exchange
+            .stack
+            .router
+            .insight()
+            .track(path, streaming, Some(&exchange.call_id), exchange.now.into_std())
+            .map(Arc::new);
         if let Some(call) = &mut exchange.call {
             call.keep(exchange.tracked.clone());
         }
@@ -115,7 +119,7 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
 }
 
 pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Authenticated<'a, 's>, Fault> {
-    let Exchange { stack, connection, request, target, .. } = exchange;
+    let Exchange { stack, connection, request, target, now, .. } = exchange;
     if stack.shutdown.phase() >= Phase::Stopped {
         return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down"));
     }
@@ -130,15 +134,20 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     if is_limited {
         failures.admit_token(origin).map_err(refused)?;
     }
-    let caller = auth.authenticate_for(method, connection, request.headers_mut()).map_err(|invalid| {
-        let over_budget = if is_limited { failures.check(origin).err() } else { None };
-        if of_client {
-            failures.note(origin);
-        }
-        over_budget.map_or(invalid, refused)
-    })?;
+    let caller = auth.authenticate_for(now.into_std(), method, connection, request.headers_mut()).map_err(
+        |invalid| {
+            let over_budget = if is_limited { failures.check(origin).err() } else { None };
+            if of_client {
+                failures.note(origin);
+            }
+            over_budget.map_or(invalid, refused)
+        },
+    )?;
     let caller = Arc::new(caller);
-    request.extensions_mut().insert(caller.clone());
+    // A forwarded call is not rate-limited, and gets its caller from the router if it goes to a handler.
+    if caller.forwarded_by.is_none() {
+        request.extensions_mut().insert(caller.clone());
+    }
     exchange.is_anonymous = caller.is_anonymous();
     if let Some(tracked) = &exchange.tracked {
         tracked.by(&caller);

@@ -44,7 +44,11 @@ pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<R
     if let Some(tracked) = exchange.tracked.as_ref().filter(|_| method.protocol().rules().carries_http) {
         tracked.note_http_request(exchange.request.headers());
     }
-    exchange.call.insert(Call::start(method.clone(), Part::Entry)).keep(exchange.tracked.clone());
+    exchange.now = Instant::now();
+    exchange
+        .call
+        .insert(Call::start(method.clone(), Part::Entry, exchange.now))
+        .keep(exchange.tracked.clone());
     (exchange.target, exchange.slot) = (Target::Grpc(Some(method)), None);
     run_inner_layers(Authenticated { exchange, caller }).await
 }

@@ -44,8 +44,8 @@ async fn awaits_the_stream(client: &Client) {
 fn a_call_through_two_nodes_makes_few_allocations() {
     const CALLS: u64 = 20;
     const ROUNDS: usize = 25;
-    // 87, and a few more whenever a response arrives in parts.
-    const ALLOCATIONS_MAX: u64 = 100;
+    // 73, and a few more whenever a response arrives in parts.
+    const ALLOCATIONS_MAX: u64 = 80;
     let (certificates, state) =
         (Certificates::new(&["c1:coordinator", "w1:worker"]), tempfile::tempdir().unwrap());
     let others = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -79,7 +79,8 @@ fn a_call_through_two_nodes_makes_few_allocations() {
     };
     // The nodes' timers allocate on this thread, too, and the more often the slower a round is.
     let per_call = (0..ROUNDS).map(measure_round).min().unwrap();
-    assert!(per_call <= ALLOCATIONS_MAX, "{per_call} allocations per call");
+    println!("{per_call} allocations per call");
+    assert!(per_call <= ALLOCATIONS_MAX);
 }
 
 #[tokio::test(flavor = "multi_thread")]

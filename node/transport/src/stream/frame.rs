@@ -1,7 +1,7 @@
 //! Conversion between HTTP and the frames of a stream.
 
 use crate::head::{self, HEAD_TAKEN, OVERHEAD};
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{Buf as _, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, uri::PathAndQuery};
 use http_body_util::Full;
 use p2p_core::calls::{CHUNK_MAX, HEADERS_MAX, REQUEST_MAX, Violation};
@@ -68,26 +68,26 @@ pub fn pack(headers: &HeaderMap, max: usize) -> Option<Bytes> {
 /// `prefix`, followed by the field lines of `headers`, which have this `size`.
 fn lines_behind(prefix: &[u8], headers: &HeaderMap, size: usize) -> Bytes {
     // Room for all names and values, with two lengths for each pair, so that it never grows.
-    let mut lines = Vec::with_capacity(prefix.len() + size - headers.len() * (OVERHEAD - 2 * LENGTH_MAX));
-    lines.extend_from_slice(prefix);
-    for (name, value) in headers {
-        put(&mut lines, name.as_str().as_bytes());
-        put(&mut lines, value.as_bytes());
-    }
-    lines.into()
+    crate::arena::written(prefix.len() + size - headers.len() * (OVERHEAD - 2 * LENGTH_MAX), |lines| {
+        lines.extend_from_slice(prefix);
+        for (name, value) in headers {
+            put(lines, name.as_str().as_bytes());
+            put(lines, value.as_bytes());
+        }
+    })
 }
 
 /// Appends `text` behind its length, a variable-length integer (RFC 9000 § 16).
-fn put(lines: &mut Vec<u8>, text: &[u8]) {
+fn put(lines: &mut impl bytes::BufMut, text: &[u8]) {
     match u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes() {
-        [0, 0, 0, low @ 0..64] => lines.push(low),
+        [0, 0, 0, low @ 0..64] => lines.put_u8(low),
         [0, 0, high @ 0..64, low] => lines.put_slice(&[0x40 | high, low]),
         [highest, rest @ ..] => {
             lines.put_u8(0x80 | highest);
             lines.put_slice(&rest);
         }
     }
-    lines.extend_from_slice(text);
+    lines.put_slice(text);
 }
 
 /// Decodes field lines, `max` bytes of headers at most. `usual` is how many headers such a message usually has; the map has room

@@ -46,7 +46,9 @@ impl Upstream {
         }
         // Before the body is read, so that a request of any size can still go to another instance.
         let awaited = self.traffic.responses.await_one();
-        let connection = self.unless_drained(pin!(pool.checkout(owner, request.headers()))).await;
+        let connection = self
+            .unless_drained(tokio::time::Instant::now(), pin!(pool.checkout(owner, request.headers())))
+            .await;
         awaited.end();
         let connection = match connection {
             Ok(Ok(connection)) => connection,
@@ -62,7 +64,8 @@ impl Upstream {
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
         let awaited = self.traffic.responses.await_one().unless(is_long_poll);
-        let sent = self.unless_drained(pin!(pool.send(connection, request))).await;
+        let sent =
+            self.unless_drained(tokio::time::Instant::now(), pin!(pool.send(connection, request))).await;
         awaited.end();
         let (mut response, mut connection) = match sent {
             Ok(Ok(responded)) => responded,

@@ -133,11 +133,15 @@ impl Upstream {
     }
 
     /// Waits for a `response`, unless [`Traffic::end_streams`] finds it overdue, like that of a long poll.
-    pub(crate) async fn unless_drained<F: Future>(&self, response: Pin<&mut F>) -> Result<F::Output, Fault> {
+    pub(crate) async fn unless_drained<F: Future>(
+        &self,
+        now: tokio::time::Instant,
+        response: Pin<&mut F>,
+    ) -> Result<F::Output, Fault> {
         tokio::select! {
             biased;
             response = response => Ok(response),
-            () = self.traffic.request_end() => {
+            () = self.traffic.request_end(now) => {
                 let why = "is drained; the request was ended, and may have been processed";
                 Err(self.fault(Reason::ProviderLost, why).planned("drain"))
             }

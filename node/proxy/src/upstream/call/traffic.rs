@@ -44,8 +44,8 @@ impl Traffic {
     }
 
     /// Resolves when a drain ends a request that is sent now, and has no response by then.
-    pub(crate) async fn request_end(&self) {
-        let earliest = Instant::now() + RESPONSE_GRACE;
+    pub(crate) async fn request_end(&self, now: Instant) {
+        let earliest = now + RESPONSE_GRACE;
         let mut signal = self.end_streams.subscribe();
         while signal.changed().await.is_ok() && self.fenced.load(Ordering::SeqCst) {}
         // Boxed, so that the future of each call stays small.

@@ -96,8 +96,7 @@ pub(in crate::server) struct Call {
 }
 
 impl Call {
-    pub(in crate::server) fn start(method: Arc<Method>, part: Part) -> Self {
-        let started = Instant::now();
+    pub(in crate::server) fn start(method: Arc<Method>, part: Part, started: Instant) -> Self {
         let mut counted = method.metrics.begin(part, started.into_std());
         let is_stream = !matches!(method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
         if is_stream {
@@ -158,13 +157,14 @@ impl Drop for Call {
         if let Some(act) = &mut self.act {
             act.ended(code_word(code));
         }
-        let outcome = self
-            .tracked
-            .as_deref()
-            .map_or(self.outcome.with_timeout(self.timeout, self.is_stream), Tracked::outcome);
+        let now = Instant::now();
+        let outcome =
+            self.tracked.take().map_or(self.outcome.with_timeout(self.timeout, self.is_stream), |tracked| {
+                tracked.release(now.into_std())
+            });
         if let Some(span) = &mut self.span {
             span.finish(code, outcome);
         }
-        self.method.metrics.finish(&self.counted, code, outcome, self.started.elapsed());
+        self.method.metrics.finish(&self.counted, code, outcome, now - self.started);
     }
 }

@@ -48,6 +48,8 @@ pub(super) struct CutoffTimer {
     /// Set for streams, until their last data.
     pub(super) boundary: Option<Boundary>,
     timer: Option<Pin<Box<Sleep>>>,
+    /// Whether a frame was checked.
+    has_begun: bool,
     /// Whether the deadline has passed, and was moved by [`GRACE`].
     in_grace: bool,
     /// Set if the deadline is that of a drain.
@@ -71,6 +73,15 @@ impl CutoffTimer {
         }
         let trailers = frame.as_ref().ok().and_then(Frame::trailers_ref);
         let is_success = trailers.and_then(p2p_transport::status::code).is_some_and(|code| code == "0");
+        // The deadline was checked for the headers, and a first message that comes with them is as timely.
+        let follows_headers = !std::mem::replace(&mut self.has_begun, true) && self.timer.is_none();
+        if follows_headers
+            && frame.as_ref().is_ok_and(Frame::is_data)
+            && self.boundary.is_none()
+            && self.cutoff.drain.is_none()
+        {
+            return fired(&mut self.cutoff.withdrawn, context);
+        }
         if is_success { None } else { self.overdue(context, false) }
     }
 

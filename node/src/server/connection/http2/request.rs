@@ -23,10 +23,9 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    pub(super) fn wrap(request: Request<RecvBody>, activity: Activity) -> Box<Request<Body>> {
+    pub(super) fn wrap(request: Request<RecvBody>, activity: Activity, began: u64) -> Box<Request<Body>> {
         let remaining =
             request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        let began = activity.now();
         Box::new(request.map(|stream| Body::new(Self { stream, remaining, activity, began })))
     }
 

@@ -1,0 +1,46 @@
+//! Short byte strings, such as the headers of a call, cut from a buffer of their thread. One of its own takes two allocations
+//! as soon as it is shared.
+
+use bytes::{Bytes, BytesMut};
+use http::{HeaderValue, header::InvalidHeaderValue};
+use std::cell::Cell;
+
+/// The size of a buffer. It is small, because one lasting string keeps all of it.
+const CHUNK: usize = 2048;
+
+thread_local! {
+    static UNUSED: Cell<BytesMut> = Cell::default();
+}
+
+/// What `write` appends, for which `length` bytes are reserved.
+pub fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut unused = UNUSED.take();
+    if unused.capacity() < length {
+        unused = BytesMut::with_capacity(length.max(CHUNK));
+    }
+    write(&mut unused);
+    let bytes = unused.split().freeze();
+    UNUSED.set(unused);
+    bytes
+}
+
+/// The header value that consists of `parts`.
+pub fn header_value(parts: &[&[u8]]) -> Result<HeaderValue, InvalidHeaderValue> {
+    let length = parts.iter().map(|part| part.len()).sum();
+    HeaderValue::from_maybe_shared(written(length, |value| {
+        parts.iter().for_each(|part| value.extend_from_slice(part))
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_strings_leave_earlier_ones_intact() {
+        let texts: Vec<_> = (0..=255).map(|byte| vec![byte; usize::from(byte) * 37 % (2 * CHUNK)]).collect();
+        let cut: Vec<_> =
+            texts.iter().map(|text| written(text.len(), |it| it.extend_from_slice(text))).collect();
+        assert_eq!(cut, texts);
+    }
+}
