@@ -4,7 +4,8 @@
 #   scripts/simulate.sh [campaign]                    random faults, after which all nodes must agree: 1,000 seeds with 3 to
 #                                                     64 nodes, then 20 seeds with 1,000 nodes
 #   scripts/simulate.sh campaign FIRST..END [NODES]   only these seeds, with NODES nodes or a range FROM..BELOW (3..65)
-#   scripts/simulate.sh figures [SIZES] [LOSS]        CSV with a line for each size (16,64,128,256,512,1000), at LOSS (0.01)
+#   scripts/simulate.sh figures [SIZES] [LOSS]        CSV with a line for each size (16,64,128,256,512,1000), at LOSS (0.01);
+#                                                     without SIZES, also the tables of failure detection
 #   scripts/simulate.sh vast [SIZES] [LOSS]           how fast one change spreads among 10,000 nodes; needs 20 GB of memory
 #   scripts/simulate.sh relays                        1,000 nodes, 90 % of them outbound-only, whose relays restart
 #   scripts/simulate.sh speed                         how long ten minutes of 1,000 nodes take
@@ -43,6 +44,8 @@ case $what in
         SIM_SIZES=${2:-16,64,128,256,512,1000} SIM_LOSS=${3:-0.01}
         export SIM_SIZES SIM_LOSS
         simulate figures::figures
+        # shellcheck disable=SC2086  # several words
+        [ $# -gt 1 ] || cargo test $build --locked --lib -- --ignored --nocapture membership::tests::measure
         ;;
     vast)
         SIM_SIZES=${2:-10000} SIM_LOSS=${3:-0.01}

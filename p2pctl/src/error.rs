@@ -62,6 +62,8 @@ pub(crate) struct Failure {
     pub(crate) code: &'static str,
     /// What happened, and what to do next.
     pub(crate) message: String,
+    /// Whether the message says that nothing was changed.
+    pub(crate) says_unchanged: bool,
 }
 
 /// What a verb returns.
@@ -69,7 +71,7 @@ pub(crate) type Outcome = Result<Exit, Failure>;
 
 impl Failure {
     fn new(exit: Exit, code: &'static str, message: impl Into<String>) -> Self {
-        Self { exit, code, message: message.into() }
+        Self { exit, code, message: message.into(), says_unchanged: false }
     }
 
     /// The command line, or a file that it names, is invalid.
@@ -128,6 +130,11 @@ impl Failure {
         self.message.push_str(separator);
         self.message.push_str(advice);
         self
+    }
+
+    /// [`Self::hint`], for a failure that then says that nothing was changed.
+    pub(crate) fn hint_unchanged(self, advice: &str) -> Self {
+        Self { says_unchanged: true, ..self.hint(advice) }
     }
 }
 

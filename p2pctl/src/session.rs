@@ -404,7 +404,9 @@ impl<'a> Session<'a> {
 
     fn lookup_failure(&self, error: &CallError, listing: &str) -> Failure {
         let failure = self.call_failure(error);
-        if error.kind() == ErrorKind::NotFound && !failure.message.contains("did you mean") {
+        // Nodes before 0.8.0 say it only in their message.
+        let has_guess = error.detail("nearest").is_some() || failure.message.contains("did you mean");
+        if error.kind() == ErrorKind::NotFound && !has_guess {
             return failure.hint(&format!("`{listing}` lists them all"));
         }
         failure

@@ -132,25 +132,28 @@ impl CallError {
 
     /// Whether the node refused the caller rather than the request, so that another principal might be allowed to make it.
     pub fn refuses_principal(&self) -> bool {
-        let Self::Status(status) = self else { return false };
-        status.get_details_error_info().is_some_and(|info| info.metadata.contains_key("principal"))
+        self.detail("principal").is_some()
+    }
+
+    /// The value of `key` in the status's `ErrorInfo`.
+    #[doc(hidden)]
+    pub fn detail(&self, key: &str) -> Option<String> {
+        let Self::Status(status) = self else { return None };
+        status.get_details_error_info()?.metadata.remove(key)
     }
 
     /// The protocol of a service that has no schema because it is not gRPC.
     #[doc(hidden)]
     pub fn protocol(&self) -> Option<String> {
         let Self::Status(status) = self else { return None };
-        let named = status.get_details_error_info().and_then(|mut info| info.metadata.remove("protocol"));
         // Nodes before 0.8.0 say it only in their message.
-        named.or_else(|| Some(status.message().split_once(" speaks ")?.1.split(' ').next()?.to_owned()))
+        self.detail("protocol")
+            .or_else(|| Some(status.message().split_once(" speaks ")?.1.split(' ').next()?.to_owned()))
     }
 
     /// Whether a change of the policy has failed because another came first.
     pub fn is_conflict(&self) -> bool {
-        let Self::Status(status) = self else { return false };
-        status
-            .get_details_error_info()
-            .is_some_and(|info| info.metadata.contains_key(p2p_core::policy::CONFLICT))
+        self.detail(p2p_core::policy::CONFLICT).is_some()
     }
 
     /// The kind of the failure.

@@ -100,6 +100,14 @@ pub struct Key {
     pub takes_effect: TakesEffect,
 }
 
+impl Key {
+    /// Whether its value is a duration.
+    #[doc(hidden)]
+    pub fn is_duration(&self) -> bool {
+        self.expected == <std::time::Duration as crate::setting::Setting>::EXPECTED
+    }
+}
+
 /// When a new value of a key takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TakesEffect {

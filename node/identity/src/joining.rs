@@ -92,14 +92,23 @@ impl Joining {
     }
 
     /// Moves on to the next of the `remaining` addresses if the coordinator's `refusal` says that it cannot connect to the
-    /// present one, and returns whether it did. A request holds one address, and the refusal has no code of its own.
+    /// present one, and returns whether it did. Only coordinators before 0.8.0 need this: newer ones set `UNREACHABLE`.
     pub fn try_next_address(
         &mut self,
         refusal: &str,
         remaining: &mut impl Iterator<Item = SocketAddr>,
     ) -> bool {
-        refusal.contains("cannot reach this node at")
-            && remaining.next().map(|next| self.advertise = next).is_some()
+        refusal.contains("cannot reach this node at") && self.next_address(remaining)
+    }
+
+    /// The key in a refusal's `ErrorInfo` for an address that the coordinator cannot connect to.
+    #[doc(hidden)]
+    pub const UNREACHABLE: &str = "unreachable";
+
+    /// Moves on to the next of the `remaining` addresses, since a request holds only one. Returns whether one was left.
+    #[doc(hidden)]
+    pub fn next_address(&mut self, remaining: &mut impl Iterator<Item = SocketAddr>) -> bool {
+        remaining.next().map(|next| self.advertise = next).is_some()
     }
 
     /// Creates or reuses the keys that need certificates: the node's, and that of a coordinator's own CA. Blocks on the disk.

@@ -111,6 +111,15 @@ impl Fault {
         Self { metadata: Some(Box::new((PLANNED, work.to_owned()))), ..self }
     }
 
+    /// Adds the known name that is `nearest` to the unknown one, if any is near.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn suggesting(self, nearest: Option<&str>) -> Self {
+        let Some(name) = nearest else { return self };
+        let message = format!("{}; did you mean {name}?", self.message);
+        Self { message, metadata: Some(Box::new(("nearest", name.to_owned()))), ..self }
+    }
+
     /// Marks a size limit as exceeded by the service's response, so that it counts as a failure.
     #[must_use]
     pub fn in_response(self) -> Self {

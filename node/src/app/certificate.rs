@@ -117,7 +117,7 @@ async fn enrol(
         towards.coordinator_addresses = token.coordinators.clone();
     }
     let mut advertised = advertise::addresses(&towards, listening).await.into_iter();
-    let mut joining = Joining {
+    let joining = Joining {
         node: config.node_id.clone(),
         role: if config.coordinator_mode { Role::Coordinator } else { Role::Worker },
         cluster: config.cluster_id.clone(),
@@ -128,13 +128,7 @@ async fn enrol(
     // Saved before the certificate: with a certificate but without the addresses, the node could not find its cluster after
     // a restart.
     tokens.remember_coordinators(&token.coordinators)?;
-    loop {
-        match join_with_state(&token, joining.clone(), Some(config.state_directory.clone())).await {
-            Err(JoinError::Refused { message, .. })
-                if joining.try_next_address(&message, &mut advertised) => {}
-            joined => return Ok(joined?),
-        }
-    }
+    Ok(join_with_state(&token, joining, Some(config.state_directory.clone()), advertised).await?)
 }
 
 fn load(config: &Config, files: IdentityFiles) -> Result<IdentityStore, IdentityError> {

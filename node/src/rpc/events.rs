@@ -30,11 +30,8 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
     let newest = evidence.last().map(|newest| (newest.to, newest.unix_ms));
     let Some((state, since)) = member.map(|member| (member.state, member.since_unix_ms)).or(newest) else {
         let known = view.members.keys().map(NodeId::as_str);
-        let hint = suggest::nearest(name, known).map(|known| format!("; did you mean {known}?"));
-        return Err(Fault::new(
-            Reason::NotFound,
-            format!("{} knows no node {name}{}", parts.facts.node, hint.unwrap_or_default()),
-        ));
+        let fault = Fault::new(Reason::NotFound, format!("{} knows no node {name}", parts.facts.node));
+        return Err(fault.suggesting(suggest::nearest(name, known)));
     };
     Ok(WhyResponse {
         node_id: node.to_string(),

@@ -250,9 +250,6 @@ fn method_of(registry: &Registry, service: &str, method: &str) -> Result<Arc<Met
         return Ok(method);
     }
     let known = table.methods.values().map(|method| method.info.path.service());
-    let hint = suggest::nearest(service, known).map(|known| format!("; did you mean {known}?"));
-    Err(Fault::new(
-        Reason::NotFound,
-        format!("no node of this cluster provides {service}{}", hint.unwrap_or_default()),
-    ))
+    let fault = Fault::new(Reason::NotFound, format!("no node of this cluster provides {service}"));
+    Err(fault.suggesting(suggest::nearest(service, known)))
 }

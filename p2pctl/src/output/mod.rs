@@ -286,7 +286,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         let message = "nothing was done: this needs confirmation, but there is no terminal to ask on";
-        return Err(Failure::usage(message).hint(&format!("{question} Pass --yes to confirm")));
+        return Err(Failure::usage(message).hint_unchanged(&format!("{question} Pass --yes to confirm")));
     }
     let mut stderr = io::stderr();
     let asked = write!(stderr, "{} [y/N] ", printable(question)).and_then(|()| stderr.flush());
@@ -295,7 +295,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     answered.map_err(|error| Failure::other(format!("cannot ask for confirmation: {error}")))?;
     match answer.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::other("nothing was done")),
+        _ => Err(Failure { says_unchanged: true, ..Failure::other("nothing was done") }),
     }
 }
 

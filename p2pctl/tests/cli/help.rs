@@ -83,7 +83,7 @@ fn errors_begin_with_a_small_letter() {
                     && letters.next().is_some_and(char::is_lowercase);
                 seen += 1;
                 // Hints are separate sentences.
-                if capital && !before.contains("hint(") && !before.contains([';', '}', ',']) {
+                if capital && !before.contains(".hint") && !before.contains([';', '}', ',']) {
                     begun.push(format!("{}: {}", entry.display(), text.lines().next().unwrap_or_default()));
                 }
             }

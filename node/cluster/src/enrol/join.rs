@@ -73,6 +73,8 @@ enum Failed {
     Untrusted(NotTheCoordinator),
     /// Further attempts are pointless.
     Never(String),
+    /// The coordinator cannot connect to the advertised address.
+    Unreachable(String),
 }
 
 /// Joins the cluster of `token` and writes certificate, key and CA certificate to their files.
@@ -83,7 +85,7 @@ enum Failed {
 ///
 /// Every error says what to do; no certificate file was changed.
 pub async fn join(token: &JoinToken, joining: Joining) -> Result<(), JoinError> {
-    join_with_state(token, joining, None).await
+    join_with_state(token, joining, None, std::iter::empty()).await
 }
 
 /// [`join`], which also marks in the `state` directory whether the node is ephemeral.
@@ -94,15 +96,23 @@ pub async fn join(token: &JoinToken, joining: Joining) -> Result<(), JoinError> 
 #[doc(hidden)]
 pub async fn join_with_state(
     token: &JoinToken,
-    joining: Joining,
+    mut joining: Joining,
     state: Option<PathBuf>,
+    mut other_addresses: impl Iterator<Item = SocketAddr>,
 ) -> Result<(), JoinError> {
     joining.check(token, UnixTime::now())?;
     let (preparing, redeemed) = (joining.clone(), token.clone());
     let key = tokio::task::spawn_blocking(move || preparing.prepare(&redeemed)).await??;
     p2p_runtime::info!(cluster = %token.cluster, token.id = %token.id, node = %joining.node, "joining with a token");
-    let request = joining.request(token, &key);
-    let response = ask(token, &request).await?;
+    let response = loop {
+        match ask(token, &joining.request(token, &key)).await {
+            Ok(response) => break response,
+            Err(End::Unreachable(_)) if joining.next_address(&mut other_addresses) => {}
+            Err(End::Other(JoinError::Refused { message, .. }))
+                if joining.try_next_address(&message, &mut other_addresses) => {}
+            Err(End::Unreachable(error) | End::Other(error)) => return Err(error),
+        }
+    };
     let ephemeral = Joining::is_ephemeral(token, &response);
     let (token, node) = (token.clone(), joining.node.clone());
     let install = move || {
@@ -118,7 +128,7 @@ pub async fn join_with_state(
 }
 
 /// Sends the request to the token's coordinators in turn until one accepts.
-async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, JoinError> {
+async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, End> {
     let give_up = Instant::now() + DEADLINE;
     let mut pause = PAUSE_MIN;
     loop {
@@ -127,12 +137,12 @@ async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRespons
             Ok(Ok(enrolled)) => return Ok(enrolled),
             Ok(Err(Round::Over(error))) => return Err(error),
             Ok(Err(Round::Again(last, least))) => (last, least),
-            Err(_elapsed) => return Err(JoinError::GaveUp { last: "no answer".to_owned() }),
+            Err(_elapsed) => return Err(End::Other(JoinError::GaveUp { last: "no answer".to_owned() })),
         };
         let jitter = rand::random_range(0.75..1.25);
         let wait = pause.mul_f64(jitter).max(least);
         if Instant::now() + wait >= give_up {
-            return Err(JoinError::GaveUp { last });
+            return Err(End::Other(JoinError::GaveUp { last }));
         }
         tokio::time::sleep(wait).await;
         pause = (pause * 2).min(PAUSE_MAX);
@@ -142,7 +152,14 @@ async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRespons
 /// Why a round of all addresses failed.
 enum Round {
     Again(String, Duration),
-    Over(JoinError),
+    Over(End),
+}
+
+/// Why the same request is not sent again.
+enum End {
+    /// Another advertised address may do.
+    Unreachable(JoinError),
+    Other(JoinError),
 }
 
 async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, Round> {
@@ -155,7 +172,10 @@ async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRe
             match ask_one(token, address, request).await {
                 Ok(enrolled) => return Ok(enrolled),
                 Err(Failed::Never(message)) => {
-                    return Err(Round::Over(JoinError::Refused { address, message }));
+                    return Err(Round::Over(End::Other(JoinError::Refused { address, message })));
+                }
+                Err(Failed::Unreachable(message)) => {
+                    return Err(Round::Over(End::Unreachable(JoinError::Refused { address, message })));
                 }
                 Err(Failed::Untrusted(why)) => {
                     p2p_runtime::error!(%address, error = %why, "not the coordinator of the join token; nothing was sent");
@@ -170,7 +190,7 @@ async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRe
         }
     }
     match untrusted {
-        Some(error) if !others => Err(Round::Over(error)),
+        Some(error) if !others => Err(Round::Over(End::Other(error))),
         Some(error) => Err(Round::Again(format!("{}; {error}", last.0), last.1)),
         None => Err(Round::Again(last.0, last.1)),
     }
@@ -202,6 +222,9 @@ async fn ask_one(
 /// Decides whether another attempt may succeed after this status. Repeating is safe: the same key gets the same certificate.
 fn failed(status: &Status) -> Failed {
     let message = status.message().to_owned();
+    if status.get_details_error_info().is_some_and(|info| info.metadata.contains_key(Joining::UNREACHABLE)) {
+        return Failed::Unreachable(message);
+    }
     match status.code() {
         Code::Unavailable
         | Code::ResourceExhausted

@@ -219,9 +219,12 @@ impl Refusal {
             | Self::OtherNode { .. }
             | Self::NodeIdTaken { .. }
             | Self::CoordinatorsId(_)
-            | Self::Unreachable { .. }
             | Self::Lapsed(_)
             | Self::NotHere(_) => Reason::Precondition,
+            Self::Unreachable { address, .. } => {
+                let metadata = Some(Box::new((p2p_identity::Joining::UNREACHABLE, address.to_string())));
+                return Fault { metadata, ..Fault::new(Reason::Precondition, self.to_string()) };
+            }
             Self::TooOld { .. } | Self::Superseded(_) | Self::NoWorker(_) | Self::Evicted { .. } => {
                 Reason::Denied
             }

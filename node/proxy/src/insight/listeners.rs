@@ -59,13 +59,6 @@ impl ListenerActivity {
 }
 
 impl Insight {
-    /// Tracks a new listener at `address` until the result is dropped.
-    pub fn track_listener(&self, address: SocketAddr) -> Arc<ListenerActivity> {
-        let activity = Arc::default();
-        self.show_listener(address, &activity);
-        activity
-    }
-
     /// Makes `activity` that of the listener at `address`, as long as it exists.
     #[doc(hidden)]
     pub fn show_listener(&self, address: SocketAddr, activity: &Arc<ListenerActivity>) {

@@ -372,11 +372,10 @@ impl Registry {
         };
         let table = self.table();
         let known = table.methods.values().map(|method| method.info.path.as_str());
-        let hint = match suggest::nearest(path.as_str(), known) {
-            Some(nearest) => format!("; did you mean {nearest}?"),
-            None => "; `p2pctl rpc list` shows the known methods".to_owned(),
-        };
+        let nearest = suggest::nearest(path.as_str(), known);
+        let hint = if nearest.is_some() { "" } else { "; `p2pctl rpc list` shows the known methods" };
         Fault::new(Reason::Unknown, format!("no node of this cluster provides {path}{hint}"))
+            .suggesting(nearest)
     }
 
     /// Counts of calls to users' services since the node started.

@@ -53,6 +53,9 @@ pub struct Verdict {
     pub warnings: Vec<String>,
     /// Whether a warning is about something that keeps the node from starting.
     pub prevents_start: bool,
+    /// The errors and warnings about listeners that this process could not open.
+    #[doc(hidden)]
+    pub unbound_listeners: Vec<String>,
 }
 
 /// Checks `config`, or only what differs from `previous`. Relative paths start at the working directory. Blocks.
@@ -61,7 +64,11 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Ve
     let on_host =
         context != Context::Unknown || (existing.ssl_key_file.exists() && existing.state_directory.exists());
     let prepared = Preflight::new(config, previous, context).run(&[]);
-    let mut verdict = Verdict { warnings: prepared.warnings, ..Verdict::default() };
+    let mut verdict = Verdict {
+        warnings: prepared.warnings,
+        unbound_listeners: prepared.unbound_listeners,
+        ..Verdict::default()
+    };
     for issue in prepared.issues {
         let is_old = issue.part.as_ref().zip(previous).is_some_and(|(part, previous)| part.is_in(previous));
         let is_error = match issue.cause {
@@ -72,6 +79,9 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Ve
             Cause::Identity => previous.is_none(),
         };
         verdict.prevents_start |= matches!(issue.cause, Cause::Identity);
+        if matches!(issue.part, Some(Part::Listener(_))) {
+            verdict.unbound_listeners.push(issue.message());
+        }
         let list = if is_error && !is_old { &mut verdict.errors } else { &mut verdict.warnings };
         list.push(issue.message());
     }
@@ -93,6 +103,7 @@ pub(super) struct Prepared {
     pub(super) services: Vec<Service>,
     pub(super) issues: Vec<Issue>,
     pub(super) warnings: Vec<String>,
+    unbound_listeners: Vec<String>,
 }
 
 impl Prepared {
@@ -187,11 +198,19 @@ struct Preflight<'a> {
     context: Context,
     issues: Vec<Issue>,
     warnings: Vec<String>,
+    unbound_listeners: Vec<String>,
 }
 
 impl<'a> Preflight<'a> {
     fn new(config: &'a Config, previous: Option<&'a Config>, context: Context) -> Self {
-        Self { config, previous, context, issues: Vec::new(), warnings: Vec::new() }
+        Self {
+            config,
+            previous,
+            context,
+            issues: Vec::new(),
+            warnings: Vec::new(),
+            unbound_listeners: Vec::new(),
+        }
     }
 
     fn run(mut self, loaded: &[Service]) -> Prepared {
@@ -211,7 +230,13 @@ impl<'a> Preflight<'a> {
             loaded.iter().find(|(known, _)| known == entry).cloned().or_else(|| self.service(entry))
         });
         let services = services.collect();
-        Prepared { config: config.clone(), services, issues: self.issues, warnings: self.warnings }
+        Prepared {
+            config: config.clone(),
+            services,
+            issues: self.issues,
+            warnings: self.warnings,
+            unbound_listeners: self.unbound_listeners,
+        }
     }
 
     /// Whether a key that starts with one of `prefixes` is new.
@@ -359,7 +384,9 @@ impl<'a> Preflight<'a> {
                 self.warnings.push(format!("{key}: {address} is in use, by this node or by another process"));
             }
             (ErrorKind::PermissionDenied, _) if may_be_privileged => {
-                self.warnings.push(format!("{key}: {}", listen_error(&address, &error)));
+                let warning = format!("{key}: {}", listen_error(&address, &error));
+                self.unbound_listeners.extend((key == "listeners").then(|| warning.clone()));
+                self.warnings.push(warning);
             }
             _ => return Err(error),
         }

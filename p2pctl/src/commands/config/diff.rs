@@ -74,7 +74,6 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
 /// Whether both are the same duration, like 10 and "10s".
 fn is_same_time(key: &Key, one: &Value, other: &Value) -> bool {
     let time = |value: &Value| -> Option<Duration> { parse_duration(&render::shown(value)).ok() };
-    // Whether the key is a duration.
-    let is_time = other.is_string() && key.expected.contains("seconds or a duration");
+    let is_time = other.is_string() && key.is_duration();
     is_time && time(one).is_some() && time(one) == time(other)
 }

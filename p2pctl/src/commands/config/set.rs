@@ -340,7 +340,7 @@ pub(super) fn preflight(
         verdict.warnings = std::mem::take(&mut verdict.errors);
     }
     // The node will say whether it can listen.
-    let is_news = |warning: &&String| !(node_decides && warning.starts_with("listeners: cannot listen"));
+    let is_news = |warning: &&String| !(node_decides && verdict.unbound_listeners.contains(warning));
     verdict.warnings.iter().filter(is_news).for_each(|warning| output.note(&format!("note: {warning}")));
     if node_decides || verdict.errors.is_empty() {
         return Ok(!verdict.prevents_start);

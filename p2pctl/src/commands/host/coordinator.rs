@@ -53,6 +53,9 @@ impl Coordinator {
         let answer = loop {
             let answer = self.connection.enroll(joining.request(token, &key));
             match waiting("waiting for the certificate", answer).await {
+                Err(error)
+                    if error.detail(Joining::UNREACHABLE).is_some()
+                        && joining.next_address(&mut other_addresses) => {}
                 Err(error) if joining.try_next_address(&error.to_string(), &mut other_addresses) => {}
                 answer => break answer.map_err(|error| self.refused(&error))?,
             }

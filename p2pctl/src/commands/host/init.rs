@@ -120,7 +120,7 @@ fn settings(args: &InitArgs, setup: &Setup<'_>) -> Result<Settings, Failure> {
         Role::Worker | Role::Admin | Role::TokenSigner => {
             let message = format!("this host is already a worker (see {})", setup.place.at(CONFIG).display());
             Err(Failure::other(message)
-                .hint(&format!("Nothing was changed. To create a cluster here, run `p2pctl leave --purge` first. {PURGE_WARNING}")))
+                .hint_unchanged(&format!("Nothing was changed. To create a cluster here, run `p2pctl leave --purge` first. {PURGE_WARNING}")))
         }
     }
 }
@@ -134,12 +134,12 @@ fn cluster(
     let known =
         identity.map(NodeIdentity::cluster_id).cloned().or_else(|| certificates::cluster_of_ca(files));
     match (known, &args.cluster_id) {
-        (Some(known), Some(asked)) if known != *asked => Err(Failure::other(format!(
-            "this host already belongs to cluster {known}, not to {asked}"
-        ))
-        .hint(&format!(
-            "Nothing was changed. `p2pctl leave --purge` removes it from there. {PURGE_WARNING}"
-        ))),
+        (Some(known), Some(asked)) if known != *asked => {
+            Err(Failure::other(format!("this host already belongs to cluster {known}, not to {asked}"))
+                .hint_unchanged(&format!(
+                    "Nothing was changed. `p2pctl leave --purge` removes it from there. {PURGE_WARNING}"
+                )))
+        }
         (Some(known), _) => Ok(known),
         (None, Some(asked)) => Ok(asked.clone()),
         (None, None) => Ok(DEFAULT_CLUSTER_ID.parse().expect("the default is a valid id")),
@@ -152,7 +152,7 @@ fn has_names(args: &InitArgs, identity: &NodeIdentity, place: &Place) -> Result<
     let Some(missing) = missing else { return Ok(()) };
     let (node, directory) = (&identity.spiffe().name, place.at(CERTIFICATES));
     let message = format!("this host already has a certificate, without the name {missing}");
-    Err(Failure::usage(message).hint(&format!(
+    Err(Failure::usage(message).hint_unchanged(&format!(
         "Nothing was changed. `p2pctl certs generate --out {} --node {node}:coordinator --san {missing} --force` creates one \
          that includes it, and also a new key and certificate for admin, even if that was revoked; or omit --san",
         directory.display()

@@ -170,7 +170,7 @@ async fn check_unneeded(
             own.cluster, token.cluster
         );
         return Err(Failure::other(message)
-            .hint(&format!("Nothing was changed. To join the other cluster, run `p2pctl leave --purge` first. {PURGE_WARNING}")));
+            .hint_unchanged(&format!("Nothing was changed. To join the other cluster, run `p2pctl leave --purge` first. {PURGE_WARNING}")));
     }
     if token.role != own.role || token.node.as_ref().is_some_and(|node| *node != own.name) {
         let message = format!(
@@ -189,7 +189,7 @@ async fn check_unneeded(
         } else {
             purge
         };
-        return Err(Failure::other(message).hint(&format!("Nothing was changed. {advice}")));
+        return Err(Failure::other(message).hint_unchanged(&format!("Nothing was changed. {advice}")));
     }
     // A script that runs at each boot must not depend on the coordinator.
     let unchecked = |why: &str| {
@@ -201,7 +201,7 @@ async fn check_unneeded(
             let failure = Failure::other(
                 "the join token is meant to replace this node's key, but `join` replaces no file",
             );
-            return Err(failure.hint(&format!(
+            return Err(failure.hint_unchanged(&format!(
                 "Nothing was changed, so the old key was not voided. {}",
                 how_to_replace(files, place)
             )));
@@ -217,7 +217,7 @@ async fn check_unneeded(
     match error.reason {
         Some(Distrust::Revoked) => {
             Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name))
-                .hint(&format!("Nothing was changed. {rejoin}")))
+                .hint_unchanged(&format!("Nothing was changed. {rejoin}")))
         }
         Some(Distrust::OtherCa) => unchecked(&format!(
             "{why}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
@@ -382,7 +382,7 @@ fn knows_the_cluster(settings: &Settings, token: &JoinToken, place: &Place) -> R
         return Ok(());
     }
     let addresses: Vec<String> = token.coordinators.iter().map(|address| format!("\"{address}\"")).collect();
-    Err(Failure::usage(format!("{CONFIG} names no other node in coordinator_addresses")).hint(&format!(
+    Err(Failure::usage(format!("{CONFIG} names no other node in coordinator_addresses")).hint_unchanged(&format!(
         "Nothing was changed. `p2pctl config set coordinator_addresses '[{}]'{}` adds the coordinator of the join token",
         addresses.join(", "),
         place.config_flag()

@@ -37,7 +37,7 @@ impl Place {
         match &options.root {
             None if is_root => Ok(Self { root: None }),
             None => Err(Failure::denied(format!("`p2pctl {verb}` changes this host, which requires root"))
-                .hint("Nothing was changed; run it with sudo")),
+                .hint_unchanged("Nothing was changed; run it with sudo")),
             Some(root) if root.is_dir() => Ok(Self { root: Some(root.clone()) }),
             Some(root) => Err(Failure::not_found(format!("--root: {} is not a directory", root.display()))),
         }
@@ -86,7 +86,7 @@ impl Place {
         let beside = beside.filter(|path| path.is_file());
         let program = beside.map_or_else(|| "p2p-node".to_owned(), |path| path.display().to_string());
         let target = self.at("/usr/local/bin");
-        Err(Failure::not_found("p2p-node is not installed on this host").hint(&format!(
+        Err(Failure::not_found("p2p-node is not installed on this host").hint_unchanged(&format!(
             "Nothing was changed. Install the package, or `install -m 0755 {program} {}/`",
             target.display()
         )))

@@ -54,7 +54,8 @@ impl Settings {
             return Ok(None);
         }
         let config = Config::load(&path, std::iter::empty(), &[]).map_err(|errors| {
-            Failure::other(errors.to_string()).hint("Nothing was changed; fix the file, or move it away")
+            Failure::other(errors.to_string())
+                .hint_unchanged("Nothing was changed; fix the file, or move it away")
         })?;
         let services = config::value_in(&path, "services")?;
         let Some(difference) = options.differ_from(&config, &services) else {
@@ -73,7 +74,7 @@ impl Settings {
         Err(Failure::usage(format!(
             "{name} already exists, and {key} is {says}, which conflicts with {flag}"
         ))
-        .hint(&format!("Nothing was changed. {advice}; or omit {flag}")))
+        .hint_unchanged(&format!("Nothing was changed. {advice}; or omit {flag}")))
     }
 
     /// Drafts a new configuration.
@@ -125,7 +126,7 @@ impl Settings {
         {
             if place.at(file).parent() != Some(&directory) {
                 let message = format!("{key} in {CONFIG} is {}, outside of {CERTIFICATES}", file.display());
-                return Err(Failure::usage(message).hint(&format!(
+                return Err(Failure::usage(message).hint_unchanged(&format!(
                     "The unit lets the node renew its certificate only there. Nothing was changed; `p2pctl config set {key} \
                      {CERTIFICATES}/{node}_{kind}.pem{flag}` fixes it"
                 )));
@@ -161,7 +162,7 @@ impl Settings {
 }
 
 fn unreadable(path: &dyn Display, error: &io::Error) -> Failure {
-    Failure::other(format!("cannot read {path}: {error}")).hint("Nothing was changed")
+    Failure::other(format!("cannot read {path}: {error}")).hint_unchanged("Nothing was changed")
 }
 
 #[cfg(test)]

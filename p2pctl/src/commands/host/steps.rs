@@ -155,12 +155,7 @@ impl<'a> Steps<'a> {
             .collect();
         let state = match done.as_slice() {
             _ if self.dry_run => return failure,
-            [] if ["Nothing was changed", "nothing was done"]
-                .iter()
-                .any(|said| failure.message.contains(said)) =>
-            {
-                return failure;
-            }
+            [] if failure.says_unchanged => return failure,
             [] => "Nothing was changed".to_owned(),
             done => format!("Done so far: {}. Fix the cause, then run it again", done.join(", ")),
         };

@@ -314,6 +314,7 @@ async fn a_node_that_cannot_be_reached_keeps_its_token() {
     let fault = rig.enrolment.enrol(request).await.unwrap_err().to_fault();
     assert_eq!(fault.reason, Reason::Precondition);
     assert!(fault.message.contains(&format!("cannot reach this node at {closed} (")), "{fault}");
+    assert_eq!(fault.metadata.as_deref(), Some(&("unreachable", closed.to_string())));
     for bad in ["", "0.0.0.0:1", "127.0.0.1:0", "127.0.0.1", "host:1", "224.0.0.1:1"] {
         let request = Request { advertise_address: bad.into(), ..rig.request(&token, &key) };
         assert_eq!(rig.refused(request).await, "malformed", "{bad:?}");

@@ -1,7 +1,7 @@
 //! Measures how fast failures are noticed, and how often living nodes are declared dead. Not a test: it
 //! prints a table.
 //!
-//! `cargo test -p p2p-core --release -- --ignored --nocapture failure_detection_in_figures`
+//! `scripts/simulate.sh figures` runs it.
 
 use super::{
     super::Liveness,

@@ -248,6 +248,13 @@ impl Dialler {
         let opened = async {
             let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
             let tls = tls.map_err(|error| match error.kind() == io::ErrorKind::InvalidData {
+                // With TLS 1.2, the refusal is part of the handshake.
+                true if let Some(rustls::Error::AlertReceived(_)) =
+                    error.get_ref().and_then(|it| it.downcast_ref())
+                    && let Some(refusal) = offer.refusal() =>
+                {
+                    tls_error(format!("{refusal} ({error})"))
+                }
                 true => tls_error(error.to_string()),
                 // No response, as from a port forwarder whose process is gone.
                 false => self.failed(io::Error::other(format!("no TLS connection: {error}"))),
@@ -256,10 +263,6 @@ impl Dialler {
         };
         opened.await.map_err(|error| match (offer.refusal(), error) {
             (Some(refusal), DialError::Network { .. }) => tls_error(refusal.to_owned()),
-            // With TLS 1.2, the refusal is part of the handshake.
-            (Some(refusal), DialError::Tls { why, .. }) if why.contains("alert") => {
-                tls_error(format!("{refusal} ({why})"))
-            }
             (_, error) => error,
         })
     }
