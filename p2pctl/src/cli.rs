@@ -21,7 +21,8 @@ use std::{path::PathBuf, sync::LazyLock, time::Duration};
 
 /// What follows the options in the root help. The examples are the first steps of a newcomer, in this order.
 const AFTER_HELP: &str = "\
-Any node answers for the whole cluster. Data goes to stdout, the rest to stderr.
+Data goes to stdout, the rest to stderr. On real hosts, begin with `init` or
+`join`, and run `doctor`.
 
 Exit codes:
   0 ok              1 failure          2 usage       3 not found
@@ -62,8 +63,8 @@ pub(crate) struct Cli {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalOptions {
-    /// Node to connect to; prefix it with http:// to connect without TLS. Defaults to the endpoint of the context; without a
-    /// context, --ca, --cert and --token, to the socket of this host's node (/run/p2p/node.sock) if there is one
+    /// Node to connect to; prefix it with http:// to connect without TLS. Default: the context's node. Without a context or
+    /// credentials, this host's socket (/run/p2p/node.sock) if there is one
     #[arg(long, global = true, env = "P2PCTL_ENDPOINT", value_name = "HOST:PORT|unix:PATH")]
     #[arg(default_value = "127.0.0.1:8001")]
     pub(crate) endpoint: Endpoint,
@@ -298,7 +299,7 @@ pub(crate) enum Command {
     /// Lists, describes and calls the methods that the cluster provides
     #[command(alias = "rpcs", subcommand, after_help = "Examples:\n  p2pctl rpc list")]
     Rpc(rpc::RpcCommand),
-    /// Lists services, and registers processes that provide them
+    /// Lists, registers, drains and connects to services, and shows their statistics
     #[command(alias = "service", subcommand, after_help = "Examples:\n  p2pctl services list -o wide")]
     Services(services::ServicesCommand),
     /// Adds, lists and removes listeners: local ports that lead to services

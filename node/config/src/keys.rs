@@ -260,7 +260,7 @@ settings! {
 
     /// The lifetime of the certificates that this coordinator issues to nodes, at least 10s. Nodes renew them
     /// after two thirds of it. A shorter lifetime limits what a stolen key is worth, but also how long
-    /// coordinators may be down: about a quarter of it.
+    /// coordinators may be down: 28 % of it, which is 8.5 of 30 days.
     enrolled_certificate_ttl: Duration = "30d", at start;
 
     /// The lifetime of the keys with which this coordinator signs access tokens, 30s to 90d. Tokens last at
@@ -316,7 +316,7 @@ settings! {
 
     /// The maximum number of open connections on the port. Beyond it, a connection without a certificate is
     /// closed to make room: the one that has been idle longest, otherwise one on which no token was shown
-    /// either. If there is none, the new connection is refused. An idle connection takes up to 40 KiB. Keep
+    /// either. If there is none, the new connection is refused. An idle connection takes about 40 KB. Keep
     /// the process's hard limit of open files above twice this number; near it, the node makes room as well.
     /// As many connections of TCP services may be open besides.
     connections_max: NonZeroU32 = "10000", at reload;

@@ -9,6 +9,7 @@
 //! | `draw.js` | turns values into text and elements |
 //! | `cluster.js` | the members: map, table, details of one |
 //! | `services.js` | the services: table, graph of callers, details of one |
+//! | `lead.js` | the tiles at the top, and the findings |
 //! | `node.js` | limits, denials and events of the answering node |
 //! | `main.js` | polling, and what is shown when it fails |
 //!
@@ -34,6 +35,7 @@ const SCRIPT: &str = concat!(
     include_str!("ui/draw.js"),
     include_str!("ui/cluster.js"),
     include_str!("ui/services.js"),
+    include_str!("ui/lead.js"),
     include_str!("ui/node.js"),
     include_str!("ui/main.js"),
 );

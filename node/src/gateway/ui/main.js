@@ -97,22 +97,21 @@ function show(found, health, metrics, newest, told) {
 }
 
 function drawHead({ status, cluster, reasons = [] }) {
-  reasons = stats?.findings.map((finding) => finding.summary) ?? reasons;
+  const findings = stats?.findings ?? reasons.map((what) => ({ what }));
   if (status === "healthy" && stats?.degraded) status = "degraded";
   const title = cluster?.cluster_id ?? "P2P Core";
-  document.title = `${reasons.length ? `(${reasons.length}) ` : ""}${title}`;
+  document.title = `${findings.length ? `(${findings.length}) ` : ""}${title}`;
   $("cluster").textContent = title;
-  $("health").className = $("health").textContent = status ?? "";
+  $("health").textContent = status ?? "";
+  $("health").className = findings.some(isCritical) ? "bad" : (status ?? "");
   $("seen").textContent = `as ${by} sees it, at ${new Date().toLocaleTimeString()}`;
   for (const where of document.querySelectorAll(".by")) where.textContent = by;
-  const shown = reasons.slice(0, 8);
-  if (reasons.length > shown.length) shown.push(`and ${count(reasons.length - shown.length)} more`);
-  $("problems").hidden = !reasons.length;
-  put($("problems"), ...shown.map((reason) => el("li", {}, reason)));
+  drawFindings(findings);
 }
 
 // Redraws everything that depends on known data and the viewer's choices, without a request.
 function draw() {
+  drawLead();
   drawSums();
   drawMap();
   drawMembers();

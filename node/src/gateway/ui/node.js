@@ -12,7 +12,6 @@ function curveOf(values) {
 }
 
 function drawNode() {
-  const errors = (labels) => ofUsers(labels) && labels.code !== "OK";
   const figure = (value, label) => el("div", {}, el("b", {}, value), label);
   const used = (name, limit) => `${count(latest(name))} of ${short(latest(limit))}`;
   const limit = (label, allowed, refused, means) => ({ label, allowed, refused, means });
@@ -47,7 +46,6 @@ function drawNode() {
   put($("node"),
     el("div.figures", {},
       figure(short(rate("p2p_requests_total", ofUsers)), "calls/s"),
-      figure(short(rate("p2p_requests_total", errors)), "errors/s"),
       figure(short(latest("p2p_calls_under_way")), "in flight"),
     ),
     curve.length > 1 ? curveOf(curve) : undefined,

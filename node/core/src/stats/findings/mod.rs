@@ -192,9 +192,12 @@ fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
             && first.severity == "critical"
             && !matches!(Kind::named(&next.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
         if is_absorbed && next.severity != "critical" && first.what.len() + next.what.len() < TEXT_MAX {
-            first.what = format!("{}; {}", first.what, next.what);
+            // A sole instance has the same figures as its service.
+            let figures = first.what.split("; ").next().and_then(|it| it.find(": ").map(|at| &it[at..]));
+            let news = figures.map_or_else(|| next.what.clone(), |figures| next.what.replace(figures, ""));
+            first.what = format!("{}; {news}", first.what);
             if Kind::named(&first.check) == Some(Kind::ServiceFailing) {
-                first.summary = format!("{}; {}", first.summary, next.what);
+                first.summary = format!("{}; {news}", first.summary);
             }
         }
         is_absorbed

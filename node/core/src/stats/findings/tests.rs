@@ -82,6 +82,8 @@ proptest! {
         prop_assert!(found == ["service_failing"], "{found:?}");
         let what = of_cluster(&[], &rows(&phases[..2]), &BTreeSet::new(), Vec::new(), 0).remove(0).what;
         prop_assert!(what.contains("the instance w1 is"), "{what}");
+        let facts: Vec<_> = what.split([':', ';']).collect();
+        prop_assert_eq!(facts.len(), facts.iter().collect::<BTreeSet<_>>().len(), "{}", what);
         prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
     }
 
