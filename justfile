@@ -3,9 +3,13 @@
 _default:
     @just --list
 
-# Run everything that CI checks
-check:
-    .ci/run
+# Run everything that CI checks, or some lanes: `just check sources tests`
+check *LANES:
+    .ci/run {{ LANES }}
+
+# Run the linters, and the unit tests of the crates that you have changed
+quick:
+    .ci/run quick
 
 # Build the optimized package and run the long checks on it, or some: `just release-check guides hosts`
 release-check *ARGS:

@@ -48,7 +48,7 @@ build() {
 cargo build --release --locked -p p2p-node -p p2pctl -p p2p-traffic --bins >&2
 build p2p-node-counting "" -Cprofile-generate
 rm -rf "$work/counts"
-LLVM_PROFILE_FILE=$work/counts/%p.profraw python3 -B scripts/train.py "$target/release" "$work/p2p-node-counting" >&2
+LLVM_PROFILE_FILE=$work/counts/%p.profraw python3 -B scripts/bench/train.py "$target/release" "$work/p2p-node-counting" >&2
 "$profdata" merge --output "$work/profile" "$work/counts"
 build p2p-node fat "-Cprofile-use=$work/profile" -Cembed-bitcode=yes
 echo "$work/p2p-node"

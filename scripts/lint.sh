@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs ruff, mypy (not on tests) and shellcheck on every script that lint-exempt.txt does not list.
+# Runs ruff, mypy (not on tests), shellcheck and ESLint on every script that lint-exempt.txt does not list.
 #
-# Needs git and python3 with venv. Installs the pinned tools in target/lint, and fails if it cannot.
+# Needs git, npm, and python3 with venv. Installs the pinned tools in target/lint, and fails if it cannot.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -9,12 +9,13 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 mapfile -t libraries < <(grep -E '^(pytest|grafana-foundation-sdk)==' scripts/requirements.txt)
 ruff_version=0.17.8
 mypy_version=2.5.0
+eslint_version=9.39.5
 # Both Debian 12 and conda-forge have this version.
 shellcheck_version=0.9.0
 
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/lint")
 mkdir -p "$tools"
-PATH=$tools/venv/bin:$tools/conda/bin:$tools/debian/usr/bin:$PATH
+PATH=$tools/venv/bin:$tools/node_modules/.bin:$tools/conda/bin:$tools/debian/usr/bin:$PATH
 export RUFF_CACHE_DIR=$tools/ruff-cache MYPY_CACHE_DIR=$tools/mypy-cache
 
 # has PROGRAM VERSION
@@ -27,6 +28,8 @@ if ! has ruff "$ruff_version" || ! has mypy "$mypy_version" ||
     python3 -m venv "$tools/venv"
     "$tools/venv/bin/pip" install -q --disable-pip-version-check "ruff==$ruff_version" "mypy==$mypy_version" "${libraries[@]}"
 fi
+has eslint "v$eslint_version" ||
+    npm install --silent --no-audit --no-fund --prefix "$tools" "eslint@$eslint_version" "@eslint/js@$eslint_version" globals@17.15.1
 if ! has shellcheck "$shellcheck_version"; then
     if command -v micromamba >/dev/null; then
         micromamba create -q -y -p "$tools/conda" -c conda-forge "shellcheck=$shellcheck_version"
@@ -46,7 +49,7 @@ if ! has shellcheck "$shellcheck_version"; then
 fi
 
 files=$(git -c core.quotePath=false ls-files --cached --others --exclude-standard | grep -vxFf scripts/lint-exempt.txt)
-python=() typed=() shell=()
+python=() typed=() shell=() javascript=()
 while IFS= read -r file; do
     [[ -f $file ]] || continue
     LC_ALL=C read -r -n 100 first <"$file" || true
@@ -55,6 +58,8 @@ while IFS= read -r file; do
         [[ /$file =~ /tests/|/test_[^/]*$|_test\.py$ ]] || typed+=("$file")
     elif [[ $file == *.sh || $first =~ ^'#!/'.*sh( |$) ]]; then
         shell+=("$file")
+    elif [[ $file =~ \.[cm]?js$ ]]; then
+        javascript+=("$file")
     fi
 done <<<"$files"
 
@@ -63,5 +68,6 @@ ruff check --config scripts/pyproject.toml "${python[@]}" || status=1
 ruff format --config scripts/pyproject.toml --diff "${python[@]}" || status=1
 mypy --config-file scripts/pyproject.toml "${typed[@]}" || status=1
 shellcheck --external-sources "${shell[@]}" || status=1
-echo "checked ${#python[@]} Python and ${#shell[@]} shell scripts"
+NODE_PATH=$tools/node_modules eslint --config scripts/eslint.config.cjs "${javascript[@]}" || status=1
+echo "checked ${#python[@]} Python, ${#shell[@]} shell and ${#javascript[@]} JavaScript files"
 exit "$status"

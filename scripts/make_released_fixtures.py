@@ -19,11 +19,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
-import namespaces
-import released
-from nodes import ROOT, Process, main_with, wait_for
-from released import run
+from harness import namespaces, released
+from harness.process import ROOT, Process, main_with, run, wait_for
 
 NODE = Path(ROOT, "node/tests/released", released.COMMIT)
 CLI = Path(ROOT, "p2pctl/tests/released", released.COMMIT)

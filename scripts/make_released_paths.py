@@ -12,15 +12,13 @@ import argparse
 import json
 import os
 import re
-import sys
 import textwrap
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
-import released
-from nodes import ROOT, Trouble, main_with
+from harness import released
+from harness.process import ROOT, Trouble, main_with
 
 LAYERS = "proto core transport client runtime config persist schema identity auth peer cluster proxy node"
 CRATES = [f"p2p_{layer}" for layer in LAYERS.split()]

@@ -27,6 +27,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run
 
   # Laptops reach services with `p2pctl services connect`.
@@ -38,4 +39,5 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal
+      - uses: Swatinem/rust-cache@v2
       - run: cargo +1.95 run --locked -p p2pctl -- dev --once

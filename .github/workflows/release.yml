@@ -25,7 +25,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add llvm-tools
       - run: scripts/build_release.sh
-      - run: scripts/check_release.sh target/dist "${GITHUB_REF_NAME#v}"
+      - run: scripts/checks/check_release.sh target/dist "${GITHUB_REF_NAME#v}"
       - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.runner }}

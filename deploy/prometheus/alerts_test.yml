@@ -1,5 +1,5 @@
 # Run by `promtool test rules alerts_test.yml`: each alert fires when it should, with a text that names what is wrong, and stays
-# quiet otherwise. scripts/check_dashboards.py checks that every alert has a test.
+# quiet otherwise. scripts/checks/check_dashboards.py checks that every alert has a test.
 
 rule_files: [rules.yml, alerts.yml]
 evaluation_interval: 1m

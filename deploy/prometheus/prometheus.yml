@@ -1,5 +1,5 @@
 # Prometheus on a host without a node; beside one, local.yml needs no secrets. It is configured with one node, or a few in case
-# that one is down, and discovers all others from it (http_sd). scripts/check_prometheus.sh runs this file against a real cluster.
+# that one is down, and discovers all others from it (http_sd). scripts/checks/check_prometheus.sh runs this file against a real cluster.
 #
 # Only members may read the list of nodes, so Prometheus needs an access token. Tokens last 30 days at most: have a timer
 # write a new one each week. Prometheus reads the file at each request.

@@ -6,12 +6,10 @@ Needs haproxy, and installs grpcio in target/released. Listens on loopback only.
 
 import argparse
 import os
-import sys
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
-import released
-from nodes import binaries, main_with
+from harness import released
+from harness.nodes import binaries
+from harness.process import main_with
 
 
 def main() -> int:

@@ -12,7 +12,8 @@ from typing import Any
 import grpc
 
 from balance_systems import SYSTEMS, Server, responds
-from nodes import Cluster, wait_for
+from harness.nodes import Cluster
+from harness.process import wait_for
 
 # The server that responded, if any, and the seconds that it took.
 Result = tuple[bytes | None, float]

@@ -11,7 +11,8 @@ from typing import Any
 
 import grpc
 
-from nodes import Cluster, free_ports, wait_for
+from harness.nodes import Cluster
+from harness.process import free_ports, wait_for
 
 SCHEMA = """syntax = "proto3";
 package bench;

@@ -22,12 +22,11 @@ import socket
 import ssl
 import statistics
 import subprocess
-import sys
 import time
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-import namespaces  # noqa: E402
-from nodes import ROOT, Cluster, Trouble, binaries, main_with, program, wait_for  # noqa: E402
+from harness import namespaces
+from harness.nodes import Cluster, binaries, program
+from harness.process import ROOT, Trouble, main_with, wait_for
 
 # The node's address in the namespace, the first address of the stalling clients, and that of the calling
 # client.

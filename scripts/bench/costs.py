@@ -16,15 +16,11 @@ from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
-import h2load
-import instructions
-import proxy_pairs
-import servers
-from expectations import expect
-from instructions import PATIENCE
-from nodes import Cluster, Node, binaries, free_ports, main_with, program, wait_for
-from proxy_pairs import SERVICE
+from harness import h2load, instructions, proxy_pairs, servers
+from harness.instructions import PATIENCE
+from harness.nodes import Cluster, Node, binaries, program
+from harness.process import expect, free_ports, main_with, wait_for
+from harness.proxy_pairs import SERVICE
 
 POLICY = f"""default: deny
 workloads: {{app: {{nodes: [entry], user: {os.geteuid()}}}}}

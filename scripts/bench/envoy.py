@@ -4,9 +4,10 @@ import json
 from pathlib import Path
 from typing import Any, Literal
 
-import proxy_pairs
-from nodes import Cluster, free_ports, wait_for
-from proxy_pairs import Pair
+from harness import proxy_pairs
+from harness.nodes import Cluster
+from harness.process import free_ports, wait_for
+from harness.proxy_pairs import Pair
 
 Message = dict[str, Any]
 Protocol = Literal["grpc", "http", "tcp"]

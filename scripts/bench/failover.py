@@ -22,11 +22,10 @@ import json
 import os
 import signal
 import statistics
-import sys
 import time
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from nodes import PATIENCE, ROOT, Cluster, Trouble, binaries, main_with, program, wait_for  # noqa: E402
+from harness.nodes import Cluster, binaries, program
+from harness.process import PATIENCE, ROOT, Trouble, main_with, wait_for
 
 # Seconds that each row of the result covers.
 EVERY = 0.5

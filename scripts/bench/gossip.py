@@ -27,17 +27,16 @@ library only. Takes about 2 minutes for 16 nodes and 3 for 128, and as long agai
 
 import argparse
 import os
-import sys
 from functools import partial
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-import gossip_storm  # noqa: E402
-import namespaces  # noqa: E402
-import own_gossip  # noqa: E402
-import rival_gossip  # noqa: E402
-from gossip_answers import OTHERS, Answers  # noqa: E402
-from nodes import binaries, main_with  # noqa: E402
-from record import Run  # noqa: E402
+from harness.bench import gossip_storm
+from harness import namespaces
+from harness.bench import own_gossip
+from harness.bench import rival_gossip
+from harness.bench.gossip_answers import OTHERS, Answers
+from harness.nodes import binaries
+from harness.process import main_with
+from harness.bench.record import Run
 
 
 def options(words=None):

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
-from nodes import Cluster, Node, binaries, free_ports, main_with, wait_for
-from own_gossip import scrape
+from harness.bench.own_gossip import scrape
+from harness.nodes import Cluster, Node, binaries
+from harness.process import free_ports, main_with, wait_for
 
 # Seconds in which the last news of a phase reaches all nodes.
 SETTLE = 2

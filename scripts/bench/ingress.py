@@ -9,18 +9,15 @@ import contextlib
 import json
 import os
 import statistics
-import sys
 import time
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
-import h2load
-import instructions
-import proxy_pairs
-from nodes import Cluster, Node, Trouble, binaries, free_ports, main_with, program, wait_for
-from proxy_pairs import SERVICE, Pair
+from harness import h2load, instructions, proxy_pairs
+from harness.nodes import Cluster, Node, binaries, program
+from harness.process import Trouble, free_ports, main_with, wait_for
+from harness.proxy_pairs import SERVICE, Pair
 
 MEDIA = {"gRPC": "application/grpc", "gRPC-Web": "application/grpc-web+proto", "Connect": "application/proto"}
 CALLS = 30_000

@@ -15,13 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import envoy
-import h2load
-import instructions
 import plot
-import proxy_pairs
-from nodes import Cluster, Process, free_ports, program, wait_for
-from proxy_pairs import SERVICE, Pair
-from tables import Table
+from harness import h2load, instructions, proxy_pairs
+from harness.bench.tables import Table
+from harness.nodes import Cluster, program
+from harness.process import Process, free_ports, wait_for
+from harness.proxy_pairs import SERVICE, Pair
 
 Result = dict[str, Any]
 PACKAGE = "package, anonymous"

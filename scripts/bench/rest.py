@@ -9,30 +9,25 @@ rounds. Loopback only. Needs haproxy, h2load, and nginx or else apt-get.
 import argparse
 import re
 import statistics
-import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
 import envoy
-import h2load
-import http_nodes
-import released
-import servers
 import tcp
-from expectations import expect
-from nodes import Cluster, Process, Trouble, binaries, free_ports, main_with
+from harness import h2load, http_nodes, servers
+from harness.nodes import Cluster, binaries
+from harness.process import Process, Trouble, expect, free_ports, main_with, run
 
 BODY = "x" * 100
 HTTP_MODE = "mode http\n  http-reuse always"
 
 
 def keep_alive(options: list[str], port: int, seconds: float) -> int:
-    report = released.run(h2load.find(), "--h1", f"-D{seconds * 1000:.0f}ms", *options, f"http://127.0.0.1:{port}/a")
+    report = run(h2load.find(), "--h1", f"-D{seconds * 1000:.0f}ms", *options, f"http://127.0.0.1:{port}/a")
     succeeded = re.search(r" ([1-9]\d*) succeeded, 0 failed, 0 errored", report)
     if not succeeded:
         raise Trouble(f"not all requests succeeded:\n{report}")
@@ -58,7 +53,9 @@ def start_front(cluster: Cluster, listener: int) -> int:
     return port
 
 
-def cpu_microseconds(port: int, processes: list[Process], load: Callable[[int, float], int], seconds: float) -> float:
+def cpu_microseconds(
+    port: int, processes: Sequence[Process], load: Callable[[int, float], int], seconds: float
+) -> float:
     """`load` returns the number of its requests."""
     before = sum(process.cpu_seconds() for process in processes)
     requests = load(port, seconds)
@@ -82,7 +79,7 @@ def main() -> None:
             provider=[{"name": "bench-api", "upstream": f"http://127.0.0.1:{server}"}],
         )
         ports, haproxies = tcp.start_haproxies(cluster, {"api": server}, 1000, HTTP_MODE)
-        systems: list[tuple[int, list[Process]]] = [(listener, [*nodes.values()]), (ports["api"], haproxies)]
+        systems: list[tuple[int, Sequence[Process]]] = [(listener, [*nodes.values()]), (ports["api"], haproxies)]
         if arguments.envoy:
             pair = envoy.pair(arguments.envoy, cluster, server, "http")
             systems.append((pair.listener, pair.processes))

@@ -18,16 +18,15 @@ file without measuring, and with --write puts them into the page.
 import argparse
 import os
 import subprocess
-import sys
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import gossip  # noqa: E402
-import namespaces  # noqa: E402
+from harness import namespaces
 import path  # noqa: E402
 import telemetry  # noqa: E402
-from gossip_answers import OTHERS, Answers  # noqa: E402
-from nodes import ROOT, Trouble, binaries, main_with  # noqa: E402
-from record import Run, place  # noqa: E402
+from harness.bench.gossip_answers import OTHERS, Answers
+from harness.nodes import binaries
+from harness.process import ROOT, Trouble, main_with
+from harness.bench.record import Run, place
 
 PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
 PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}

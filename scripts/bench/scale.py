@@ -13,19 +13,17 @@ import os
 import resource
 import signal
 import statistics
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
-import h2load
-import own_gossip
-import proxy_pairs
-from nodes import Cluster, Node, Process, Trouble, binaries, free_ports, main_with, program, wait_for
-from proxy_pairs import SERVICE
+from harness import h2load, proxy_pairs
+from harness.bench import own_gossip
+from harness.nodes import Cluster, Node, binaries, program
+from harness.process import Process, Trouble, free_ports, main_with, wait_for
+from harness.proxy_pairs import SERVICE
 
 # Calls go to the node's own instance. The synthetic ones only lengthen the list that it is chosen from.
 SPLIT = f"""routes:
@@ -63,7 +61,9 @@ def among(folder: str, binary: str | None, members: int) -> Iterator[tuple[Node,
         alone.stop()
         command = [program(folder, "p2p-crowd"), "bench", cluster.certificate("ca"), cluster.key("ca")]
         crowd = cluster.run("crowd", [*command, f"--members={members}", f"--rate={CHANGES_PER_SECOND}"])
-        cluster.seed = wait_for(lambda: crowd.alive() and Path(crowd.log).read_text().strip(), "the members", 120)
+        cluster.seed = wait_for(
+            lambda: Path(crowd.log).read_text().strip() if crowd.alive() else "", "the members", 120
+        )
         node = cluster.start("node", binary, settings=settings)
         wait_for(node.ready, "the node is ready")
         wait_for(partial(knows, node, members + 1), "the node knows all members", 120, pause=1)

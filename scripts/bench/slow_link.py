@@ -13,7 +13,6 @@ import socket
 import socketserver
 import statistics
 import struct
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,10 +20,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from queue import SimpleQueue
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
-import namespaces
-from nodes import PATIENCE, PORTS, Cluster, Trouble, binaries, free_ports, main_with, wait_for
-from released import run
+from harness import namespaces
+from harness.nodes import Cluster, binaries
+from harness.process import PATIENCE, PORTS, Trouble, free_ports, main_with, run, wait_for
 
 BYTES_PER_SECOND = 1_250_000
 DELAY = 0.01

@@ -12,21 +12,18 @@ import os
 import resource
 import socket
 import statistics
-import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
 import envoy
-import proxy_pairs
-import released
-import servers
-from nodes import Cluster, Process, Trouble, binaries, free_ports, main_with, wait_for
-from service_manager import ServiceManager
+from harness import proxy_pairs, servers
+from harness.nodes import Cluster, binaries
+from harness.process import Process, Trouble, free_ports, main_with, run, wait_for
+from harness.service_manager import ServiceManager
 
 HAPROXY = """global
   maxconn {connections}
@@ -46,7 +43,7 @@ Ports = dict[str, int]
 
 def start_nodes(
     cluster: Cluster, targets: Ports, managers: dict[str, ServiceManager] | None = None
-) -> tuple[Ports, list[Process]]:
+) -> tuple[Ports, Sequence[Process]]:
     ports = dict(zip(targets, free_ports(len(targets)), strict=True))
     listeners = [{"listen": f"127.0.0.1:{port}", "service": f"bench.{name}"} for name, port in ports.items()]
     services = [
@@ -66,7 +63,7 @@ def start_nodes(
 
 def start_haproxies(
     cluster: Cluster, targets: Ports, connections: int, mode: str = "mode tcp"
-) -> tuple[Ports, list[Process]]:
+) -> tuple[Ports, Sequence[Process]]:
     pem = Path(cluster.directory, "both.pem")
     pem.write_text(Path(cluster.certificate("entry")).read_text() + Path(cluster.key("entry")).read_text())
     tls = f"ssl crt {pem} ca-file {cluster.certificate('ca')} verify required"
@@ -112,10 +109,10 @@ def throughput(server: socket.socket, upload: bool, ports: Ports) -> float:
 
 def round_trip(ports: Ports) -> float:
     options = ["-p", str(ports["redis"]), "-c", "1", "-n", "20000", "-t", "ping_mbulk", "--csv"]
-    return 1e6 / float(next(csv.DictReader(released.run("redis-benchmark", *options).splitlines()))["rps"])
+    return 1e6 / float(next(csv.DictReader(run("redis-benchmark", *options).splitlines()))["rps"])
 
 
-def idle_kilobytes(server: socket.socket, ports: Ports, processes: list[Process], count: int) -> float:
+def idle_kilobytes(server: socket.socket, ports: Ports, processes: Sequence[Process], count: int) -> float:
     before = sum(process.rss_bytes() for process in processes)
     with ExitStack() as held:
         for _ in range(count):

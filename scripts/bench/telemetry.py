@@ -8,11 +8,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-import h2load
-import instructions
-from nodes import Cluster, free_ports, program, wait_for
-from released import run
-from tables import Table
+from harness import h2load, instructions
+from harness.bench.tables import Table
+from harness.nodes import Cluster, program
+from harness.process import free_ports, run, wait_for
 
 Result = dict[str, Any]
 # The share of calls that each node traces; None without a collector.

@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import grpc
 import h2.config
@@ -17,7 +16,6 @@ from google.protobuf import descriptor_pool
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 from testbed import NODE_PORT, RELAY_PORT, SERVICE, SERVICE_PORT, WORKERS, descriptors
 
 ONE_WAY_DELAY = 0.15

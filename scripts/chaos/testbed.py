@@ -1,17 +1,16 @@
 """Hosts on a bridge, each with a node and perhaps a service, and the faults that can befall them."""
 
-import json
+import os
 import re
 import signal
-import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from namespaces import SUBNET, add_host, create_bridge, drop
-from nodes import Process
-from released import run
+from harness.host import Host, prepare_hosts
+from harness.namespaces import SUBNET, drop
+from harness.process import run
 
 SERVICE = "chaos.Store"
 NODE_PORT, RELAY_PORT, SERVICE_PORT = 8001, 8002, 50051
@@ -34,60 +33,51 @@ def descriptors() -> Any:
 
 def prepare(hosts: int) -> None:
     """Creates the bridge, and certificates in the current directory."""
-    create_bridge()
+    os.chmod(".", 0o755)
+    prepare_hosts(Path(run("which", "p2p-node")).parent)
     workers = " ".join(f"--node n{number}" for number in range(2, hosts + 1))
     run("sh", "-c", f"p2pctl certs generate --out . --node n1:coordinator {workers} 2>&1")
     Path("chaos.binpb").write_bytes(descriptors().SerializeToString())
 
 
-class Host:
+class FaultyHost(Host):
     """Host number 1 is the coordinator. Faults are context managers."""
 
     def __init__(self, number: int, zone: str, provides: bool, reflection: bool = False, distant: bool = False) -> None:
-        self.name, self.ip = f"n{number}", f"{SUBNET}.{number}"
-        self.enter = ["ip", "netns", "exec", self.name]
-        self.processes: dict[str, Process] = {}
-        add_host(self.name, self.ip)
+        super().__init__(f"n{number}", number)
         service = {"name": SERVICE, "upstream": f"http://127.0.0.1:{SERVICE_PORT}"}
-        settings = {
-            "node_id": self.name,
-            "zone": zone,
-            "coordinator_mode": number == 1,
-            "coordinator_addresses": [f"{SUBNET}.1:{NODE_PORT}"] if number > 1 else [],
-            "advertise_addresses": [f"{self.ip}:{RELAY_PORT if distant else NODE_PORT}"],
-            "state_directory": self.name,
-            "ssl_cert_file": f"{self.name}_cert.pem",
-            "ssl_key_file": f"{self.name}_key.pem",
-            "services": [service if reflection else service | {"descriptors": "chaos.binpb"}] if provides else [],
-        }
-        Path(f"{self.name}.yaml").write_text("".join(f"{key}: {json.dumps(it)}\n" for key, it in settings.items()))
+        self.set_up(
+            zone=zone,
+            coordinator_mode=number == 1,
+            coordinator_addresses=[f"{SUBNET}.1:{NODE_PORT}"] if number > 1 else [],
+            advertise_addresses=[f"{self.address}:{RELAY_PORT if distant else NODE_PORT}"],
+            services=[service if reflection else service | {"descriptors": os.path.abspath("chaos.binpb")}] * provides,
+        )
         for program in ["relay"] * distant + ["grpc"] * provides + ["node"]:
-            self.start(program)
+            self.launch(program)
 
-    def run(self, line: str) -> str:
-        return run(*self.enter, *line.split())
-
-    def start(self, program: str) -> None:
-        server = [sys.executable, str(Path(__file__).with_name("chaos_servers.py")), program, self.name]
-        command = ["p2p-node", "--config", f"{self.name}.yaml"] if program == "node" else server
-        self.processes[program] = Process(program, self.enter + command, f"{self.name}.{program}.log")
+    def launch(self, program: str) -> None:
+        if program == "node":
+            self.start_node(ready="")
+        else:
+            self.start(program, f"chaos_servers.py {program} {self.name}", "root")
 
     @contextmanager
-    def cut_from(self, other: "Host") -> Iterator[None]:
+    def cut_from(self, other: Host) -> Iterator[None]:
         table = f"cut_{self.name}_{other.name}"
-        drop(self.name, table, f"ip saddr {other.ip}")
-        drop(other.name, table, f"ip saddr {self.ip}")
+        drop(self.name, table, f"ip saddr {other.address}")
+        drop(other.name, table, f"ip saddr {self.address}")
         yield
         for host in self, other:
             host.run(f"nft delete table ip {table}")
 
     @contextmanager
-    def forgotten(self, others: list["Host"]) -> Iterator[None]:
+    def forgotten(self, others: Sequence[Host]) -> Iterator[None]:
         """Drops the packets of the open connections to `others` for ever. New ones work."""
         for other in others:
-            ports = re.findall(r":(\d+)\s+\S+:(\d+)", self.run(f"ss -Htn state established dst {other.ip}"))
-            drop(self.name, "old", *(f"ip saddr {other.ip} tcp sport {far} tcp dport {own}" for own, far in ports))
-            drop(other.name, "old", *(f"ip saddr {self.ip} tcp sport {own} tcp dport {far}" for own, far in ports))
+            ports = re.findall(r":(\d+)\s+\S+:(\d+)", self.run(f"ss -Htn state established dst {other.address}"))
+            drop(self.name, "old", *(f"ip saddr {other.address} tcp sport {far} tcp dport {own}" for own, far in ports))
+            drop(other.name, "old", *(f"ip saddr {self.address} tcp sport {own} tcp dport {far}" for own, far in ports))
         yield
 
     @contextmanager
@@ -100,13 +90,13 @@ class Host:
 
     @contextmanager
     def stopped(self, program: str, how: signal.Signals = signal.SIGKILL) -> Iterator[None]:
-        self.processes[program].stop(how)
+        self.stop(program, how)
         yield
-        self.start(program)
+        self.launch(program)
 
     @contextmanager
     def returning_503(self) -> Iterator[None]:
         with self.stopped("grpc"):
-            self.start("http503")
+            self.launch("http503")
             yield
-            self.processes["http503"].stop()
+            self.stop("http503")

@@ -12,11 +12,10 @@ from unittest import mock
 
 import pytest
 
-import namespaces
-import released
-import servers
-from host import Host, prepare_hosts
-from nodes import ROOT, Cluster
+from harness import namespaces, released, servers
+from harness.host import Host, prepare_hosts
+from harness.nodes import Cluster
+from harness.process import ROOT
 
 from .support.node_pair import Pair
 
@@ -107,21 +106,27 @@ def pair(new_cluster: Callable[..., Cluster]) -> Pair:
 
 
 @pytest.fixture
-def hosts(binaries: Path, stack: ExitStack) -> Callable[..., list[Host]]:
-    """Sets up a cluster of hosts, the first a coordinator. Keywords are settings. Needs root, and `namespaces`."""
-
-    def create(*names: str, **settings: object) -> list[Host]:
+def network(binaries: Path, stack: ExitStack) -> None:
+    """A folder, users and a bridge for hosts. Needs root, and `namespaces`."""
+    if namespaces.is_inside():
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="p2p-", ignore_cleanup_errors=True))
         os.chmod(folder, 0o755)
         stack.enter_context(chdir(folder))
         prepare_hosts(binaries)
+
+
+@pytest.fixture
+def hosts(network: None, stack: ExitStack) -> Callable[..., list[Host]]:
+    """Sets up a cluster of hosts, the first a coordinator. Keywords are settings."""
+
+    def create(*names: str, **settings: object) -> list[Host]:
         made = [Host(name, number) for number, name in enumerate(names, 1)]
         for host in made:
             stack.callback(host.power_off)
             if host is made[0]:
-                host.run(f"p2pctl init --cluster-id shop --node {host.name} --advertise {host.address}")
+                host.init()
             else:
-                host.run(f"p2pctl join {made[0].run(f'p2pctl cluster join-token create --node {host.name}')}")
+                host.run(host.join_command(made[0]))
             host.configure(**settings)
             host.start_node()
         made[0].run("p2pctl policy default deny")

@@ -3,13 +3,9 @@
 
 import os
 import sys
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "lib"))
+from harness import released
 
 if __name__ == "__main__":
-    import released
-
     released.enter_grpc_environment()
-    os.execv(sys.executable, [sys.executable, "-m", "pytest", str(HERE), *sys.argv[1:]])
+    os.execv(sys.executable, [sys.executable, "-m", "pytest", os.path.dirname(__file__), *sys.argv[1:]])

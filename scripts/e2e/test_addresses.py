@@ -8,13 +8,12 @@ from socketserver import ThreadingTCPServer
 
 import pytest
 
-import namespaces
-from nodes import wait_for
-from released import run
+from harness import namespaces
+from harness.process import run, wait_for
 
-from .test_containers import Echo, connect, echoes
-from .test_health import serve
-from .test_watch import await_alive
+from .support.echo import Echo, connect, echoes
+from .support.findings import await_alive
+from .support.web_server import serve
 
 HUB = f"{namespaces.SUBNET}.254"
 

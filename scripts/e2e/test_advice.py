@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes import ROOT, wait_for
+from harness.process import ROOT, wait_for
 
-from .test_resume import TIMEOUT, Site
+from .support.tcp_site import TIMEOUT, Site
 
 UNIT = Path("/etc/systemd/system/p2p-node.service")
 

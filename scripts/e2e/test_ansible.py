@@ -11,10 +11,8 @@ from pathlib import Path
 import pytest
 from p2p_plan import SERVICE_FIELDS, p2p_plan
 
-import namespaces
-import released
-from nodes import ROOT, Process, wait_for
-from released import run
+from harness import namespaces, released
+from harness.process import ROOT, Process, run, wait_for
 
 WORK = released.TARGET / "ansible"
 TOOLS = ["ansible-core==2.19.15", "ansible-lint==26.11.0"]
@@ -36,11 +34,7 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="session")
 def debian():
-    if not (WORK / "debian").exists():
-        new = WORK / "new"
-        shutil.rmtree(new, ignore_errors=True)
-        run("unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", new)
-        new.rename(WORK / "debian")
+    run(Path(ROOT, "scripts/lib/debian.sh"), WORK / "debian", "bookworm", *PACKAGES.split(","))
     return WORK / "debian"
 
 

@@ -6,10 +6,8 @@ from functools import partial
 
 import pytest
 
-import namespaces
-from expectations import expect, has_printed
-from nodes import wait_for
-from released import run
+from harness import namespaces
+from harness.process import expect, has_printed, run, wait_for
 
 # A node logs one cause again only after 10 s without it.
 LOG_PAUSE = 11

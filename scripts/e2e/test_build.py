@@ -1,7 +1,6 @@
 """Which features Cargo enables for the README's commands, and for the package."""
 
-from nodes import ROOT
-from released import run
+from harness.process import ROOT, run
 
 
 def features(selection):

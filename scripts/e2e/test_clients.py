@@ -13,9 +13,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-import servers
-from nodes import ROOT, wait_for
-from released import run
+from harness import servers
+from harness.process import ROOT, run, wait_for
 
 PAGE = Path(ROOT, "docs/clients.md").read_text()
 NAME = "mesh.shop.example"

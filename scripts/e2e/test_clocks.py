@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from nodes import Cluster, wait_for
-from released import run
+from harness.nodes import Cluster
+from harness.process import run, wait_for
 
 from .support.clocks import BEYOND, DAY, HOUR, SETTINGS, Campaign, Clocks, is_replaced
 

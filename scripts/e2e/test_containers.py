@@ -1,6 +1,5 @@
 """Containers are workloads by their bridge. Plain bridges stand for Docker's; check_containers.sh runs the real one."""
 
-import ctypes
 import json
 import os
 import signal
@@ -9,7 +8,7 @@ import socketserver
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -17,10 +16,11 @@ from pathlib import Path
 import grpc
 import pytest
 
-import namespaces
-from nodes import ROOT, Trouble, wait_for
-from released import run
-from service_manager import ServiceManager
+from harness import namespaces
+from harness.process import ROOT, Trouble, run, wait_for
+from harness.service_manager import ServiceManager
+
+from .support.echo import Echo, connect, echoes
 
 TCP, HTTP, GRPC = 15432, 18080, 18000
 # As host-gateway is: on no project's own bridge.
@@ -32,23 +32,6 @@ LISTENERS = [
     {"listen": f"[::]:{GRPC}"},
 ]
 NOBODY = [None, None, None]
-
-
-@contextmanager
-def inside(machine):
-    """Sockets that this thread creates meanwhile belong to that machine."""
-    setns = ctypes.CDLL(None).setns
-    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{machine}" if machine else home.name) as there:
-        assert setns(there.fileno(), 0) == 0
-        try:
-            yield
-        finally:
-            setns(home.fileno(), 0)
-
-
-def connect(machine, address, port):
-    with inside(machine):
-        return socket.create_connection((address, port), 10)
 
 
 def network(bridge, number, kind="bridge"):
@@ -68,13 +51,6 @@ def network(bridge, number, kind="bridge"):
 
 def remove_network(bridge, number):
     run("sh", "-ec", f"ip link delete {bridge}; ip link delete v{number}; ip netns delete {bridge}")
-
-
-def echoes(connection):
-    with suppress(OSError):
-        connection.sendall(b"ping")
-        return connection.recv(4) == b"ping"
-    return False
 
 
 def request(connection, path="/", verb="GET", **headers):
@@ -124,13 +100,6 @@ class Web(BaseHTTPRequestHandler):
         self.send_header("content-length", str(len(caller)))
         self.end_headers()
         self.wfile.write(caller)
-
-
-class Echo(socketserver.BaseRequestHandler):
-    def handle(self):
-        with suppress(OSError):
-            while data := self.request.recv(100):
-                self.request.sendall(data)
 
 
 class Site:

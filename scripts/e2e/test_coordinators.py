@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from host import Host, prepare_hosts
-from nodes import ROOT, wait_for
+from harness.host import Host, prepare_hosts
+from harness.process import ROOT, wait_for
 
 pytestmark = pytest.mark.namespaces
 MANUAL = Path(ROOT, "docs/certificates.md").read_text()

@@ -19,12 +19,12 @@ import grpc
 import psycopg
 import pytest
 
-import servers
-from nodes import PATIENCE, Trouble, free_ports, wait_for
-from proxy_pairs import listens
+from harness import servers
+from harness.process import PATIENCE, Trouble, free_ports, wait_for
+from harness.proxy_pairs import listens
 
 from .support.node_pair import Pair
-from .test_health import serve, stats
+from .support.web_server import serve, stats
 
 QUEUED = {"methods": ["*"], "queue_timeout": "60s"}
 # Appends each request's size to a file, so that a test sees what has reached the server, and how often.

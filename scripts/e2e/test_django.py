@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-import released
-import servers
-from nodes import free_ports, wait_for
-from proxy_pairs import listens
+from harness import servers
+from harness.process import free_ports, run, wait_for
+from harness.proxy_pairs import listens
 
 PACKAGES = ["Django==5.2.20", "gunicorn==27.0.1", "psycopg[binary]==3.3.11"]
 SETTINGS = """
@@ -37,15 +36,15 @@ location / {
 def start_django(cluster, port, database):
     venv = servers.TOOLS / "django"
     if not (venv / "bin/pip").exists():
-        released.run(sys.executable, "-m", "venv", venv)
+        run(sys.executable, "-m", "venv", venv)
     python = venv / "bin/python"
-    released.run(python, "-m", "pip", "install", "-q", "--disable-pip-version-check", *PACKAGES)
-    released.run(python, "-m", "django", "startproject", "shop", ".")
+    run(python, "-m", "pip", "install", "-q", "--disable-pip-version-check", *PACKAGES)
+    run(python, "-m", "django", "startproject", "shop", ".")
     with open("shop/settings.py", "a") as settings:
         settings.write(SETTINGS % database)
-    released.run(python, "manage.py", "migrate")
+    run(python, "manage.py", "migrate")
     os.environ["DJANGO_SUPERUSER_PASSWORD"] = "green-tea"
-    released.run(python, "manage.py", "createsuperuser", "--noinput", "--username=ada", "--email=ada@shop.example")
+    run(python, "manage.py", "createsuperuser", "--noinput", "--username=ada", "--email=ada@shop.example")
     options = [f"--bind=127.0.0.1:{port}", "--no-control-socket"]
     return cluster.run("gunicorn", [python, "-m", "gunicorn", *options, "shop.wsgi"])
 
@@ -76,7 +75,7 @@ def test_django_behind_nginx_checks_csrf_logs_in_and_writes(pair, stack, way):
         if form:
             curl += [f"-HOrigin: {origin}", "-HSec-Fetch-Site: same-origin"]
             curl += [f"-d{name}={value}" for name, value in form.items()]
-        return released.run(*curl, origin + path)
+        return run(*curl, origin + path)
 
     def submit(path, **form):
         assert visit(path) == "200"
@@ -90,4 +89,4 @@ def test_django_behind_nginx_checks_csrf_logs_in_and_writes(pair, stack, way):
     assert submit(login, username="ada", password="green-tea") == f"302 {origin}/admin/"
     assert submit("/admin/auth/group/add/", name="buyers") == f"302 {origin}/admin/auth/group/"
     url = f"postgresql://shop@127.0.0.1:{database}/postgres"
-    assert released.run("psql", "-XAtc", "select name from auth_group", url) == "buyers"
+    assert run("psql", "-XAtc", "select name from auth_group", url) == "buyers"

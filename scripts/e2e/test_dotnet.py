@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-import released
-import servers
-from nodes import free_ports, wait_for
-from proxy_pairs import listens
+from harness import servers
+from harness.process import free_ports, run, wait_for
+from harness.proxy_pairs import listens
 
 pytestmark = pytest.mark.release
 
@@ -28,7 +27,7 @@ def build_echo():
     Path("echo").mkdir()
     Path("echo/Echo.csproj").write_text(PROJECT)
     shutil.copy(Path(__file__).with_name("Echo.cs"), "echo")
-    released.run("dotnet", "build", "echo", "--source", "echo", "--disable-build-servers", "--output", "echo/out")
+    run("dotnet", "build", "echo", "--source", "echo", "--disable-build-servers", "--output", "echo/out")
     return ["dotnet", "echo/out/Echo.dll"]
 
 
@@ -41,4 +40,4 @@ def test_large_messages_arrive_on_new_connections(pair):
     pair.awaits("shop.Files", "serving")
     pair.cluster.p2pctl("policy", "allow", "shop.Files", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
     for target in port, *[pair.listen()] * 20:
-        assert released.run(*echo, "call", str(target), *SIZES).splitlines() == ["intact"] * len(SIZES)
+        assert run(*echo, "call", str(target), *SIZES).splitlines() == ["intact"] * len(SIZES)

@@ -19,14 +19,12 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from expectations import has_printed
-from nodes import free_ports, wait_for
-from servers import TOOLS, install_from_npm
-from service_manager import ServiceManager
+from harness.process import free_ports, has_printed, wait_for
+from harness.servers import GRPC_JS, TOOLS, install_from_npm
+from harness.service_manager import ServiceManager
 
-from .test_grpc_servers import NPM
-from .test_health import serve
-from .test_restart import load
+from .support.load import load
+from .support.web_server import serve
 
 SERVICES = ["pay.Cards", "pay.Refunds"]
 NODE_SERVER = """
@@ -149,7 +147,7 @@ def test_a_server_that_is_too_busy_to_describe_itself_serves_and_is_asked_again(
 
 
 def test_node_js_gets_its_schema_although_it_declares_no_imports(pair):
-    install_from_npm(TOOLS / "npm", NPM)
+    install_from_npm(TOOLS / "npm", GRPC_JS)
     Path("orders.proto").write_text(ORDERS)
     Path("money.proto").write_text('syntax = "proto3"; package common; message Money { int32 cents = 1; }')
     address = f"127.0.0.1:{free_ports(1)[0]}"

@@ -32,9 +32,10 @@ import pytest
 import yaml
 from google.protobuf import json_format
 
-import released
-from nodes import ROOT, Cluster, Node, Process, free_ports, wait_for
-from servers import install_from_conda
+from harness import released
+from harness.nodes import Cluster, Node
+from harness.process import ROOT, Process, free_ports, run, wait_for
+from harness.servers import install_from_conda
 
 PROTO = """
 syntax = "proto3";
@@ -188,7 +189,7 @@ def start(cluster: Cluster, folder: Path, config: str, *settings: str) -> tuple[
 
 def as_admin(folder: Path, address: str, *arguments: str) -> str:
     identity = ["--ca=certs/ca_cert.pem", "--cert=certs/admin_cert.pem", "--key=certs/admin_key.pem"]
-    return released.run("p2pctl", "--endpoint", address, *identity, *arguments, cwd=folder)
+    return run("p2pctl", "--endpoint", address, *identity, *arguments, cwd=folder)
 
 
 @pytest.mark.parametrize("script_first", [True, False])
@@ -204,13 +205,13 @@ def test_the_first_steps_form_a_cluster_in_either_order(cluster, generate, scrip
         "ssl_cert_file: coordinator_cert.pem\nssl_key_file: coordinator_key.pem\n"
     )
     if script_first:
-        released.run(*generate.split(), cwd=folder)
+        run(*generate.split(), cwd=folder)
     _, seed = start(cluster, folder, "coordinator.yaml")
     if not script_first:
-        released.run(*generate.split(), cwd=folder)
+        run(*generate.split(), cwd=folder)
     _, worker = start(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
     nodes = ["p2pctl", "--context=p2p-core", f"--endpoint={worker}", "cluster", "nodes"]
-    wait_for(lambda: "coordinator-1" in released.run(*nodes), "one cluster", pause=0.2)
+    wait_for(lambda: "coordinator-1" in run(*nodes), "one cluster", pause=0.2)
     assert len(list(folder.rglob("ca_key.pem"))) == 1
 
 
@@ -219,9 +220,9 @@ def test_generate_replaces_only_its_own_copy_of_the_worker(cluster):
     folder.mkdir()
     generate = ["p2pctl", "certs", "generate"]
     key = folder / "certs/worker_key.pem"
-    released.run(*generate, "--out=.", cwd=folder)
+    run(*generate, "--out=.", cwd=folder)
     for _ in range(2):
-        released.run(*generate, "--force", cwd=folder)
+        run(*generate, "--force", cwd=folder)
         assert key.read_text() == (folder / key.name).read_text()
         assert key.stat().st_mode & 0o777 == 0o600
     other = subprocess.run([*generate, "--out=.", "--force", "--cluster-id=other"], cwd=folder, capture_output=True)
@@ -241,7 +242,7 @@ def test_an_intermediate_of_openssl_enrols_renews_and_signs_tokens(cluster):
     issuer = (
         f"{new} /DC=com/DC=example/CN=P2P -keyout certs/ca_key.pem -out certs/ca_cert.pem -CA root.pem -CAkey root.key"
     )
-    released.run("sh", "-c", f"({root} && {issuer} && p2pctl certs generate --days 7) 2>&1", cwd=folder)
+    run("sh", "-c", f"({root} && {issuer} && p2pctl certs generate --days 7) 2>&1", cwd=folder)
     _, seed = start(cluster, folder, f"{ROOT}/config/coordinator.yaml", "enrolled_certificate_ttl=10s")
     (folder / "token").write_text(as_admin(folder, seed, "cluster", "join-token", "create"))
     (folder / "new.yaml").write_text("node_id: new\njoin_token_file: token\nssl_cert_file: new/cert.pem\n")
@@ -261,7 +262,7 @@ def test_an_intermediate_of_openssl_enrols_renews_and_signs_tokens(cluster):
             "-H",
             f"authorization: Bearer {token}",
         ]
-        nodes = json.loads(released.run(*curl, f"https://{address}/cluster/nodes", cwd=folder))
+        nodes = json.loads(run(*curl, f"https://{address}/cluster/nodes", cwd=folder))
         assert len(nodes["items"]) == 2, "members"
 
 
@@ -285,8 +286,8 @@ def test_openssl_and_curl_negotiate_only_sound_tls(node):
     admin = ["--cert", cluster.certificate("admin"), "--key", cluster.key("admin")]
     for version in "1.1", "2":
         command = [*curl, f"--http{version}", f"https://{node.address}/cluster/nodes"]
-        assert released.run(*command) == f"401 {version}", "curl without a certificate"
-        assert released.run(*command, *admin) == f"200 {version}", "curl as the admin"
+        assert run(*command) == f"401 {version}", "curl without a certificate"
+        assert run(*command, *admin) == f"200 {version}", "curl as the admin"
 
 
 def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
@@ -294,8 +295,8 @@ def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
     cluster = node.cluster
     tls = ["-cacert", cluster.certificate("ca"), "-cert", cluster.certificate("admin"), "-key", cluster.key("admin")]
     for target in [*tls, node.address], ["-plaintext", f"unix://{cluster.directory}/entry.sock"]:
-        assert "mirror.Mirror" in released.run("grpcurl", *target, "list").split(), f"list at {target[-1]}"
-        response = released.run("grpcurl", "-d", '{"text": "tea"}', *target, "mirror.Mirror/Echo")
+        assert "mirror.Mirror" in run("grpcurl", *target, "list").split(), f"list at {target[-1]}"
+        response = run("grpcurl", "-d", '{"text": "tea"}', *target, "mirror.Mirror/Echo")
         assert json.loads(response) == {"text": "tea"}, f"a call at {target[-1]}"
 
 

@@ -11,10 +11,8 @@ from pathlib import Path
 
 import pytest
 
-import servers
-from expectations import has_printed
-from nodes import ROOT, is_free, wait_for
-from released import run
+from harness import servers
+from harness.process import ROOT, has_printed, is_free, run, wait_for
 
 
 @pytest.fixture(autouse=True)

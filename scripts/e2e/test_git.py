@@ -3,9 +3,8 @@
 import os
 from pathlib import Path
 
-import released
-import servers
-from nodes import free_ports
+from harness import servers
+from harness.process import free_ports, run
 
 SITE = """SetEnv GIT_PROJECT_ROOT "%s"
 SetEnv GIT_HTTP_EXPORT_ALL 1
@@ -14,7 +13,7 @@ ScriptAlias / "%s/git-http-backend/"
 
 
 def git(*arguments):
-    return released.run("git", "-c", "user.name=test", "-c", "user.email=test@shop.example", *arguments)
+    return run("git", "-c", "user.name=test", "-c", "user.email=test@shop.example", *arguments)
 
 
 def test_git_clones_what_it_has_pushed_in_chunks(pair):

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-import released
-import servers
-from nodes import free_ports, wait_for
-from proxy_pairs import listens
+from harness import servers
+from harness.process import free_ports, run, wait_for
+from harness.proxy_pairs import listens
 
 VERSION = "1.33.3"
 PROGRAMS = servers.TOOLS / f"grpc-go-{VERSION}"
@@ -37,7 +36,7 @@ def build(work):
     go = servers.install_grpc_go(work)
     # Few machines list source packages, so apt gets lists of its own, from the same mirror.
     archives = ["apt-get", "indextargets", "--format=deb-src $(REPO_URI) $(RELEASE) main", "Origin: Debian"]
-    (work / "sources.list").write_text(released.run(*archives, "Codename: bookworm").splitlines()[0])
+    (work / "sources.list").write_text(run(*archives, "Codename: bookworm").splitlines()[0])
     (work / "lists").mkdir()
     folders = [
         f"Etc::SourceList={work}/sources.list",
@@ -46,13 +45,13 @@ def build(work):
         f"Cache={work}",
     ]
     apt = ["apt-get", "-q", *(f"-oDir::{it}" for it in folders)]
-    released.run(*apt, "update")
-    released.run(*apt, "source", "--download-only", "golang-google-grpc", cwd=work)
+    run(*apt, "update")
+    run(*apt, "source", "--download-only", "golang-google-grpc", cwd=work)
     (archive,) = work.glob(f"*_{VERSION}.orig.tar.*")
     source = work / "src/google.golang.org/grpc"
     source.mkdir(parents=True)
-    released.run("tar", "-xf", archive, "--strip-components=1", "-C", source)
-    released.run(go, "build", "-o", f"{PROGRAMS}/", "./interop/client", "./interop/server", cwd=source)
+    run("tar", "-xf", archive, "--strip-components=1", "-C", source)
+    run(go, "build", "-o", f"{PROGRAMS}/", "./interop/client", "./interop/server", cwd=source)
 
 
 @pytest.mark.release
@@ -71,6 +70,4 @@ def test_grpc_interop_cases_pass_as_they_do_directly(pair):
     )
     for target in port, pair.listen():
         for case in CASES:
-            released.run(
-                PROGRAMS / "client", "--server_host=127.0.0.1", f"--server_port={target}", f"--test_case={case}"
-            )
+            run(PROGRAMS / "client", "--server_host=127.0.0.1", f"--server_port={target}", f"--test_case={case}")

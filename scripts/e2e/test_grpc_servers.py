@@ -22,16 +22,14 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-import released
-from expectations import has_printed
-from nodes import ROOT, Process, free_ports, wait_for
-from servers import TOOLS, install_etcd, install_from_npm
+from harness import released
+from harness.process import ROOT, Process, free_ports, has_printed, run, wait_for
+from harness.servers import GRPC_JS, TOOLS, install_etcd, install_from_npm
 
 from .support.node_pair import Pair
 
 LIB = Path(ROOT, "scripts/lib")
 SAMPLES = Path(ROOT, "scripts/samples")
-NPM = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
 
 
 def test_a_watch_of_etcd_sees_each_change_once_across_all_restarts(pair):
@@ -50,25 +48,25 @@ def test_a_watch_of_etcd_sees_each_change_once_across_all_restarts(pair):
 
     def start_etcd() -> Process:
         etcd: Process = cluster.run("etcd", ["etcd", f"--data-dir={cluster.directory}/etcd", *urls])
-        released.run(*direct, "get", "ready")
+        run(*direct, "get", "ready")
         return etcd
 
     etcd = start_etcd()
     pair.services("register", "etcdserverpb.*", "--upstream", url)
     pair.awaits("etcdserverpb.*", "serving")
-    assert released.run(*routed, "put", "tea", "green") == "OK", "put"
-    assert released.run(*routed, "get", "tea", "--print-value-only") == "green", "get"
-    lease = released.run(*routed, "lease", "grant", "60").split()[1]
-    assert "keepalived" in released.run(*routed, "lease", "keep-alive", "--once", lease), "lease keep-alive"
-    assert "started" in released.run(*routed, "member", "list"), "member list"
-    released.run(*routed, "snapshot", "save", Path(cluster.directory, "snapshot.db"))
+    assert run(*routed, "put", "tea", "green") == "OK", "put"
+    assert run(*routed, "get", "tea", "--print-value-only") == "green", "get"
+    lease = run(*routed, "lease", "grant", "60").split()[1]
+    assert "keepalived" in run(*routed, "lease", "keep-alive", "--once", lease), "lease keep-alive"
+    assert "started" in run(*routed, "member", "list"), "member list"
+    run(*routed, "snapshot", "save", Path(cluster.directory, "snapshot.db"))
 
     watch = cluster.run("watch", [*routed, "watch", "--rev=1", "tea"])
     values = ["green"]
 
     def is_seen(value: str) -> None:
         # Put directly, so that it may happen while the watch is cut off.
-        released.run(*direct, "put", "tea", value)
+        run(*direct, "put", "tea", value)
         values.append(value)
         wait_for(partial(has_printed, watch, value), f"the watch sees {value}", 60, 0.1)
 
@@ -152,7 +150,7 @@ def test_a_stock_server_works_with_and_without_reflection_and_gzip(pair, name, m
     os.environ["PYTHONPATH"] = pair.cluster.directory
     command = [sys.executable, SAMPLES / "stock_server.py"]
     if name == "grpc-js":
-        install_from_npm(TOOLS / "npm", NPM)
+        install_from_npm(TOOLS / "npm", GRPC_JS)
         command = ["node", SAMPLES / "stock_server.cjs"]
     for features in [], ["gzip"], ["reflection"], ["reflection", "gzip"]:
         port = free_ports(1)[0]

@@ -14,20 +14,10 @@ from urllib.request import urlopen
 import psycopg
 import pytest
 
-import servers
-from nodes import free_ports, wait_for
+from harness import servers
+from harness.process import free_ports, wait_for
 
-
-def serve(stack, kind, handler):
-    server = stack.enter_context(kind(("127.0.0.1", 0), handler))
-    server.socket.listen(128)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    stack.callback(server.shutdown)
-    return server.server_address[1]
-
-
-def stats(pair):
-    return json.loads(pair.entry.get("/health?stats")[1])["stats"]
+from .support.web_server import serve, stats
 
 
 def p2pctl(pair, *arguments):

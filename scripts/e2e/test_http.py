@@ -20,12 +20,10 @@ from typing import ClassVar
 
 import pytest
 
-import http_nodes
-import released
-import servers
-from browser import Browser
-from nodes import ROOT, free_ports, wait_for
-from proxy_pairs import listens
+from harness import http_nodes, servers
+from harness.browser import Browser
+from harness.process import ROOT, free_ports, run, wait_for
+from harness.proxy_pairs import listens
 
 from .support import firefox, page_guard
 
@@ -50,7 +48,7 @@ BROWSER_FLAGS = ["--no-proxy-server", "--host-resolver-rules=MAP *.example 127.0
 
 
 def curl(*arguments: str) -> str:
-    return released.run("curl", "-sS", "--noproxy", "*", "--max-time", "30", *arguments)
+    return run("curl", "-sS", "--noproxy", "*", "--max-time", "30", *arguments)
 
 
 @pytest.mark.parametrize("server", SERVERS)

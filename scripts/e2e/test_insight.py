@@ -15,10 +15,9 @@ from typing import Any
 
 import grpc
 
-import released
-from browser import Browser
-from expectations import has_printed
-from nodes import Cluster, Node, wait_for
+from harness.browser import Browser
+from harness.nodes import Cluster, Node
+from harness.process import has_printed, run, wait_for
 
 SERVICE, BROKEN, SLOW = "shop.Stock", "provider/b", "batch"
 SECRET = "a-secret-of-the-caller"
@@ -61,7 +60,7 @@ def caller(cluster: Cluster, entry: Node, name: str) -> Iterator[None]:
 
 def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[str], None]) -> None:
     def worst(by: str) -> dict[str, str]:
-        rows = json.loads(released.run(*p2pctl, "services", "stats", "--by", by, "-o", "json"))["items"]
+        rows = json.loads(run(*p2pctl, "services", "stats", "--by", by, "-o", "json"))["items"]
         return {row["name"]: f"{row['problem']}: {row['why']}" for row in rows if row["problem"]}
 
     start_caller("web")
@@ -71,7 +70,7 @@ def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[
     wait_for(lambda: worst("caller").get(SLOW, "").startswith("slow"), "stats names the caller", pause=0.5)
     assert list(worst("instance")) == [BROKEN], "the instances with a problem"
     for arguments in ["services", "stats", SERVICE, "--by", "instance"], ["top", "--once"]:
-        text = released.run(*p2pctl, *arguments)
+        text = run(*p2pctl, *arguments)
         print(text, end="\n\n")
         assert BROKEN in text and "failing" in text, arguments[0]
 

@@ -5,9 +5,8 @@ from pathlib import Path
 
 import pytest
 
-import released
-import servers
-from nodes import free_ports
+from harness import servers
+from harness.process import free_ports, run
 
 pytestmark = pytest.mark.release
 
@@ -17,7 +16,7 @@ HERE = Path(__file__).parent
 def java(*arguments):
     # Running a source file takes the compiler.
     servers.install_from_conda("openjdk=17", "javac")
-    return released.run(Path(shutil.which("javac")).resolve().with_name("java"), *arguments).splitlines()
+    return run(Path(shutil.which("javac")).resolve().with_name("java"), *arguments).splitlines()
 
 
 def test_http_client_uploads_and_downloads_as_it_does_directly(pair):

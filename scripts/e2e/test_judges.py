@@ -10,9 +10,9 @@ import leaks
 import payments
 from alarms import Alarm, Alarms, Fault, speed_up
 from company import SECRET, Company
+from harness.process import Trouble
 from ledger import HANG, Ledger, Request, Window
 from levels import CLUSTER, CLUSTER_TOLERANCES, CONNECTIONS, STARTED, TOLERANCES, Levels
-from nodes import Trouble
 
 
 @pytest.fixture(autouse=True)

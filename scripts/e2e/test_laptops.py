@@ -5,7 +5,7 @@ import errno
 import socket
 import subprocess
 
-from nodes import free_ports
+from harness.process import free_ports
 
 ALLOW = 0x7FFF0000
 FAIL_WITH = 0x00050000

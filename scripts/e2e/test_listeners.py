@@ -19,11 +19,10 @@ import grpc
 from websockets.sync.client import connect
 from websockets.sync.server import ServerConnection, serve
 
-import released
-import servers
-from expectations import has_printed
-from nodes import free_ports, program, wait_for
-from proxy_pairs import listens
+from harness import servers
+from harness.nodes import program
+from harness.process import free_ports, has_printed, run, wait_for
+from harness.proxy_pairs import listens
 
 from .support.node_pair import Pair
 
@@ -49,12 +48,12 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
         urls = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}"]
         cluster.run(namespace, ["etcd", f"--data-dir={cluster.directory}/{namespace}", *urls])
         direct = ["etcdctl", f"--endpoints={url}", "--command-timeout=30s", "--dial-timeout=30s"]
-        released.run(*direct, "put", "name", namespace)
+        run(*direct, "put", "name", namespace)
         pair.services("register", "etcdserverpb.*", "--namespace", namespace, "--upstream", url)
         pair.awaits(f"{namespace}.etcdserverpb.*", "serving")
 
     def etcdctl(namespace: str, *arguments: str) -> str:
-        return released.run("etcdctl", f"--endpoints=127.0.0.1:{ports[namespace]}", *arguments)
+        return run("etcdctl", f"--endpoints=127.0.0.1:{ports[namespace]}", *arguments)
 
     for namespace in NAMESPACES * 10:
         assert etcdctl(namespace, "get", "name", "--print-value-only") == namespace, "the etcd that responds"
@@ -72,7 +71,7 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
         found = channel.unary_unary("/staging.etcdserverpb.KV/Range")(b"\x0a\x03tea", timeout=10)
     assert b"green" in found, "a call by the full name, through a node of the latest release"
     as_tcp = pair.offer("db.etcd", int(url.rpartition(":")[2]))
-    assert released.run("etcdctl", f"--endpoints=127.0.0.1:{as_tcp}", "put", "tea", "black") == "OK"
+    assert run("etcdctl", f"--endpoints=127.0.0.1:{as_tcp}", "put", "tea", "black") == "OK"
     assert set(old.states().values()) == {"alive"}
 
 
@@ -82,13 +81,13 @@ def test_postgresql_executes_each_transaction_once(pair, stack):
     url = f"postgresql://shop@127.0.0.1:{listener}/postgres"
 
     def psql(query: str) -> str:
-        return released.run("psql", "-XAtc", query, url)
+        return run("psql", "-XAtc", query, url)
 
-    released.run("pgbench", "--initialize", "--quiet", url)
+    run("pgbench", "--initialize", "--quiet", url)
     assert psql("select count(*) from pgbench_accounts") == "100000", "rows that COPY has sent"
     # With --connect, each transaction has a connection of its own.
     for mode in "--protocol=prepared", "--connect":
-        report = released.run("pgbench", "--no-vacuum", "--client=8", "--transactions=50", mode, url)
+        report = run("pgbench", "--no-vacuum", "--client=8", "--transactions=50", mode, url)
         assert "processed: 400/400" in report, f"pgbench {mode}"
     assert psql("select count(*) from pgbench_history") == "800", "each transaction, once"
     assert psql("copy pgbench_accounts to stdout").count("\n") == 99_999, "rows that COPY has received"
@@ -105,10 +104,10 @@ def test_redis_reaches_a_subscriber_and_sees_it_go(pair):
     subscriber = pair.cluster.run("subscriber", [*client, "subscribe", "news"])
     wait_for(partial(has_printed, subscriber, "subscribe"), "the subscription")
     for message in "first", "second":
-        assert released.run(*client, "publish", "news", message) == "1", "subscribers"
+        assert run(*client, "publish", "news", message) == "1", "subscribers"
         wait_for(partial(has_printed, subscriber, message), f"the {message} message")
     subscriber.stop(signal.SIGKILL)
-    wait_for(lambda: released.run(*client, "publish", "news", "late") == "0", "Redis sees that its subscriber is gone")
+    wait_for(lambda: run(*client, "publish", "news", "late") == "0", "Redis sees that its subscriber is gone")
 
 
 def test_a_download_over_tcp_arrives_whole(pair):
@@ -121,7 +120,7 @@ def test_a_download_over_tcp_arrives_whole(pair):
     )
     wait_for(partial(listens, server, port), "the HTTP server listens")
     listener = pair.offer("web.files", port)
-    assert released.run("curl", "-fsS", f"http://127.0.0.1:{listener}/numbers") == text, "the download"
+    assert run("curl", "-fsS", f"http://127.0.0.1:{listener}/numbers") == text, "the download"
 
 
 def test_a_websocket_over_tcp_echoes_and_closes_cleanly(pair):

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes import Trouble, free_ports, program, wait_for
+from harness.nodes import program
+from harness.process import Trouble, free_ports, wait_for
 
-from .test_watch import await_alive, await_findings, findings
+from .support.findings import await_alive, await_findings, findings
 
 STATE = "var/lib/p2p-node"
 

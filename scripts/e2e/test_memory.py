@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from nodes import PATIENCE, free_ports, wait_for
+from harness.process import PATIENCE, free_ports, wait_for
 
 MIB = 1 << 20
 BUDGET = 64 * MIB

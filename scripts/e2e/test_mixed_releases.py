@@ -3,7 +3,8 @@
 import signal
 import subprocess
 
-from nodes import program, wait_for
+from harness.nodes import program
+from harness.process import wait_for
 
 
 def test_the_latest_release_enforces_and_passes_on_the_entries_of_a_new_coordinator(new_cluster, released_binaries):

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes import PATIENCE, wait_for
+from harness.process import PATIENCE, wait_for
 
-from .test_health import serve
-from .test_watch import await_alive, await_findings, findings, get
+from .support.findings import await_alive, await_findings, findings, get
+from .support.web_server import serve
 
 
 class Web(BaseHTTPRequestHandler):

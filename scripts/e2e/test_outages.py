@@ -13,11 +13,10 @@ from functools import partial
 import pytest
 
 import monitoring
-import namespaces
 from alarms import Alarms
+from harness import namespaces
+from harness.process import ROOT, Trouble, run, wait_for
 from ledger import Ledger
-from nodes import ROOT, Trouble, wait_for
-from released import run
 
 from .support import panels
 

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes import Trouble, wait_for
-from released import run
+from harness.process import Trouble, run, wait_for
 
 from .support.node_pair import Pair
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import yaml
 
-from nodes import ROOT
+from harness.process import ROOT
 
 SCRAPE = 15
 START = 60

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-import servers
-from nodes import wait_for
+from harness import servers
+from harness.process import wait_for
 
-from .test_health import serve
+from .support.web_server import serve
 
 PIPES = {"stdin": subprocess.DEVNULL, "capture_output": True}
 

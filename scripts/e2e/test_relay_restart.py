@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from expectations import has_printed
-from nodes import free_ports, wait_for
+from harness.process import free_ports, has_printed, wait_for
 
-from .test_health import serve
-from .test_resume import ACCESS, TIMEOUT, Site, assert_carries, assert_reset, read, stalled
+from .support.tcp_site import ACCESS, TIMEOUT, Site, assert_carries, assert_reset, read, stalled
+from .support.web_server import serve
 
 RESETS = "p2p_tcp_restart_resets_total"
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import released
-from nodes import ROOT
+from harness import released
+from harness.process import ROOT
 
 # The crates that have examples, by their folder.
 WITH_EXAMPLES = {"node": "p2p-node", "node/client": "p2p-client"}

@@ -8,8 +8,8 @@ import pytest
 import yaml
 from p2p_plan import p2p_plan
 
-import servers
-from nodes import ROOT, wait_for
+from harness import servers
+from harness.process import ROOT, wait_for
 
 CLIENT = f"{sys.executable} {ROOT}/scripts/samples/replica_client.py"
 GROUPS = {"db": ["db-1", "db-2", "db-3"], "web": ["web-1"], "all": ["web-1", "db-1", "db-2", "db-3"]}

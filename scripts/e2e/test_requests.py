@@ -12,9 +12,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from nodes import PATIENCE, free_ports, wait_for
+from harness.process import PATIENCE, free_ports, wait_for
 
-from .test_health import serve
+from .support.web_server import serve
 
 REQUESTS = 100
 BODY = b"x" * 8000

@@ -7,7 +7,7 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from functools import partial
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from expectations import has_printed
-from nodes import free_ports, wait_for
-from service_manager import ServiceManager
+from harness.process import free_ports, has_printed, wait_for
+from harness.service_manager import ServiceManager
+
+from .support.load import load
 
 # Less than shutdown_grace, so a request that waits for a long poll fails.
 TIMEOUT = 9
@@ -120,31 +121,6 @@ class Shop:
         response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60, verb)
         assert self.polled.wait(30)
         return response
-
-
-@contextmanager
-def load(requests, pause=0.05):
-    """Repeats each request from before the block until after it. All must succeed."""
-    done = threading.Event()
-
-    def repeat(request):
-        is_last = False
-        while not is_last:
-            is_last = done.is_set()
-            assert request() == (200, b"")
-            time.sleep(pause)
-
-    with ThreadPoolExecutor(len(requests)) as pool:
-        clients = []
-        for request in requests:
-            clients.append(pool.submit(repeat, request))
-            time.sleep(0.15)
-        try:
-            yield
-        finally:
-            done.set()
-    for client in clients:
-        client.result()
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])

@@ -2,19 +2,15 @@
 
 
 def test_the_tutorial_works_as_it_is_written(script, binaries):
-    script("check_docs.sh", "--binaries", binaries, "--tutorial-only")
+    script("checks/check_docs.sh", "--binaries", binaries, "--tutorial-only")
 
 
 def test_generated_scenarios_have_parity_with_a_direct_connection(script, binaries):
-    script("parity.py", "--binaries", binaries)
+    script("parity/parity.py", "--binaries", binaries)
 
 
 def test_calls_avoid_silent_links_frozen_hosts_and_hung_services(script, binaries):
-    script("chaos.py", "table", "--binaries", binaries)
-
-
-def test_hosts_behind_nat_are_reached_through_relays(script, binaries, released_binaries):
-    script("check_nat.py", "--binaries", binaries, "--released", released_binaries)
+    script("chaos/chaos.py", "table", "--binaries", binaries)
 
 
 def test_the_rehearsal_of_a_year_has_no_violation(script, binaries):

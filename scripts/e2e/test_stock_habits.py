@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from nodes import free_ports, wait_for
-from service_manager import ServiceManager
+from harness.process import free_ports, wait_for
+from harness.service_manager import ServiceManager
 
 CHANNELS = 140
 OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]

@@ -16,11 +16,13 @@ from urllib.request import urlopen
 import grpc
 import pytest
 
-from nodes import free_ports, wait_for
+from harness.process import free_ports, wait_for
 
 FLAGS = {"view": "--view", "deploy": "--deploy shop-api", "policy": "--policy"}
 LINES = Path(__file__).with_name("rights.txt").read_text().splitlines()[1:]
 TABLE = {method: set(rights) for method, *rights in map(str.split, LINES)}
+# The field `state` of SetServiceStateRequest.
+DRAINING, DISABLED = b"\x10\x02", b"\x10\x03"
 REGISTRY = "p2p.v1.RegistryService"
 
 
@@ -98,7 +100,7 @@ def test_a_right_includes_exactly_its_methods(team, right):
     guarded = {method for method, rights in TABLE.items() if "any" not in rights}
     granted = {method for method, rights in TABLE.items() if right in rights}
     issuer = team.issue(f"{FLAGS[right]} --may-issue ci-*")
-    delegated = team.expect(0, issuer, f"token issue --subject ci-1 {FLAGS[right]}").split()[0]
+    delegated = team.expect(0, issuer, f"token issue --ttl 1h --subject ci-1 {FLAGS[right]}").split()[0]
     for token in team.issue(FLAGS[right]), delegated:
         assert {it for it in guarded if team.admits(token, it)} == granted
         generic = granted if right == "view" else set()
@@ -109,7 +111,7 @@ def test_a_right_includes_exactly_its_methods(team, right):
     for method in TABLE.keys() - {"p2p.v1.AuthService/IssueToken"}:
         assert not team.admits(issuer, "p2p.v1.AuthService/IssueToken", field(1, "ci-1") + field(2, method)), method
     for other in {*FLAGS.values(), "--deploy billing"} - {FLAGS[right]}:
-        team.expect(4, issuer, f"token issue --subject ci-1 {other}")
+        team.expect(4, issuer, f"token issue --ttl 1h --subject ci-1 {other}")
 
 
 def test_no_other_scope_gains_a_right(team):
@@ -118,8 +120,9 @@ def test_no_other_scope_gains_a_right(team):
     for method in "PolicyService/ApplyPolicy", "RegistryService/SetServiceState", "SystemService/Examine":
         assert not team.admits(token, f"p2p.v1.{method}")
     for flag in FLAGS.values():
-        team.expect(4, token, f"token issue --subject x {flag}")
-    escaped = team.expect(0, token, "token issue --subject x --scope _hyphenated.p2p.deploy.shop_hapi").split()[0]
+        team.expect(4, token, f"token issue --ttl 1h --subject x {flag}")
+    disguised = "_hyphenated.p2p.deploy.shop_hapi"
+    escaped = team.expect(0, token, f"token issue --ttl 1h --subject x --scope {disguised}").split()[0]
     team.expect(4, escaped, "services drain shop-api --node w1")
     mixture = field(1, "x") + field(2, "p2p.policy/*") + field(2, "*")
     assert team.status(token, "p2p.v1.AuthService/IssueToken", mixture) == grpc.StatusCode.INVALID_ARGUMENT
@@ -133,6 +136,8 @@ def test_a_deployer_changes_only_its_service(team):
         assert "--deploy billing" in team.expect(4, token, f"services drain billing {node}", at)
         team.expect(4, token, f"services disable shop-api --yes {node}", at)
     assert not team.admits(token, f"{REGISTRY}/EndStreams", field(1, "billing"))
+    for state, is_allowed in (DRAINING, True), (DISABLED, False):
+        assert team.admits(token, f"{REGISTRY}/SetServiceState", field(1, "shop-api") + state) == is_allowed
     assert "--node w1" in team.expect(3, token, "services drain shop-api")
     [issued] = audited("c1", "IssueToken")
     assert issued["made"].startswith(f"token {audited('c1', 'ControlService')[0]['token_id']}, expires 2")
@@ -180,6 +185,7 @@ def test_the_last_release_refuses_the_acts(new_cluster, released_binaries):
     assert "too old" in team.expect(4, deployer, "services drain shop-api", team.socket)
     assert "too old" in team.expect(4, viewer, "cluster nodes", team.w1.address)
     assert "too old for --view: w1" in team.expect(6, viewer, "doctor")
+    assert "too old for --view" in team.expect(0, viewer, "top --once -o json")
     team.expect(0, deployer, "services drain shop-api --node w1")
     team.expect(0, deployer, "services enable shop-api --node w1 --wait 30s")
 

@@ -29,12 +29,12 @@ from typing import Any
 
 import grpc
 
-import released
-from expectations import expect
-from nodes import PATIENCE, ROOT, Cluster, Node, Trouble, free_ports, wait_for
-from service_manager import ServiceManager
+from harness import released
+from harness.nodes import Cluster, Node
+from harness.process import PATIENCE, ROOT, Trouble, expect, free_ports, wait_for
+from harness.service_manager import ServiceManager
 
-from .test_resume import assert_carries
+from .support.tcp_site import assert_carries
 
 LIB = Path(ROOT, "scripts/lib")
 ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]

@@ -8,36 +8,16 @@ import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from http.client import HTTPConnection
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 
-from browser import Browser
-from nodes import PATIENCE, free_ports, wait_for
+from harness.browser import Browser
+from harness.process import PATIENCE, free_ports, wait_for
 
-from .test_health import serve
+from .support.findings import await_alive, findings, get
+from .support.web_server import serve
 
 SCRAPES = ["/prometheus/targets", "/metrics", "/metrics?node=c", "/metrics?node=nat"]
-
-
-def get(port, path, timeout=PATIENCE, **headers):
-    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as client:
-        client.request("GET", path, headers=headers)
-        return client.getresponse().status
-
-
-def findings(node):
-    return {(it["check"], it["subject"]) for it in json.loads(node.get("/health?stats")[1])["stats"]["findings"]}
-
-
-def await_findings(node, *wanted):
-    wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * PATIENCE, pause=1)
-
-
-def await_alive(nodes):
-    for node in nodes:
-        wait_for(node.ready, f"{node.name} is ready", pause=0.2)
-    wait_for(lambda: all(list(it.states().values()).count("alive") == len(nodes) for it in nodes), "all meet")
 
 
 def test_metrics_users_may_scrape_and_do_nothing_else(new_cluster):

@@ -15,12 +15,10 @@ from typing import Any
 
 import pytest
 
-import released
-from browser import Browser
-from expectations import has_printed
-from nodes import ROOT, free_ports, wait_for
-from released import run
-from servers import install_from_npm
+from harness import released
+from harness.browser import Browser
+from harness.process import ROOT, free_ports, has_printed, run, wait_for
+from harness.servers import install_from_npm
 
 LIB = Path(ROOT, "scripts/lib")
 SAMPLES = Path(ROOT, "scripts/samples")

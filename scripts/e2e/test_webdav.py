@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-import released
-import servers
-from nodes import free_ports
+from harness import servers
+from harness.process import free_ports, run
 
 SITE = """DocumentRoot files
 DavLockDB locks
@@ -27,7 +26,7 @@ def test_litmus_judges_a_webdav_server_as_it_does_directly(pair):
     servers.start_apache(pair.cluster, port, ["dav", "dav_fs"], SITE)
 
     def warnings(target):
-        report = released.run(usr / "bin/litmus", "--keep-going", f"http://127.0.0.1:{target}/")
+        report = run(usr / "bin/litmus", "--keep-going", f"http://127.0.0.1:{target}/")
         assert sum(map(int, re.findall(r"(\d+) passed, 0 failed", report))) == 104, report
         return dict(re.findall(r"(\w+)\.* WARNING: (.*)", report))
 

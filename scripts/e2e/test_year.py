@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from expectations import expect
-from nodes import Cluster, Node, Trouble, free_ports, program, wait_for
+from harness.nodes import Cluster, Node, program
+from harness.process import Trouble, expect, free_ports, wait_for
 
 from .support.clocks import DAY, Clocks, is_replaced
 

@@ -10,9 +10,9 @@ from pages import anchor, special, steps
 
 # The calls that run each kind of block.
 CALLS = {
-    None: (["scripts/check_docs.sh"], "follow"),
-    "clone": (["scripts/check_docs.sh"], "--only clone"),
-    "host": (["scripts/check_hosts.sh", "scripts/check_containers.sh"], "follow"),
+    None: (["scripts/checks/check_docs.sh"], "follow"),
+    "clone": (["scripts/checks/check_docs.sh"], "--only clone"),
+    "host": (["scripts/checks/check_hosts.sh", "scripts/checks/check_containers.sh"], "follow"),
 }
 
 

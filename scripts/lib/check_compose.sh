@@ -1,5 +1,5 @@
 #!/bin/sh
-# check_compose.sh TARGET PROMETHEUS: runs deploy/compose.yaml, without Grafana, on a host of scripts/check_containers.sh. Compose
+# check_compose.sh TARGET PROMETHEUS: runs deploy/compose.yaml, without Grafana, on a host of scripts/checks/check_containers.sh. Compose
 # builds the image, starts a coordinator, two workers and Prometheus, stops them, removes them, and starts them again.
 set -eu
 cd "$(dirname "$0")/../.."

@@ -1,5 +1,5 @@
 """Makes a Go module proxy of the libraries in Debian's golang-*-dev packages, so that commands with Go modules work without a
-network. Each module has one version, v1.0.0. For scripts/check_docs.sh.
+network. Each module has one version, v1.0.0. For scripts/checks/check_docs.sh.
 
 Usage: go_proxy.py DIRECTORY, then GOPROXY=file://DIRECTORY GOSUMDB=off go ..."""
 

@@ -4,28 +4,9 @@
 
 debian=$(sed -n 's/^FROM \(debian:.*\)/\1/p' deploy/Dockerfile)
 
-# debian_tree FOLDER SUITE PACKAGE...: installs Debian with these packages, unless the folder exists. It needs a network.
-debian_tree() {
-    tree=$1 suite=$2
-    shift 2
-    [ ! -e "$tree" ] || return 0
-    echo "==> Debian in $tree"
-    rm -rf "$tree.part"
-    # apt installs the packages, because debootstrap resolves no virtual ones.
-    # shellcheck disable=SC2016  # for the inner shell
-    {
-        debootstrap --variant=minbase "$suite" "$tree.part" &&
-            printf '#!/bin/sh\nexit 101\n' | install /dev/stdin "$tree.part/usr/sbin/policy-rc.d" &&
-            DEBIAN_FRONTEND=noninteractive unshare --mount --pid --fork --root="$tree.part" --mount-proc \
-                sh -ec 'apt-get update; apt-get install --yes --no-install-recommends "$@"' sh "$@"
-    } >"$tree.log" 2>&1 || { tail -n 20 "$tree.log" >&2; exit 1; }
-    rm -rf "$tree.part"/var/cache/apt/* "$tree.part"/var/lib/apt/lists/* "$tree.part/usr/sbin/policy-rc.d"
-    mv "$tree.part" "$tree"
-}
-
 # prepare_images: downloads what `images` needs, and sets $prometheus.
 prepare_images() {
-    debian_tree "$target/containers/slim" "$(echo "$debian" | sed 's/^debian:\(.*\)-slim$/\1/')" ca-certificates
+    scripts/lib/debian.sh "$target/containers/slim" "$(echo "$debian" | sed 's/^debian:\(.*\)-slim$/\1/')" ca-certificates
     # shellcheck source=scripts/lib/programs.sh
     . scripts/lib/programs.sh
     prometheus=$(prometheus_program prometheus "$target/containers")

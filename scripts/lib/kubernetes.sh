@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Sourced by scripts/check_kubernetes.sh, in namespaces of its own: a Kubernetes cluster of one host, without a network. Pods
+# Sourced by scripts/checks/check_kubernetes.sh, in namespaces of its own: a Kubernetes cluster of one host, without a network. Pods
 # are at 10.79.2.0/24, the host at 10.79.2.1. Who is on that network may do anything.
 
 # start_kubernetes DIRECTORY IMAGE: starts it with all files and logs in DIRECTORY, and with an image of Docker's, waits until

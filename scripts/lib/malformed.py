@@ -1,4 +1,4 @@
-"""Malformed HTTP for scripts/fuzz_http.py: hand-made cases, and mutations of valid requests.
+"""Malformed HTTP for scripts/checks/fuzz_http.py: hand-made cases, and mutations of valid requests.
 
 Usage: malformed.py http1|http2 HOST:PORT CA SEED MUTATIONS. The first line of output summarizes the responses; each further line
 is something wrong. Silently closing the connection is a valid response to bytes that are not a request.

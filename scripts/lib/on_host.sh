@@ -1,5 +1,5 @@
 #!/bin/sh
-# on_host.sh DIRECTORY HOST COMMAND...: runs a command as root on a host that scripts/check_hosts.sh has booted, with its files in
+# on_host.sh DIRECTORY HOST COMMAND...: runs a command as root on a host that scripts/checks/check_hosts.sh has booted, with its files in
 # DIRECTORY.
 set -eu
 machine=$(cat "$1/$2.pid")

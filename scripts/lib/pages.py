@@ -1,6 +1,6 @@
 """The commands on pages of documentation. The info string of a block says when it runs:
 
-    ```sh                 scripts/check_docs.sh runs it in a shell that all these blocks share; it must exit with 0
+    ```sh                 scripts/checks/check_docs.sh runs it in a shell that all these blocks share; it must exit with 0
     ```sh exit=69         the same, but it must exit with this code
     ```sh background      runs in a separate shell until the end of the page; the next ```text must appear within 30 s
     ```sh clone           check_docs.sh --clone runs it in a new clone, before everything else

@@ -237,7 +237,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--folder", default=".", help="where to work")
     parser.add_argument("--only", choices=["clone"], help="run only blocks of this kind")
-    parser.add_argument("--hosts", metavar="DIRECTORY", help="run only blocks for the hosts whose files scripts/check_hosts.sh has there")
+    parser.add_argument("--hosts", metavar="DIRECTORY", help="run only blocks for the hosts whose files scripts/checks/check_hosts.sh has there")
     parser.add_argument("--with-files", action="store_true", help="copy config/ and proto/ into the folder, as in a clone")
     parser.add_argument("pages", nargs="+", metavar="PAGE")
     arguments = parser.parse_args()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from nodes import Trouble
+from harness.process import Trouble
 from parity_call import Plan, wait_until_backed_up
 from parity_outcome import Bystander
 from parity_scenarios import KIB, MIB, flood

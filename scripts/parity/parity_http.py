@@ -9,9 +9,9 @@ from http.client import IncompleteRead
 from pathlib import Path
 from random import Random
 
-import http_nodes
-from expectations import expect
-from nodes import Cluster, free_ports
+from harness import http_nodes
+from harness.nodes import Cluster
+from harness.process import expect, free_ports
 from parity_http_exchange import Exchange, Handler
 from parity_http_scenarios import Framing, Plan, Theme, generate
 from parity_link import spawn

@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 
 import grpc
 
-from nodes import Trouble, wait_for
+from harness.process import Trouble, wait_for
 from parity_call import Call, Metadata, Plan, wait_until_backed_up
 from parity_link import spawn
 from parity_scenarios import Scenario

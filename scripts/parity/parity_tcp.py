@@ -8,7 +8,8 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from nodes import Cluster, free_ports, wait_for
+from harness.nodes import Cluster
+from harness.process import free_ports, wait_for
 from parity_tcp_scenarios import LONG_PAUSE, OUTAGE, TIMEOUT, End, Scenario, transfer
 
 # Each seed takes four sockets, and 1,024 open files are a common limit.

@@ -14,7 +14,8 @@ from typing import Any
 
 import grpc
 
-from nodes import Cluster, Node, free_ports, wait_for
+from harness.nodes import Cluster, Node
+from harness.process import free_ports, wait_for
 from parity_call import Call, Metadata, Plan, handlers
 from parity_link import Link
 

@@ -11,9 +11,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPException
 
-from host import Host
+from harness.host import Host
+from harness.process import Trouble, wait_for
 from ledger import Ledger
-from nodes import Trouble, wait_for
 
 INTERVAL = 2
 # The time in which a fault must be named, and in which a finding or alert without a fault must clear.

@@ -18,12 +18,13 @@ from pathlib import Path
 
 import monitoring
 from alarms import Alarms
-from host import Host
+from harness.host import Host
+from harness.process import Trouble
 from ledger import Ledger, Request, Window
-from nodes import Trouble
 
 CERTIFICATE_TTL = 60
 TOKEN_TTL = 20
+HERE = Path(__file__).resolve().parent
 LIFETIMES = {
     "enrolled_certificate_ttl": f"{CERTIFICATE_TTL}s",
     "token_signer_ttl": f"{3 * TOKEN_TTL}s",

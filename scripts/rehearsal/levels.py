@@ -12,8 +12,8 @@ from contextlib import suppress
 from http.client import HTTPException
 
 from company import CALL_THREADS_MAX, LARGE_HOSTS, Company
-from host import Host
-from nodes import Trouble
+from harness.host import Host
+from harness.process import Trouble
 
 INTERVAL = 10
 # How far the lowest of the last samples may exceed the usual one of the second quarter. A leak of one file or task

@@ -4,8 +4,8 @@ import shutil
 from pathlib import Path
 
 from alarms import speed_up
-from host import Host
-from nodes import ROOT
+from harness.host import Host
+from harness.process import ROOT
 
 
 def start_prometheus(host: Host, file: str, replacements: dict[str, str]) -> None:

@@ -12,6 +12,7 @@ from random import Random
 from company import (
     BRIEF,
     CERTIFICATE_TTL,
+    HERE,
     NEED_DATABASE,
     OFFICE,
     SCOPES,
@@ -20,10 +21,9 @@ from company import (
     TOKEN_TTL,
     Company,
 )
-from expectations import expect
-from host import HERE, Host
+from harness.host import Host
+from harness.process import expect, wait_for
 from ledger import STREAMS, Request, Window
-from nodes import wait_for
 
 # tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2

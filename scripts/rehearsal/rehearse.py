@@ -20,17 +20,15 @@ import time
 from pathlib import Path
 from random import Random
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 import leaks
-import namespaces
 import payments
-import released
-import servers
-from company import Company
-from host import HERE, prepare_hosts
+from company import HERE, Company
+from harness import namespaces, released, servers
+from harness.host import prepare_hosts
+from harness.nodes import binaries
+from harness.process import Trouble, main_with
 from ledger import Ledger
 from levels import Levels
-from nodes import Trouble, binaries, main_with
 from operations import OPERATIONS
 
 LINES_SHOWN = 30

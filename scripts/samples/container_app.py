@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The program in the containers of scripts/check_containers.sh.
+"""The program in the containers of scripts/checks/check_containers.sh.
 
 serve       an HTTP and a gRPC server, which respond with their caller, or at /name with their host's name
 reach HOST  prints each project whose services it reaches at the listeners of HOST, with their protocols

@@ -1,6 +1,6 @@
 //! kill -9 at any moment, under load: everything acknowledged is there after the restart, and every file is readable.
 //!
-//! A short version of scripts/crash_loop.py.
+//! A short version of scripts/checks/crash_loop.py.
 
 use crate::support::{Binary, Certificates, Client, TestNode, sample};
 use p2p_proto::v1::{

@@ -1,5 +1,5 @@
 //! A cluster is cut in two, serves in both halves, and heals. Its nodes are real processes in network namespaces, whose
-//! links `scripts/halves.sh` cuts and restores. Where a user may not create namespaces, the test is skipped.
+//! links `scripts/lib/halves.sh` cuts and restores. Where a user may not create namespaces, the test is skipped.
 
 #![expect(clippy::print_stdout, reason = "the times are figures for the reader of the run")]
 
@@ -41,7 +41,7 @@ fn a_cluster_cut_in_two_serves_in_both_halves_and_heals() {
 }
 
 fn halves() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../scripts/halves.sh")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../scripts/lib/halves.sh")
 }
 
 fn halves_do(arguments: &[&str]) {

@@ -1,4 +1,4 @@
-//! The service of the benchmarks and of scripts/train.py. It returns the messages of any gRPC call, directly on h2, so that it
+//! The service of the benchmarks and of scripts/bench/train.py. It returns the messages of any gRPC call, directly on h2, so that it
 //! leaves the machine to what is measured. A method named `Watch` then stays open, and prints a line.
 
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! The client of scripts/train.py. It sends one request many times, in any protocol of a node, and fails unless each succeeds.
+//! The client of scripts/bench/train.py. It sends one request many times, in any protocol of a node, and fails unless each succeeds.
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;

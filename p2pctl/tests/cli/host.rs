@@ -1,4 +1,4 @@
-//! `p2pctl init`, `join` and `leave` on hosts that are directories, with real nodes. `scripts/check_hosts.sh` does the same
+//! `p2pctl init`, `join` and `leave` on hosts that are directories, with real nodes. `scripts/checks/check_hosts.sh` does the same
 //! on hosts with systemd.
 
 use crate::support::{

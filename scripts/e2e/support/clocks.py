@@ -11,7 +11,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from nodes import Cluster, Node, Trouble, free_ports, wait_for
+from harness.nodes import Cluster, Node
+from harness.process import Trouble, free_ports, wait_for
 
 SETTINGS = {
     "rate_limit_enabled": False,

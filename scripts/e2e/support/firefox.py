@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from nodes import Trouble
+from harness.process import Trouble
 
 PREFERENCES = {
     "app.normandy.enabled": False,

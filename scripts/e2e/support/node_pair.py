@@ -6,7 +6,8 @@ import os
 import signal
 from pathlib import Path
 
-from nodes import Cluster, Node, free_ports, wait_for
+from harness.nodes import Cluster, Node
+from harness.process import free_ports, wait_for
 
 
 class Pair:

@@ -1,4 +1,5 @@
 // The script of page_guard.py's pages. Sends each kind of request to `url`, and returns what it could read.
+/* exported sendAll */
 async function sendAll(url) {
   const add = (tag, fields) => document.body.appendChild(Object.assign(document.createElement(tag), fields));
   const ended = (it) => new Promise((done) => (it.onload = it.onopen = it.onerror = done));

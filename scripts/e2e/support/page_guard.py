@@ -16,9 +16,8 @@ from threading import Thread
 from urllib.parse import parse_qsl, urlsplit
 from uuid import uuid4
 
-from expectations import expect
-from http_nodes import Entries
-from nodes import Trouble, free_ports
+from harness.http_nodes import Entries
+from harness.process import Trouble, expect, free_ports
 
 SERVICE = "pages-api"
 SCRIPT = Path(__file__).with_suffix(".js").read_text()

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from urllib.parse import urlencode
 
-from host import Host
-from nodes import ROOT
+from harness.host import Host
+from harness.process import ROOT
 
 RATE_SECONDS = 20
 VARIABLES = {"$cluster": "shop", "$node": ".*", "$__rate_interval": f"{RATE_SECONDS}s", "$__range": "1h"}

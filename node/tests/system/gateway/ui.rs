@@ -1,4 +1,4 @@
-//! `/ui` and the endpoints that it uses, as browsers see them. `scripts/check_ui.py` tests the page itself.
+//! `/ui` and the endpoints that it uses, as browsers see them. `scripts/checks/check_ui.py` tests the page itself.
 
 use super::{Setup, assert_problem, content_type, get, json_of, start};
 use crate::support::{Binary, Certificates, Client, Cluster, TestNode};

@@ -1,4 +1,4 @@
-//! Streams that wait for window still end when they should. `scripts/parity.py` compares more cases with a direct connection.
+//! Streams that wait for window still end when they should. `scripts/parity/parity.py` compares more cases with a direct connection.
 
 use super::{
     calls::{HELLO, two_nodes_with},

@@ -1,4 +1,4 @@
-//! Failures that close no connection. These tests show that calls survive; `scripts/chaos.py` measures how fast.
+//! Failures that close no connection. These tests show that calls survive; `scripts/chaos/chaos.py` measures how fast.
 
 use super::{
     calls::{HELLO, service, two_nodes, two_nodes_with, worker},

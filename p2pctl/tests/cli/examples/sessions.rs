@@ -1,12 +1,12 @@
 //! Sessions of a user at a terminal, with the examples that ask something or run until Ctrl-C, set up hosts, or name addresses
-//! and paths of a host. `scripts/hosts.sh` simulates the hosts.
+//! and paths of a host. `scripts/lib/hosts.sh` simulates the hosts.
 
 use super::script;
 use crate::support::{screen::Screen, text};
 use p2p_testkit::{assert_passed, is_rerun, rerun, skip};
 use std::{env, path::Path, process::Command};
 
-/// The exit code of `scripts/hosts.sh` where hosts cannot be simulated.
+/// The exit code of `scripts/lib/hosts.sh` where hosts cannot be simulated.
 const IMPOSSIBLE: i32 = 77;
 
 /// What to type while a command runs, each after a text on the screen.
@@ -168,7 +168,7 @@ pub(crate) fn on_hosts(session: impl FnOnce()) {
     if is_rerun() {
         return session();
     }
-    let hosts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/hosts.sh");
+    let hosts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/lib/hosts.sh");
     let mut command = Command::new(hosts);
     command.arg(env!("CARGO_BIN_EXE_p2pctl"));
     // Variables of the user who runs the tests must not configure p2pctl.
@@ -198,7 +198,7 @@ fn the_readme_sets_up_hosts_with_ipv4_with_ipv6_only_and_without_systemd() {
     for (kind, address) in
         [("ipv4", "10.0.0.8:8001"), ("ipv6", "[fd00::8]:8001"), ("without-systemd", "10.0.0.8:8001")]
     {
-        let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/hosts.sh"));
+        let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/lib/hosts.sh"));
         command.args([
             env!("CARGO_BIN_EXE_p2pctl"),
             "/bin/sh",

@@ -1,0 +1,114 @@
+#!/bin/sh
+# Follows the tutorial and the guides like a reader, block by block in a separate folder, and compares the output with the page
+# (scripts/lib/run_docs.py). Also checks that every link between pages leads to an existing file and heading, that a script runs
+# each block of commands on the pages, and that every command `p2pctl ...` on any page exists, with its flags. Exits with 1 at the
+# first difference.
+#
+# Needs cargo, bash, curl, python3 with venv, and a network: guides install grpcio into a virtual environment, and one
+# builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are
+# missing, or fail if the variable CI is set.
+# grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed.
+#
+# Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Debian's Go and its
+# gRPC, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
+# --links-only, --tutorial-only (with the two nodes by hand, and team.md)
+set -eu
+cd "$(dirname "$0")/../.."
+
+clone=
+install=
+bin=
+links_only=
+tutorial_only=
+while [ $# -gt 0 ]; do
+    case $1 in
+        --clone) clone=yes ;;
+        --install) install=yes ;;
+        --binaries) bin=$(realpath "$2"); shift ;;
+        --links-only) links_only=yes ;;
+        --tutorial-only) tutorial_only=yes ;;
+        -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
+        *) echo "unknown argument $1; try --help" >&2; exit 2 ;;
+    esac
+    shift
+done
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 130' INT TERM
+
+if [ -n "$clone" ]; then
+    # A relative path from the caller must still refer to the same folder.
+    [ -z "${CARGO_TARGET_DIR:-}" ] || CARGO_TARGET_DIR=$(mkdir -p "$CARGO_TARGET_DIR" && cd "$CARGO_TARGET_DIR" && pwd)
+    git clone --quiet . "$work/clone"
+    cd "$work/clone"
+fi
+
+echo "==> links and blocks"
+python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md docs/design/*.md
+python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md docs/*.md docs/design/*.md
+[ -z "$links_only" ] || exit 0
+
+if [ -n "$install" ]; then
+    echo "==> Debian's packages"
+    DEBIAN_FRONTEND=noninteractive apt-get install --yes golang-go protobuf-compiler protoc-gen-go protoc-gen-go-grpc \
+        golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
+fi
+
+if [ -z "$bin" ]; then
+    if [ -n "$clone" ]; then
+        echo "==> the builds of the pages"
+        # Keeps the README's `cargo install` out of the caller's ~/.cargo/bin.
+        export CARGO_INSTALL_ROOT="$work/installed"
+        XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md deploy/README.md docs/rust.md
+    fi
+    cargo build --release --locked -p p2p-node -p p2pctl -p p2p-client --bins --example greeter --example bench --example call
+    bin=$(realpath "${CARGO_TARGET_DIR:-target}/release")
+fi
+tools=${CARGO_TARGET_DIR:-target}/interop
+mkdir -p "$tools"
+# shellcheck source=scripts/lib/programs.sh
+. scripts/lib/programs.sh
+for name in grpcurl redis-server; do
+    program=$(conda_program $name "$tools")
+    [ -z "$program" ] || PATH=$PATH:$(dirname "$program")
+done
+
+echo "==> verbs and flags"
+python3 scripts/lib/check_verbs.py "$bin/p2pctl" README.md CONTRIBUTING.md deploy/README.md docs/*.md deploy/prometheus/*.yml \
+    deploy/kubernetes/*.yaml ARCHITECTURE.md docs/design/*.md
+
+# The service that a guide builds needs no debug information.
+export CARGO_PROFILE_DEV_DEBUG=0
+if [ -d /usr/share/gocode/src/google.golang.org/grpc ]; then
+    # Go modules without a network, from Debian's packages.
+    python3 scripts/lib/go_proxy.py "$work/go-proxy"
+    export GOPROXY="file://$work/go-proxy" GOSUMDB=off GOPATH="$work/go" GOFLAGS=-modcacherw
+fi
+unset P2PCTL_ENDPOINT P2PCTL_CA P2PCTL_CERT P2PCTL_KEY P2PCTL_TOKEN CARGO_TARGET_DIR
+PATH=$bin:$bin/examples:$PATH
+
+# follow PAGE...: follows these pages in a new folder. Each continues with the cluster of the ones before it.
+follow() {
+    echo "==> $*"
+    folder=$(mktemp -d "$work/XXXXXX")
+    XDG_CONFIG_HOME=$folder TMPDIR=$work python3 scripts/lib/run_docs.py --folder "$folder" "$@"
+}
+# Twice, because a reader may repeat it.
+follow README.md#two-nodes-by-hand README.md#two-nodes-by-hand --with-files
+follow docs/by-hand.md docs/certificates.md#recovery-drill --with-files
+follow docs/tutorial.md
+follow docs/team.md
+[ -z "$tutorial_only" ] || exit 0
+# Each guide stands alone.
+follow docs/grpc.md
+follow docs/rust.md
+follow docs/tokens.md
+follow docs/calling.md
+follow docs/web.md
+follow docs/limits.md
+follow docs/operating.md
+follow docs/certificates.md#certificates-the-ca-and-disaster-recovery docs/certificates.md#lifetimes \
+    docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups
+follow docs/configuration.md
+follow docs/tracing.md

@@ -1,0 +1,27 @@
+"""What a node says of members and findings."""
+
+import json
+from contextlib import closing
+from http.client import HTTPConnection
+
+from harness.process import PATIENCE, wait_for
+
+
+def get(port, path, timeout=PATIENCE, **headers):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as client:
+        client.request("GET", path, headers=headers)
+        return client.getresponse().status
+
+
+def findings(node):
+    return {(it["check"], it["subject"]) for it in json.loads(node.get("/health?stats")[1])["stats"]["findings"]}
+
+
+def await_findings(node, *wanted):
+    wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * PATIENCE, pause=1)
+
+
+def await_alive(nodes):
+    for node in nodes:
+        wait_for(node.ready, f"{node.name} is ready", pause=0.2)
+    wait_for(lambda: all(list(it.states().values()).count("alive") == len(nodes) for it in nodes), "all meet")

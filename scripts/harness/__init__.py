@@ -1,0 +1,1 @@
+"""What checks and benchmarks share. ../README.md says where to start."""

@@ -1,0 +1,158 @@
+"""What a short partition costs a cluster, and how soon a starved one is calm again.
+
+Half of the members run on each of two hosts. Needs root, nftables, and the cpu controller of cgroups.
+"""
+
+import math
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+from harness import namespaces
+from harness.bench.members import MemberLog
+from harness.bench.own_gossip import FIRST_PORT
+from harness.bench.rival_gossip import Serf
+from harness.nodes import Cluster
+from harness.process import Trouble, wait_for
+
+NODES = 64
+HOSTS = {"west": f"{namespaces.SUBNET}.1", "east": f"{namespaces.SUBNET}.2"}
+CORES = 0.2
+QUOTA_PERIOD_US = 20_000
+# The rest are seconds.
+PARTITION = 6
+REST = 20
+IDLE_WINDOW = 10
+# A cluster is calm once all see all alive, and it has sent at most twice its idle traffic for this long.
+CALM_WINDOW = 5
+PATIENCE = 90
+
+
+@dataclass
+class Members:
+    pids: list[int]
+    see_all_alive: Callable[[], bool]
+
+    def cpu_seconds(self) -> float:
+        # The clock ids of clock_getcpuclockid(3). The ticks in /proc are too coarse for idle processes.
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self.pids)
+
+    def sent_bytes(self) -> int:
+        tables = [Path(f"/proc/{pid}/net/dev").read_text() for pid in self.pids[: len(HOSTS)]]
+        return sum(int(row.partition(":")[2].split()[8]) for table in tables for row in table.splitlines()[2:])
+
+
+@cache
+def create_hosts() -> None:
+    namespaces.create_bridge()
+    for name, address in HOSTS.items():
+        namespaces.add_host(name, address)
+
+
+def place(member: int) -> tuple[list[str], str]:
+    """The prefix of a member's command, and its IP address."""
+    name, address = list(HOSTS.items())[member % len(HOSTS)]
+    return ["nsenter", f"--net=/run/netns/{name}"], address
+
+
+def start_nodes(folder: str, stack: ExitStack) -> Members:
+    names = [f"node-{number:03}" for number in range(NODES)]
+    cluster = stack.enter_context(Cluster(folder, names, {"rate_limit_enabled": False, "log_format": "json"}))
+    logs = []
+    for number, name in enumerate(names):
+        prefix, address = place(number)
+        port = FIRST_PORT + number
+        settings = {"bind_address": address, "advertise_addresses": [f"{address}:{port}"]}
+        logs.append(MemberLog(cluster.start(name, port=port, before=prefix, settings=settings)))
+        cluster.seed = f"{place(0)[1]}:{FIRST_PORT}"
+
+    def see_all_alive() -> bool:
+        for log in logs:
+            log.read()
+        return all(log.seen(names, "alive") for log in logs)
+
+    return Members([log.node.pid for log in logs], see_all_alive)
+
+
+def start_serf(create: Callable[[int, float], Serf], stack: ExitStack) -> Members:
+    serf = stack.enter_context(create(NODES, PATIENCE))
+    serf.start(place)
+    pids = [child.pid for child in serf.children.values()]
+    return Members(pids, lambda: [state for state, _ in list(serf.known.values())].count("alive") == NODES**2)
+
+
+@contextmanager
+def quota(pids: list[int]) -> Iterator[None]:
+    """Lets the processes share `CORES`."""
+    is_v1 = Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us").exists()
+    group = Path("/sys/fs/cgroup", "cpu" if is_v1 else "", f"p2p-storm-{os.getpid()}")
+    share = int(CORES * QUOTA_PERIOD_US)
+    group.mkdir()
+    try:
+        if is_v1:
+            (group / "cpu.cfs_period_us").write_text(str(QUOTA_PERIOD_US))
+            (group / "cpu.cfs_quota_us").write_text(str(share))
+        else:
+            (group / "cpu.max").write_text(f"{share} {QUOTA_PERIOD_US}")
+        for pid in pids:
+            (group / "cgroup.procs").write_text(str(pid))
+        yield
+    finally:
+        for member in (group / "cgroup.procs").read_text().split():
+            (group.parent / "cgroup.procs").write_text(member)
+        group.rmdir()
+
+
+def partition(members: Members) -> dict[str, float]:
+    """Returns the seconds from the end of a partition until calm, and its costs beyond those of an idle cluster."""
+
+    def sample(after: float) -> tuple[float, float, int]:
+        time.sleep(after)
+        return time.monotonic(), members.cpu_seconds(), members.sent_bytes()
+
+    rested = sample(REST)
+    cut = sample(IDLE_WINDOW)
+    _, idle_cpu, idle_bytes = ((end - start) / IDLE_WINDOW for start, end in zip(rested, cut, strict=True))
+    for host in HOSTS:
+        namespaces.drop(host, "cut", "iifname eth0")
+    time.sleep(PARTITION)
+    for host in HOSTS:
+        namespaces.on(host, "nft delete table ip cut")
+    samples = [sample(0), *(sample(1) for _ in range(CALM_WINDOW))]
+    calm = math.inf
+    for _ in range(PATIENCE):
+        began, _, sent_before = samples[-1 - CALM_WINDOW]
+        if samples[-1][2] - sent_before <= 2 * idle_bytes * CALM_WINDOW and members.see_all_alive():
+            calm = began - samples[0][0]
+            break
+        samples.append(sample(1))
+    took, cpu, sent = (end - start for start, end in zip(cut, samples[-1], strict=True))
+    return {
+        "calm": calm,
+        "cpu_seconds": cpu - idle_cpu * took,
+        "bytes": sent - idle_bytes * took,
+        "idle_cores": idle_cpu,
+    }
+
+
+def measure(start: Callable[[ExitStack], Members]) -> dict[str, object]:
+    """Each partition gets a new cluster, because the connections that one leaves would make the next cheaper."""
+    result: dict[str, object] = {}
+    try:
+        create_hosts()
+        for key in "partition", "starved":
+            with ExitStack() as stack:
+                members = start(stack)
+                wait_for(members.see_all_alive, "all members alive", 2 * PATIENCE, pause=0.25)
+                result.setdefault("join_cpu_seconds", members.cpu_seconds())
+                if key == "starved":
+                    time.sleep(IDLE_WINDOW)
+                    stack.enter_context(quota(members.pids))
+                result[key] = partition(members)
+    except (Trouble, OSError) as trouble:
+        result["trouble"] = str(trouble)
+    return result

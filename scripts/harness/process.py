@@ -1,0 +1,126 @@
+"""Commands, child processes, ports and waiting. Standard library only."""
+
+import contextlib
+import itertools
+import os
+import random
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+T = TypeVar("T")
+ROOT = str(Path(__file__).resolve().parents[2])
+# Maximum seconds to wait for a start or a state.
+PATIENCE = 30
+# Clock ticks per second in /proc.
+TICKS = os.sysconf("SC_CLK_TCK")
+# Below the ephemeral range, where a connection or a bind to port 0 could take a port before its server listens.
+PORTS = range(12_000, 18_000)
+# Each worker of pytest-xdist has a share of its own.
+WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+OWN_PORTS = PORTS[WORKER :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
+UNUSED_PORTS = iter(random.sample(OWN_PORTS, len(OWN_PORTS)))
+
+
+class Trouble(Exception):
+    """An error that stops the script, with a message for its user."""
+
+
+def run(*command: str | Path, cwd: str | Path | None = None) -> str:
+    """Returns the output of a command that must succeed."""
+    done = subprocess.run(command, cwd=cwd, stdout=subprocess.PIPE, text=True)
+    if done.returncode != 0:
+        raise Trouble(f"exit code {done.returncode}: {' '.join(map(str, command))}")
+    return done.stdout.strip()
+
+
+def expect(found: object, wanted: object, what: str) -> None:
+    if found != wanted:
+        raise Trouble(f"{what}: expected {wanted!r}, got {found!r}")
+
+
+def is_free(port: int) -> bool:
+    with socket.socket() as probe, contextlib.suppress(OSError):
+        probe.bind(("127.0.0.1", port))
+        return True
+    return False
+
+
+def free_ports(count: int) -> list[int]:
+    """Returns `count` ports that are currently free, and that earlier calls have not returned."""
+    ports = list(itertools.islice(filter(is_free, UNUSED_PORTS), count))
+    if len(ports) < count:
+        raise Trouble(f"no {count} unused ports are left from {PORTS.start} to {PORTS.stop}")
+    return ports
+
+
+def wait_for(condition: Callable[[], T | None], what: str, patience: float = PATIENCE, pause: float = 0.02) -> T:
+    """Calls `condition` until it returns something truthy, and returns that."""
+    end = time.monotonic() + patience
+    while True:
+        found = condition()
+        if found:
+            return found
+        if time.monotonic() > end:
+            raise Trouble(f"not within {patience} s: {what}")
+        time.sleep(pause)
+
+
+class Process:
+    """A child process whose output goes to a file."""
+
+    def __init__(self, name: str, command: Sequence[str | Path], log: str | Path, cores: str | None = None) -> None:
+        if cores is not None:
+            command = ["taskset", "-c", cores, *command]
+        self.name, self.log = name, log
+        with open(log, "ab") as output:
+            # Where this process's output begins.
+            self.log_start = output.tell()
+            self.child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        self.pid = self.child.pid
+
+    def alive(self) -> bool:
+        """Returns True, or raises an error with the end of the log."""
+        if self.child.poll() is not None:
+            with open(self.log, errors="replace") as log:
+                raise Trouble(f"{self.name} has exited ({self.child.returncode}):\n{log.read()[-2000:]}")
+        return True
+
+    def stop(self, how: signal.Signals = signal.SIGTERM, patience: float = 30) -> None:
+        if self.child.poll() is None:
+            self.child.send_signal(how)
+            try:
+                self.child.wait(patience)
+            except subprocess.TimeoutExpired:
+                self.child.kill()
+                self.child.wait()
+
+    def cpu_seconds(self) -> float:
+        """Returns the user and system time so far (proc(5): fields 14 and 15)."""
+        with open(f"/proc/{self.pid}/stat") as stat:
+            fields = stat.read().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / TICKS
+
+    def rss_bytes(self) -> int:
+        with open(f"/proc/{self.pid}/status") as status:
+            line = next(line for line in status if line.startswith("VmRSS:"))
+        return int(line.split()[1]) * 1024
+
+
+def has_printed(process: Process, text: str, times: int = 1) -> bool:
+    return process.alive() and Path(process.log).read_text().count(text) >= times
+
+
+def main_with(main: Callable[[], int | None]) -> None:
+    """Runs a script. Errors and Ctrl-C end it with one line instead of a traceback."""
+    try:
+        sys.exit(main())
+    except Trouble as trouble:
+        sys.exit(f"{os.path.basename(sys.argv[0])}: {trouble}")
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,181 @@
+"""Servers that others wrote. Those that are missing are unpacked in cargo's target directory."""
+
+import fcntl
+import glob
+import os
+import re
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from harness import released
+from harness.nodes import Cluster
+from harness.process import ROOT, Trouble, free_ports, has_printed, run, wait_for
+from harness.proxy_pairs import listens
+
+TOOLS = released.TARGET / "interop"
+GRPC_JS = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
+NGINX = """daemon off;
+master_process off;
+pid %s.pid;
+events {}
+http {
+  access_log off;
+  client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+  server { listen 127.0.0.1:%d; %s }
+}
+"""
+APACHE = """ServerName localhost
+Listen 127.0.0.1:%d
+PidFile apache.pid
+ErrorLog apache.log
+"""
+# PostgreSQL and Apache refuse to serve as root.
+AS_NOBODY = ["unshare", "--user", "--map-user=nobody"] if os.geteuid() == 0 else []
+
+
+@contextmanager
+def installing(source: str) -> Iterator[None]:
+    """Waits for other installations from `source`, because checks run side by side."""
+    TOOLS.mkdir(parents=True, exist_ok=True)
+    with (TOOLS / f"{source}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@installing("debian")
+def install_from_debian(packages: list[str], programs: list[str]) -> None:
+    """Unpacks Debian's packages: installing them would start a service."""
+    folder = TOOLS / programs[0]
+    os.environ["PATH"] += f":{folder}/usr/bin:{folder}/usr/sbin"
+    if not all(map(shutil.which, programs)):
+        unpack(packages, folder)
+
+
+def unpack(packages: list[str], folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    download = f"apt-get download -q {' '.join(packages)}"
+    # A new machine has no list of packages yet.
+    run("sh", "-c", f"{download} || {{ apt-get update -q && {download}; }}", cwd=folder)
+    for package in folder.glob("*.deb"):
+        run("dpkg-deb", "-x", package, folder)
+        package.unlink()
+
+
+@installing("debian")
+def unpack_with_dependencies(*packages: str) -> Path:
+    """Unpacks Debian's packages and the dependencies that this machine lacks. Returns their /usr."""
+    folder = TOOLS / packages[0]
+    if not (folder / "complete").exists():
+        unpack(list(packages), folder)
+        plan = run("apt-get", "install", "--simulate", "--no-install-recommends", *packages)
+        if missing := set(re.findall(r"^Inst (\S+)", plan, re.MULTILINE)) - set(packages):
+            unpack(sorted(missing), folder)
+        (folder / "complete").touch()
+    libraries = [*glob.glob(f"{folder}/usr/lib/*-linux-gnu"), *glob.glob(f"{folder}/lib/*-linux-gnu")]
+    os.environ["LD_LIBRARY_PATH"] = ":".join(filter(None, [*libraries, os.environ.get("LD_LIBRARY_PATH")]))
+    return folder / "usr"
+
+
+@installing("npm")
+def install_from_npm(folder: Path, packages: list[str]) -> None:
+    run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *packages)
+    os.environ["NODE_PATH"] = f"{folder}/node_modules"
+
+
+def install_grpc_go(work: Path) -> Path:
+    """Returns a Go that builds without modules, from Debian's libraries and those in `work`."""
+    libraries = ["golang-google-grpc-dev", "golang-github-golang-protobuf-1-5-dev"]
+    usr = unpack_with_dependencies("golang-1.19-go", "golang-1.19-src", *libraries)
+    os.environ.update(
+        GO111MODULE="off",
+        CGO_ENABLED="0",
+        GOROOT=f"{usr}/lib/go-1.19",
+        GOPATH=f"{work}:{usr}/share/gocode:/usr/share/gocode",
+        GOCACHE=f"{work}/cache",
+    )
+    return usr / "lib/go-1.19/bin/go"
+
+
+def install_etcd() -> None:
+    os.environ["ETCDCTL_API"] = "3"
+    install_from_debian(["etcd-server", "etcd-client"], ["etcd", "etcdctl"])
+
+
+def start_nginx(cluster: Cluster, port: int, directives: str, name: str = "nginx") -> None:
+    """Relative paths in the server's `directives` are in the cluster's directory."""
+    install_from_debian(["nginx"], ["nginx"])
+    Path(cluster.directory, f"{name}.conf").write_text(NGINX % (name, port, directives))
+    nginx = cluster.run(name, ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", f"{name}.conf"])
+    wait_for(lambda: listens(nginx, port), "nginx listens")
+
+
+def start_apache(cluster: Cluster, port: int, modules: list[str], directives: str) -> None:
+    usr = unpack_with_dependencies("apache2-bin")
+    modules = ["mpm_event", "authz_core", *modules]
+    loads = "".join(f'LoadModule {it}_module "{usr}/lib/apache2/modules/mod_{it}.so"\n' for it in modules)
+    Path(cluster.directory, "apache.conf").write_text(loads + APACHE % port + directives)
+    # With -X, no worker outlives the test.
+    apache = cluster.run(
+        "apache", [*AS_NOBODY, usr / "sbin/apache2", "-X", "-d", cluster.directory, "-f", "apache.conf"]
+    )
+    wait_for(lambda: listens(apache, port), "Apache listens")
+
+
+@installing("conda")
+def install_from_conda(package: str, program: str, *other_packages: str) -> None:
+    folder = TOOLS / f"conda-{package}"
+    os.environ["PATH"] += f":{folder}/bin"
+    if shutil.which(program):
+        return
+    if not shutil.which("micromamba"):
+        raise Trouble(f"{program} is missing; install {package}, or micromamba")
+    run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package, *other_packages)
+
+
+def install_postgresql() -> None:
+    os.environ["PATH"] += "".join(f":{debians}" for debians in glob.glob("/usr/lib/postgresql/*/bin"))
+    install_from_conda("postgresql", "initdb")
+
+
+def create_postgresql(cluster: Cluster, port: str, tls: bool = False) -> list[str | Path]:
+    """Creates a database that trusts the user `shop`, and returns the command of its server."""
+    install_postgresql()
+    data = Path(cluster.directory, "postgresql")
+    run(*AS_NOBODY, "initdb", "--no-sync", "--auth=trust", "--username=shop", "--locale=C", "-EUTF8", data)
+    command: list[str | Path] = [*AS_NOBODY, "postgres", "-D", data, "-p", port, "-h", "127.0.0.1", "-k", "", "-F"]
+    if tls:
+        self_sign(data / "server")
+        command.append("--ssl=on")
+    return command
+
+
+def start_postgresql(cluster: Cluster, stack: ExitStack, tls: bool = False) -> int:
+    """Returns the port of a server that trusts the user `shop`."""
+    port: int = free_ports(1)[0]
+    server = cluster.run("postgresql", create_postgresql(cluster, str(port), tls))
+    # A kill would leave its shared memory behind.
+    stack.callback(server.stop, signal.SIGINT)
+    wait_for(lambda: has_printed(server, "ready to accept connections"), "PostgreSQL is ready")
+    return port
+
+
+def self_sign(stem: Path) -> None:
+    """Writes STEM.crt and STEM.key, for the host that the files are named after."""
+    key = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{stem}.key"
+    run("openssl", "req", "-x509", *key, "-subj", f"/CN={stem.name}", "-out", f"{stem}.crt")
+
+
+def install_redis() -> None:
+    install_from_conda("redis-server", "redis-server")
+
+
+@installing("debian")
+def install_prometheus() -> None:
+    find = '. ./programs.sh && prometheus_program prometheus "$0"'
+    program = run("sh", "-c", find, TOOLS, cwd=Path(ROOT, "scripts/lib"))
+    if not program:
+        raise Trouble("Prometheus is missing (Debian: apt-get install prometheus)")
+    os.environ["PATH"] += f":{os.path.dirname(program)}"
