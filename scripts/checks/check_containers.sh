@@ -102,7 +102,7 @@ block api/compose.yaml >"$on_web/api/compose.yaml"
 block jobs/compose.yaml >"$on_web/jobs/compose.yaml"
 on web-1 useradd --create-home report
 on web-1 systemd-run --quiet --wait loginctl enable-linger report
-follow docs/containers.md#a-client docs/containers.md#rootless-podman
+follow docs/containers.md#a-client docs/containers.md#podman
 project shop up --detach
 # shellcheck disable=SC2016  # the container's variable
 expect "the page's client" "$(project shop exec -T app sh -c 'psql "$DATABASE_URL" -Atc "select 7"')" 7
