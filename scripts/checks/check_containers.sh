@@ -17,7 +17,7 @@ case ${1:-} in
         scripts/lib/debian.sh "$base" trixie systemd systemd-sysv dbus dbus-user-session libpam-systemd ca-certificates iptables \
             nftables iproute2 procps curl docker.io docker-cli docker-buildx docker-compose podman passt uidmap postgresql \
             python3-grpcio
-        scripts/lib/debian.sh "$target/containers/app" trixie postgresql-client python3-grpcio
+        scripts/lib/debian.sh "$target/containers/app" trixie postgresql-client python3-grpcio redis-server
         prepare_images
         exec unshare --net --mount scripts/checks/check_containers.sh --enclosed "$prometheus"
         ;;
@@ -107,6 +107,31 @@ project shop up --detach
 # shellcheck disable=SC2016  # the container's variable
 expect "the page's client" "$(project shop exec -T app sh -c 'psql "$DATABASE_URL" -Atc "select 7"')" 7
 rootless import - shop-app <"$on_web/app.tar" >/dev/null 2>&1
+
+echo "==> ten deploys of Redis under load"
+on web-1 docker import --change 'CMD ["redis-server", "--protected-mode", "no", "--enable-debug-command", "yes"]' \
+    app.tar redis >/dev/null
+mkdir "$on_web/cache"
+block cache/compose.yaml >"$on_web/cache/compose.yaml"
+project cache up --detach --wait
+on web-1 p2pctl services register cache --upstream tcp://127.0.0.1:6379
+on c-1 sh -ec "
+    p2pctl listeners add cache --listen 16379 --protocol tcp
+    p2pctl policy allow cache --workload local --user root --nodes c-1
+    { p2pctl policy get && echo 'routes: [{methods: [cache/*], queue_timeout: 30s}]'; } | p2pctl policy apply -" >/dev/null
+on c-1 python3 /src/scripts/samples/redis_load.py 16379 >"$work/load" &
+load=$!
+for _ in $(seq 10); do
+    on web-1 p2pctl services drain cache --wait 30s --end-streams >/dev/null 2>&1
+    project cache up --detach --wait --force-recreate
+    on web-1 p2pctl services enable cache --wait 2m >/dev/null
+done
+on c-1 touch stop
+wait $load
+grep '^[1-9].*, 0 failed' "$work/load" || expect "the requests" "$(cat "$work/load")" "0 failed"
+on c-1 p2pctl listeners remove cache >/dev/null
+on web-1 p2pctl services deregister cache --yes >/dev/null
+project cache down
 
 echo "==> each project reaches only its own services"
 on web-1 p2pctl listeners add --listen 0.0.0.0:8000 >/dev/null 2>&1
