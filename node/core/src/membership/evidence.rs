@@ -145,7 +145,7 @@ impl fmt::Display for Reason {
                 }
                 match last_rtt {
                     Some(rtt) => write!(f, "; its last answer took {:.1} ms", rtt.as_secs_f64() * 1e3),
-                    None => f.write_str("; it has never answered one"),
+                    None => f.write_str("; it has answered none since it last joined"),
                 }
             }
             Self::Refused { address } => write!(f, "{address} refuses connections: no process listens there"),
@@ -276,7 +276,7 @@ mod tests {
             ),
             (
                 Reason::ProbeFailed { last_rtt: None, helpers: vec![] },
-                "it did not answer this node's probe, and nobody else could be asked; it has never answered one",
+                "it did not answer this node's probe, and nobody else could be asked; it has answered none since it last joined",
             ),
             (
                 Reason::Refused { address: ([10, 0, 0, 3], 8001).into() },
