@@ -63,6 +63,10 @@ def test_nodes_recover_from_renewals_under_a_clock_that_was_ahead(new_cluster):
     jump(campaign, ["c1", "c2", "w1"], restarts=False)
 
 
+def has_started(node):
+    return node.alive() and b" listening " in Path(node.log).read_bytes()[node.log_start :]
+
+
 @pytest.mark.parametrize("restarts", [True, False])
 def test_nodes_that_boot_with_old_clocks_come_back_after_the_correction(new_cluster, restarts):
     cluster = new_cluster("c1", "c2:coordinator", "w1", **SETTINGS)
@@ -85,5 +89,7 @@ def test_nodes_that_boot_with_old_clocks_come_back_after_the_correction(new_clus
             if boots:
                 campaign.start(name)
         wait_for(partial(is_replaced, worker, before), "a new certificate of the worker", 60, 0.2)
+        # A clock that jumps between a node's recovery and its start would end that start.
+        wait_for(lambda: all(map(has_started, campaign.nodes.values())), "all nodes have started", 60, 0.2)
     campaign.well(list(campaign.ports), "after the correction")
     assert not list(worker.parent.glob("*.kept-*"))
