@@ -1,5 +1,5 @@
-//! Short byte strings, such as the headers of a call, cut from a buffer of their thread. One of its own takes two allocations
-//! as soon as it is shared.
+//! Short byte strings, such as the headers of a call, cut from a buffer of their thread. A string with a buffer of its
+//! own would take two allocations once it is shared.
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, header::InvalidHeaderValue};

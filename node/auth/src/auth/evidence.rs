@@ -63,7 +63,7 @@ pub struct Connection {
     pub(super) via: Option<Box<Via>>,
     /// The header for which a request has lost the rights of its connection.
     pub(super) page_header: Option<&'static str>,
-    /// Those of the first workload that has called over it. Only a new policy brings another.
+    /// The names of the first workload that has called over the connection. Only a new policy brings another.
     workload_names: OnceLock<Arc<WorkloadNames>>,
 }
 

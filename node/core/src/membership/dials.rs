@@ -34,7 +34,7 @@ pub(super) enum Need {
     Neighbour,
     /// This node will declare it down unless it responds.
     Suspect,
-    /// It is down or unknown, and may be beyond a partition.
+    /// The member is down or unknown, and may be beyond a partition.
     Lost,
     /// For example, another node has asked to probe it.
     Errand,

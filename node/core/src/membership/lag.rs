@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// A single stall counts for no more than this.
 const SAMPLE_MAX: Duration = Duration::from_millis(200);
-/// The same for a node that is late again and again.
+/// The most that a stall counts for at a node that is late again and again.
 const LASTING_SAMPLE_MAX: Duration = Duration::from_millis(800);
 /// Intervals are at least this many times the lag.
 const STRETCH: u32 = 20;

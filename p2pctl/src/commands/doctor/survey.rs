@@ -45,7 +45,7 @@ pub(super) struct Clock {
 pub(super) enum Unasked {
     /// It does not accept the caller as an admin.
     NoAdmin,
-    /// It does not know the right to view.
+    /// The node does not know the right to view.
     TooOld,
     /// It cannot be reached from here, or does not support the request.
     Failed(String),
