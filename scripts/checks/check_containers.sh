@@ -33,13 +33,13 @@ umount --recursive /sys/fs/cgroup
 mount -t cgroup2 none /sys/fs/cgroup
 cgroups=/sys/fs/cgroup/p2p-check-$$
 trap 'stop; find "$cgroups" -depth -type d -delete' EXIT
-nspawn=nspawn_with_containers
+launcher=nspawn_with_containers
 # shellcheck disable=SC2317  # called by boot
 nspawn_with_containers() {
     mkdir -p "$cgroups"
     echo 0 >"$(mktemp -d "$cgroups/XXXX")/cgroup.procs"
-    SYSTEMD_NSPAWN_API_VFS_WRITABLE=network SYSTEMD_SECCOMP=0 exec systemd-nspawn \
-        --bind-ro="$PWD:/src" --bind-ro="$target:/target" --bind=/proc:/run/host/proc --bind=/sys:/run/host/sys "$@"
+    SYSTEMD_NSPAWN_API_VFS_WRITABLE=network SYSTEMD_SECCOMP=0 exec "$@" \
+        --bind-ro="$PWD:/src" --bind-ro="$target:/target" --bind=/proc:/run/host/proc --bind=/sys:/run/host/sys
 }
 
 # block FILE: prints the block of the page that has this file name.

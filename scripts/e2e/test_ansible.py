@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 from p2p_plan import SERVICE_FIELDS, p2p_plan
 
-from harness import namespaces, released
+from harness import machine, released
 from harness.process import ROOT, Process, run, wait_for
 
 WORK = released.TARGET / "ansible"
 TOOLS = ["ansible-core==2.19.15", "ansible-lint==26.11.0"]
-PACKAGES = "systemd-sysv,dbus,openssh-server,sudo,python3-apt,xz-utils,postgresql"
-HOSTS = {name: f"{namespaces.SUBNET}.{number}" for number, name in enumerate(["c-1", "db-1", "web-1"], 1)}
+PACKAGES = "systemd-sysv,dbus,iproute2,openssh-server,sudo,python3-apt,xz-utils,postgresql"
+HOSTS = {name: f"{machine.SUBNET}.{number}" for number, name in enumerate(["c-1", "db-1", "web-1"], 1)}
 SSH = "-i key -oStrictHostKeyChecking=accept-new -oUserKnownHostsFile=known_hosts -oLogLevel=ERROR"
 
 
@@ -42,22 +42,17 @@ def on(host, line):
     return subprocess.run(["ssh", *SSH.split(), HOSTS[host], line], capture_output=True, text=True)
 
 
-def boot(host, debian, stack):
-    root = Path("/run/hosts", host)
-    run("mkdir", "-p", root, f"{root}.upper", f"{root}.work")
-    run("mount", "-t", "overlay", f"-olowerdir={debian},upperdir={root}.upper,workdir={root}.work", "none", root)
+def boot(host, number, debian, stack):
+    root = Path("/run", host)
+    machine.make(debian, root, number)
     run("install", "-D", "key.pub", root / "root/.ssh/authorized_keys")
     (root / "etc/postgresql/15/main/pg_hba.conf").write_text("host all all 127.0.0.1/32 trust\n")
     if host != "db-1":
         (root / "etc/postgresql/15/main/start.conf").write_text("disabled\n")
-    (root / "etc/hostname").write_text(host)
     (root / "etc/hosts").write_text(f"127.0.0.1 localhost {host}\n")
-    namespaces.add_host(host, HOSTS[host])
-    namespaces.on(host, f"ip route add default via {namespaces.SUBNET}.254")
-    options = [f"--machine={host}", f"--directory={root}", f"--network-namespace-path=/run/netns/{host}"]
-    machine = Process(host, ["systemd-nspawn", "--register=no", "--keep-unit", "--boot", *options], f"{host}.log")
-    stack.callback(machine.stop)
-    wait_for(lambda: machine.alive() and on(host, "true").returncode == 0, f"{host} boots", 90, pause=1)
+    booted = Process(host, machine.boot_command(root), f"{host}.log")
+    stack.callback(booted.stop)
+    wait_for(lambda: booted.alive() and on(host, "true").returncode == 0, f"{host} boots", 90, pause=1)
 
 
 def play(*arguments, succeeds=True):
@@ -157,13 +152,12 @@ def test_a_clash_at_the_last_host_stops_the_playbook_before_the_first(project, b
 def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, debian, binaries, stack):
     released.pack(Path(ROOT), binaries, Path("p2p.deb"))
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key")
-    run("sed", "-i", f"s/10.0.0./{namespaces.SUBNET}./", "inventory.yml")
-    namespaces.create_bridge()
-    for host in HOSTS:
-        boot(host, debian, stack)
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    for number, host in enumerate(HOSTS, 1):
+        boot(host, number, debian, stack)
     # The coordinator's address for SSH is not the one that it advertises.
-    namespaces.on("c-1", f"ip address add {namespaces.SUBNET}.101/32 dev lo")
-    run("sed", "-i", f"s/{HOSTS['c-1']}$/{namespaces.SUBNET}.101/", "inventory.yml")
+    assert on("c-1", f"ip address add {machine.SUBNET}.101/32 dev lo").returncode == 0
+    run("sed", "-i", f"s/{HOSTS['c-1']}$/{machine.SUBNET}.101/", "inventory.yml")
     assert all(play("--check"))
     assert all(play())
     assert (query("www-data"), query("nobody")) == ("42\n", "")

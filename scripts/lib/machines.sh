@@ -1,6 +1,6 @@
 # shellcheck shell=sh disable=SC2154  # the caller sets $base and $target
 # Sourced by the checks with several hosts, in a network namespace of their own: copies of the Debian in $base, booted by
-# systemd-nspawn, or by the command in $nspawn. They are powered off when the script ends.
+# harness.machine, through the function in $launcher if that is set. They are powered off when the script ends.
 
 work=$(mktemp -d)
 machines=
@@ -14,26 +14,15 @@ stop() {
 trap stop EXIT
 trap 'exit 130' INT TERM
 
-ip link add hosts type bridge
-ip address add 10.0.0.254/24 dev hosts
-ip link set hosts up
-
 # make NAME NUMBER: creates a host with the address 10.0.0.NUMBER.
 make() {
-    cp -a "$base" "$work/$1"
-    echo "$1" >"$work/$1/etc/hostname"
-    # Without the file, systemd would enable all units.
-    : >"$work/$1/etc/machine-id"
-    printf '[Match]\nName=host0\n[Network]\nAddress=10.0.0.%s/24\nGateway=10.0.0.254\n' "$2" \
-        >"$work/$1/etc/systemd/network/10-host0.network"
-    systemctl --quiet --root="$work/$1" enable systemd-networkd
+    PYTHONPATH=scripts python3 -m harness.machine make "$base" "$work/$1" "$2"
     cp "$target"/dist/p2p-node_*.deb "$target"/dist/p2p-core-*.tar.gz "$work/$1/root/"
 }
 
 # boot NAME: boots the host and waits until it is up.
 boot() {
-    "${nspawn:-systemd-nspawn}" --quiet --register=no --keep-unit --network-bridge=hosts --machine="$1" --directory="$work/$1" --boot \
-        </dev/null >"$work/$1.log" 2>&1 &
+    "${launcher:-exec}" env PYTHONPATH=scripts python3 -m harness.machine boot "$work/$1" </dev/null >"$work/$1.log" 2>&1 &
     echo $! >"$work/$1.pid"
     machines="$machines $!"
     await "$1" ^running sh -c 'systemctl is-system-running || systemctl --failed'
