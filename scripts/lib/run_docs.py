@@ -38,7 +38,8 @@ QUESTION = re.compile(r"[:?\]] $")
 def free_ports(count):
     """Returns the first of `count` consecutive free ports, as `p2pctl dev` needs them."""
     # At random, because another run may have chosen ports on which it does not listen yet.
-    bases = range(21001, 29001, 20)
+    # Below the ports of `cargo test`, whose servers would get the dials of these nodes.
+    bases = range(19001, 20981, 20)
     for base in random.sample(bases, len(bases)):
         sockets = []
         try:
