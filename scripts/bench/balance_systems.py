@@ -78,10 +78,8 @@ def responds(channel: Any, host: str | None = None) -> bool:
 
 
 def nodes(cluster: Cluster, servers: list[Server], stack: ExitStack) -> Any:
-    started = {}
-    for host in dict.fromkeys(["entry", *(server.host for server in servers)]):
-        started[host] = cluster.start(host)
-        wait_for(started[host].ready, f"{host} is ready")
+    hosts = dict.fromkeys(["entry", *(server.host for server in servers)])
+    started = {host: cluster.start(host).await_ready() for host in hosts}
     schema = Path(cluster.directory, "work.proto")
     schema.write_text(SCHEMA)
     for server in servers:

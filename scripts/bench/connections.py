@@ -26,7 +26,7 @@ import time
 
 from harness import namespaces
 from harness.nodes import Cluster, binaries, program
-from harness.process import ROOT, Trouble, main_with, wait_for
+from harness.process import ROOT, Trouble, main_with
 
 # The node's address in the namespace, the first address of the stalling clients, and that of the calling
 # client.
@@ -48,8 +48,7 @@ def call(port, path, tls):
 
 def start(folder, cluster, name, **settings):
     cluster.settings = {"log_level": "info", "rate_limit_enabled": False, **settings}
-    node = cluster.start(name, program(folder, "examples", "greeter"), joins=False)
-    wait_for(node.ready, f"{name} is ready")
+    node = cluster.start(name, program(folder, "examples", "greeter"), joins=False).await_ready()
     node.forget_connection()
     return node
 

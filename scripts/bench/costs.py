@@ -19,7 +19,7 @@ from pathlib import Path
 from harness import h2load, instructions, proxy_pairs, servers
 from harness.instructions import PATIENCE
 from harness.nodes import Cluster, Node, binaries, program
-from harness.process import expect, free_ports, main_with, wait_for
+from harness.process import expect, free_ports, main_with
 from harness.proxy_pairs import SERVICE
 
 POLICY = f"""default: deny
@@ -52,12 +52,10 @@ def start_nodes(cluster: Cluster, listeners: list[dict[str, str]]) -> list[Node]
     nodes = []
     for name, own in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
         nodes.append(cluster.start(name, settings=own, before=instructions.under_callgrind(cluster, name)))
-        wait_for(nodes[-1].ready, f"{name} is ready", PATIENCE)
+        nodes[-1].await_ready(PATIENCE)
         nodes[-1].forget_connection()
-    wait_for(lambda: cluster.p2pctl("services", "list").split().count("serving") == len(services), "services", pause=1)
-    policy = Path(cluster.directory, "policy.yaml")
-    policy.write_text(POLICY)
-    cluster.p2pctl("policy", "apply", str(policy))
+    cluster.await_serving(len(services))
+    cluster.apply(POLICY)
     return nodes
 
 

@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from harness import proxy_pairs
 from harness.nodes import Cluster
-from harness.process import free_ports, wait_for
+from harness.process import free_ports
 from harness.proxy_pairs import Pair
 
 Message = dict[str, Any]
@@ -94,5 +94,5 @@ def pair(binary: str, cluster: Cluster, server: int, protocol: Protocol, cores: 
         workers = ["--concurrency", "1"] if cores else []
         processes.append(cluster.run(config.name, [binary, "--disable-hot-restart", *workers, "-c", config], cores))
         # No probe of its port, which a TCP proxy would pass on to the server.
-        wait_for(lambda: "starting main dispatch loop" in Path(processes[-1].log).read_text(), "Envoy listens")
+        processes[-1].await_output("starting main dispatch loop")
     return Pair(f"127.0.0.1:{secure}", processes, plain)

@@ -40,8 +40,7 @@ ROLLING_SECONDS = 40
 def measure(folder, arguments, how):
     """Returns the result of one run, and the second at which the provider got its signal."""
     with Cluster(folder, ["entry", *PROVIDERS], {"rate_limit_enabled": False}) as cluster:
-        entry = cluster.start("entry")
-        wait_for(entry.ready, "the entry node is ready")
+        entry = cluster.start("entry").await_ready()
         greeter = program(folder, "examples", "greeter")
         providers = [cluster.start(name, binary=greeter) for name in PROVIDERS]
         wait_for(lambda: knows(cluster, entry, PROVIDERS), "the entry node routes to all providers", pause=0.2)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from harness import h2load, instructions, proxy_pairs
-from harness.nodes import Cluster, Node, binaries, program
+from harness.nodes import Cluster, binaries, program
 from harness.process import Trouble, free_ports, main_with, wait_for
 from harness.proxy_pairs import SERVICE, Pair
 
@@ -89,10 +89,7 @@ def rules(folder: str) -> None:
 def spread(folder: str) -> None:
     names = [f"n{number}" for number in range(16)]
     with Cluster(folder, names, {"rate_limit_enabled": False}) as cluster:
-        nodes: list[Node] = []
-        for name in names:
-            nodes.append(cluster.start(name))
-            wait_for(nodes[-1].ready, f"{name} is ready")
+        nodes = [cluster.start(name).await_ready() for name in names]
         wait_for(lambda: all(list(it.states().values()) == ["alive"] * 16 for it in nodes), "a cluster", pause=0.5)
         seconds = []
         for version in range(1, 8):

@@ -81,8 +81,7 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
             return made
 
         home, port = cluster(), free_ports(1)[0]
-        service = home.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"], others)
-        wait_for(lambda: proxy_pairs.listens(service, port), "the service listens")
+        service = home.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"], others).await_port(port)
 
         def load(pair: Pair, name: str, *more: str) -> h2load.Load:
             size, connections, in_flight = LOADS[name]

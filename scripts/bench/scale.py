@@ -37,12 +37,6 @@ DIALS = 'p2p_peer_dials_total{result="ok"}'
 RECEIVED = 'p2p_gossip_bytes_total{direction="received"}'
 
 
-def apply(cluster: Cluster, document: str, at: str | None = None) -> None:
-    path = Path(cluster.directory, "policy.yaml")
-    path.write_text(document)
-    cluster.p2pctl("policy", "apply", str(path), at=at)
-
-
 def knows(node: Node, members: int) -> bool:
     return bool(node.alive() and node.metric("p2p_members", '{state="alive"}') == members)
 
@@ -55,17 +49,15 @@ def among(folder: str, binary: str | None, members: int) -> Iterator[tuple[Node,
         cluster.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"])
         service = {"name": SERVICE, "upstream": f"http://127.0.0.1:{port}", "health": "tcp", "reflection": False}
         settings = {"services": [service | {"labels": {"release": "blue"}}]}
-        alone = cluster.start("node", binary, joins=False, settings=settings)
-        wait_for(alone.ready, "the node is ready")
-        apply(cluster, SPLIT, alone.address)
+        alone = cluster.start("node", binary, joins=False, settings=settings).await_ready()
+        cluster.apply(SPLIT, alone.address)
         alone.stop()
         command = [program(folder, "p2p-crowd"), "bench", cluster.certificate("ca"), cluster.key("ca")]
         crowd = cluster.run("crowd", [*command, f"--members={members}", f"--rate={CHANGES_PER_SECOND}"])
         cluster.seed = wait_for(
             lambda: Path(crowd.log).read_text().strip() if crowd.alive() else "", "the members", 120
         )
-        node = cluster.start("node", binary, settings=settings)
-        wait_for(node.ready, "the node is ready")
+        node = cluster.start("node", binary, settings=settings).await_ready()
         wait_for(partial(knows, node, members + 1), "the node knows all members", 120, pause=1)
         node.forget_connection()
         # It chooses its neighbours, and returns the memory that joining has taken.
@@ -148,12 +140,12 @@ def policy(arguments: argparse.Namespace, folder: str) -> None:
             ports = free_ports(count)
             nodes = [cluster.start(name, arguments.node, port=port) for name, port in zip(names, ports, strict=True)]
             for node in nodes:
-                wait_for(node.ready, f"{node.name} is ready", 120)
+                node.await_ready(120)
                 wait_for(partial(knows, node, count), "a cluster", 120, pause=0.5)
             time.sleep(15)
             for version in 1, 2:
                 before, began = received(nodes), time.monotonic()
-                apply(cluster, f"# {version}\n{SPLIT}")
+                cluster.apply(f"# {version}\n{SPLIT}")
                 took = time.monotonic() - began
                 time.sleep(1)
                 grown = [

@@ -154,16 +154,13 @@ def through_nodes(folder: Path, server: int, is_relayed: bool) -> None:
     public = {"bind_address": "0.0.0.0", "advertise_addresses": [f"{FAR}:{port}"]}
     office = {"outbound_only": True, "advertise_addresses": [], "coordinator_addresses": [f"{FAR}:{port}"]}
     with Cluster(folder, ["hub", "entry", "provider"], {"rate_limit_default_requests": 0}) as cluster:
-        hub = cluster.start("hub", port=port, settings=public if is_relayed else public | services)
-        wait_for(hub.ready, "a start")
+        hub = cluster.start("hub", port=port, settings=public if is_relayed else public | services).await_ready()
         listeners = {"listeners": [{"listen": listener, "service": "db", "workload": "app"}]}
         cluster.start("entry", settings=office | listeners)
         if is_relayed:
             cluster.start("provider", settings=office | services)
         wait_for(lambda: list(hub.states().values()).count("alive") == 2 + is_relayed, "all meet", pause=0.5)
-        policy = Path(cluster.directory, "policy.yaml")
-        policy.write_text(POLICY)
-        cluster.p2pctl("policy", "apply", str(policy))
+        cluster.apply(POLICY)
 
         def serves() -> bool:
             with suppress(OSError), socket.create_connection(("127.0.0.1", listener), PATIENCE) as session:

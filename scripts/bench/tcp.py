@@ -22,7 +22,7 @@ from pathlib import Path
 import envoy
 from harness import proxy_pairs, servers
 from harness.nodes import Cluster, binaries
-from harness.process import Process, Trouble, free_ports, main_with, run, wait_for
+from harness.process import Process, Trouble, free_ports, main_with, run
 from harness.service_manager import ServiceManager
 
 HAPROXY = """global
@@ -53,11 +53,9 @@ def start_nodes(
     started = []
     for name, settings in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
         started.append(cluster.start(name, settings=settings, before=managers[name].environment if managers else []))
-        wait_for(started[-1].ready, f"{name} is ready")
-    policy = Path(cluster.directory, "policy.yaml")
-    policy.write_text(POLICY)
-    cluster.p2pctl("policy", "apply", str(policy))
-    wait_for(lambda: cluster.p2pctl("services", "list").count("serving") == len(targets), "the services", pause=0.5)
+        started[-1].await_ready()
+    cluster.apply(POLICY)
+    cluster.await_serving(len(targets))
     return ports, started
 
 
@@ -77,7 +75,7 @@ def start_haproxies(
         )
         config.write_text(HAPROXY.format(connections=connections + 100, mode=mode) + "".join(sections))
         started.append(cluster.run(config.name, [proxy_pairs.find("haproxy"), "-db", "-f", config]))
-        wait_for(partial(proxy_pairs.listens, started[-1], [*ports.values()][-1]), "haproxy listens")
+        started[-1].await_port([*ports.values()][-1])
         targets = ports
     return targets, started
 
@@ -171,8 +169,7 @@ def main() -> None:
         server.settimeout(10)
         targets = {"bytes": server.getsockname()[1], "redis": free_ports(1)[0]}
         options = ["--port", str(targets["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", cluster.directory]
-        redis = cluster.run("redis", ["redis-server", *options])
-        wait_for(partial(proxy_pairs.listens, redis, targets["redis"]), "Redis listens")
+        cluster.run("redis", ["redis-server", *options]).await_port(targets["redis"])
         managers = {name: ServiceManager(Path(cluster.directory, f"{name}.notify")) for name in ("entry", "provider")}
         systems = [start_nodes(cluster, targets, managers), start_haproxies(cluster, targets, arguments.idle)]
         if arguments.envoy:

@@ -11,7 +11,7 @@ from typing import Any
 from harness import h2load, instructions
 from harness.bench.tables import Table
 from harness.nodes import Cluster, program
-from harness.process import free_ports, run, wait_for
+from harness.process import free_ports, run
 
 Result = dict[str, Any]
 # The share of calls that each node traces; None without a collector.
@@ -40,8 +40,8 @@ def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
     with Cluster(folder, [f"{name}:coordinator" for name in SHARES], h2load.OPEN) as cluster:
         cluster.run("collector", [driver, "collector", "--listen", collector], others)
         nodes = {name: cluster.start(name, greeter, tested, joins=False, before=tracing(name)) for name in SHARES}
-        for name, node in nodes.items():
-            wait_for(node.ready, f"{name} is ready")
+        for node in nodes.values():
+            node.await_ready()
         for number in range(arguments.rounds):
             for name, node in reversed(nodes.items()) if number % 2 else nodes.items():
                 load = h2load.Load(cluster.directory, node.address, 8, 32, others)

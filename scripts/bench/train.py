@@ -19,9 +19,8 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from harness import proxy_pairs
 from harness.nodes import Cluster, Node, program
-from harness.process import Trouble, free_ports, main_with, wait_for
+from harness.process import Trouble, free_ports, main_with
 
 PROTO = """syntax = "proto3";
 package shop;
@@ -174,8 +173,7 @@ def services(cluster: Cluster, tcp_port: int, http_port: int) -> list[dict[str, 
     """Starts the process behind them."""
     proto, port = Path(cluster.directory, "shop.proto"), free_ports(1)[0]
     proto.write_text(PROTO)
-    echo = cluster.run("echo", [program(cluster.folder, "p2p-echo"), f"127.0.0.1:{port}"])
-    wait_for(lambda: proxy_pairs.listens(echo, port), "the service listens")
+    cluster.run("echo", [program(cluster.folder, "p2p-echo"), f"127.0.0.1:{port}"]).await_port(port)
     grpc: dict[str, object] = {"upstream": f"http://127.0.0.1:{port}", "health": "tcp", "reflection": False}
     return [
         grpc | {"name": "shop.Stock", "proto": [str(proto)]},
@@ -187,9 +185,7 @@ def services(cluster: Cluster, tcp_port: int, http_port: int) -> list[dict[str, 
 
 def train(cluster: Cluster, binary: str, tcp_port: int, http_port: int, share: float) -> None:
     def start(name: str, **settings: object) -> Node:
-        node: Node = cluster.start(name, binary, settings=settings)
-        wait_for(node.ready, f"{name} is ready")
-        return node
+        return cluster.start(name, binary, settings=settings).await_ready()
 
     grpc_port, cache_port, api_port = free_ports(3)
     listeners = [
@@ -200,11 +196,9 @@ def train(cluster: Cluster, binary: str, tcp_port: int, http_port: int, share: f
     provided = services(cluster, tcp_port, http_port)
     nodes = {"entry": start("entry", listeners=listeners)}
     nodes |= {name: start(name, services=provided) for name in "ab"}
-    policy = Path(cluster.directory, "policy.yaml")
-    policy.write_text(POLICY)
-    cluster.p2pctl("policy", "apply", str(policy))
+    cluster.apply(POLICY)
     token = cluster.p2pctl("token", "issue", "--subject=web", "--scope=shop.*")
-    wait_for(lambda: cluster.p2pctl("services", "list").count("serving") == len(provided), "the services", pause=0.2)
+    cluster.await_serving(len(provided))
     for load in MIX:
         url = f"http://127.0.0.1:{grpc_port}" if load.caller == "workload" else f"https://{nodes[load.at].address}"
         send(cluster, load, url, token, share)

@@ -30,7 +30,7 @@ import time
 
 from harness.browser import Browser, needs
 from harness.crowd import Crowd
-from harness.nodes import binaries, program
+from harness.nodes import binaries
 from harness.process import ROOT, Trouble, main_with, wait_for
 from harness.shop import HOSTILE, NODES, shop
 from harness.terminal import Terminal
@@ -130,7 +130,7 @@ def looks(page, nodes):
 
 def top(cluster, node):
     """Returns the screen of `p2pctl top`, once it shows rates, as a web page."""
-    command = [program(cluster.folder, "p2pctl"), "--endpoint", node.address, *cluster.tls_arguments("admin"), "top"]
+    command = [*cluster.as_admin(node.address), "top"]
     with Terminal(command, *TERMINAL) as terminal:
         wait_for(lambda: re.search(r"^\d+ calls/s", terminal.text(), re.MULTILINE), "p2pctl top shows rates", pause=0.3)
         time.sleep(ROUND)

@@ -112,7 +112,7 @@ def raw(bin_folder, cluster, node, kind, token, arguments):
 def aftermath(node, before, arguments):
     """Checks what must hold at the end."""
     node.forget_connection()
-    wait_for(node.ready, f"{node.name} answers")
+    node.await_ready()
     quiet = lambda: (found := node.metrics())["p2p_calls_under_way"] == 0 and found["p2p_connections"] <= 4 and found  # noqa: E731
     after = wait_for(quiet, f"{node.name} is idle", patience=40, pause=0.5)
     grown = (node.rss_bytes() - before) / 1e6
@@ -156,7 +156,7 @@ def run():
         entry = cluster.start("entry")
         provider = cluster.start("provider", program(folder, "examples", "greeter"))
         for node in (entry, provider):
-            wait_for(node.ready, f"{node.name} is ready")
+            node.await_ready()
         wait_for(lambda: len(entry.states()) == 2, "both nodes know each other")
         token = cluster.p2pctl("token", "issue", "--subject", "fuzz", "--scope", "demo.*", "--scope", "p2p.v1.SystemService/*")
         before = entry.rss_bytes()

@@ -2,31 +2,28 @@
 
 import json
 import socket
-import subprocess
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 
 import pytest
 
 from harness import namespaces
+from harness.nodes import await_alive
 from harness.process import run, wait_for
 
 from .support.echo import Echo, connect, echoes
-from .support.findings import await_alive
 from .support.web_server import serve
 
 HUB = f"{namespaces.SUBNET}.254"
 
 
 def doctor(cluster, node):
-    command = ["p2pctl", f"--endpoint={node.address}", *cluster.tls_arguments("admin"), "doctor"]
-    return subprocess.run(command, capture_output=True, text=True).stdout
+    return cluster.attempt("doctor", at=node.address).stdout
 
 
 def test_a_worker_without_seeds_names_the_key_until_it_knows_a_member(new_cluster):
     cluster = new_cluster("c", "first", "second")
-    first = cluster.start("first")
-    wait_for(first.ready, "a start")
+    first = cluster.start("first").await_ready()
     assert "coordinator_addresses" in Path(first.log).read_text() and "coordinator_addresses" in doctor(cluster, first)
     await_alive([first, cluster.start("second")])
     assert "coordinator_addresses" not in doctor(cluster, first)
@@ -35,8 +32,7 @@ def test_a_worker_without_seeds_names_the_key_until_it_knows_a_member(new_cluste
 def test_a_seed_whose_port_is_open_but_silent_suggests_the_mtu(new_cluster, stack):
     port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
     cluster = new_cluster("c", "w")
-    worker = cluster.start("w", settings={"coordinator_addresses": [f"127.0.0.1:{port}"]})
-    wait_for(worker.ready, "a start", 60)
+    worker = cluster.start("w", settings={"coordinator_addresses": [f"127.0.0.1:{port}"]}).await_ready(60)
     assert "MTU" in doctor(cluster, worker)
 
 
@@ -66,8 +62,7 @@ def test_an_outbound_only_host_follows_a_new_lease_on_its_lan(new_cluster, stack
     cluster = new_cluster("hub", "office", bind_address="0.0.0.0")
     ThreadingTCPServer.daemon_threads = True
     service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve(stack, ThreadingTCPServer, Echo)}"}
-    hub = cluster.start("hub", port=8001, settings={"advertise_addresses": [seed], "services": [service]})
-    wait_for(hub.ready, "a start")
+    hub = cluster.start("hub", port=8001, settings={"advertise_addresses": [seed], "services": [service]}).await_ready()
     cluster.p2pctl("policy", "allow", "db", "--workload=app", "--user=0", "--nodes=office")
     settings = {"outbound_only": True, "advertise_addresses": [], "coordinator_addresses": [seed]}
     settings["listeners"] = [{"listen": 7000, "service": "db"}]

@@ -25,7 +25,6 @@ def refusal(host, line):
 
 @contextmanager
 def coordinator(binaries, folder):
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     command = [binaries / "p2p-node", "--config", "coordinator.yaml"]
     with (folder / "log").open("w") as log, subprocess.Popen(command, cwd=folder, stderr=log) as node:
         try:

@@ -2,12 +2,11 @@
 
 import subprocess
 import time
-from functools import partial
 
 import pytest
 
 from harness import namespaces
-from harness.process import expect, has_printed, run, wait_for
+from harness.process import expect, run
 
 # A node logs one cause again only after 10 s without it.
 LOG_PAUSE = 11
@@ -38,8 +37,7 @@ def is_admitted(machine: list[str], listener: str, *options: str) -> bool:
 def test_a_listener_on_a_bridge_admits_no_other_machine(new_cluster):
     namespaces.create_bridge()
     cluster = new_cluster("host", listeners=[{"listen": address, "workload": "shop"} for address in LISTENERS])
-    node = cluster.start("host")
-    wait_for(node.ready, "the node is ready")
+    node = cluster.start("host").await_ready()
     container = attach("box", "172.17.0.", "fd00:17::")
     neighbour = attach("lan", "10.0.0.", "fd00:10::")
     run("sh", "-ec", configure("to-lan", "10.0.0.1", "fd00:10::1"))
@@ -54,4 +52,4 @@ def test_a_listener_on_a_bridge_admits_no_other_machine(new_cluster):
             expect(is_admitted([], listener, "--interface", other_address), True, f"the host as {other_address}")
             expect(is_admitted(neighbour, listener), False, f"another machine at {listener}")
         run("ip", "link", "delete", "br0")
-    wait_for(partial(has_printed, node, "is not behind this listener's interface", 4), "the refusals in the log")
+    node.await_output("is not behind this listener's interface", 4)

@@ -125,8 +125,7 @@ class Site:
             {"name": "api", "upstream": "http://127.0.0.1:7001", "protocol": "http"},
             {"name": "shop.Who", "upstream": "http://127.0.0.1:7002"},
         ]
-        self.coordinator = self.cluster.start("c", settings={"services": services})
-        wait_for(self.coordinator.ready, "the coordinator is ready")
+        self.coordinator = self.cluster.start("c", settings={"services": services}).await_ready()
         self.manager = stack.enter_context(closing(ServiceManager()))
         settings = {"listeners": listeners, "register_remote_upstreams": True}
         self.web = self.cluster.start("web", settings=settings, before=self.manager.environment)
@@ -136,8 +135,7 @@ class Site:
         self.cluster.p2pctl("policy", "default", "deny")
 
     def at_web(self, line):
-        command = ["p2pctl", "--endpoint", self.web.address, *self.cluster.tls_arguments("admin"), *line.split()]
-        return subprocess.run(command, capture_output=True, text=True)
+        return self.cluster.attempt(*line.split(), at=self.web.address)
 
     def allow(self, workload, *flags, nodes="web"):
         for service in SERVICES:
@@ -279,7 +277,7 @@ def test_connections_of_a_bridge_last_exactly_as_long_as_its_rights(site):
         site.cluster.p2pctl("policy", "rollback")
     assert "br-other" in site.cluster.p2pctl("policy", "get")
     site.manager.start_again(site.web)
-    wait_for(site.web.ready, "the node is ready")
+    site.web.await_ready()
     assert not echoes(session)
 
 
@@ -381,8 +379,7 @@ def test_the_file_of_the_image_needs_only_a_token_and_a_volume(new_cluster, bina
         return subprocess.run(command, capture_output=True, text=True)
 
     cluster = new_cluster("c")
-    coordinator = cluster.start("c")
-    wait_for(coordinator.ready, "the coordinator is ready")
+    coordinator = cluster.start("c").await_ready()
     cluster.p2pctl("policy", "default", "deny")
     Path("token").write_text(cluster.p2pctl("cluster", "join-token", "create", "--node=007"))
     lost = start_container("coordinator_addresses=[127.0.0.1:1]")

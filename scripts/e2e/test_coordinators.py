@@ -1,16 +1,14 @@
 """Two coordinators on hosts of their own, with the manual's steps and our advice run as they are printed."""
 
 import json
-import os
 import re
 import shlex
 import shutil
-import tempfile
 from pathlib import Path
 
 import pytest
 
-from harness.host import Host, prepare_hosts
+from harness.host import Host
 from harness.process import ROOT, wait_for
 
 pytestmark = pytest.mark.namespaces
@@ -18,14 +16,10 @@ MANUAL = Path(ROOT, "docs/certificates.md").read_text()
 
 
 @pytest.fixture
-def add_host(binaries, stack, monkeypatch):
-    monkeypatch.chdir(stack.enter_context(tempfile.TemporaryDirectory()))
-    os.chmod(".", 0o755)
+def add_host(network, stack):
     hosts = []
 
     def add(name, coordinator=None, role="worker"):
-        if not hosts:
-            prepare_hosts(binaries)
         host = Host(name, len(hosts) + 1)
         hosts.append(host)
         stack.callback(host.power_off)

@@ -20,8 +20,7 @@ import psycopg
 import pytest
 
 from harness import servers
-from harness.process import PATIENCE, Trouble, free_ports, wait_for
-from harness.proxy_pairs import listens
+from harness.process import PATIENCE, Trouble, free_ports, is_open, wait_for
 
 from .support.node_pair import Pair
 from .support.web_server import serve, stats
@@ -70,7 +69,7 @@ class Server:
         wait_for(self.is_ready, f"{self.name} is ready")
 
     def is_ready(self):
-        return listens(self.process, self.port)
+        return self.process.alive() and is_open(self.port)
 
     def stop(self):
         self.process.stop(self.stop_signal)

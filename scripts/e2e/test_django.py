@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness import servers
-from harness.process import free_ports, run, wait_for
-from harness.proxy_pairs import listens
+from harness.process import free_ports, run
 
 PACKAGES = ["Django==5.2.20", "gunicorn==27.0.1", "psycopg[binary]==3.3.11"]
 SETTINGS = """
@@ -59,7 +58,7 @@ def test_django_behind_nginx_checks_csrf_logs_in_and_writes(pair, stack, way):
     )
     # A kill would leave its worker behind.
     stack.callback(gunicorn.stop)
-    wait_for(lambda: listens(gunicorn, port), "gunicorn listens")
+    gunicorn.await_port(port)
     upstream = port
     if way == "nodes":
         pair.offer("shop", port, "http")

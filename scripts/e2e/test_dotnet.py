@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness import servers
-from harness.process import free_ports, run, wait_for
-from harness.proxy_pairs import listens
+from harness.process import free_ports, run
 
 pytestmark = pytest.mark.release
 
@@ -34,8 +33,7 @@ def build_echo():
 def test_large_messages_arrive_on_new_connections(pair):
     echo = build_echo()
     port = free_ports(1)[0]
-    server = pair.cluster.run("kestrel", [*echo, "serve", str(port)])
-    wait_for(lambda: listens(server, port), "Kestrel listens")
+    pair.cluster.run("kestrel", [*echo, "serve", str(port)]).await_port(port)
     pair.services("register", "shop.Files", f"--upstream=http://127.0.0.1:{port}")
     pair.awaits("shop.Files", "serving")
     pair.cluster.p2pctl("policy", "allow", "shop.Files", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")

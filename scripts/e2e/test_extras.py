@@ -5,7 +5,6 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from queue import SimpleQueue
@@ -19,7 +18,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from harness.process import free_ports, has_printed, wait_for
+from harness.process import free_ports, wait_for
 from harness.servers import GRPC_JS, TOOLS, install_from_npm
 from harness.service_manager import ServiceManager
 
@@ -96,11 +95,8 @@ class Shop:
         self.manager = stack.enter_context(closing(ServiceManager()))
         listeners = [{"listen": self.port, "workload": "app"}]
         self.entry = cluster.start("entry", settings={"listeners": listeners}, before=self.manager.environment)
-        wait_for(self.entry.ready, "the entry node is ready")
-        Path("policy.yaml").write_text(
-            'workloads: {app: {nodes: ["*"]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]'
-        )
-        cluster.p2pctl("policy", "apply", "policy.yaml")
+        self.entry.await_ready()
+        cluster.apply('workloads: {app: {nodes: ["*"]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
         self.providers = [
             cluster.start(name, settings={"services": services})
             for name, services in zip(names, providers, strict=True)
@@ -128,10 +124,10 @@ def test_a_release_with_incomplete_reflection_takes_its_turns(new_cluster, stack
     old = Server(stack, "old")
     replaced = Server(stack, "old")
     shop = Shop(new_cluster, stack, old.entry(name), replaced.entry(name))
-    wait_for(lambda: has_printed(shop.providers[1], "upstream is serving"), "the old release serves")
+    shop.providers[1].await_output("upstream is serving")
     replaced.server.stop(0).wait()
     Server(stack, "new", replaced.port, broken=["pay.Cards"])
-    wait_for(partial(has_printed, shop.providers[1], 'does not provide "validate.proto"'), "a warning")
+    shop.providers[1].await_output('does not provide "validate.proto"')
     shop.awaits("pay.Cards", "old", "new")
     old.server.stop(0)
     shop.awaits("pay.Cards", "new")
@@ -151,8 +147,7 @@ def test_node_js_gets_its_schema_although_it_declares_no_imports(pair):
     Path("orders.proto").write_text(ORDERS)
     Path("money.proto").write_text('syntax = "proto3"; package common; message Money { int32 cents = 1; }')
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    server = pair.cluster.run("node", ["node", "-e", NODE_SERVER, address])
-    wait_for(partial(has_printed, server, "ready"), "Node.js is ready")
+    pair.cluster.run("node", ["node", "-e", NODE_SERVER, address]).await_output("ready")
     pair.services("register", f"--upstream=http://{address}")
     pair.awaits("shop.v1.Orders", "serving")
     order = {"placed": "2026-01-02T03:04:05Z", "notes": {"gift": True}, "prices": {"tea": {"cents": 350}}}
@@ -165,7 +160,7 @@ def test_under_a_pattern_not_serving_stops_only_the_service_that_says_it(new_clu
     shop = Shop(new_cluster, stack, sick.entry("pay.*"), Server(stack, "well").entry("pay.*"))
     shop.awaits("pay.Cards", "sick", "well")
     sick.health.set("pay.Cards", health_pb2.HealthCheckResponse.NOT_SERVING)
-    wait_for(partial(has_printed, shop.providers[0], "a service of an upstream is not serving"), "a check")
+    shop.providers[0].await_output("a service of an upstream is not serving")
     shop.awaits("pay.Cards", "well")
     shop.awaits("pay.Refunds", "sick", "well")
     sick.health.set("pay.Cards", health_pb2.HealthCheckResponse.SERVING)
@@ -224,5 +219,5 @@ def test_a_reset_for_a_protocol_error_is_logged_and_counted(new_cluster, stack):
     client.send_headers(1, [*pseudo.items(), ("content-length", "1")])
     client.send_data(1, b"more than one byte", end_stream=True)
     stack.enter_context(socket.create_connection(("127.0.0.1", shop.port))).sendall(client.data_to_send())
-    wait_for(partial(has_printed, shop.entry, "violates HTTP/2"), "a warning")
+    shop.entry.await_output("violates HTTP/2")
     assert shop.entry.metric("p2p_stream_protocol_errors_total") == 1

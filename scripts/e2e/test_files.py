@@ -100,9 +100,7 @@ def cluster(new_cluster):
 
 @pytest.fixture
 def node(cluster):
-    node = cluster.start("entry", settings={"listen_socket": f"{cluster.directory}/entry.sock"})
-    wait_for(node.ready, "entry is ready")
-    return node
+    return cluster.start("entry", settings={"listen_socket": f"{cluster.directory}/entry.sock"}).await_ready()
 
 
 @pytest.fixture
@@ -183,7 +181,7 @@ def start(cluster: Cluster, folder: Path, config: str, *settings: str) -> tuple[
     port = free_ports(1)[0]
     flags = [f"--set={setting}" for setting in (f"port={port}", "bind_address=127.0.0.1", *settings)]
     node = cluster.run(f"node-{port}", ["env", "-C", folder, "p2p-node", "--config", config, *flags])
-    wait_for(lambda: node.alive() and "listening" in Path(node.log).read_text(), f"{config} is ready")
+    node.await_output("listening")
     return node, f"127.0.0.1:{port}"
 
 
@@ -301,8 +299,7 @@ def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
 
 
 def test_idle_connections_do_not_use_up_open_files(cluster):
-    node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"])
-    wait_for(node.ready, "limited is ready")
+    node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"]).await_ready()
     assert node.metric("process_max_fds") == 256, "the soft limit"
     anonymous = ssl.create_default_context(cafile=cluster.certificate("ca"))
     idle = [http.client.HTTPSConnection("127.0.0.1", node.port, timeout=10, context=anonymous) for _ in range(300)]
@@ -339,7 +336,7 @@ def test_traces_reach_a_collector_that_wants_a_certificate_and_a_pause(cluster):
         "CLIENT_KEY": cluster.key("admin"),
     }
     node = cluster.start("traced", before=["env", *(f"OTEL_EXPORTER_OTLP_{k}={v}" for k, v in variables.items())])
-    wait_for(node.ready, "traced is ready")
+    node.await_ready()
     node.states()
     wait_for(lambda: node.metric("p2p_trace_spans_total", '{result="exported"}'), "spans are exported", 30, 0.5)
     assert arrivals[1] - arrivals[0] >= 3, "Retry-After is honoured"

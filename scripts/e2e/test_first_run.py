@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness import servers
-from harness.process import ROOT, has_printed, is_free, run, wait_for
+from harness.process import ROOT, is_free, run
 
 
 @pytest.fixture(autouse=True)
@@ -69,8 +69,7 @@ def test_dev_serves_curl_and_leaves_nothing_after_ctrl_c(cluster, ports):
         assert run(*curl, "-w", "%{http_code}", *options, f"https://localhost:{ports[0]}{path}") == str(status)
         return Path("body").read_text()
 
-    dev = cluster.run("dev", ["p2pctl", "dev", f"--base-port={ports[0]}", "--dir=dev"])
-    wait_for(lambda: has_printed(dev, "Ctrl-C"), "the cluster is ready")
+    dev = cluster.run("dev", ["p2pctl", "dev", f"--base-port={ports[0]}", "--dir=dev"]).await_output("Ctrl-C")
     pids = re.findall(r"^ *\S+ +(?:coordinator|worker) +\S+ +(\d+)", Path(dev.log).read_text(), re.MULTILINE)
     assert len(pids) == 3
 

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness import servers
-from harness.process import free_ports, run, wait_for
-from harness.proxy_pairs import listens
+from harness.process import free_ports, run
 
 VERSION = "1.33.3"
 PROGRAMS = servers.TOOLS / f"grpc-go-{VERSION}"
@@ -60,8 +59,7 @@ def test_grpc_interop_cases_pass_as_they_do_directly(pair):
         with tempfile.TemporaryDirectory() as work:
             build(Path(work))
     port = free_ports(1)[0]
-    server = pair.cluster.run("interop", [PROGRAMS / "server", f"--port={port}"])
-    wait_for(lambda: listens(server, port), "the server listens")
+    pair.cluster.run("interop", [PROGRAMS / "server", f"--port={port}"]).await_port(port)
     pair.services("register", "grpc.testing.*", f"--upstream=http://127.0.0.1:{port}")
     pair.awaits("grpc.testing.*", "serving")
     pair.cluster.p2pctl("policy", "default", "deny")

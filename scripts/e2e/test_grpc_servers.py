@@ -10,7 +10,6 @@ import json
 import os
 import signal
 import sys
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from harness import released
-from harness.process import ROOT, Process, free_ports, has_printed, run, wait_for
+from harness.process import ROOT, Process, free_ports, run
 from harness.servers import GRPC_JS, TOOLS, install_etcd, install_from_npm
 
 from .support.node_pair import Pair
@@ -68,7 +67,7 @@ def test_a_watch_of_etcd_sees_each_change_once_across_all_restarts(pair):
         # Put directly, so that it may happen while the watch is cut off.
         run(*direct, "put", "tea", value)
         values.append(value)
-        wait_for(partial(has_printed, watch, value), f"the watch sees {value}", 60, 0.1)
+        watch.await_output(value, patience=60)
 
     is_seen("at-first")
     for how in signal.SIGTERM, signal.SIGKILL:
@@ -154,8 +153,7 @@ def test_a_stock_server_works_with_and_without_reflection_and_gzip(pair, name, m
         command = ["node", SAMPLES / "stock_server.cjs"]
     for features in [], ["gzip"], ["reflection"], ["reflection", "gzip"]:
         port = free_ports(1)[0]
-        server = pair.cluster.run(f"{name}-{port}", [*command, str(port), *features])
-        wait_for(partial(has_printed, server, "ready"), f"{name} is ready")
+        server = pair.cluster.run(f"{name}-{port}", [*command, str(port), *features]).await_output("ready")
         upstream = [f"--upstream=http://127.0.0.1:{port}", "--health-interval=200ms"]
         pair.services("register", *([] if "reflection" in features else ["shop.Stock"]), *upstream)
         pair.awaits("shop.Stock", "serving")

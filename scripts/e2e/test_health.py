@@ -2,7 +2,6 @@
 
 import json
 import socket
-import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -18,11 +17,6 @@ from harness import servers
 from harness.process import free_ports, wait_for
 
 from .support.web_server import serve, stats
-
-
-def p2pctl(pair, *arguments):
-    command = ["p2pctl", "--endpoint", pair.entry.address, *pair.cluster.tls_arguments("admin"), *arguments]
-    return subprocess.run(command, capture_output=True, text=True)
 
 
 def test_postgresql_has_no_errors_under_tls_or_when_queries_are_cancelled(pair, stack):
@@ -99,12 +93,12 @@ def test_a_slow_request_that_keeps_the_check_waiting_runs_once(pair, stack):
 
 
 def test_a_stopped_server_is_one_finding_and_the_exit_code_follows_the_verdict(pair):
-    assert p2pctl(pair, "cluster", "status").returncode == 0
+    assert pair.cluster.attempt("cluster", "status").returncode == 0
     pair.services("register", "db.cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}")
     pair.awaits("db.cache", "not_serving")
-    status = p2pctl(pair, "cluster", "status")
+    status = pair.cluster.attempt("cluster", "status")
     assert (status.returncode, "degraded" in status.stdout) == (6, True)
-    findings = json.loads(p2pctl(pair, "doctor", "-ojson").stdout)["items"]
+    findings = json.loads(pair.cluster.attempt("doctor", "-ojson").stdout)["items"]
     assert [it["check"] for it in findings if it["subject"] == "db.cache"] == ["no_provider"]
     assert json.loads(pair.entry.get("/health")[1])["status"] == "healthy"
 
@@ -118,8 +112,7 @@ def test_only_a_declared_standby_may_fail_its_check(new_cluster, stack, standby)
 
     api = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{serve(stack, HTTPServer, Status)}"}
     services = [api | {"instance": f"i{it}", "health_url": f"/{it}", "standby": standby} for it in (200, 503)]
-    node = new_cluster("host", services=services).start("host")
-    wait_for(node.ready, "the first checks")
+    node = new_cluster("host", services=services).start("host").await_ready()
     findings = json.loads(node.get("/health?stats")[1])["stats"]["findings"]
     assert ["`standby: true`" in it["what"] for it in findings] == ([] if standby else [True])
 

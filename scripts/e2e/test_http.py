@@ -10,7 +10,6 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import partial
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -23,7 +22,6 @@ import pytest
 from harness import http_nodes, servers
 from harness.browser import Browser
 from harness.process import ROOT, free_ports, run, wait_for
-from harness.proxy_pairs import listens
 
 from .support import firefox, page_guard
 
@@ -178,7 +176,7 @@ def shop(new_cluster):
     node = cluster.run("node", ["node", SAMPLES / "rest_server.cjs", str(ports["node"])])
     servers.start_nginx(cluster, ports["nginx"], NGINX % {"port": named_listener})
     for process in uvicorn, node:
-        wait_for(partial(listens, process, ports[process.name]), f"{process.name} listens")
+        process.await_port(ports[process.name])
     named = {"service": "uvicorn-api", "protocol": "http", "hosts": ["shop.example"]}
     nodes = http_nodes.start(
         cluster,

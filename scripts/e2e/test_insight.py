@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ import grpc
 
 from harness.browser import Browser
 from harness.nodes import Cluster, Node
-from harness.process import has_printed, run, wait_for
+from harness.process import run, wait_for
 
 SERVICE, BROKEN, SLOW = "shop.Stock", "provider/b", "batch"
 SECRET = "a-secret-of-the-caller"
@@ -83,7 +82,7 @@ def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[
     slow = cluster.run("slow", [*p2pctl, "rpc", "tap", "--slower-than", "700ms", "--caller", SLOW])
     # An ejected instance gets a trial call every 20 s at the latest.
     for tap, text in (errors, f"entry > {BROKEN}"), (slow, f"{SLOW} > entry"):
-        wait_for(partial(has_printed, tap, text), f"tap shows {text}", 60, 0.2)
+        tap.await_output(text, patience=60)
         print(Path(tap.log).read_text().splitlines()[-1])
         assert SECRET not in Path(tap.log).read_text(), "a message or metadata in the tap"
     assert "INTERNAL by service" in Path(errors.log).read_text(), "who gave the status"
@@ -118,9 +117,9 @@ def test_every_view_names_a_broken_instance_and_a_slow_caller(new_cluster, stack
     services = [{"name": SERVICE, "instance": name, "upstream": url} for name, url in upstreams.items()]
     nodes = {name: cluster.start(name, settings={"services": services if name == "provider" else []}) for name in names}
     for node in nodes.values():
-        wait_for(node.ready, f"{node.name} is ready")
+        node.await_ready()
     wait_for(lambda: "provider/c" in cluster.p2pctl("services", "list", at=nodes["entry"].address), "the service")
     bystander = nodes["bystander"]
-    p2pctl = ["p2pctl", "--endpoint", bystander.address, *cluster.tls_arguments("admin")]
+    p2pctl = cluster.as_admin(bystander.address)
     check_commands(cluster, p2pctl, lambda name: stack.enter_context(caller(cluster, nodes["entry"], name)))
     check_page(cluster, bystander)

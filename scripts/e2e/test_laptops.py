@@ -29,7 +29,7 @@ def without_netlink():
 
 def test_a_port_that_cannot_tell_users_apart_opens_only_by_a_flag(pair, stack):
     port = free_ports(1)[0]
-    admin = ["p2pctl", f"--endpoint={pair.entry.address}", *pair.cluster.tls_arguments("admin")]
+    admin = pair.cluster.as_admin()
     connect = [*admin, "services", "connect", f"--listen={port}"]
     options = {"preexec_fn": without_netlink(), "stderr": subprocess.PIPE, "text": True}
     refused = subprocess.run(connect, timeout=30, **options)

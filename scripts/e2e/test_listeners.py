@@ -12,7 +12,6 @@ import os
 import signal
 import sys
 import threading
-from functools import partial
 from pathlib import Path
 
 import grpc
@@ -21,8 +20,7 @@ from websockets.sync.server import ServerConnection, serve
 
 from harness import servers
 from harness.nodes import program
-from harness.process import free_ports, has_printed, run, wait_for
-from harness.proxy_pairs import listens
+from harness.process import free_ports, run, wait_for
 
 from .support.node_pair import Pair
 
@@ -38,10 +36,8 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
     servers.install_etcd()
     cluster = new_cluster("entry", "provider", "old")
     pair = Pair(cluster)
-    old = cluster.start("old", program(released_binaries, "p2p-node"))
-    wait_for(old.ready, "the old node is ready")
-    Path("policy.yaml").write_text(POLICY)
-    cluster.p2pctl("policy", "apply", "policy.yaml")
+    old = cluster.start("old", program(released_binaries, "p2p-node")).await_ready()
+    cluster.apply(POLICY)
     ports = {namespace: pair.listen("--namespace", namespace) for namespace in NAMESPACES}
     for namespace in NAMESPACES:
         url, peer_url = (f"http://127.0.0.1:{port}" for port in free_ports(2))
@@ -60,7 +56,7 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
     assert etcdctl("staging", "put", "tea", "green") == "OK", "put"
     assert [etcdctl(it, "get", "tea", "--print-value-only") for it in NAMESPACES] == ["green", ""], "where it landed"
     watch = cluster.run("watch", ["etcdctl", f"--endpoints=127.0.0.1:{ports['staging']}", "watch", "--rev=1", "tea"])
-    wait_for(partial(has_printed, watch, "green"), "the watch sees the put")
+    watch.await_output("green")
 
     ca, key, certificate = (
         Path(it).read_bytes() for it in (cluster.certificate("ca"), cluster.key("admin"), cluster.certificate("admin"))
@@ -97,15 +93,13 @@ def test_redis_reaches_a_subscriber_and_sees_it_go(pair):
     servers.install_redis()
     port = free_ports(1)[0]
     options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", pair.cluster.directory]
-    server = pair.cluster.run("redis", ["redis-server", *options])
-    wait_for(partial(listens, server, port), "Redis listens")
+    pair.cluster.run("redis", ["redis-server", *options]).await_port(port)
     listener = pair.offer("db.cache", port)
     client = ["redis-cli", "-p", str(listener)]
-    subscriber = pair.cluster.run("subscriber", [*client, "subscribe", "news"])
-    wait_for(partial(has_printed, subscriber, "subscribe"), "the subscription")
+    subscriber = pair.cluster.run("subscriber", [*client, "subscribe", "news"]).await_output("subscribe")
     for message in "first", "second":
         assert run(*client, "publish", "news", message) == "1", "subscribers"
-        wait_for(partial(has_printed, subscriber, message), f"the {message} message")
+        subscriber.await_output(message)
     subscriber.stop(signal.SIGKILL)
     wait_for(lambda: run(*client, "publish", "news", "late") == "0", "Redis sees that its subscriber is gone")
 
@@ -118,7 +112,7 @@ def test_a_download_over_tcp_arrives_whole(pair):
     server = pair.cluster.run(
         "files", [sys.executable, "-m", "http.server", "-b", "127.0.0.1", "-d", folder, str(port)]
     )
-    wait_for(partial(listens, server, port), "the HTTP server listens")
+    server.await_port(port)
     listener = pair.offer("web.files", port)
     assert run("curl", "-fsS", f"http://127.0.0.1:{listener}/numbers") == text, "the download"
 

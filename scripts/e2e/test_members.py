@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.nodes import program
+from harness.nodes import await_alive, program
 from harness.process import Trouble, free_ports, wait_for
 
-from .support.findings import await_alive, await_findings, findings
+from .support.findings import await_findings, findings
 
 STATE = "var/lib/p2p-node"
 
@@ -44,9 +44,7 @@ def power_cut(*nodes):
 
 
 def restart(cluster, coordinator, binary=None):
-    node = cluster.start(coordinator.name, binary, port=coordinator.port, joins=False)
-    wait_for(node.ready, "the coordinator is back", pause=0.2)
-    return node
+    return cluster.start(coordinator.name, binary, port=coordinator.port, joins=False).await_ready()
 
 
 def join(cluster, folder, token, **settings):
@@ -55,9 +53,7 @@ def join(cluster, folder, token, **settings):
     Path(folder, "token").write_text(token)
     files = {"ssl_cert_file": "cert", "ssl_key_file": "key", "ssl_ca_cert_file": "ca", "join_token_file": "token"}
     paths = {key: os.path.abspath(f"{folder}/{name}") for key, name in (files | {"state_directory": "state"}).items()}
-    node = cluster.start("web-1", settings=paths | settings)
-    wait_for(node.ready, "it has joined", 60, pause=0.2)
-    return node
+    return cluster.start("web-1", settings=paths | settings).await_ready(60)
 
 
 def test_a_stopped_host_is_missed_until_it_is_retired_or_evicted(new_cluster, offering):
@@ -135,8 +131,7 @@ def test_a_coordinator_forgets_a_host_that_only_others_know(new_cluster):
 
 def test_a_token_with_a_pattern_makes_a_worker_ephemeral(new_cluster, binaries):
     cluster = new_cluster("c")
-    first = cluster.start("c")
-    wait_for(first.ready, "a start", pause=0.2)
+    first = cluster.start("c").await_ready()
     token = cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=9")
     join(cluster, "one", token).stop()
     worker = join(cluster, "one", token)
@@ -173,8 +168,7 @@ def test_the_name_of_a_worker_that_has_left_is_free_after_a_restart(new_cluster)
 @pytest.mark.parametrize(("admitted", "settings"), [("web-1", {}), ("web-*", {"ephemeral": False})])
 def test_a_pattern_takes_the_name_of_a_permanent_worker_only_once_it_is_retired(new_cluster, admitted, settings):
     cluster = new_cluster("c")
-    first = cluster.start("c")
-    wait_for(first.ready, "a start", pause=0.2)
+    first = cluster.start("c").await_ready()
     own, group = (cluster.p2pctl("cluster", "join-token", "create", f"--node={it}") for it in (admitted, "web-*"))
     worker = join(cluster, "one", own, **settings)
     await_alive([first, worker])

@@ -129,10 +129,7 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
         nodes.append(cluster.start("entry", settings={"listeners": [listener | {"workload": "app"}, {"listen": idle}]}))
         nodes.append(cluster.start("provider", settings={"services": [service]}))
         wait_for(lambda: nodes[0].ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
-        Path("policy.yaml").write_text(
-            'workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]'
-        )
-        cluster.p2pctl("policy", "apply", "policy.yaml")
+        cluster.apply('workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
 
     def await_buffered(condition, what):
         wait_for(lambda: condition(max(it.metric("p2p_buffered_bytes") for it in nodes)), what, 2 * PATIENCE, 0.5)

@@ -3,15 +3,13 @@
 import signal
 import subprocess
 
-from harness.nodes import program
+from harness.nodes import await_alive, program
 from harness.process import wait_for
 
 
 def test_the_latest_release_enforces_and_passes_on_the_entries_of_a_new_coordinator(new_cluster, released_binaries):
     def start(name, binary=None, **options):
-        node = cluster.start(name, binary, **options)
-        wait_for(node.ready, f"{name} is ready")
-        return node
+        return cluster.start(name, binary, **options).await_ready()
 
     def exit_code(node, admin, line):
         return subprocess.call(["p2pctl", "--endpoint", node.address, *cluster.tls_arguments(admin), *line.split()])
@@ -52,7 +50,7 @@ def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_c
 
     cluster = new_cluster("c", "old", "new")
     nodes = [cluster.start("c"), cluster.start("old", program(released_binaries, "p2p-node")), cluster.start("new")]
-    wait_for(lambda: all(it.ready() and list(it.states().values()) == ["alive"] * 3 for it in nodes), "one cluster")
+    await_alive(nodes)
     for turn in range(8):
         for owner in nodes[:2]:
             name = f"{owner.name}-{turn}"

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.nodes import await_alive
 from harness.process import PATIENCE, wait_for
 
-from .support.findings import await_alive, await_findings, findings, get
+from .support.findings import await_findings, findings, get
 from .support.web_server import serve
 
 

@@ -92,7 +92,7 @@ def test_a_run_as_root_follows_a_users_link_only_to_a_directory_of_that_user(new
     as_user_links(Path("home/state"), Path("disk").resolve())
     as_user_links(Path("home/cert.pem"), cluster.certificate("c"))
     node = cluster.start("c", settings={"ssl_cert_file": "home/cert.pem", "listen_socket": "home/node.sock"})
-    wait_for(node.ready, "the node is ready")
+    node.await_ready()
     assert Path("disk/lock").stat().st_uid == USER
     assert stat.S_IMODE(Path("home/node.sock").stat().st_mode) == 0o660
 
@@ -100,8 +100,7 @@ def test_a_run_as_root_follows_a_users_link_only_to_a_directory_of_that_user(new
 @pytest.mark.namespaces
 def test_a_run_as_root_creates_the_directory_of_the_units_socket(new_cluster):
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
-    node = new_cluster("c", listen_socket="/run/p2p/node.sock").start("c")
-    wait_for(node.ready, "the node is ready")
+    new_cluster("c", listen_socket="/run/p2p/node.sock").start("c").await_ready()
     assert "alive" in run("p2pctl", "--endpoint", "unix:/run/p2p/node.sock", "cluster", "nodes")
 
 
@@ -113,8 +112,7 @@ def test_the_check_refuses_a_full_disk_on_which_the_node_goes_on(new_cluster, st
     cluster = new_cluster("c")
     run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=512k,mode=700", "tmpfs", "c")
     stack.callback(run, "umount", "--lazy", Path("c").resolve())
-    node = cluster.start("c")
-    wait_for(node.ready, "the node is ready")
+    node = cluster.start("c").await_ready()
     assert check().returncode == 0
     with suppress(OSError):
         Path("c/filler").write_bytes(bytes(1 << 20))

@@ -23,7 +23,7 @@ PIPES = {"stdin": subprocess.DEVNULL, "capture_output": True}
 @pytest.fixture
 def register(pair, stack):
     server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-    command = ["p2pctl", "--endpoint", pair.provider.address, *pair.cluster.tls_arguments("admin"), "services"]
+    command = [*pair.cluster.as_admin(pair.provider.address), "services"]
     command += ["register", "db", f"--upstream=tcp://127.0.0.1:{server.getsockname()[1]}"]
     return lambda *flags, **streams: subprocess.run([*command, *flags], text=True, **streams or PIPES).stderr
 
@@ -59,8 +59,7 @@ def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair
     assert "add --standby" in register()
     register("--standby")
     pair.provider.stop()
-    old = pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port)
-    wait_for(old.ready, "the older node is ready")
+    pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
     assert "add --standby" in register()
 
 
@@ -73,7 +72,7 @@ def test_a_node_of_0_6_refuses_switches(pair, register, node_0_6):
 
 def test_a_disallow_that_takes_nothing_away_ends_with_what_was_meant(pair, register):
     def last_line(*arguments):
-        command = ["p2pctl", "--endpoint", pair.entry.address, *pair.cluster.tls_arguments("admin"), "policy"]
+        command = [*pair.cluster.as_admin(), "policy"]
         return subprocess.run([*command, *arguments], text=True, check=True, **PIPES).stderr.splitlines()[-1:]
 
     last_line("default", "deny")
@@ -122,8 +121,7 @@ def test_an_https_health_url_is_verified_also_after_a_rollback(pair, register, s
     Role.status = 503
     pair.awaits("db", "not_serving")
     pair.provider.stop()
-    old = cluster.start("provider", released_binaries / "p2p-node")
-    wait_for(old.ready, "the latest release is ready")
+    cluster.start("provider", released_binaries / "p2p-node").await_ready()
     pair.awaits("db", "not_serving")
     Role.status = 200
     pair.awaits("db", "serving")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import free_ports, has_printed, wait_for
+from harness.process import free_ports, wait_for
 
 from .support.tcp_site import ACCESS, TIMEOUT, Site, assert_carries, assert_reset, read, stalled
 from .support.web_server import serve
@@ -79,7 +79,7 @@ def test_an_outbound_only_node_that_leaves_hears_that_its_relay_is_back(new_clus
     with ThreadPoolExecutor() as pool, closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as client:
         with site.away("hub"):
             restart = pool.submit(site.restart, "entry")
-            wait_for(lambda: has_printed(entry, 'member=entry from="alive" to="left"'), "the leave")
+            entry.await_output('member=entry from="alive" to="left"')
             client.request("POST", "/")
         assert client.getresponse().status == 204
         restart.result()
@@ -120,5 +120,5 @@ def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, ca
     site.restart("entry")
     assert_reset(client)
     wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", pause=1)
-    assert has_printed(site.nodes["entry"], cause)
+    site.nodes["entry"].await_output(cause, patience=0)
     assert len([line for line in site.complaints() if "resets TCP" in line or "connection has failed" in line]) == 1

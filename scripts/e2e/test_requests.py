@@ -120,8 +120,7 @@ def start_reports(new_cluster, stack, get, instances):
     cluster = new_cluster("entry", "a", "b")
     Path("reports.proto").write_text(SCHEMA)
     port = free_ports(1)[0]
-    entry = cluster.start("entry", settings={"listeners": [{"listen": port, "workload": "app"}]})
-    wait_for(entry.ready, "entry is ready")
+    entry = cluster.start("entry", settings={"listeners": [{"listen": port, "workload": "app"}]}).await_ready()
     cluster.p2pctl("policy", "allow", "shop.Reports", "--workload=app", "--nodes=entry")
     for name in "a", "b":
         cluster.start(name, settings={"services": [instance(number) for number in range(instances)]})

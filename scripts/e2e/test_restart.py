@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import free_ports, has_printed, wait_for
+from harness.process import free_ports, wait_for
 from harness.service_manager import ServiceManager
 
 from .support.load import load
+from .support.web_server import serve
 
 # Less than shutdown_grace, so a request that waits for a long poll fails.
 TIMEOUT = 9
@@ -59,12 +60,10 @@ class Shop:
                 {"listen": self.db[name], "service": "db.orders"},
             ]
             before = self.manager.environment if name == restarted else []
-            self.nodes[name] = self.cluster.start(name, settings=own, before=before)
-            wait_for(self.nodes[name].ready, f"{name} is ready")
+            self.nodes[name] = self.cluster.start(name, settings=own, before=before).await_ready()
         self.restart = partial(self.manager.restart, self.nodes[restarted])
         workloads = f'workloads: {{shop: {{nodes: ["*"], user: {os.geteuid()}}}}}'
-        Path("policy.yaml").write_text(f'{workloads}\naccess: [{{methods: ["*"], allow: ["workload:shop"]}}]')
-        self.cluster.p2pctl("policy", "apply", "policy.yaml")
+        self.cluster.apply(f'{workloads}\naccess: [{{methods: ["*"], allow: ["workload:shop"]}}]')
         wait_for(lambda: all(post_once(it, "/checkout")[0] == 200 for it in self.api.values()), "a checkout")
 
     def serve(self, stack, host):
@@ -96,11 +95,7 @@ class Shop:
                 with suppress(ConnectionResetError):
                     super().handle()
 
-        server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
-        server.socket.listen(128)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        stack.callback(server.shutdown)
-        return server.server_port
+        return serve(stack, ThreadingHTTPServer, Handler)
 
     def add_to_hub(self, stack, name):
         """Has the database's host provide an HTTP service, too. Returns the port of its listener at web."""
@@ -239,7 +234,7 @@ def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_sto
     listener = {"listen": port, "service": "api", "protocol": "http"}
     service = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{server.getsockname()[1]}"}
     relay = cluster.start("entry", settings={"listeners": [listener], "services": [service | {"health": "tcp"}]})
-    wait_for(relay.ready, "the relay is ready")
+    relay.await_ready()
     cluster.p2pctl("policy", "default", "deny")
     cluster.p2pctl("policy", "allow", "api", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
     nodes = [cluster.start(it, settings={"outbound_only": True, "advertise_addresses": []}) for it in "abcdef"]
@@ -254,7 +249,8 @@ def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_sto
             relay.child.wait(3)
         for node in nodes[::2]:
             node.child.send_signal(signal.SIGSTOP)
-    wait_for(lambda: all(has_printed(it, 'to="left"') for it in nodes[1::2]), "the others hear of the stop", pause=0.2)
+    for node in nodes[1::2]:
+        node.await_output('to="left"')
     for node in nodes[::2]:
         node.child.send_signal(signal.SIGCONT)
     assert relay.child.wait(30) == 0

@@ -2,7 +2,6 @@
 
 import socket
 import struct
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from queue import SimpleQueue
@@ -10,7 +9,7 @@ from queue import SimpleQueue
 import grpc
 import pytest
 
-from harness.process import free_ports, has_printed, wait_for
+from harness.process import free_ports, wait_for
 
 from .support.tcp_site import TIMEOUT, Site, Transfer, assert_carries, assert_reset, read, stalled
 from .support.web_server import serve
@@ -186,8 +185,8 @@ def test_nobody_waits_for_a_node_that_does_not_return(new_cluster, stack):
         site.managers[name].stop_for_restart(site.nodes[name])
         site.managers[name].close()
     assert_reset(*connections)
-    wait_for(partial(has_printed, sites["entry"].nodes["provider"], "not resumed in time"), "the provider's warning")
-    wait_for(partial(has_printed, sites["provider"].nodes["entry"], "provider has not come back"), "the entry's")
+    sites["entry"].nodes["provider"].await_output("not resumed in time")
+    sites["provider"].nodes["entry"].await_output("provider has not come back")
 
 
 @pytest.mark.parametrize("old", ["entry", "provider"])

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import free_ports, wait_for
+from harness.process import free_ports
 from harness.service_manager import ServiceManager
 
 CHANNELS = 140
@@ -54,8 +54,7 @@ def test_a_call_that_looks_like_a_pages_is_refused_with_its_header(listener, hea
 def test_an_address_as_server_name_and_a_removed_listener_log_no_warning(new_cluster, stack):
     cluster = new_cluster("c")
     manager = stack.enter_context(closing(ServiceManager()))
-    node = cluster.start("c", before=manager.environment)
-    wait_for(node.ready, "the node is ready")
+    node = cluster.start("c", before=manager.environment).await_ready()
     client = ["openssl", "s_client", "-connect", node.address, "-servername", "127.0.0.1"]
     subprocess.run(client, stdin=subprocess.DEVNULL, capture_output=True, check=True)
     for port in free_ports(8):

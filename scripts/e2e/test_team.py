@@ -38,9 +38,9 @@ class Team:
         settings |= {"services": [upstream | {"name": it} for it in ("shop-api", "billing")]}
         settings |= {"audit_log": "w1.audit", "listen_socket": self.socket.removeprefix("unix:")}
         self.c1 = cluster.start("c1", settings={"audit_log": "c1.audit", "ssl_ca_key_file": cluster.key("ca")})
-        wait_for(self.c1.ready, "c1")
+        self.c1.await_ready()
         self.w1 = cluster.start("w1", binary, settings=settings)
-        wait_for(lambda: cluster.p2pctl("services", "list").split().count("serving") == 2, "the services", pause=0.2)
+        cluster.await_serving(2)
 
     def issue(self, flags):
         token = self.cluster.p2pctl("token", "issue", "--subject=ci", *shlex.split(flags))

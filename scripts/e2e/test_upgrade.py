@@ -247,7 +247,7 @@ class Rollout:
             ]
         before = self.managers[name].environment
         self.nodes[name] = self.cluster.start(name, str(folder / "p2p-node"), settings=settings, before=before)
-        wait_for(self.nodes[name].ready, f"{name} is ready")
+        self.nodes[name].await_ready()
 
     def restart(self, name: str, folder: Path) -> None:
         # Without seeds, a restarted node depends on the members that it has stored.

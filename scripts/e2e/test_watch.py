@@ -5,16 +5,16 @@ import os
 import pwd
 import signal
 import socket
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 from harness.browser import Browser
+from harness.nodes import await_alive
 from harness.process import PATIENCE, free_ports, wait_for
 
-from .support.findings import await_alive, findings, get
+from .support.findings import findings, get
 from .support.web_server import serve
 
 SCRAPES = ["/prometheus/targets", "/metrics", "/metrics?node=c", "/metrics?node=nat"]
@@ -104,6 +104,5 @@ def test_doctor_examines_a_node_at_an_address_that_its_certificate_lacks(new_clu
     first = cluster.start("c")
     cluster.start("moved", settings={"bind_address": "127.0.0.2", "advertise_addresses": []})
     wait_for(lambda: first.ready() and first.states().get("moved") == "alive", "it joins", pause=0.2)
-    doctor = ["p2pctl", "--endpoint", first.address, *cluster.tls_arguments("admin"), "doctor", "-o", "json"]
-    items = json.loads(subprocess.run(doctor, capture_output=True).stdout)["items"]
+    items = json.loads(cluster.attempt("doctor", "-ojson", at=first.address).stdout)["items"]
     assert [it for it in items if it["check"] not in ("open_files", "ca_backup")] == []

@@ -17,7 +17,7 @@ import pytest
 
 from harness import released
 from harness.browser import Browser
-from harness.process import ROOT, free_ports, has_printed, run, wait_for
+from harness.process import ROOT, free_ports, run, wait_for
 from harness.servers import install_from_npm
 
 LIB = Path(ROOT, "scripts/lib")
@@ -93,7 +93,7 @@ def test_connect_web_calls_only_from_an_allowed_origin(stock):
         for number, (protocol, options) in enumerate(transports, 1):
             what = f"Chromium, {protocol} {json.dumps(options)}"
             assert shop(protocol, options | {"baseUrl": url}, token) == wanted, what
-            wait_for(partial(has_printed, server, "a watch has ended", number), "the server sees the cancellation")
+            server.await_output("a watch has ended", number)
         browser.open(f"http://localhost:{page_port}/")
         assert shop("connect", {"baseUrl": url}, token) == "Failed to fetch", "an origin that is not allowed"
 
@@ -118,9 +118,8 @@ def stock(new_cluster):
         "public_cert_file": "fullchain.pem",
         "public_key_file": "privkey.pem",
     }
-    entry = cluster.start("entry")
-    wait_for(entry.ready, "the entry node is ready")
-    wait_for(partial(has_printed, server, "ready"), "the server is ready")
+    entry = cluster.start("entry").await_ready()
+    server.await_output("ready")
     cluster.settings = {"services": [{"name": "shop.Stock", "upstream": f"http://127.0.0.1:{service_port}"}]}
     cluster.start("provider")
     wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", pause=0.5)

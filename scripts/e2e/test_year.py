@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from harness.nodes import Cluster, Node, program
+from harness.nodes import Cluster, Node
 from harness.process import Trouble, expect, free_ports, wait_for
 
 from .support.clocks import DAY, Clocks, is_replaced
@@ -40,8 +40,7 @@ class Year:
         wait_for(lambda: node.alive() and b"listening" in log.read_bytes()[node.log_start :], f"{name} listens")
 
     def p2pctl(self, name: str, line: str) -> str:
-        options = ["--endpoint", self.nodes[name].address, *self.cluster.tls_arguments("admin")]
-        command = [*self.prefix, program(self.cluster.folder, "p2pctl"), *options, *line.split()]
+        command = [*self.prefix, *self.cluster.as_admin(self.nodes[name].address), *line.split()]
         done = subprocess.run(command, capture_output=True, text=True)
         if done.returncode != 0:
             raise Trouble(f"p2pctl {line}: {done.stderr}")

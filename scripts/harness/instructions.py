@@ -10,7 +10,7 @@ from pathlib import Path
 
 from harness import h2load
 from harness.nodes import Node
-from harness.process import Trouble, wait_for
+from harness.process import Trouble
 
 CALLS = 10_000
 # At the same time, on one connection.
@@ -30,7 +30,7 @@ def available():
 def per_call(cluster, name, binary, before):
     """Starts the node `name` and returns its instructions per call, in user space."""
     node = cluster.start(name, binary, joins=False, before=[*before, *under_callgrind(cluster, name)])
-    wait_for(node.ready, f"{name} is ready under callgrind", PATIENCE)
+    node.await_ready(PATIENCE)
     node.forget_connection()
     load = h2load.Load(cluster.directory, node.address, *AT)
     return counted(load, [node])

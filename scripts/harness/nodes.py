@@ -13,11 +13,11 @@ import ssl
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from harness.process import ROOT, Process, Trouble, free_ports
+from harness.process import PATIENCE, ROOT, Process, Trouble, free_ports, wait_for
 
 Settings = Mapping[str, Any] | None
 
@@ -77,6 +77,10 @@ class Node(Process):
         except (OSError, http.client.HTTPException):
             return False
 
+    def await_ready(self, patience: float = PATIENCE) -> Self:
+        wait_for(self.ready, f"{self.name} is ready", patience)
+        return self
+
     def states(self) -> dict[str, str]:
         """Returns the state of every member that this node knows, by node id."""
         status, body = self.get("/cluster/nodes")
@@ -98,6 +102,12 @@ class Node(Process):
     def metric(self, name: str, labels: str = "") -> float:
         """Returns the value of a sample of /metrics; 0 if it does not exist yet."""
         return self.metrics().get(name + labels, 0.0)
+
+
+def await_alive(nodes: Collection[Node]) -> None:
+    for node in nodes:
+        node.await_ready()
+    wait_for(lambda: all(list(it.states().values()).count("alive") == len(nodes) for it in nodes), "all meet")
 
 
 class Cluster:
@@ -127,15 +137,27 @@ class Cluster:
         self.tls = ssl.create_default_context(cafile=self.certificate("ca"))
         self.tls.load_cert_chain(self.certificate("admin"), self.key("admin"))
 
+    def as_admin(self, at: str | None = None) -> list[str]:
+        """Returns the command of p2pctl as the admin on the node at `at`, by default the first coordinator."""
+        return [program(self.folder, "p2pctl"), "--endpoint", at or self.seed, *self.tls_arguments("admin")]
+
+    def attempt(self, *arguments: str, at: str | None = None) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([*self.as_admin(at), *arguments], capture_output=True, text=True, timeout=PATIENCE)
+
     def p2pctl(self, *arguments: str, at: str | None = None) -> str:
-        """Runs p2pctl as the admin on the node at `at`, by default the first coordinator, and returns its output."""
-        who = ["--endpoint", at or self.seed, *self.tls_arguments("admin")]
-        done = subprocess.run(
-            [program(self.folder, "p2pctl"), *who, *arguments], capture_output=True, text=True, timeout=30
-        )
+        """Returns the output of an admin's command that must succeed."""
+        done = self.attempt(*arguments, at=at)
         if done.returncode != 0:
             raise Trouble(f"p2pctl {' '.join(arguments[:2])} exited with {done.returncode}: {done.stderr.strip()}")
         return done.stdout.strip()
+
+    def apply(self, policy: str, at: str | None = None) -> None:
+        path = Path(self.directory, "policy.yaml")
+        path.write_text(policy)
+        self.p2pctl("policy", "apply", str(path), at=at)
+
+    def await_serving(self, services: int = 1) -> None:
+        wait_for(lambda: self.p2pctl("services", "list").split().count("serving") == services, "services", pause=0.5)
 
     def certificate(self, name: str) -> str:
         return os.path.join(self.certificates, f"{name}_cert.pem")

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Self, TypeVar
 
 T = TypeVar("T")
 ROOT = str(Path(__file__).resolve().parents[2])
@@ -51,6 +51,11 @@ def is_free(port: int) -> bool:
     return False
 
 
+def is_open(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def free_ports(count: int) -> list[int]:
     """Returns `count` ports that are currently free, and that earlier calls have not returned."""
     ports = list(itertools.islice(filter(is_free, UNUSED_PORTS), count))
@@ -61,14 +66,14 @@ def free_ports(count: int) -> list[int]:
 
 def wait_for(condition: Callable[[], T | None], what: str, patience: float = PATIENCE, pause: float = 0.02) -> T:
     """Calls `condition` until it returns something truthy, and returns that."""
-    end = time.monotonic() + patience
-    while True:
-        found = condition()
-        if found:
-            return found
-        if time.monotonic() > end:
+    start = time.monotonic()
+    while not (found := condition()):
+        waited = time.monotonic() - start
+        if waited > patience:
             raise Trouble(f"not within {patience} s: {what}")
-        time.sleep(pause)
+        # A long wait backs off, because polling an unoptimized node can take a whole core.
+        time.sleep(max(pause, min(waited / 20, 0.5)))
+    return found
 
 
 class Process:
@@ -91,6 +96,15 @@ class Process:
                 raise Trouble(f"{self.name} has exited ({self.child.returncode}):\n{log.read()[-2000:]}")
         return True
 
+    def await_port(self, port: int) -> Self:
+        wait_for(lambda: self.alive() and is_open(port), f"{self.name} listens")
+        return self
+
+    def await_output(self, text: str, times: int = 1, patience: float = PATIENCE) -> Self:
+        log = Path(self.log)
+        wait_for(lambda: self.alive() and log.read_text().count(text) >= times, f"{text!r} in {log}", patience)
+        return self
+
     def stop(self, how: signal.Signals = signal.SIGTERM, patience: float = 30) -> None:
         if self.child.poll() is None:
             self.child.send_signal(how)
@@ -110,10 +124,6 @@ class Process:
         with open(f"/proc/{self.pid}/status") as status:
             line = next(line for line in status if line.startswith("VmRSS:"))
         return int(line.split()[1]) * 1024
-
-
-def has_printed(process: Process, text: str, times: int = 1) -> bool:
-    return process.alive() and Path(process.log).read_text().count(text) >= times
 
 
 def main_with(main: Callable[[], int | None]) -> None:

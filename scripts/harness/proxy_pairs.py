@@ -3,11 +3,9 @@
 import os
 import re
 import shutil
-import socket
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from harness import instructions
@@ -107,8 +105,7 @@ def nodes(
     for name, own in own_settings.items():
         cluster.settings = SETTINGS | own
         before = instructions.under_callgrind(cluster, name) if counted else []
-        started.append(cluster.start(name, binary, cores=cores, before=before))
-        wait_for(started[-1].ready, f"{name} is ready", instructions.PATIENCE)
+        started.append(cluster.start(name, binary, cores=cores, before=before).await_ready(instructions.PATIENCE))
     wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", pause=0.5)
     for node in started:
         node.forget_connection()
@@ -117,9 +114,7 @@ def nodes(
 
 def with_token(cluster: Cluster, pair: Pair) -> Pair:
     """Puts a policy in force that admits only this user's workload, and a token that the calls of `pair` then carry."""
-    policy = Path(cluster.directory, "policy.yaml")
-    policy.write_text(POLICY)
-    cluster.p2pctl("policy", "apply", str(policy))
+    cluster.apply(POLICY)
     token = cluster.p2pctl("token", "issue", "--subject=bench", f"--scope={SERVICE}/*", "--ttl=1h")
     return Pair(pair.address, pair.processes, pair.listener, (f"authorization: Bearer {token}",))
 
@@ -154,10 +149,5 @@ def rival(program: str, cluster: Cluster, service: int, cores: str | None) -> Pa
             template.format(port=port, plain=plain, next=next_port, onward=onward, pem=pem, prefix=config)
         )
         processes.append(cluster.run(config.name, [find(program), *flags, config], cores))
-        wait_for(partial(listens, processes[-1], port), f"{program} listens")
+        processes[-1].await_port(port)
     return Pair(f"127.0.0.1:{first}", processes, plain)
-
-
-def listens(process: Process, port: int) -> bool:
-    with socket.socket() as probe:
-        return bool(process.alive()) and probe.connect_ex(("127.0.0.1", port)) == 0

@@ -12,8 +12,7 @@ from pathlib import Path
 
 from harness import released
 from harness.nodes import Cluster
-from harness.process import ROOT, Trouble, free_ports, has_printed, run, wait_for
-from harness.proxy_pairs import listens
+from harness.process import ROOT, Trouble, free_ports, run
 
 TOOLS = released.TARGET / "interop"
 GRPC_JS = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
@@ -108,8 +107,7 @@ def start_nginx(cluster: Cluster, port: int, directives: str, name: str = "nginx
     """Relative paths in the server's `directives` are in the cluster's directory."""
     install_from_debian(["nginx"], ["nginx"])
     Path(cluster.directory, f"{name}.conf").write_text(NGINX % (name, port, directives))
-    nginx = cluster.run(name, ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", f"{name}.conf"])
-    wait_for(lambda: listens(nginx, port), "nginx listens")
+    cluster.run(name, ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", f"{name}.conf"]).await_port(port)
 
 
 def start_apache(cluster: Cluster, port: int, modules: list[str], directives: str) -> None:
@@ -118,10 +116,8 @@ def start_apache(cluster: Cluster, port: int, modules: list[str], directives: st
     loads = "".join(f'LoadModule {it}_module "{usr}/lib/apache2/modules/mod_{it}.so"\n' for it in modules)
     Path(cluster.directory, "apache.conf").write_text(loads + APACHE % port + directives)
     # With -X, no worker outlives the test.
-    apache = cluster.run(
-        "apache", [*AS_NOBODY, usr / "sbin/apache2", "-X", "-d", cluster.directory, "-f", "apache.conf"]
-    )
-    wait_for(lambda: listens(apache, port), "Apache listens")
+    command: list[str | Path] = [*AS_NOBODY, usr / "sbin/apache2", "-X", "-d", cluster.directory, "-f", "apache.conf"]
+    cluster.run("apache", command).await_port(port)
 
 
 @installing("conda")
@@ -158,7 +154,7 @@ def start_postgresql(cluster: Cluster, stack: ExitStack, tls: bool = False) -> i
     server = cluster.run("postgresql", create_postgresql(cluster, str(port), tls))
     # A kill would leave its shared memory behind.
     stack.callback(server.stop, signal.SIGINT)
-    wait_for(lambda: has_printed(server, "ready to accept connections"), "PostgreSQL is ready")
+    server.await_output("ready to accept connections")
     return port
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import cast
 
 from harness.nodes import Node
-from harness.process import Process, wait_for
+from harness.process import Process
 
 # Where sd_listen_fds expects the first socket.
 FIRST_FD = 3
@@ -80,4 +80,4 @@ class ServiceManager:
         node.forget_connection()
         self.stop_for_restart(node)
         self.start_again(node, binary)
-        wait_for(node.ready, f"{node.name} is ready")
+        node.await_ready()

@@ -7,7 +7,6 @@ import os
 
 from harness.nodes import Cluster, Node
 from harness.process import ROOT, free_ports, wait_for
-from harness.proxy_pairs import listens
 
 # An attempt to run a script in other people's browsers through a label.
 HOSTILE = "<img src=x onerror=\"document.title='run'\"><script>document.title='run'</script>"
@@ -51,7 +50,7 @@ def shop(folder, python):
             }
             nodes[name] = cluster.start(name)
         first = nodes["coordinator-1"]
-        wait_for(first.ready, "the first node is ready")
+        first.await_ready()
         wait_for(lambda: list(first.states().values()) == ["alive"] * len(NODES), "all know each other", pause=0.3)
         wait_for(lambda: {"shop.Orders", "shop.Mail"} <= services_of(first), "the services are known", pause=0.3)
         called = [file for file in cluster.tls_arguments("admin") if not file.startswith("--")]
@@ -64,8 +63,7 @@ def shop(folder, python):
 def add_web(cluster: Cluster, nodes: dict[str, Node], python: str) -> None:
     """Adds an HTTP service and a TCP service, with a client of each. A web server stands in for both."""
     server = free_ports(1)[0]
-    web = cluster.run("web", [python, "-m", "http.server", "--bind=127.0.0.1", f"--directory={LIB}", str(server)])
-    wait_for(lambda: listens(web, server), "the web server listens")
+    cluster.run("web", [python, "-m", "http.server", "--bind=127.0.0.1", f"--directory={LIB}", str(server)]).await_port(server)
     for name, node, upstream in (
         ("storefront", "api-3", [f"--upstream=http://127.0.0.1:{server}", "--protocol=http"]),
         ("db.orders", "stock-1", [f"--upstream=tcp://127.0.0.1:{server}"]),

@@ -42,12 +42,9 @@ class Testbed:
         services = [{"name": "db.main", "upstream": f"tcp://127.0.0.1:{server.getsockname()[1]}", "health": "none"}]
         self.nodes = []
         for name, settings in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
-            self.nodes.append(cluster.start(name, settings=settings))
-            wait_for(self.nodes[-1].ready, f"{name} is ready")
-        policy = Path(cluster.directory, "policy.yaml")
-        policy.write_text(POLICY)
-        cluster.p2pctl("policy", "apply", str(policy))
-        wait_for(lambda: "serving" in cluster.p2pctl("services", "list").split(), "the service", pause=0.2)
+            self.nodes.append(cluster.start(name, settings=settings).await_ready())
+        cluster.apply(POLICY)
+        cluster.await_serving()
 
     def connect(self, stack: ExitStack, is_direct: bool) -> list[End]:
         client = socket.create_connection(self.server.getsockname() if is_direct else ("127.0.0.1", self.listener))

@@ -105,8 +105,7 @@ class Testbed(ExitStack):
             "advertise_addresses": [self.endpoints[name]],
             "coordinator_addresses": [self.endpoints["entry"]] if self.nodes else [],
         }
-        self.nodes[name] = self.cluster.start(name, port=port, settings=addresses | settings)
-        wait_for(self.nodes[name].ready, f"{name} is ready")
+        self.nodes[name] = self.cluster.start(name, port=port, settings=addresses | settings).await_ready()
 
     def start_server(self, package: str, options: list[tuple[str, int]]) -> Any:
         services = [handlers(f"{package}.{name}") for name in ("Typed", "Untyped")]

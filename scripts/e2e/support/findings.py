@@ -1,4 +1,4 @@
-"""What a node says of members and findings."""
+"""What a node says of findings."""
 
 import json
 from contextlib import closing
@@ -19,9 +19,3 @@ def findings(node):
 
 def await_findings(node, *wanted):
     wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * PATIENCE, pause=1)
-
-
-def await_alive(nodes):
-    for node in nodes:
-        wait_for(node.ready, f"{node.name} is ready", pause=0.2)
-    wait_for(lambda: all(list(it.states().values()).count("alive") == len(nodes) for it in nodes), "all meet")

@@ -4,7 +4,6 @@ import copy
 import json
 import os
 import signal
-from pathlib import Path
 
 from harness.nodes import Cluster, Node
 from harness.process import free_ports, wait_for
@@ -18,9 +17,7 @@ class Pair:
         self.entry, self.provider = self.start("entry"), self.start("provider")
 
     def start(self, name: str, port: int | None = None) -> Node:
-        node: Node = self.cluster.start(name, port=port, joins=port is None or name != "entry")
-        wait_for(node.ready, f"{name} is ready")
-        return node
+        return self.cluster.start(name, port=port, joins=port is None or name != "entry").await_ready()
 
     def restart(self, node: Node, how: signal.Signals) -> Node:
         node.stop(how)
@@ -47,9 +44,7 @@ class Pair:
     def route(self, *routes: dict[str, object]) -> None:
         """Replaces the routes of the policy in force."""
         document = self.cluster.p2pctl("policy", "get").partition("\nroutes:")[0]
-        path = Path(self.cluster.directory, "policy.yaml")
-        path.write_text(f"{document}\nroutes: {json.dumps(routes)}\n")
-        self.cluster.p2pctl("policy", "apply", str(path))
+        self.cluster.apply(f"{document}\nroutes: {json.dumps(routes)}\n")
 
     def listen(self, *arguments: str) -> int:
         """Opens a listener at the entry node, and returns its port."""

@@ -44,7 +44,7 @@ class Site:
             manager = self.managers[name] = stack.enter_context(closing(ServiceManager(f"{name}.notify")))
             binary = (old or {}).get(name)
             self.nodes[name] = self.cluster.start(name, binary, settings=settings, before=manager.environment)
-            wait_for(self.nodes[name].ready, f"{name} is ready")
+            self.nodes[name].await_ready()
         self.apply(ACCESS)
         wait_for(lambda: "serving" in self.p2pctl("entry", "services", "list"), "the service")
 
@@ -52,8 +52,7 @@ class Site:
         return self.cluster.p2pctl(*arguments, at=self.nodes[node].address)
 
     def apply(self, access):
-        Path("policy.yaml").write_text(WORKLOADS + access)
-        self.cluster.p2pctl("policy", "apply", "policy.yaml")
+        self.cluster.apply(WORKLOADS + access)
 
     def connect(self):
         """The client's socket and the server's."""

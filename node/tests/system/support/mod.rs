@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 /// A time that only a defect exceeds.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// The polling interval.
+/// The first polling interval. A long wait backs off, because polling takes CPU time from other tests.
 const LOOK: Duration = Duration::from_millis(25);
 
 /// Polls `ask` until it returns `Ok`, and returns how long that took. Fails with the last `Err`, which says what is
@@ -53,7 +53,7 @@ pub async fn within(
             Err(missing) => missing,
         };
         assert!(started.elapsed() < patience, "waited {patience:?} in vain for {what}: {missing}");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep((started.elapsed() / 20).clamp(LOOK, 10 * LOOK)).await;
     }
 }
 
