@@ -355,7 +355,15 @@ def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair
     assert post(web.port) == 204 and web.received(1) == [4] and web.sizes.empty()
 
 
-def test_enable_waits_for_the_server_behind_a_published_port(pair, stack):
+def test_doctor_advises_to_enable_a_drained_server_that_is_down(pair):
+    pair.services("register", "cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}")
+    pair.services("drain", "cache", "--wait=0")
+    advice = "`p2pctl services enable cache --instance default` at provider"
+    wait_for(lambda: advice in pair.cluster.attempt("doctor", "-ojson").stdout, "the advice", pause=0.5)
+
+
+@pytest.mark.parametrize("is_drained", [True, False])
+def test_enable_waits_for_the_server_behind_a_published_port(pair, stack, is_drained):
     has_started = threading.Event()
     accepted = []
 
@@ -366,10 +374,15 @@ def test_enable_waits_for_the_server_behind_a_published_port(pair, stack):
                 with suppress(OSError):
                     self.request.recv(1)
 
-    pair.offer("cache", serve(stack, ThreadingTCPServer, Published))
-    pair.services("drain", "cache", "--wait=0")
-    with pytest.raises(Trouble, match="published port"):
-        pair.services("enable", "cache", "--wait=2s")
+    port = serve(stack, ThreadingTCPServer, Published)
+    pair.offer("cache", port)
+    if is_drained:
+        pair.services("drain", "cache", "--wait=0")
+    for _ in range(2):
+        with pytest.raises(Trouble, match="published port"):
+            pair.services("enable", "cache", "--wait=2s")
+        # As a pipeline begins its second attempt.
+        assert "not_serving" in pair.services("register", "cache", f"--upstream=tcp://127.0.0.1:{port}")
     has_started.set()
     pair.services("enable", "cache", "--wait=20s")
     assert accepted

@@ -29,8 +29,8 @@ class Pair:
         other.entry, other.provider = self.provider, self.entry
         return other
 
-    def services(self, *arguments: str) -> None:
-        self.cluster.p2pctl("services", *arguments, at=self.provider.address)
+    def services(self, *arguments: str) -> str:
+        return self.cluster.p2pctl("services", *arguments, at=self.provider.address)
 
     def offer(self, name: str, port: int, protocol: str = "tcp", *options: str) -> int:
         """Lets this user reach the server at `port`, by the README's commands. Returns the port of its listener."""

@@ -69,15 +69,19 @@ fn finding(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {
         return None;
     }
     let instance = if instance.is_empty() { "default" } else { instance };
+    let target = format!("{} --instance {}", quoted(name), quoted(instance));
+    let enable = if matches!(upstream.state(), ServiceState::Draining | ServiceState::Disabled) {
+        format!(", and then run `p2pctl services enable {target}` at {node}")
+    } else {
+        String::new()
+    };
     Some(Finding {
         check: "lease_expiry".into(),
         subject: name.clone(),
         what: format!("the lease of {url} at {node} ends {}: {problem}", relative(Some(&end), now)),
         why: "its registration is then removed, and the process gets no calls when it comes back".into(),
         fix: format!(
-            "start the process, or find out why it does not respond; if it is gone for good, run `p2pctl services deregister {} --instance {}` at {node}",
-            quoted(name),
-            quoted(instance)
+            "start the process, or find out why it does not respond{enable}; if it is gone for good, run `p2pctl services deregister {target}` at {node}"
         ),
     })
 }

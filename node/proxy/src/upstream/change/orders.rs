@@ -315,7 +315,7 @@ impl Orders {
                         hosted.expect_new_process();
                     }
                     hosted.checked = None;
-                    hosted.is_port_confirmed = hosted.problem.is_some().then_some(false);
+                    hosted.is_port_confirmed = Some(false);
                     this.hosting.start_checks(hosted);
                 }
                 hosted.asked = state;

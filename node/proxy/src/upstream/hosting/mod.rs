@@ -147,7 +147,10 @@ impl Hosting {
             }
             // Its task checks again at once, and one moment of silence must not count twice.
             let is_missed = result.as_ref().is_err_and(|failure| failure.check == Check::NoResult);
-            if !is_missed || hosted.problem.is_some() {
+            // Only its task confirms a port.
+            let is_unconfirmed =
+                hosted.is_port_confirmed == Some(false) && health::is_half_open(&hosted.upstream.settings);
+            if !is_unconfirmed && (!is_missed || hosted.problem.is_some()) {
                 hosted.record(result);
             }
         }

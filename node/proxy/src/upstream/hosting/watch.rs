@@ -143,7 +143,7 @@ impl Watch {
         if let Some(hosted) = current(&mut hosting.services(), upstream) {
             hosted.is_port_confirmed = Some(confirmed.is_ok());
         }
-        checked.and(confirmed.map_err(Failure::from))
+        checked.and(confirmed.map_err(|problem| Failure { check: Check::Unavailable, ..problem.into() }))
     }
 
     /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has.
