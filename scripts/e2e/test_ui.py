@@ -17,16 +17,22 @@ def test_the_page_leads_with_an_outage_and_its_fix(pair, stack, tmp_path):
         wait_for(lambda: all(it in (browser.text(selector) or "") for it in texts), f"{selector}: {texts}", 60, 0.5)
 
     browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
-    shows("#lead .alive", "4 of 4", "services are serving")
+    shows("#lead .alive", "4 of 4", "services are healthy")
     for server in servers[:3]:
         server.close()
     for _ in range(5):
         stack.enter_context(socket.socket()).connect_ex(("127.0.0.1", ports[0]))
-    shows("#lead .down", "3 of 4", "services are down")
+    shows("#lead .down", "1 of 4", "3 down")
     shows("#lead", "100 %", "2 of 2")
-    shows("#problems .critical", "refuses connections", "Fix: ")
+    shows("#problems .critical", "refuses connections", "Fix: start its server")
     for width, dark in (1280, False), (1280, True), (390, False):
         browser.look(width, 860, dark, phone=width < 500)
         assert browser.run("return document.documentElement.scrollWidth") <= width
         browser.picture(tmp_path / f"{width}-{dark}.png")
     assert browser.complaints() == []
+
+    # shop-api has had no call, so only its stopped host tells of it.
+    pair.provider.stop()
+    shows("#lead", "0 of 4", "1 of 2", "1 stopped")
+    pair.entry.stop()
+    shows("#health", "unknown")

@@ -6,17 +6,24 @@ const FINDINGS = 8;
 const isCritical = (finding) => finding?.severity === "critical";
 
 const tile = (tone, value, label) => el(`div.${tone}`, {}, el("b", {}, value), label);
-const partOf = (some, all) => `${count(some.length)} of ${count(all.length)}`;
+
+// How many of `all` are well. The others count once, for the first of the `troubles` that applies: [tone, words, test].
+function shareTile(all, label, troubles) {
+  const groups = Map.groupBy(all, (it) => troubles.find(([, , applies]) => applies(it)));
+  const found = troubles.filter((it) => groups.has(it));
+  const details = found.map((it) => `${count(groups.get(it).length)} ${it[1]}`);
+  const share = `${count(groups.get(undefined)?.length ?? 0)} of ${count(all.length)}`;
+  return tile(found[0]?.[0] ?? (all.length ? "alive" : "none"), share, [label, ...details].join(", "));
+}
 
 function servicesTile() {
-  const all = allServices();
   const isServed = ({ instances }) => instances.some((instance) => instance.state === "serving");
-  const failing = all.filter((it) => (stats ? isCritical(findingOf(it.service)) : !isServed(it)));
-  const degraded = all.filter((it) => findingOf(it.service));
-  if (failing.length) return tile("down", partOf(failing, all), "services are down or failing");
-  if (degraded.length) return tile("suspect", partOf(degraded, all), "services are degraded");
-  const serving = all.filter(isServed);
-  return tile(serving.length ? "alive" : "none", partOf(serving, all), "services are serving");
+  const own = allServices().filter(({ service }) => !service.startsWith("p2p."));
+  return shareTile(own, "services are healthy", [
+    ["down", "down or failing", (it) => (stats ? isCritical(findingOf(it.service)) : !isServed(it))],
+    ["suspect", "degraded", (it) => findingOf(it.service)],
+    ["suspect", "out of service", (it) => !isServed(it)],
+  ]);
 }
 
 function callsTile() {
@@ -24,17 +31,18 @@ function callsTile() {
   const total = (field) => rowsBy("service").reduce((all, row) => all + row[field], 0);
   const [calls, failed] = [total("calls"), total("failed")];
   if (!calls) return tile("none", "0", "calls in the last minute");
-  const tone = !failed ? "alive" : stats.findings.some(isCritical) ? "down" : "suspect";
-  return tile(tone, percent(failed / calls), `of ${plural(calls, "call")} failed in the last minute`);
+  const denied = rowsBy("service").reduce((all, row) => all + denials(row), 0);
+  const isOutage = failed + denied > 0 && stats.findings.some(isCritical);
+  const label = `of ${plural(calls, "call")} failed in the last minute${denied ? `, ${count(denied)} denied` : ""}`;
+  return tile(isOutage ? "down" : failed ? "suspect" : "alive", percent(failed / calls), label);
 }
 
 function hostsTile() {
-  const expected = nodes.filter((node) => !node.evicted && (node.state !== "left" || findingOf(node.node_id)));
-  const lost = expected.filter((node) => node.state === "down" || node.state === "left");
-  const suspect = expected.filter((node) => node.state === "suspect");
-  if (lost.length) return tile("down", partOf(lost, expected), "hosts are down or absent");
-  if (suspect.length) return tile("suspect", partOf(suspect, expected), "hosts are suspect");
-  return tile("alive", partOf(expected, expected), "hosts are alive");
+  return shareTile(nodes.filter(isExpected), "hosts are alive", [
+    ["down", "down or absent", (node) => node.state === "down" || (node.state === "left" && findingOf(node.node_id))],
+    ["suspect", "suspect", (node) => node.state === "suspect"],
+    ["suspect", "stopped", (node) => node.state === "left"],
+  ]);
 }
 
 function drawLead() {

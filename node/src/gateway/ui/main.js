@@ -55,6 +55,8 @@ function fail(error) {
   put($("alarm"), el("p", {}, el("b", {}, what), `${since} Trying again in ${span(pause / 1000)}.`), el("button", { "data-act": "retry" }, "Try now"));
   $("alarm").hidden = false;
   document.body.classList.add("stale");
+  [$("health").textContent, $("health").className] = ["unknown", "bad"];
+  document.title = `(?) ${$("cluster").textContent}`;
   return pause;
 }
 

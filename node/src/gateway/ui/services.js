@@ -15,7 +15,9 @@ const rowsBy = (by, service) => (stats?.rows ?? []).filter((row) => row.by === b
 const errorShare = (row) => Object.values(row.errors).reduce((all, many) => all + many, 0) / (row.calls || 1);
 const percent = (share) => (share > 0 && share < 0.01 ? "< 1 %" : `${Math.round(share * 100)} %`);
 const problem = (row, text = row.problem) => state(row.problem === "slow" ? "suspect" : "down", text);
-const isDenied = (row) => row.by === "caller" && row.calls > 0 && (row.errors.PERMISSION_DENIED ?? 0) + (row.errors.UNAUTHENTICATED ?? 0) === row.calls;
+const denials = (row) => (row.errors.PERMISSION_DENIED ?? 0) + (row.errors.UNAUTHENTICATED ?? 0);
+const isDenied = (row) => row.by === "caller" && row.calls > 0 && denials(row) === row.calls;
+const isExpected = (node) => !node.evicted && (node.state !== "left" || node.absent_at);
 const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
 
 // Columns for whatever has a row; `of` finds it.
@@ -36,12 +38,16 @@ function figures(of) {
 function allServices() {
   const found = new Map(rowsBy("service").map((row) => [row.service, { service: row.service, row, instances: [] }]));
   const published = Map.groupBy(rowsBy("instance").filter((row) => row.state), (row) => `${row.service} ${row.name.split("/")[0]}`);
-  for (const node of nodes.filter((node) => node.state !== "left")) {
+  for (const node of nodes.filter(isExpected)) {
     for (const service of node.services) {
       if (!found.has(service)) found.set(service, { service, instances: [] });
       const own = node.state === "alive" && published.get(`${service} ${node.node_id}`);
       found.get(service).instances.push(...(own || [{ name: node.node_id, state: serves(node, service) }]));
     }
+  }
+  // The service of an ephemeral host that has left has only its finding.
+  for (const { check, subject: service } of stats?.findings ?? []) {
+    if (check === "no_provider" && !found.has(service)) found.set(service, { service, instances: [] });
   }
   const rank = ({ service }) => (findingOf(service) ? 0 : 1);
   return [...found.values()].sort((a, b) => rank(a) - rank(b) || (rank(a) && byName(a.service, b.service)));

@@ -51,7 +51,7 @@ pub(crate) struct DevArgs {
     /// Directory for certificates, configurations, state and logs
     #[arg(long, default_value = ".p2p-dev")]
     dir: PathBuf,
-    /// Stop all nodes after the test call
+    /// Stop all nodes after the test call, and save no context
     #[arg(long)]
     once: bool,
 }

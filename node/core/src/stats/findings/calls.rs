@@ -99,7 +99,7 @@ fn finding(kind: Kind, row: &StatsRow) -> Finding {
         _ => "callers get errors, or will once no other instance is left",
     };
     let fix = format!(
-        "`p2pctl services stats {service} --by {dimension}` compares; `p2pctl rpc tap {service} {filter}` shows the calls"
+        "`p2pctl services stats {service} --by {dimension}` compares; `p2pctl rpc tap {service} {filter}` shows the calls to an admin"
     );
     kind.of_service(&row.service, format!("{subject} is {problem}: {why}"), matters, fix)
 }

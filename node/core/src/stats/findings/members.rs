@@ -79,7 +79,8 @@ enum Provision {
     Withdrawn,
     /// The member has left, and may not be expected back.
     Left,
-    Broken(&'static str),
+    Unhealthy,
+    Lost(&'static str),
 }
 
 fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
@@ -88,10 +89,10 @@ fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
     match (member.state(), member.service_states.get(service)) {
         (_, Some(state)) if is_withdrawn(state) => Provision::Withdrawn,
         (MemberState::Left, _) if is_fresh => Provision::Serving,
-        (MemberState::Left, _) if member.absent_at.is_some() => Provision::Broken("has stopped"),
+        (MemberState::Left, _) if member.absent_at.is_some() => Provision::Lost("has stopped"),
         (MemberState::Left, _) => Provision::Left,
-        (MemberState::Down | MemberState::Unspecified, _) => Provision::Broken("is down"),
-        (MemberState::Alive | MemberState::Suspect, Some(_)) => Provision::Broken("fails the health check"),
+        (MemberState::Down | MemberState::Unspecified, _) => Provision::Lost("is down"),
+        (MemberState::Alive | MemberState::Suspect, Some(_)) => Provision::Unhealthy,
         (MemberState::Alive | MemberState::Suspect, None) => Provision::Serving,
     }
 }
@@ -120,7 +121,8 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
     for (service, hosts) in unserved {
         let is_withdrawn = hosts.iter().any(|(_, it)| *it == Provision::Withdrawn);
         let reasons = hosts.iter().filter_map(|(node, provision)| match provision {
-            Provision::Broken(why) => Some(format!("{node} {why}")),
+            Provision::Unhealthy => Some(format!("{node} fails the health check")),
+            Provision::Lost(why) => Some(format!("{node} {why}")),
             Provision::Left if !is_withdrawn => Some(format!("{node} has left")),
             Provision::Left | Provision::Withdrawn | Provision::Serving => None,
         });
@@ -128,11 +130,16 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
         if reasons.is_empty() || patterns.iter().any(|pattern| pattern.includes(service)) {
             continue;
         }
-        let fix = format!(
-            "start its host, or repair what fails its check; if it is off on purpose, `p2pctl services drain {0}` there; \
-             if it is retired, `p2pctl services deregister {0}` there, or `p2pctl cluster forget` a host that is gone",
-            quoted(service)
-        );
+        let fix = if hosts.iter().any(|(_, it)| *it == Provision::Unhealthy) {
+            format!(
+                "start its server, or repair what fails its check; if it is off on purpose, `p2pctl services drain {0}` on its \
+                 host; if it is retired, `p2pctl services deregister {0}` there",
+                quoted(service)
+            )
+        } else {
+            "start its host and the node there, or `p2pctl cluster forget` a host that is gone for good"
+                .to_owned()
+        };
         let what = format!("it has no provider: {}", reasons.join(", "));
         findings.push(Kind::NoProvider.of_service(service, what, "its calls fail", fix));
     }
