@@ -56,8 +56,8 @@ def cargo(workspace: Path, *arguments: str) -> Path:
 
 def build(workspace: Path) -> Path:
     """Builds the debug binaries of a workspace, and returns their folder."""
-    # With an example, dependencies get the same features as in `cargo test`, which has already compiled them.
-    arguments = "build", "--locked", "--workspace", "--bins", "--example", "greeter"
+    # With the whole workspace, dependencies get the same features as in `cargo test`, which has already compiled them.
+    arguments = "build", "--locked", "--workspace", "--bin=p2p-node", "--bin=p2pctl"
     if workspace != Path(ROOT):
         return cargo(workspace, *arguments) / "debug"
     run("cargo", *arguments, cwd=ROOT)
