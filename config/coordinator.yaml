@@ -1,4 +1,4 @@
-# A coordinator: a node that also holds the cluster's CA. The README's "Two nodes by hand" starts it.
+# A coordinator: a node that also holds the cluster's CA. docs/by-hand.md starts it.
 # `p2pctl config show-defaults` explains these keys, and all others.
 
 node_id: "coordinator"

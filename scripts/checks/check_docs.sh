@@ -94,8 +94,6 @@ follow() {
     folder=$(mktemp -d "$work/XXXXXX")
     XDG_CONFIG_HOME=$folder TMPDIR=$work python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
-# Twice, because a reader may repeat it.
-follow README.md#two-nodes-by-hand README.md#two-nodes-by-hand --with-files
 follow docs/by-hand.md docs/certificates.md#recovery-drill --with-files
 follow docs/tutorial.md
 follow docs/team.md
