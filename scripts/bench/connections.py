@@ -24,9 +24,9 @@ import statistics
 import subprocess
 import time
 
-from harness import namespaces
+from harness import namespaces, released
 from harness.nodes import Cluster, binaries, program
-from harness.process import ROOT, Trouble, main_with
+from harness.process import Trouble, main_with
 
 # The node's address in the namespace, the first address of the stalling clients, and that of the calling
 # client.
@@ -121,9 +121,8 @@ def run():
     parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
     parser.add_argument("--debug", action="store_true", help="use existing debug binaries, to try the script rather than to measure")
     arguments = parser.parse_args()
-    target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
     folder = (
-        os.path.join(target, "debug")
+        released.TARGET / "debug"
         if arguments.debug
         else binaries(not arguments.no_build, "--bins", "--example", "greeter", "--example", "bench")
     )

@@ -32,18 +32,16 @@ REQUESTS = 2000
 
 
 def start_servers(cluster: Cluster) -> list[dict[str, object]]:
-    grpc, http, tcp = free_ports(3)
+    grpc, http = free_ports(2)
     proto = Path(cluster.directory, "echo.proto")
     proto.write_text(proxy_pairs.PROTO)
     cluster.run("echo", [program(cluster.folder, "p2p-echo"), f"127.0.0.1:{grpc}"])
     servers.start_nginx(cluster, http, f"keepalive_requests 1000000000; return 200 {BODY};")
-    servers.install_redis()
-    cluster.run("redis", ["redis-server", "--bind", "127.0.0.1", "--port", str(tcp), "--save", ""])
     schema: dict[str, object] = {"proto": [str(proto)], "health": "tcp", "reflection": False}
     return [
         {"name": SERVICE, "upstream": f"http://127.0.0.1:{grpc}", **schema},
         {"name": "bench.api", "upstream": f"http://127.0.0.1:{http}", "protocol": "http"},
-        {"name": "bench.cache", "upstream": f"tcp://127.0.0.1:{tcp}"},
+        {"name": "bench.cache", "upstream": f"tcp://127.0.0.1:{servers.start_redis(cluster)}"},
     ]
 
 

@@ -24,8 +24,9 @@ import signal
 import statistics
 import time
 
+from harness import released
 from harness.nodes import Cluster, binaries, program
-from harness.process import PATIENCE, ROOT, Trouble, main_with, wait_for
+from harness.process import PATIENCE, Trouble, main_with, wait_for
 
 # Seconds that each row of the result covers.
 EVERY = 0.5
@@ -140,9 +141,8 @@ def run():
     parser.add_argument("--debug", action="store_true", help="use existing debug binaries, to try the script rather than to measure")
     arguments = parser.parse_args()
 
-    target = os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target"))
     folder = (
-        os.path.join(os.path.abspath(target), "debug")
+        released.TARGET / "debug"
         if arguments.debug
         else binaries(not arguments.no_build, "--bins", "--example", "greeter", "--example", "bench")
     )

@@ -160,16 +160,13 @@ def main() -> None:
     parser.add_argument("--resumed", type=int, default=5_000, metavar="CONNECTIONS")
     parser.add_argument("--envoy", metavar="FILE", help="compare with this Envoy, too")
     arguments = parser.parse_args()
-    servers.install_redis()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     folder = arguments.binaries or binaries(True)
     # One client gets only a share of the limit.
     settings = {"connections_max": max(10_000, 2 * arguments.idle)}
     with Cluster(folder, ["entry", "provider"], settings) as cluster, socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(10)
-        targets = {"bytes": server.getsockname()[1], "redis": free_ports(1)[0]}
-        options = ["--port", str(targets["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", cluster.directory]
-        cluster.run("redis", ["redis-server", *options]).await_port(targets["redis"])
+        targets = {"bytes": server.getsockname()[1], "redis": servers.start_redis(cluster)}
         managers = {name: ServiceManager(Path(cluster.directory, f"{name}.notify")) for name in ("entry", "provider")}
         systems = [start_nodes(cluster, targets, managers), start_haproxies(cluster, targets, arguments.idle)]
         if arguments.envoy:

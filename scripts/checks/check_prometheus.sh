@@ -29,8 +29,6 @@ tools=${CARGO_TARGET_DIR:-target}/interop
 mkdir -p "$tools"
 # shellcheck source=scripts/lib/programs.sh
 . scripts/lib/programs.sh
-# shellcheck source=scripts/lib/dev_cluster.sh
-. scripts/lib/dev_cluster.sh
 promtool=$(prometheus_program promtool "$tools")
 prometheus=$(prometheus_program prometheus "$tools")
 if [ -z "$promtool" ] || [ -z "$prometheus" ]; then
@@ -60,7 +58,9 @@ trap stop EXIT
 trap 'exit 130' INT TERM
 
 echo "==> a cluster of three"
-start_dev_cluster "$bin" "$work" "$base_port"
+"$bin/p2pctl" dev --dir "$work/dev" --base-port "$base_port" --workers 2 >"$work/dev.log" 2>&1 &
+pids=$!
+timeout 30 sh -c 'until grep -qs "is ready after" "$0"; do sleep 0.1; done' "$work/dev.log" || { cat "$work/dev.log" >&2; exit 1; }
 
 entry=127.0.0.1:$base_port
 certs=$work/dev/certs

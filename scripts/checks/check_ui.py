@@ -13,7 +13,7 @@ If tmux is installed, it takes a screenshot of `p2pctl top`, too.
 Prints a line for each check, and exits with 1 if one failed. The screenshots go to target/check_ui, or to --pictures.
 
 Needs chromium and chromedriver (Debian: chromium, chromium-driver), and python3 with venv, and says what is missing. The first
-run needs a network: it installs grpcio, for the services of the cluster, into a virtual environment in target/check_ui. Takes
+run needs a network: it installs grpcio, for the services of the cluster, into a virtual environment in target/released. Takes
 about a minute after the build.
 """
 
@@ -24,14 +24,14 @@ import re
 import shlex
 import shutil
 import signal
-import subprocess
 import sys
 import time
 
+from harness import released
 from harness.browser import Browser, needs
 from harness.crowd import Crowd
 from harness.nodes import binaries
-from harness.process import ROOT, Trouble, main_with, wait_for
+from harness.process import Trouble, main_with, wait_for
 from harness.shop import HOSTILE, NODES, shop
 from harness.terminal import Terminal
 
@@ -40,17 +40,6 @@ WIDE, PHONE = (1280, 960), (390, 844)
 TERMINAL = (110, 32)
 # Seconds within which the page must refresh, if it does.
 ROUND = 7
-
-
-def python_with_grpc(target):
-    """Returns the Python of a virtual environment with grpcio, which is created if necessary."""
-    venv = os.path.join(target, "venv")
-    python = os.path.join(venv, "bin", "python")
-    if not os.path.exists(python) or subprocess.run([python, "-c", "import grpc_reflection"], capture_output=True).returncode:
-        print(f"installing grpcio and grpcio-reflection into {venv}", flush=True)
-        subprocess.run([sys.executable, "-m", "venv", venv], check=True)
-        subprocess.run([python, "-m", "pip", "install", "-q", "grpcio", "grpcio-reflection"], check=True)
-    return python
 
 
 class Page:
@@ -193,12 +182,11 @@ def run():
     arguments = parser.parse_args()
     if needs():
         raise Trouble(needs())
-    target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
+    released.enter_grpc_environment()
     folder = arguments.binaries or binaries(True)
-    target = os.path.join(target, "check_ui")
-    pictures = arguments.pictures or target
+    pictures = arguments.pictures or released.TARGET / "check_ui"
     os.makedirs(pictures, exist_ok=True)
-    with shop(folder, python_with_grpc(target)) as (cluster, nodes), Browser() as browser:
+    with shop(folder, sys.executable) as (cluster, nodes), Browser() as browser:
         cluster.p2pctl("services", "drain", "shop.Prices", at=nodes["api-2"].address)
         page, first = Page(browser, pictures), nodes["coordinator-1"]
         browser.look(*WIDE)

@@ -21,8 +21,8 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 
+from harness import released
 from harness.nodes import Cluster, binaries, program
 from harness.process import ROOT, Trouble, main_with, wait_for
 
@@ -36,17 +36,6 @@ CHECKS = [
     "unsupported_method",
 ]
 ECHO = "/p2p.v1.SystemService/Echo"
-
-
-def tools(target):
-    """Returns the programs' folder of the virtual environment, which is created if necessary."""
-    venv = os.path.join(target, "fuzz_http", "venv")
-    python = os.path.join(venv, "bin", "python")
-    found = os.path.exists(python) and subprocess.run([python, "-c", "import h2, schemathesis"], capture_output=True)
-    if not found or found.returncode != 0:
-        subprocess.run([sys.executable, "-m", "venv", venv], check=True)
-        subprocess.run([os.path.join(venv, "bin", "pip"), "install", "-q", "schemathesis", "h2"], check=True)
-    return os.path.join(venv, "bin")
 
 
 def schemathesis(bin_folder, cluster, node, who, arguments):
@@ -137,8 +126,7 @@ def run():
     parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: build them in the release profile")
     arguments = parser.parse_args()
 
-    target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
-    bin_folder = tools(target)
+    bin_folder = released.install_from_pypi(released.TARGET / "fuzz_http/venv", "schemathesis", "h2")
     folder = arguments.binaries or binaries(True, "--bins", "--example", "greeter")
     chosen = lambda kind: arguments.only in (None, kind)  # noqa: E731
     # With rate limits, the node would refuse almost all of it.

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -23,10 +22,7 @@ SSH = "-i key -oStrictHostKeyChecking=accept-new -oUserKnownHostsFile=known_host
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    if not (WORK / "venv/bin/ansible-lint").exists():
-        run(sys.executable, "-m", "venv", WORK / "venv")
-        run(WORK / "venv/bin/pip", "install", "-q", *TOOLS)
-    monkeypatch.setenv("PATH", str(WORK / "venv/bin"), prepend=":")
+    monkeypatch.setenv("PATH", str(released.install_from_pypi(WORK / "venv", *TOOLS)), prepend=":")
     monkeypatch.setenv("ANSIBLE_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("LC_ALL", "C.UTF-8")
     monkeypatch.chdir(shutil.copytree(Path(ROOT, "deploy/ansible"), tmp_path / "project"))

@@ -2,12 +2,11 @@
 
 import os
 import re
-import sys
 from pathlib import Path
 
 import pytest
 
-from harness import servers
+from harness import released, servers
 from harness.process import free_ports, run
 
 PACKAGES = ["Django==5.2.20", "gunicorn==27.0.1", "psycopg[binary]==3.3.11"]
@@ -33,11 +32,7 @@ location / {
 
 
 def start_django(cluster, port, database):
-    venv = servers.TOOLS / "django"
-    if not (venv / "bin/pip").exists():
-        run(sys.executable, "-m", "venv", venv)
-    python = venv / "bin/python"
-    run(python, "-m", "pip", "install", "-q", "--disable-pip-version-check", *PACKAGES)
+    python = released.install_from_pypi(servers.TOOLS / "django", *PACKAGES) / "python"
     run(python, "-m", "django", "startproject", "shop", ".")
     with open("shop/settings.py", "a") as settings:
         settings.write(SETTINGS % database)

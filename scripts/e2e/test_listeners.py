@@ -90,10 +90,7 @@ def test_postgresql_executes_each_transaction_once(pair, stack):
 
 
 def test_redis_reaches_a_subscriber_and_sees_it_go(pair):
-    servers.install_redis()
-    port = free_ports(1)[0]
-    options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", pair.cluster.directory]
-    pair.cluster.run("redis", ["redis-server", *options]).await_port(port)
+    port = servers.start_redis(pair.cluster)
     listener = pair.offer("db.cache", port)
     client = ["redis-cli", "-p", str(listener)]
     subscriber = pair.cluster.run("subscriber", [*client, "subscribe", "news"]).await_output("subscribe")

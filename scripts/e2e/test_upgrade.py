@@ -37,6 +37,7 @@ from harness.service_manager import ServiceManager
 from .support.tcp_site import assert_carries
 
 LIB = Path(ROOT, "scripts/lib")
+SERVER = Path(ROOT, "scripts/samples/stock_server.py")
 ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]
 # In this order, each role meets each other role in all four combinations of versions.
 ORDER = ["provider-1", "entry-1", "coordinator", "provider-2", "entry-2"]
@@ -220,8 +221,8 @@ class Rollout:
         self.outsider = self.p2pctl("coordinator", "token issue --subject outsider --scope shop.*")
         for name in PROVIDERS:
             port = free_ports(1)[0]
-            server = cluster.run(f"{name}-server", [sys.executable, LIB / "stock_service.py", str(port), name])
-            wait_for(lambda server=server: server.alive() and "ready" in Path(server.log).read_text(), "a server")
+            server = cluster.run(f"{name}-server", [sys.executable, SERVER, str(port), "reflection", f"name={name}"])
+            server.await_output("ready")
             # Registered, not configured: only the state file brings it back after a restart.
             self.p2pctl(name, f"services register shop.Stock --upstream http://127.0.0.1:{port}")
             self.p2pctl(name, f"services register raw.stock --namespace staging --upstream tcp://127.0.0.1:{port}")

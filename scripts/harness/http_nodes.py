@@ -1,4 +1,4 @@
-"""Nodes with HTTP services, which this user may call as `workload:app` through the listeners of the node `entry`."""
+"""Nodes whose services, by default HTTP, this user may call as `workload:app` at the listeners of the node `entry`."""
 
 import os
 from typing import Any
@@ -15,7 +15,7 @@ def start(cluster: Cluster, listeners: Entries, **providers: Entries) -> dict[st
     """Starts `entry` and a node for each of `providers`, and waits until all their services are serving."""
     settings = {"entry": {"listeners": listeners}}
     for name, services in providers.items():
-        settings[name] = {"services": [service | {"protocol": "http"} for service in services]}
+        settings[name] = {"services": [{"protocol": "http"} | service for service in services]}
     nodes = {name: cluster.start(name, settings=own).await_ready() for name, own in settings.items()}
     methods = sorted({f"{service['name']}/*" for services in providers.values() for service in services})
     cluster.apply(POLICY % (os.geteuid(), methods))

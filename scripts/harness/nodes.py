@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from harness.process import PATIENCE, ROOT, Process, Trouble, free_ports, wait_for
+from harness.released import TARGET
 
 Settings = Mapping[str, Any] | None
 
@@ -28,8 +29,7 @@ def binaries(build: bool, *cargo_arguments: str) -> str:
         command = ["cargo", "build", "--release", "--locked", "-pp2p-node", "-pp2pctl", "-pp2p-traffic"]
         if subprocess.run([*command, *cargo_arguments], cwd=ROOT).returncode != 0:
             raise Trouble("the build failed")
-    target = os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target"))
-    return os.path.join(os.path.abspath(target), "release")
+    return str(TARGET / "release")
 
 
 def program(folder: str | Path, *names: str) -> str:

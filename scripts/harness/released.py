@@ -78,15 +78,19 @@ def pack(source: Path, binaries: Path, package: Path) -> None:
         shutil.move(next(Path(target, "dist").glob("*.deb")), package)
 
 
-def enter_grpc_environment() -> None:
-    """Restarts the script in a virtual environment with grpcio, unless it already runs there."""
-    venv = WORK / "venv"
-    if Path(sys.prefix) == venv:
-        return
+def install_from_pypi(venv: Path, *requirements: str | Path) -> Path:
+    """Returns the folder of the virtual environment's programs."""
     if not (venv / "bin/pip").exists():
         run(sys.executable, "-m", "venv", venv)
-    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", "-r", REQUIREMENTS)
-    os.execv(venv / "bin/python", (venv / "bin/python", *sys.argv))
+    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", *requirements)
+    return venv / "bin"
+
+
+def enter_grpc_environment() -> None:
+    """Restarts the script in a virtual environment with grpcio, unless it already runs there."""
+    if Path(sys.prefix) != WORK / "venv":
+        python = install_from_pypi(WORK / "venv", "-r", REQUIREMENTS) / "python"
+        os.execv(python, (python, *sys.argv))
 
 
 def protoc(*arguments: str | Path) -> None:

@@ -168,6 +168,14 @@ def install_redis() -> None:
     install_from_conda("redis-server", "redis-server")
 
 
+def start_redis(cluster: Cluster) -> int:
+    install_redis()
+    port = free_ports(1)[0]
+    options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", cluster.directory]
+    cluster.run("redis", ["redis-server", *options]).await_port(port)
+    return port
+
+
 @installing("debian")
 def install_prometheus() -> None:
     find = '. ./programs.sh && prometheus_program prometheus "$0"'

@@ -1,6 +1,5 @@
 """Runs TCP scenarios directly and through two nodes, many at once. Only for a network namespace of its own."""
 
-import os
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -8,6 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+from harness import http_nodes
 from harness.nodes import Cluster
 from harness.process import free_ports, wait_for
 from parity_tcp_scenarios import LONG_PAUSE, OUTAGE, TIMEOUT, End, Scenario, transfer
@@ -25,9 +25,6 @@ RULES = """table inet parity {
 }"""
 # Closed sockets are soon forgotten, and a paused reader soon backs up into the nodes.
 KERNEL = {"tcp_fin_timeout": "3", "tcp_rmem": "4096 131072 262144", "tcp_wmem": "4096 65536 262144"}
-POLICY = f"""workloads: {{app: {{nodes: [entry], user: {os.geteuid()}}}}}
-access: [{{methods: ["db.*"], allow: ["workload:app"]}}]
-"""
 
 
 def cut(kind: str, element: object, seconds: int) -> None:
@@ -39,12 +36,9 @@ class Testbed:
         self.server = server
         self.listener = free_ports(1)[0]
         listeners = [{"listen": f"127.0.0.1:{self.listener}", "service": "db.main"}]
-        services = [{"name": "db.main", "upstream": f"tcp://127.0.0.1:{server.getsockname()[1]}", "health": "none"}]
-        self.nodes = []
-        for name, settings in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
-            self.nodes.append(cluster.start(name, settings=settings).await_ready())
-        cluster.apply(POLICY)
-        cluster.await_serving()
+        upstream = f"tcp://127.0.0.1:{server.getsockname()[1]}"
+        services = [{"name": "db.main", "upstream": upstream, "protocol": "tcp", "health": "none"}]
+        self.nodes = http_nodes.start(cluster, listeners, provider=services).values()
 
     def connect(self, stack: ExitStack, is_direct: bool) -> list[End]:
         client = socket.create_connection(self.server.getsockname() if is_direct else ("127.0.0.1", self.listener))
