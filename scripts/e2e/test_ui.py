@@ -24,7 +24,7 @@ def test_the_page_leads_with_an_outage_and_its_fix(pair, stack, tmp_path):
         stack.enter_context(socket.socket()).connect_ex(("127.0.0.1", ports[0]))
     shows("#lead .down", "1 of 4", "3 down")
     shows("#lead", "100 %", "2 of 2")
-    shows("#problems .critical", "refuses connections", "Fix: start its server")
+    shows("#problems .critical", "no provider; the instance", "refuses connections", "Fix: start its server")
     for width, dark in (1280, False), (1280, True), (390, False):
         browser.look(width, 860, dark, phone=width < 500)
         assert browser.run("return document.documentElement.scrollWidth") <= width

@@ -3,7 +3,10 @@
 use super::{Kind, quoted};
 use crate::{ServiceName, suggest::nearest};
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 /// How long a host that has left is taken to be restarting. By default, it exits within 17 s.
 const RESTART_SECONDS: i64 = 20;
@@ -103,7 +106,12 @@ pub fn has_provider(members: &[NodeInfo], service: &str, unix_seconds: i64) -> b
     hosts.any(|member| provision(member, service, unix_seconds) == Provision::Serving)
 }
 
-pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<Finding> {
+/// The services that no member serves. The findings `of_calls` go on to say why their instances fail.
+pub(super) fn without_provider(
+    members: &[NodeInfo],
+    of_calls: &[Finding],
+    unix_seconds: i64,
+) -> Vec<Finding> {
     let mut services = BTreeMap::<&str, Vec<_>>::new();
     for member in members.iter().filter(|it| !it.evicted) {
         for service in &member.services {
@@ -117,6 +125,8 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
         services.into_iter().partition(|(_, hosts)| hosts.iter().any(|(_, it)| *it == Provision::Serving));
     let served = served.iter().filter_map(|(name, _)| ServiceName::or_pattern(name).ok());
     let patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
+    let failing = of_calls.iter().filter(|it| Kind::named(&it.check) == Some(Kind::InstanceFailing));
+    let explained: BTreeSet<&str> = failing.map(|it| it.service.as_str()).collect();
     let mut findings = Vec::new();
     for (service, hosts) in unserved {
         let is_withdrawn = hosts.iter().any(|(_, it)| *it == Provision::Withdrawn);
@@ -140,8 +150,14 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
             "start its host and the node there, or `p2pctl cluster forget` a host that is gone for good"
                 .to_owned()
         };
-        let what = format!("it has no provider: {}", reasons.join(", "));
-        findings.push(Kind::NoProvider.of_service(service, what, "its calls fail", fix));
+        let mut found =
+            Kind::NoProvider.of_service(service, "it has no provider".to_owned(), "its calls fail", fix);
+        let reasons = format!(": {}", reasons.join(", "));
+        found.summary += &reasons;
+        if !explained.contains(service) || hosts.iter().any(|(_, it)| *it != Provision::Unhealthy) {
+            found.what += &reasons;
+        }
+        findings.push(found);
     }
     findings
 }

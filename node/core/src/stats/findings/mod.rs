@@ -214,8 +214,8 @@ pub fn of_cluster(
     reported: Vec<Finding>,
     unix_seconds: i64,
 ) -> Vec<Finding> {
-    let mut findings = members::without_provider(members, unix_seconds);
-    findings.extend(of_calls(rows, members));
+    let mut findings = of_calls(rows, members);
+    findings.extend(members::without_provider(members, &findings, unix_seconds));
     let mut findings = one_per_cause(findings);
     findings.extend(calls::all_denied(rows, admitted));
     completed(findings, members, reported, unix_seconds)
