@@ -110,7 +110,9 @@ class Browser:
 
     def complaints(self):
         """Returns the console's messages since the last call: errors, and violations of the page's policy."""
-        return [entry["message"] for entry in self.ask("POST", "/se/log", {"type": "browser"}) if entry["level"] != "DEBUG"]
+        messages = [entry["message"] for entry in self.ask("POST", "/se/log", {"type": "browser"}) if entry["level"] != "DEBUG"]
+        # Chromium's own start page complains on a machine without a network.
+        return [message for message in messages if not message.startswith("chrome://")]
 
     def __enter__(self):
         return self
