@@ -3,7 +3,7 @@
 import signal
 import subprocess
 
-from harness.nodes import await_alive, program
+from harness.nodes import program
 from harness.process import wait_for
 
 
@@ -50,7 +50,7 @@ def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_c
 
     cluster = new_cluster("c", "old", "new")
     nodes = [cluster.start("c"), cluster.start("old", program(released_binaries, "p2p-node")), cluster.start("new")]
-    await_alive(nodes)
+    wait_for(lambda: all(it.ready() and list(it.states().values()) == ["alive"] * 3 for it in nodes), "one cluster")
     for turn in range(8):
         for owner in nodes[:2]:
             name = f"{owner.name}-{turn}"
