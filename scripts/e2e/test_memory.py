@@ -8,7 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import PATIENCE, ROOT, free_ports, run, wait_for
+from harness.released import TARGET
 
 MIB = 1 << 20
 BUDGET = 64 * MIB
@@ -23,6 +24,16 @@ OPTIONS = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
 
 def memory(node, field):
     return 1024 * int(Path(f"/proc/{node.pid}/status").read_text().partition(f"{field}:")[2].split()[0])
+
+
+def is_full(node):
+    """The node holds half of its budget, or has shrunk its windows so far that the streams cannot fill that half."""
+    windows = STREAMS * node.metric("p2p_stream_window_limit_bytes")
+    return node.metric("p2p_buffered_bytes") > min(BUDGET / 2, windows)
+
+
+def is_empty(node):
+    return node.metric("p2p_buffered_bytes") < MIB
 
 
 class Grpc:
@@ -131,23 +142,31 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
         wait_for(lambda: nodes[0].ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
         cluster.apply('workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
 
-    def await_buffered(condition, what):
-        wait_for(lambda: condition(max(it.metric("p2p_buffered_bytes") for it in nodes)), what, 2 * PATIENCE, 0.5)
+    async def await_nodes(how_many, condition):
+        await asyncio.to_thread(
+            wait_for, lambda: how_many(map(condition, nodes)), condition.__name__, 2 * PATIENCE, 0.5
+        )
 
     async def stall_on_each_thread():
-        await programs.serve(upstream)
-        await asyncio.to_thread(start)
         for _ in range(THREADS):
             clients = asyncio.create_task(programs.stall(port))
-            await asyncio.to_thread(await_buffered, lambda it: it > BUDGET / 2, "buffers fill")
+            await await_nodes(any, is_full)
             assert not (await asyncio.wait([clients], timeout=1))[0], clients.exception()
             clients.cancel()
-            await asyncio.to_thread(await_buffered, lambda it: it < MIB, "buffers empty")
+            await await_nodes(all, is_empty)
             # A new connection goes to the thread that has the fewest.
             stack.enter_context(socket.create_connection(("127.0.0.1", idle))).sendall(KEEP_ALIVE)
-        await programs.stop()
 
-    asyncio.run(stall_on_each_thread())
+    async def load():
+        await programs.serve(upstream)
+        try:
+            await asyncio.to_thread(start)
+            await stall_on_each_thread()
+        finally:
+            # A grpcio server that outlives its event loop blocks the garbage collector in a later test.
+            await programs.stop()
+
+    asyncio.run(load())
     peaks = [(memory(it, "VmHWM") - memory(it, "RssFile")) // MIB for it in nodes]
     wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", 15)
     print(f"heaps: {peaks} MiB at the peak, then {[memory(it, 'RssAnon') // MIB for it in nodes]}")
@@ -155,5 +174,8 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
 
 
 @pytest.mark.release
-def test_a_round_that_is_spread_out_finds_a_failure_at_the_last_member(script, binaries):
-    script("bench/scale.py", "--only=findings", "--members=400", "--node", binaries / "p2p-node")
+def test_a_round_that_is_spread_out_finds_a_failure_at_the_last_member(script, binaries, tmp_path):
+    run("cargo", "build", "--locked", "--workspace", "--bin=p2p-crowd", "--bin=p2p-echo", cwd=ROOT)
+    for program in binaries / "p2p-node", binaries / "p2pctl", TARGET / "debug/p2p-crowd", TARGET / "debug/p2p-echo":
+        (tmp_path / program.name).symlink_to(program)
+    script("bench/scale.py", "--only=findings", "--members=400", "--binaries", tmp_path)
