@@ -30,7 +30,7 @@ def version(workspace: Path) -> str:
 
 
 def cargo(workspace: Path, *arguments: str) -> Path:
-    """Runs cargo in a copy of the released source, and returns the folder of its output.
+    """Runs cargo on a copy of the released source, and returns the folder of its output.
 
     Intermediate files are shared with this tree, so that common dependencies are compiled once.
     """
@@ -49,7 +49,9 @@ def cargo(workspace: Path, *arguments: str) -> Path:
         "--config=profile.dev.debug=false",
         "--target-dir",
         output,
-        cwd=workspace,
+        f"--manifest-path={workspace / 'Cargo.toml'}",
+        # Not in the copy: the CFLAGS in its .cargo/config.toml would rebuild the shared dependencies back and forth.
+        cwd=ROOT,
     )
     return output
 
