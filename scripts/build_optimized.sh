@@ -51,4 +51,6 @@ rm -rf "$work/counts"
 LLVM_PROFILE_FILE=$work/counts/%p.profraw python3 -B scripts/bench/train.py "$target/release" "$work/p2p-node-counting" >&2
 "$profdata" merge --output "$work/profile" "$work/counts"
 build p2p-node fat "-Cprofile-use=$work/profile" -Cembed-bitcode=yes
+# With these beside the node, benchmarks accept the folder as their --binaries.
+ln -sf -t "$work" ../release/p2pctl ../release/p2p-echo ../release/p2p-crowd
 echo "$work/p2p-node"

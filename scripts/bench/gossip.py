@@ -53,6 +53,7 @@ def options(words=None):
     parser.add_argument("--log-level", default="info", help="log level of the nodes; at least info (default info)")
     parser.add_argument("--logs", help="folder to copy the nodes' logs to")
     parser.add_argument("--json", help="file to append the results to (default gossip.jsonl in the target folder)")
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: a release build")
     parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
     arguments = parser.parse_args(words)
     if any(number <= arguments.tries for number in arguments.nodes):
@@ -77,7 +78,7 @@ def measure(arguments, folder):
 
 def run():
     arguments = options()
-    folder = binaries(not arguments.no_build, "--bins")
+    folder = arguments.binaries or binaries(not arguments.no_build, "--bins")
     if not namespaces.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
     found = Run({"gossip": Answers()})

@@ -7,6 +7,7 @@ about a minute after the build.
 """
 
 import argparse
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -83,9 +84,10 @@ def run() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[10], help="numbers of nodes (default 10)")
     parser.add_argument("--rest", type=float, default=30, help="seconds at rest (default 30)")
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: a release build")
     parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
     arguments = parser.parse_args()
-    folder = binaries(not arguments.no_build, "--bins")
+    folder = arguments.binaries or binaries(not arguments.no_build, "--bins")
     print("| nodes | phase | without LZ4 | sent | saved |\n|---|---|---|---|---|")
     for count in arguments.nodes:
         names = [f"node-{index}" for index in range(count)]

@@ -11,8 +11,8 @@ are skipped, with a notice, if they are not installed:
 
     apt-get install --no-install-recommends nghttp2-client nginx-light haproxy serf valgrind
 
-build_optimized.sh builds the packaged node. Each result is a line in bench.jsonl in the target folder. --from prints the tables of such a
-file without measuring, and with --write puts them into the page.
+build_optimized.sh builds the packaged node, which path and gossip measure. Each result is a line in bench.jsonl in the target folder.
+--from prints the tables of such a file without measuring, and with --write puts them into the page.
 """
 
 import argparse
@@ -49,11 +49,12 @@ def measure(arguments, found):
         words["path"] += ["--envoy", arguments.envoy]
     settings = {part: PARTS[part][0].options(words[part]) for part in found.parts}
     folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
-    if not arguments.no_build and "path" in found.parts and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
+    if not arguments.no_build and arguments.only != "telemetry" and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
         raise Trouble("the packaged node could not be built")
     if not namespaces.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
-    results = {part: PARTS[part][0].measure(chosen, folder) for part, chosen in settings.items()}
+    folders = {"path": folder, "telemetry": folder, "gossip": os.path.join(os.path.dirname(folder), "pgo")}
+    results = {part: PARTS[part][0].measure(chosen, folders[part]) for part, chosen in settings.items()}
     found.measure(folder, arguments.out or os.path.join(os.path.dirname(folder), "bench.jsonl"), results)
 
 
