@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from harness import faketime
 from harness.nodes import Cluster
 from harness.process import run, wait_for
 
@@ -73,7 +74,8 @@ def test_nodes_that_boot_with_old_clocks_come_back_after_the_correction(new_clus
     # A CA that is a year old, so that it does not show the clocks to be wrong.
     cluster.seed = "127.0.0.1:1"
     run("rm", "-r", cluster.certificates)
-    run("faketime", "-f", "-365d", "p2pctl", "certs", "generate", "--out", cluster.certificates, "--cluster-id=bench")
+    last_year = faketime.prefix(FAKETIME="-365d")
+    run(*last_year, "p2pctl", "certs", "generate", "--out", cluster.certificates, "--cluster-id=bench")
     shorten_certificates(cluster)
     cluster.tls.load_verify_locations(cluster.certificate("ca"))
     cluster.tls.load_cert_chain(cluster.certificate("admin"), cluster.key("admin"))

@@ -11,6 +11,7 @@ office         no node: another Prometheus, and clients of `services connect`, w
 import functools
 import itertools
 import json
+import shlex
 import threading
 import time
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import monitoring
 from alarms import Alarms
+from harness import faketime
 from harness.host import Host
 from harness.process import Trouble
 from ledger import Ledger, Request, Window
@@ -97,7 +99,8 @@ class Company:
 
     def set_up(self) -> None:
         # The first coordinator's own certificate lasts ten years, so it renews only in a cluster of this age.
-        self.root.run(f"faketime -f -8y p2pctl init --cluster-id shop --node c-1 --advertise {self.root.address}")
+        long_ago = shlex.join(faketime.prefix(FAKETIME="-8y"))
+        self.root.run(f"{long_ago} p2pctl init --cluster-id shop --node c-1 --advertise {self.root.address}")
         self.start_node(self.root)
         (self.root.folder / "policy.yaml").write_text(POLICY)
         self.root.run("p2pctl policy apply policy.yaml")

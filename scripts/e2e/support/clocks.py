@@ -1,9 +1,5 @@
-"""Two coordinators and a worker, each with its own wall clock (libfaketime).
+"""Two coordinators and a worker, each with its own wall clock."""
 
-The monotonic clock stays real, as it does when somebody sets a clock.
-"""
-
-import glob
 import json
 import os
 import signal
@@ -11,6 +7,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from harness import faketime
 from harness.nodes import Cluster, Node
 from harness.process import Trouble, free_ports, wait_for
 
@@ -34,10 +31,7 @@ class Clocks:
     """The wall clock of each node, in a file that libfaketime reads each time."""
 
     def __init__(self, directory: str) -> None:
-        found = glob.glob("/usr/lib/*/faketime/libfaketime.so.1")
-        if not found:
-            raise Trouble("libfaketime is missing: apt-get install faketime")
-        self.library, self.directory = found[0], directory
+        self.directory = directory
 
     def file(self, name: str) -> str:
         return os.path.join(self.directory, f"{name}.clock")
@@ -48,14 +42,7 @@ class Clocks:
         os.replace(file.name, self.file(name))
 
     def before(self, name: str) -> list[str]:
-        settings = {
-            "LD_PRELOAD": self.library,
-            "FAKETIME_TIMESTAMP_FILE": self.file(name),
-            "FAKETIME_NO_CACHE": "1",
-            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-            "DONT_FAKE_MONOTONIC": "1",
-        }
-        return ["env", *(f"{key}={value}" for key, value in settings.items())]
+        return faketime.prefix(FAKETIME_TIMESTAMP_FILE=self.file(name), FAKETIME_NO_CACHE="1")
 
 
 class Campaign:

@@ -1,0 +1,18 @@
+"""Programs with a wrong wall clock, by libfaketime.
+
+The library is preloaded without the faketime(1) wrapper. Both keep files in /dev/shm that are named by their process
+id and outlast SIGKILL, but only the wrapper fails when it gets the id of such a file.
+"""
+
+import glob
+
+from harness.process import Trouble
+
+
+def prefix(**settings: str) -> list[str]:
+    """Returns what to put before a command. The monotonic clock stays real, as it does when somebody sets a clock."""
+    found = glob.glob("/usr/lib/*/faketime/libfaketime.so.1")
+    if not found:
+        raise Trouble("libfaketime is missing: apt-get install faketime")
+    settings |= {"LD_PRELOAD": found[0], "FAKETIME_DONT_FAKE_MONOTONIC": "1", "DONT_FAKE_MONOTONIC": "1"}
+    return ["env", *(f"{key}={value}" for key, value in settings.items())]
