@@ -2,7 +2,7 @@
 
 use super::{
     Kind,
-    members::{NAMED_MAX, is_running, is_withdrawn},
+    members::{NAMED_MAX, START_SERVER, is_running, is_withdrawn},
     quoted,
 };
 use crate::stats::{
@@ -13,6 +13,9 @@ use p2p_proto::v1::{Finding, NodeInfo, ServiceState, StatsRow};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DENIED: &str = "PERMISSION_DENIED";
+/// The fix of an instance that hangs.
+const RESTART_SERVER: &str = "restart its server, or repair what that waits for; if it has only long polls that their \
+                              clients end, give their route in the policy `long_poll: true`";
 
 fn by_service(rows: &[StatsRow]) -> BTreeMap<&str, Vec<&StatsRow>> {
     let mut services = BTreeMap::<_, Vec<_>>::new();
@@ -64,9 +67,8 @@ fn hung(instances: &[&StatsRow]) -> Option<Finding> {
     // Once its backlog is full, a hung server also fails the check of its port.
     let service = &instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?.service;
     instances.iter().all(|row| row.hangs || !is_serving(row)).then(|| {
-        let fix = "restart its server, or repair what that waits for; if it has only long polls that their clients end, \
-                   give their route in the policy `long_poll: true`";
-        Kind::ServiceHung.of_service(service, "it hangs".to_owned(), "its callers time out", fix.to_owned())
+        let fix = RESTART_SERVER.to_owned();
+        Kind::ServiceHung.of_service(service, "it hangs".to_owned(), "its callers time out", fix)
     })
 }
 
@@ -98,9 +100,15 @@ fn finding(kind: Kind, row: &StatsRow) -> Finding {
         EJECTED | OVERLOADED => "its calls go to other instances, and may fail if there are none",
         _ => "callers get errors, or will once no other instance is left",
     };
-    let fix = format!(
-        "`p2pctl services stats {service} --by {dimension}` compares; `p2pctl rpc tap {service} {filter}` shows the calls to an admin"
-    );
+    let fix = if kind == Kind::InstanceFailing && row.hangs {
+        RESTART_SERVER.to_owned()
+    } else if row.state == ServiceState::NotServing.word() {
+        START_SERVER.to_owned()
+    } else {
+        format!(
+            "`p2pctl services stats {service} --by {dimension}` compares; `p2pctl rpc tap {service} {filter}` shows the calls to an admin"
+        )
+    };
     kind.of_service(&row.service, format!("{subject} is {problem}: {why}"), matters, fix)
 }
 

@@ -12,6 +12,8 @@ use std::{
 const RESTART_SECONDS: i64 = 20;
 /// The limit of hosts that a finding names.
 pub(super) const NAMED_MAX: usize = 5;
+/// The fix of an instance that fails its health check.
+pub(super) const START_SERVER: &str = "start its server, or repair what fails its check";
 
 pub(super) fn is_running(member: &NodeInfo) -> bool {
     !member.evicted && matches!(member.state(), MemberState::Alive | MemberState::Suspect)
@@ -24,13 +26,17 @@ pub(super) fn is_withdrawn(state: &str) -> bool {
 
 /// The finding about a member in `state`, if that is one.
 pub fn of_member(node: &str, state: MemberState) -> Option<Finding> {
-    let (kind, what) = match state {
-        MemberState::Suspect => (Kind::NodeSuspect, "it is suspect: it does not answer probes"),
-        MemberState::Down => (Kind::NodeDown, "it is down"),
+    let (kind, what, remedy) = match state {
+        MemberState::Suspect => {
+            (Kind::NodeSuspect, "it is suspect: it does not answer probes", "check its host and its network")
+        }
+        MemberState::Down => {
+            (Kind::NodeDown, "it is down", "start its host and the node there, or repair its network")
+        }
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => return None,
     };
     let fix = format!(
-        "`p2pctl cluster why {node}` has the evidence; if it is gone for good, `p2pctl cluster forget {node}`"
+        "{remedy}; `p2pctl cluster why {node}` has the evidence; if it is gone for good, `p2pctl cluster forget {node}`"
     );
     Some(kind.finding(
         node,
@@ -56,7 +62,8 @@ pub fn cut_off(node: &str, others: usize, silent: &[(&str, &str)]) -> Option<Fin
             node,
             format!("it reaches none of the {others} other members ({first}: {reason})"),
             "it can call only its own services, and cannot tell which members are really down",
-            "check the network and the firewall of its host, and run `p2pctl doctor` on another host"
+            "run `p2pctl doctor` on another host; if the other nodes are down, start them; if they see each other, repair the \
+             network or the firewall of this one"
                 .to_owned(),
         )
     })
@@ -142,8 +149,8 @@ pub(super) fn without_provider(
         }
         let fix = if hosts.iter().any(|(_, it)| *it == Provision::Unhealthy) {
             format!(
-                "start its server, or repair what fails its check; if it is off on purpose, `p2pctl services drain {0}` on its \
-                 host; if it is retired, `p2pctl services deregister {0}` there",
+                "{START_SERVER}; if it is off on purpose, `p2pctl services drain {0}` on its host; if it is retired, \
+                 `p2pctl services deregister {0}` there",
                 quoted(service)
             )
         } else {

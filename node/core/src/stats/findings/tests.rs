@@ -206,6 +206,20 @@ fn a_service_hangs_if_no_serving_instance_responds() {
 }
 
 #[test]
+fn the_fix_of_what_is_dead_or_hangs_says_to_start_it() {
+    let fix = |state, hangs| {
+        let failing = StatsRow { hangs, ..instance("w1", state, true) };
+        of_calls(&[failing, instance("w2", "serving", false)], &[]).remove(0).fix
+    };
+    assert!(fix("not_serving", false).starts_with("start its server"));
+    assert!(fix("not_serving", true).starts_with("restart its server"));
+    assert!(fix("serving", true).starts_with("restart its server"));
+    assert!(fix("serving", false).contains("p2pctl rpc tap"));
+    assert!(of_member("w1", MemberState::Down).unwrap().fix.starts_with("start its host"));
+    assert!(cut_off("c1", 2, &[("w1", ""), ("w2", "")]).unwrap().fix.contains("start them"));
+}
+
+#[test]
 fn calls_that_fail_because_of_a_drain_name_it() {
     assert_eq!(kinds(&[], &[instance("w1", "draining", false)], 0), NONE);
     let mut rows = rows(&[(5, &[["Get", NOWHERE, "web", "UNAVAILABLE"]])]);
