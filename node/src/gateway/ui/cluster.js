@@ -89,13 +89,14 @@ function drawSums() {
   const of = (word) => nodes.filter((node) => node.state === word).length;
   const figure = (value, label, filter, kind = "") =>
     el(`button${value ? kind : ".none"}`, { "data-filter": filter, "aria-pressed": filter === $("filter").value }, el("b", {}, count(value)), label);
+  const coordinators = nodes.filter((node) => node.role === "coordinator" && node.state === "alive").length;
   put($("sums"),
-    figure(nodes.length, "members", ""),
+    figure(nodes.length, nodes.length === 1 ? "member" : "members", ""),
     figure(of("alive"), "alive", "state=alive", ".alive"),
     figure(of("suspect"), "suspect", "state=suspect", ".suspect"),
     figure(of("down"), "down", "state=down", ".down"),
     figure(of("left"), "left", "state=left"),
-    figure(nodes.filter((node) => node.role === "coordinator" && node.state === "alive").length, "coordinators", "role=coordinator"),
+    figure(coordinators, coordinators === 1 ? "coordinator" : "coordinators", "role=coordinator"),
   );
 }
 

@@ -66,6 +66,9 @@ function ago(time) {
   return el("time", { datetime: time, title: new Date(time).toLocaleString() }, span((now() - Date.parse(time)) / 1000));
 }
 
+// The node's messages quote commands in backticks.
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
+
 // A state is a word with a mark before it, so that it never depends on colour alone.
 const state = (word, text = word) => el(`span.state.${word}`, {}, text);
 

@@ -18,10 +18,12 @@ function shareTile(all, label, troubles) {
 
 function servicesTile() {
   const isServed = ({ instances }) => instances.some((instance) => instance.state === "serving");
+  const isCutOff = stats?.findings.some((finding) => finding.check === "cut_off");
   const own = allServices().filter(({ service }) => !service.startsWith("p2p."));
   return shareTile(own, "services are healthy", [
     ["down", "down or failing", (it) => (stats ? isCritical(findingOf(it.service)) : !isServed(it))],
-    ["suspect", "degraded", (it) => findingOf(it.service)],
+    ["down", "unreachable from here", (it) => isCutOff && !isServed(it) && it.hasLostHost],
+    ["suspect", "degraded", (it) => findingOf(it.service) || (isServed(it) && it.hasLostHost)],
     ["suspect", "out of service", (it) => !isServed(it)],
   ]);
 }
@@ -39,7 +41,7 @@ function callsTile() {
 
 function hostsTile() {
   return shareTile(nodes.filter(isExpected), "hosts are alive", [
-    ["down", "down or absent", (node) => node.state === "down" || (node.state === "left" && findingOf(node.node_id))],
+    ["down", "down or absent", isLost],
     ["suspect", "suspect", (node) => node.state === "suspect"],
     ["suspect", "stopped", (node) => node.state === "left"],
   ]);
@@ -48,9 +50,6 @@ function hostsTile() {
 function drawLead() {
   put($("lead"), servicesTile(), callsTile(), hostsTile());
 }
-
-// Findings quote commands in backticks, as `doctor` prints them.
-const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
 
 function drawFindings(findings) {
   const item = (finding) => el(isCritical(finding) ? "li.note.critical" : "li.note", {},

@@ -76,7 +76,7 @@ function lock(error) {
 function show(found, health, metrics, newest, told) {
   const before = new Map(nodes.map((node) => [node.node_id, node.state]));
   const changed = found.filter((node) => before.size && before.get(node.node_id) !== node.state);
-  if (changed.length) $("news").textContent = changed.length > 3 ? `${changed.length} members have changed` : changed.map((node) => `${node.node_id} is ${node.state}`).join(", ");
+  if (changed.length) $("news").textContent = changed.length > 3 ? `${changed.length} members have changed` : changed.map((node) => `${node.node_id}: ${node.state}`).join(", ");
   nodes = found;
   if (metrics.value) learn(metrics.value);
   if (newest.value) events = newest.value.items.reverse();
@@ -93,8 +93,10 @@ function show(found, health, metrics, newest, told) {
   or(metrics, "node", drawNode);
   or(health, "callers", () => drawCallers(about.callers));
   or(newest, "events", () => {
-    const changes = events.filter(({ from, to }) => from !== to).slice(0, CHANGES);
-    put($("events"), ...changes.map((event) => happened(event, true)));
+    const changes = events.filter(({ from, to }) => from !== to);
+    // A stop is announced twice: when it begins, and when it ends.
+    const isRepeated = (event, at) => changes.slice(at + 1).find((it) => it.node_id === event.node_id)?.to === "left" && event.to === "left";
+    put($("events"), ...changes.filter((event, at) => !isRepeated(event, at)).slice(0, CHANGES).map((event) => happened(event, true)));
   });
 }
 

@@ -4,9 +4,9 @@
 const INSTANCES = 4;
 // Maximum number of edges in the graph, and of rows in a table of details. The worst come first.
 const EDGES = 40;
-// The height of a row of the graph, and the length at which its names are cut.
+// The height of a row of the graph, and the usual width of a letter in it, in pixels.
 const LINE = 24;
-const LABEL = 34;
+const LETTER = 7;
 
 // The rows of `p2pctl services stats`; undefined if the viewer may not see them.
 let stats;
@@ -19,6 +19,7 @@ const denials = (row) => (row.errors.PERMISSION_DENIED ?? 0) + (row.errors.UNAUT
 const isDenied = (row) => row.by === "caller" && row.calls > 0 && denials(row) === row.calls;
 const isExpected = (node) => !node.evicted && (node.state !== "left" || node.absent_at);
 const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
+const isLost = (node) => node.state === "down" || (node.state === "left" && findingOf(node.node_id));
 
 // Columns for whatever has a row; `of` finds it.
 function figures(of) {
@@ -43,6 +44,7 @@ function allServices() {
       if (!found.has(service)) found.set(service, { service, instances: [] });
       const own = node.state === "alive" && published.get(`${service} ${node.node_id}`);
       found.get(service).instances.push(...(own || [{ name: node.node_id, state: serves(node, service) }]));
+      if (isLost(node)) found.get(service).hasLostHost = true;
     }
   }
   // The service of an ephemeral host that has left has only its finding.
@@ -65,9 +67,9 @@ function drawServices() {
   const isWell = (row) => row.state === "serving" && !row.problem;
   // An instance without a problem in the statistics is a standby, or drained.
   const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : row.problem ? problem(row) : state(row.by ? "left" : row.state, row.state.replace("_", " ")));
-  const serving = ({ service, instances }) => {
+  const serving = ({ service, instances, hasLostHost }) => {
     const well = instances.filter(isWell).length;
-    const tone = { critical: "down", warning: "suspect" }[findingOf(service)?.severity] ?? (well ? "alive" : "down");
+    const tone = { critical: "down", warning: "suspect" }[findingOf(service)?.severity] ?? (!well ? "down" : hasLostHost ? "suspect" : "alive");
     return instances.length ? state(tone, `${well} of ${instances.length}`) : "–";
   };
   table($("services"), [
@@ -94,7 +96,7 @@ function drawListeners() {
     ["Protocol", ".w2", (row) => row.protocol],
     ["Providers", ".w1", providers],
     ["Connections", ".n.w1", (row) => (row.open && !row.lacks_address ? count(row.connections) : state("down", row.open ? "no address" : "not open"))],
-    ["Last refusal", ".reason", ({ last_refusal: last }) => (last ? [ago(last.time), " ago: ", last.reason] : "–")],
+    ["Last refusal", ".reason", ({ last_refusal: last }) => (last ? [ago(last.time), " ago: ", ...withCode(last.reason)] : "–")],
   ], stats.listeners);
 }
 
@@ -104,19 +106,23 @@ function drawGraph() {
   $("graph-section").hidden = !edges.length;
   const [callers, services] = ["name", "service"].map((key) => [...new Set(edges.map((edge) => edge[key]))].sort(byName));
   const height = LINE * Math.max(callers.length, services.length);
+  const middle = Math.max(140, Math.min(380, $("graph").clientWidth / 2));
+  // Lines run from `start` to `end`; names are cut to the space beside them.
+  const start = Math.min(240, middle - 32);
+  const [end, letters] = [2 * middle - start, Math.floor((start - 8) / LETTER)];
   const y = (names, name) => ((names.indexOf(name) + 0.5) * height) / names.length;
   const label = (names, x, anchor) => (name) =>
-    svg("text", { x, y: y(names, name), "text-anchor": anchor }, name.length > LABEL ? `…${name.slice(1 - LABEL)}` : name);
+    svg("text", { x, y: y(names, name), "text-anchor": anchor }, name.length > letters ? `…${name.slice(1 - letters)}` : name);
   const line = (edge) => {
     const [from, to] = [y(callers, edge.name), y(services, edge.service)];
     const title = `${edge.name} → ${edge.service}: ${short(edge.calls_per_second)} calls/s${isDenied(edge) ? ", all denied" : edge.problem ? `, ${edge.why}` : ""}`;
     const kind = isDenied(edge) ? "denied" : !edge.problem ? "" : edge.problem === "slow" ? "suspect" : "down";
     const width = 1.5 + Math.log10(1 + edge.calls_per_second);
-    return svg("path", { d: `M240,${from} C380,${from} 380,${to} 520,${to}`, class: kind, "stroke-width": width }, svg("title", {}, title));
+    return svg("path", { d: `M${start},${from} C${middle},${from} ${middle},${to} ${end},${to}`, class: kind, "stroke-width": width }, svg("title", {}, title));
   };
-  const denial = (edge) => svg("text", { x: 380, y: (y(callers, edge.name) + y(services, edge.service)) / 2, class: "denial" }, "✕ denied");
-  put($("graph"), svg("svg", { viewBox: `0 0 760 ${height}`, role: "img", "aria-label": "Who calls whom; each service's details list its callers" },
-    ...edges.toReversed().map(line), ...edges.filter(isDenied).map(denial), ...callers.map(label(callers, 232, "end")), ...services.map(label(services, 528, "start"))));
+  const denial = (edge) => svg("text", { x: middle, y: (y(callers, edge.name) + y(services, edge.service)) / 2, class: "denial" }, "✕ denied");
+  put($("graph"), svg("svg", { viewBox: `0 0 ${2 * middle} ${height}`, role: "img", "aria-label": "Who calls whom; each service's details list its callers" },
+    ...edges.toReversed().map(line), ...edges.filter(isDenied).map(denial), ...callers.map(label(callers, start - 8, "end")), ...services.map(label(services, end + 8, "start"))));
 }
 
 function drawService(service) {
