@@ -277,7 +277,7 @@ impl Registry {
                 (None, ServiceState::Disabled) => format!("it is disabled at {node}"),
                 (None, ServiceState::Serving) => format!("{node} does not serve this method yet"),
                 (None, ServiceState::NotServing | ServiceState::Unspecified) => {
-                    format!("it is unhealthy at {node}")
+                    format!("it is unhealthy at {node} or awaits its check there")
                 }
             }
         });

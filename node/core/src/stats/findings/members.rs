@@ -154,8 +154,10 @@ pub(super) fn without_provider(
                 quoted(service)
             )
         } else {
-            "start its host and the node there, or `p2pctl cluster forget` a host that is gone for good"
-                .to_owned()
+            let node = if let [(only, _)] = hosts[..] { only } else { "NODE" };
+            format!(
+                "start its host and the node there; if a host is gone for good, `p2pctl cluster forget {node}`"
+            )
         };
         let mut found =
             Kind::NoProvider.of_service(service, "it has no provider".to_owned(), "its calls fail", fix);

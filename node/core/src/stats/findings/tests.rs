@@ -217,6 +217,8 @@ fn the_fix_of_what_is_dead_or_hangs_says_to_start_it() {
     assert!(fix("serving", false).contains("p2pctl rpc tap"));
     assert!(of_member("w1", MemberState::Down).unwrap().fix.starts_with("start its host"));
     assert!(cut_off("c1", 2, &[("w1", ""), ("w2", "")]).unwrap().fix.contains("start them"));
+    let stopped = members::without_provider(&[host(MemberState::Left, None)], &[], 99);
+    assert!(stopped[0].fix.ends_with("`p2pctl cluster forget w1`"));
 }
 
 #[test]
