@@ -185,5 +185,6 @@ function enter() {
   token = given ?? token;
   refresh();
 }
+addEventListener("resize", drawGraph);
 addEventListener("hashchange", enter);
 enter();

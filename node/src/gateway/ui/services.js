@@ -100,6 +100,13 @@ function drawListeners() {
   ], stats.listeners);
 }
 
+// A name in at most `letters` letters. Either of its ends may be what tells it from others.
+function fitted(name, letters) {
+  const bare = name.length > letters ? name.replace(/^workload:/, "") : name;
+  const half = Math.floor((letters - 1) / 2);
+  return bare.length > letters ? `${bare.slice(0, half)}…${bare.slice(-half)}` : bare;
+}
+
 // Callers on the left, services on the right.
 function drawGraph() {
   const edges = rowsBy("caller").slice(0, EDGES);
@@ -108,11 +115,11 @@ function drawGraph() {
   const height = LINE * Math.max(callers.length, services.length);
   const middle = Math.max(140, Math.min(380, $("graph").clientWidth / 2));
   // Lines run from `start` to `end`; names are cut to the space beside them.
-  const start = Math.min(240, middle - 32);
+  const start = Math.min(280, middle - 32);
   const [end, letters] = [2 * middle - start, Math.floor((start - 8) / LETTER)];
   const y = (names, name) => ((names.indexOf(name) + 0.5) * height) / names.length;
   const label = (names, x, anchor) => (name) =>
-    svg("text", { x, y: y(names, name), "text-anchor": anchor }, name.length > letters ? `…${name.slice(1 - letters)}` : name);
+    svg("text", { x, y: y(names, name), "text-anchor": anchor }, fitted(name, letters));
   const line = (edge) => {
     const [from, to] = [y(callers, edge.name), y(services, edge.service)];
     const title = `${edge.name} → ${edge.service}: ${short(edge.calls_per_second)} calls/s${isDenied(edge) ? ", all denied" : edge.problem ? `, ${edge.why}` : ""}`;
