@@ -56,6 +56,7 @@ tests:
   - {node: c1, provides: shop.Orders, expect: deny}
 """
 PORTS = {"c1": 8001, "c2": 8002, "w1": 8003}
+RIGHTS = {"view": "--view", "deploy": "--deploy shop-api", "policy": "--policy"}
 
 
 def p2pctl(line: str, node: str | None = None) -> str:
@@ -147,7 +148,8 @@ def forget_a_host() -> None:
 
 
 def stop_a_host() -> None:
-    resting = start("resting", "--join", p2pctl("cluster join-token create --node resting", "c1"))
+    token = p2pctl("cluster join-token create --node resting", "c1")
+    resting = start("resting", "--join", token, "--set", "ephemeral=false")
     wait_for(lambda: all(http(it, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for it in PORTS), "it joins")
     resting.stop()
 
@@ -168,6 +170,9 @@ def write_nodes() -> None:
     tokens = {name: p2pctl(f"token issue --subject {name} --scope shop.*", node) for name, node in issuers.items()}
     tokens["issuer"] = p2pctl("token issue --subject issuer --scope shop.* --may-issue ci-*", "c1")
     tokens["hyphen"] = p2pctl("token issue --subject carol --scope shop-api/*", "c1")
+    with_rights = {right: p2pctl(f"token issue --subject {right} {flags}", "c1") for right, flags in RIGHTS.items()}
+    (NODE / "rights.json").write_text(json.dumps(with_rights, indent=1) + "\n")
+    tokens |= with_rights
     register_services()
     apply_policies()
 
@@ -279,6 +284,10 @@ def main() -> None:
     p2pctl("init --root /srv/host --cluster-id office --node c1")
     shutil.copy("host/etc/p2p/node.yaml", CLI)
     p2pctl("certs generate --out office --cluster-id office")
+    # No verb adds a context with a token. `context use` then writes it in p2pctl's own form.
+    laptop = "{name: laptop, endpoint: '127.0.0.1:8001', ca: /srv/c1/ca_cert.pem, token: /srv/dana.token}"
+    with open("p2pctl/config.yaml", "a") as contexts:
+        contexts.write(f"- {laptop}\n")
     p2pctl("context use office")
     shutil.copy("p2pctl/config.yaml", CLI / "contexts.yaml")
     write_lines(CLI / "flags.txt", verbs())

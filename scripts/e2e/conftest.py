@@ -74,6 +74,12 @@ def node_0_6() -> Path:
     return released.build(released.source("17c2f31c")) / "p2p-node"
 
 
+@pytest.fixture(scope="session")
+def node_0_7() -> Path:
+    """The last node that knows no tokens with rights."""
+    return released.build(released.source("eab7b9d7")) / "p2p-node"
+
+
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
     """What ends with the test, including its changes to the environment."""

@@ -179,8 +179,19 @@ def test_no_node_forwards_a_token_that_may_write(new_cluster):
     assert "token" not in Path("w1.audit").read_text()
 
 
-def test_the_last_release_refuses_the_acts(new_cluster, released_binaries):
+def test_the_latest_release_honours_the_rights_of_new_tokens(new_cluster, released_binaries):
     team = Team(new_cluster, released_binaries / "p2p-node")
+    deployer, viewer = team.issue(FLAGS["deploy"]), team.issue("--view")
+    team.expect(0, viewer, "cluster nodes", team.w1.address)
+    team.expect(4, viewer, "services drain shop-api", team.socket)
+    team.expect(4, deployer, "services drain billing", team.socket)
+    team.expect(0, deployer, "services drain shop-api", team.socket)
+    team.expect(0, deployer, "services enable shop-api --node w1 --wait 30s")
+
+
+@pytest.mark.release
+def test_a_node_of_0_7_refuses_the_acts(new_cluster, node_0_7):
+    team = Team(new_cluster, node_0_7)
     deployer, viewer = team.issue(FLAGS["deploy"]), team.issue("--view")
     assert "too old" in team.expect(4, deployer, "services drain shop-api", team.socket)
     assert "too old" in team.expect(4, viewer, "cluster nodes", team.w1.address)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from harness.process import ROOT, Trouble, run
 
-COMMIT = "eab7b9d7"
+COMMIT = "877ef9a4"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 REQUIREMENTS = Path(ROOT, "scripts/requirements.txt")

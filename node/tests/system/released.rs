@@ -16,9 +16,9 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "eab7b9d7";
-const RELEASES: [&str; 8] =
-    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", LATEST];
+const LATEST: &str = "877ef9a4";
+const RELEASES: [&str; 9] =
+    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", LATEST];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
@@ -179,6 +179,40 @@ async fn stopped_members_retirements_and_the_mark_of_a_join_still_count() {
         assert_eq!(member("w1").unwrap()["ephemeral"], true, "{listed:#}");
         assert_eq!(member("resting").unwrap()["state"], "MEMBER_STATE_LEFT", "{listed:#}");
         assert_eq!(member("spot"), None);
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_joined_as_permanent_still_keeps_its_name() {
+    for release in since("877ef9a4") {
+        assert!(p2p_node::persist::marks::has_joined_as_permanent(&fixture(release, "c2/state")));
+        let (_node, _http, home) = start(release, "c1").await;
+        let stored = fs::read(home.path().join("state/gossip_state.json")).unwrap();
+        let stored: Value = serde_json::from_slice(&stored).unwrap();
+        assert_eq!(stored["stopped"]["resting"]["keeps_name"], true, "{stored:#}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_has_the_right_that_it_was_issued_with_and_no_other() {
+    let acts = [
+        ("view", "p2p.v1.SystemService/GetInfo", json!({}), 200),
+        // This node does not provide the service.
+        ("deploy", "p2p.v1.RegistryService/EndStreams", json!({"name": "shop-api"}), 404),
+        ("policy", "p2p.v1.PolicyService/CheckPolicy", json!({"document": "default: allow"}), 200),
+    ];
+    for release in since("877ef9a4") {
+        let tokens: Value = serde_json::from_str(&read(release, "rights.json")).unwrap();
+        let (_node, http, _home) = start(release, "c1").await;
+        for (right, token) in tokens.as_object().unwrap() {
+            for (needed, method, params, admitted) in &acts {
+                let post =
+                    http.post(format!("http://localhost/{method}")).bearer_auth(token.as_str().unwrap());
+                let status = post.json(params).send().await.unwrap().status();
+                let expected = if right == needed { *admitted } else { 403 };
+                assert_eq!(status, expected, "{method} with --{right}");
+            }
+        }
     }
 }
 

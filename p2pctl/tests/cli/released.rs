@@ -4,8 +4,8 @@ use crate::support::{p2pctl, text};
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 8] =
-    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7"];
+const RELEASES: [&str; 9] =
+    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", "877ef9a4"];
 
 /// A copy of the fixtures of `release` that only this user can read.
 fn fixtures(release: &str) -> TempDir {
@@ -61,6 +61,14 @@ fn contexts_are_read_and_written_back_whole() {
 }
 
 #[test]
+fn a_context_still_presents_the_file_of_its_token() {
+    let home = fixtures("877ef9a4");
+    let output = p2pctl(home.path()).args(["--context", "laptop", "cluster", "nodes"]).output().unwrap();
+    // The fixtures lack that file, so p2pctl dials nobody.
+    assert!(text(&output.stderr).contains("/srv/dana.token"), "{}", text(&output.stderr));
+}
+
+#[test]
 fn the_configuration_of_a_host_loads() {
     for home in RELEASES.map(fixtures) {
         let yaml = fs::read_to_string(home.path().join("node.yaml")).unwrap();
@@ -73,7 +81,7 @@ fn the_configuration_of_a_host_loads() {
 fn verbs_and_flags_remain() {
     let home = tempfile::tempdir().unwrap();
     for (verb, flags) in
-        include_str!("../released/eab7b9d7/flags.txt").lines().map(|line| line.split_once(':').unwrap())
+        include_str!("../released/877ef9a4/flags.txt").lines().map(|line| line.split_once(':').unwrap())
     {
         let help = run(home.path(), &format!("{verb} --help"));
         for flag in flags.split_whitespace() {
