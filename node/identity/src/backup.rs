@@ -239,10 +239,20 @@ impl LastBackup {
     }
 }
 
-/// `ca_backup.json` beside `ca_key.pem`.
+/// The file whose presence says that the CA with this key is a throw-away, and needs no backup. `p2pctl dev` creates it.
+#[doc(hidden)]
+pub fn disposable_mark(ca_key: &Path) -> PathBuf {
+    beside_key(ca_key, "disposable")
+}
+
 fn marker_path(ca_key: &Path) -> PathBuf {
+    beside_key(ca_key, "backup.json")
+}
+
+/// `ca_SUFFIX` beside `ca_key.pem`.
+fn beside_key(ca_key: &Path, suffix: &str) -> PathBuf {
     let stem = ca_key.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
-    ca_key.with_file_name(format!("{}_backup.json", stem.strip_suffix("_key").unwrap_or(&stem)))
+    ca_key.with_file_name(format!("{}_{suffix}", stem.strip_suffix("_key").unwrap_or(&stem)))
 }
 
 /// SHA-256 of a CA's public key, hexadecimal.

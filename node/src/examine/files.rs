@@ -168,6 +168,9 @@ fn set_aside(directory: &Path) -> Vec<String> {
 
 /// Only a root needs a backup: a coordinator's own CA, which a root has signed, is replaced by joining again.
 fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
+    if backup::disposable_mark(key).exists() {
+        return None;
+    }
     let is_root = key.exists() && !issuer_cert_path(key).exists();
     let missing = is_root && matches!(backup::last(key), Ok(None));
     missing.then(|| {

@@ -24,6 +24,13 @@ fn one_command_brings_up_a_cluster_that_routes_a_call_and_leaves_nothing_behind(
 }
 
 #[test]
+fn doctor_finds_nothing_in_a_new_cluster() {
+    let dev = support::Dev::start();
+    let output = support::p2pctl(dev.directory.path()).arg("doctor").output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", support::text(&output.stdout));
+}
+
+#[test]
 fn the_address_of_the_page_has_a_token_that_only_reads() {
     let dev = support::Dev::start();
     let (page, token) = dev.page.split_once("#token=").unwrap();

@@ -41,6 +41,9 @@ pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
 /// Creates missing files. Valid certificates of earlier runs are kept, and so are settings that were changed.
 pub(super) fn write(plan: &Plan, output: &Output) -> Result<(), Failure> {
     certificates(plan)?;
+    // Otherwise `doctor` would ask for a backup of this CA.
+    let mark = identity::backup::disposable_mark(&plan.key("ca"));
+    File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
     for node in &plan.nodes {
         let state = plan.state(&node.id);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&state);
