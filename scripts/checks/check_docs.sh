@@ -7,11 +7,11 @@
 # Needs cargo, bash, curl, python3 with venv, and a network: guides install grpcio into a virtual environment, and one
 # builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are
 # missing, or fail if the variable CI is set.
-# grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed.
+# grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed, and Prometheus from Debian.
 #
-# Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Debian's Go and its
+# Arguments: --clone (use a new clone of the last commit, built as the pages say; needs the ports 8001 to 8003), --install (as root: install Debian's Go and its
 # gRPC, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
-# --links-only, --tutorial-only (with the two nodes by hand, and team.md)
+# --links-only, --tutorial-only (with the README, the two nodes by hand, and team.md)
 set -eu
 cd "$(dirname "$0")/../.."
 
@@ -42,6 +42,8 @@ if [ -n "$clone" ]; then
     [ -z "${CARGO_TARGET_DIR:-}" ] || CARGO_TARGET_DIR=$(mkdir -p "$CARGO_TARGET_DIR" && cd "$CARGO_TARGET_DIR" && pwd)
     git clone --quiet . "$work/clone"
     cd "$work/clone"
+    # The README names the programs by this path.
+    [ -z "${CARGO_TARGET_DIR:-}" ] || ln -s "$CARGO_TARGET_DIR" target
 fi
 
 echo "==> links and blocks"
@@ -61,6 +63,8 @@ if [ -z "$bin" ]; then
         # Keeps the README's `cargo install` out of the caller's ~/.cargo/bin.
         export CARGO_INSTALL_ROOT="$work/installed"
         XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md deploy/README.md docs/rust.md
+        # The README's steps have changed a file there.
+        git checkout --quiet config
     fi
     cargo build --release --locked -p p2p-node -p p2pctl -p p2p-client --bins --example greeter --example bench --example call
     bin=$(realpath "${CARGO_TARGET_DIR:-target}/release")
@@ -73,6 +77,8 @@ for name in grpcurl redis-server; do
     program=$(conda_program $name "$tools")
     [ -z "$program" ] || PATH=$PATH:$(dirname "$program")
 done
+program=$(prometheus_program prometheus "$tools")
+[ -z "$program" ] || PATH=$PATH:$(dirname "$program")
 
 echo "==> verbs and flags"
 python3 scripts/lib/check_verbs.py "$bin/p2pctl" README.md CONTRIBUTING.md deploy/README.md docs/*.md deploy/prometheus/*.yml \
@@ -86,6 +92,15 @@ if [ -d /usr/share/gocode/src/google.golang.org/grpc ]; then
     export GOPROXY="file://$work/go-proxy" GOSUMDB=off GOPATH="$work/go" GOFLAGS=-modcacherw
 fi
 unset P2PCTL_ENDPOINT P2PCTL_CA P2PCTL_CERT P2PCTL_KEY P2PCTL_TOKEN CARGO_TARGET_DIR
+
+echo "==> README.md"
+# Its reader has only the programs that its commands have built, so $bin is not on the PATH yet.
+mkdir "$work/readme" "$work/cargo"
+ln -s "$PWD/scripts/lib/prebuilt_cargo.sh" "$work/cargo/cargo"
+PREBUILT=$bin PATH=$work/cargo:$PATH XDG_CONFIG_HOME=$work/readme TMPDIR=$work python3 scripts/lib/run_docs.py \
+    --folder "$work/readme" --with-files --only clone README.md#quick-start README.md#try-the-cluster \
+    README.md#start-two-nodes-of-your-own
+
 PATH=$bin:$bin/examples:$PATH
 
 # follow PAGE...: follows these pages in a new folder. Each continues with the cluster of the ones before it.

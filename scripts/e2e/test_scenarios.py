@@ -1,7 +1,7 @@
 """Long scenarios that are programs of their own, with flags for seeds and for single cases."""
 
 
-def test_the_tutorial_works_as_it_is_written(script, binaries):
+def test_the_readme_and_the_tutorial_work_as_they_are_written(script, binaries):
     script("checks/check_docs.sh", "--binaries", binaries, "--tutorial-only")
 
 

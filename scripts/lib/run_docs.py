@@ -3,7 +3,7 @@
 the pages before it have started. PAGE#HEADING, as in a link, is the text between this heading and the next. pages.py says which
 blocks run, and how.
 
-Except on hosts, the ports in PORTS are replaced by free ones everywhere on the pages. Exits with 1
+Except on hosts and in a real clone, the ports in PORTS are replaced by free ones everywhere on the pages. Exits with 1
 at the first block that does not behave as the page says."""
 
 import argparse
@@ -27,7 +27,7 @@ PATIENCE = 30
 # Maximum seconds for a block: one builds a program with its dependencies, and one in a new clone builds everything.
 BLOCK_TIMEOUT = 1200
 CLONE_TIMEOUT = 3600
-PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "50054", "4318", "6380", "6381", "8080", "8081")
+PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "50054", "4318", "6380", "6381", "8080", "8081", "9090")
 ON_HOST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "on_host.sh")
 # A command of a session on hosts, with its output.
 SESSION = re.compile(r"^(\S+)\$ +(.+)\n((?:(?!\S+\$ ).*\n)*)", re.MULTILINE)
@@ -99,10 +99,10 @@ def converse(command, answer):
 class Reader:
     """A reader who follows the pages."""
 
-    def __init__(self, only, hosts):
+    def __init__(self, only, hosts, keeps_ports):
         self.only = "host" if hosts else only
         self.hosts = hosts
-        self.base = None if hosts else free_ports(len(PORTS))
+        self.base = None if keeps_ports else free_ports(len(PORTS))
         # The file that keeps the directory and variables of the reader's shell.
         self.state = "/run/docs-shell" if hosts else os.path.abspath(".docs-shell")
         self.background = {}
@@ -113,7 +113,7 @@ class Reader:
 
     def here(self, text):
         """Returns the text with this run's ports."""
-        if self.hosts:
+        if self.base is None:
             return text
         for offset, port in enumerate(PORTS):
             text = re.sub(rf"\b{port}\b", str(self.base + offset), text)
@@ -147,11 +147,9 @@ class Reader:
     def act(self, action, what):
         if action == "type":
             self.answer = what
-        elif self.only:
-            return
-        elif action == "stop":
+        elif action == "stop" and not self.hosts:
             self.interrupt(self.background.pop(what))
-        else:
+        elif not self.only:
             self.start(what, "Ctrl-C stops all nodes." if action == "running" else None)
 
     def run(self, block, expected):
@@ -201,7 +199,9 @@ class Reader:
 
     def start(self, body, expected):
         log = tempfile.NamedTemporaryFile("w", prefix="p2p-docs-")
-        process = subprocess.Popen(["bash", "-c", self.enter() + "exec env " + body.strip()], stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True)
+        # In a clone, this is a new terminal, which lacks the variables of the reader's shell.
+        enter = "" if self.only == "clone" else self.enter()
+        process = subprocess.Popen(["bash", "-c", enter + "exec env " + body.strip()], stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True)
         self.background[body.strip()] = process
         deadline = time.monotonic() + (CLONE_TIMEOUT if self.only else PATIENCE)
         while expected is not None:
@@ -246,7 +246,8 @@ def main():
     signal.signal(signal.SIGINT, signal.default_int_handler)
     root = os.getcwd()
     os.chdir(arguments.folder)
-    reader = Reader(arguments.only, arguments.hosts)
+    is_real_clone = arguments.only == "clone" and not arguments.with_files
+    reader = Reader(arguments.only, arguments.hosts, keeps_ports=arguments.hosts or is_real_clone)
     if arguments.with_files:
         for name in "config", "proto":
             shutil.copytree(os.path.join(root, name), name)
