@@ -1,5 +1,8 @@
 //! The choice of the endpoint for a call.
 //!
+//! An endpoint's *cost* is the expected time of a call there, in multiples of the method's usual time. Its *gate* says whether it
+//! accepts a call now. Its *tier* is its distance: at this node, in this node's zone, or elsewhere.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `picker` | whose turn it is, and who may take it |
@@ -37,14 +40,15 @@ pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};
 
 use rand::{Rng, RngExt as _};
 use std::{
+    cmp::Ordering,
     ops::Range,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-/// How many endpoints of each distance a choice examines. Two would leave the slowest calls twice as slow near saturation.
+/// How many endpoints of each tier a choice examines. Two would leave the slowest calls twice as slow near saturation.
 const CHOICES: usize = 16;
-/// Bounds the draws for one choice, however many instances a node claims to have.
+/// The least weight that an endpoint counts with. Bounds the draws for one choice, however many instances a node claims to have.
 const WEIGHT_MIN: f64 = 1.0 / 64.0;
 /// A nearer endpoint wins unless it costs this much more: a quarter of a call's usual time.
 const LOCALITY: f64 = 0.25;
@@ -91,7 +95,8 @@ impl Providers<'_> {
     /// [`Tiers::choose`] without local endpoints.
     pub fn choose(&self, look: impl FnMut(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
         let near = self.near.min(self.count);
-        Tiers { local: 0, near, far: self.count - near }.choose(self.tried, look, rng)
+        let tiers = Tiers { local: 0, near, far: self.count - near };
+        tiers.choose(self.tried, look, rng)
     }
 }
 
@@ -106,8 +111,12 @@ pub struct Tiers {
     pub far: usize,
 }
 
-/// An endpoint's index, and its cost.
-type Choice = (usize, f64);
+/// An endpoint, and the cost of a call there.
+#[derive(Clone, Copy)]
+struct Choice {
+    index: usize,
+    cost: f64,
+}
 
 impl Tiers {
     /// Chooses an endpoint that is not `excluded`: the cheapest healthy one, with a discount for near ones. If none is healthy,
@@ -118,26 +127,25 @@ impl Tiers {
         mut look: impl FnMut(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
-        // An endpoint that is due for a trial gets the call if round robin would have given it to it.
-        let turn = (self.count() > 0).then(|| rng.random_range(0..self.count()))?;
+        if self.count() == 0 {
+            return None;
+        }
+        // A random turn stands in for round robin: an endpoint that is due for a trial gets only its even share of the calls.
+        let turn = rng.random_range(0..self.count());
         if !excluded.contains(&turn) && look(turn).gate == Gate::Trial {
             return Some(turn);
         }
-        self.choose_healthy(excluded, &mut look, rng).or_else(|| {
-            let others = (turn..self.count()).chain(0..turn).filter(|index| !excluded.contains(index));
-            let ranked = others.map(|index| match look(index) {
-                Candidate { gate: Gate::Shut { left }, cost } => (Some(left), cost, index),
-                Candidate { gate: Gate::Free | Gate::Trial, cost } => (None, cost, index),
-            });
-            ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(_, _, index)| index)
-        })
+        if let Some(healthy) = self.choose_healthy(excluded, &mut look, rng) {
+            return Some(healthy);
+        }
+        self.choose_last_resort(turn, excluded, look)
     }
 
     fn count(self) -> usize {
         self.local + self.near + self.far
     }
 
-    /// Ranks this node's endpoints with those of its zone, or with all if it has none.
+    /// Drops the preference for this node's own endpoints: they rank with those of its zone, or with all if it has no zone.
     #[must_use]
     pub fn without_host(self, has_zone: bool) -> Self {
         let near = if has_zone { self.local + self.near } else { self.count() };
@@ -146,70 +154,173 @@ impl Tiers {
 
     /// The distance of an endpoint: 0 at this node, 1 in its zone, 2 elsewhere.
     pub fn of(self, index: usize) -> usize {
-        usize::from(index >= self.local) + usize::from(index >= self.local + self.near)
+        if index < self.local {
+            0
+        } else if index < self.local + self.near {
+            1
+        } else {
+            2
+        }
     }
 
-    /// Takes constant time, unless none of the endpoints that it draws is healthy.
+    /// The indices of each tier, nearest first.
+    fn ranges(self) -> [Range<usize>; 3] {
+        let end_of_zone = self.local + self.near;
+        [0..self.local, self.local..end_of_zone, end_of_zone..self.count()]
+    }
+
+    /// The cheapest healthy endpoint in a sample, which takes constant time. Only if the sample has none are all examined.
     fn choose_healthy(
         self,
         excluded: &[usize],
         mut look: impl FnMut(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
-        let mut cost = |index: usize| {
-            let candidate = (!excluded.contains(&index)).then(|| look(index))?;
-            (candidate.gate == Gate::Free).then_some(candidate.cost)
+        let mut cost_if_healthy = |index: usize| {
+            if excluded.contains(&index) {
+                return None;
+            }
+            let candidate = look(index);
+            if candidate.gate == Gate::Free { Some(candidate.cost) } else { None }
         };
-        [CHOICES, usize::MAX]
-            .into_iter()
-            .find_map(|choices| Some(self.cheapest(choices, &mut cost, |_| 1.0, rng)?.0))
+        let equal_weight = |_| 1.0;
+        if let Some(sampled) = self.cheapest(CHOICES, &mut cost_if_healthy, equal_weight, rng) {
+            return Some(sampled.index);
+        }
+        let of_all = self.cheapest(usize::MAX, &mut cost_if_healthy, equal_weight, rng)?;
+        Some(of_all.index)
     }
 
-    /// Among endpoints that cost the same, shares follow `weight`, which is above 0 and at most 1.
+    /// The endpoint that is expected back first. The search begins at `start`, so that equal endpoints share the calls.
+    fn choose_last_resort(
+        self,
+        start: usize,
+        excluded: &[usize],
+        mut look: impl FnMut(usize) -> Candidate,
+    ) -> Option<usize> {
+        let all_from_start = (start..self.count()).chain(0..start);
+        let best = all_from_start
+            .filter(|index| !excluded.contains(index))
+            .map(|index| LastResort::new(index, look(index)))
+            .min_by(LastResort::compare)?;
+        Some(best.index)
+    }
+
+    /// The cheapest of up to `sample_size` endpoints of each tier. A farther tier wins only by more than [`LOCALITY`].
+    ///
+    /// `cost_of` returns `None` for an endpoint that must not be chosen. Endpoints that cost the same share the calls by
+    /// `weight_of`, which is above 0 and at most 1.
     fn cheapest(
         self,
-        choices: usize,
-        mut cost: impl FnMut(usize) -> Option<f64>,
-        weight: impl Fn(usize) -> f64,
+        sample_size: usize,
+        mut cost_of: impl FnMut(usize) -> Option<f64>,
+        weight_of: impl Fn(usize) -> f64,
         rng: &mut impl Rng,
     ) -> Option<Choice> {
-        let zone = self.local + self.near;
-        let tiers = [0..self.local, self.local..zone, zone..self.count()].into_iter();
-        let best = tiers.filter_map(|tier| cheapest(tier, choices, &mut cost, &weight, rng));
-        best.reduce(|nearer, other| if other.1 + LOCALITY < nearer.1 { other } else { nearer })
+        let mut best: Option<Choice> = None;
+        for tier in self.ranges() {
+            let Some(choice) = cheapest_in_tier(tier, sample_size, &mut cost_of, &weight_of, rng) else {
+                continue;
+            };
+            match best {
+                None => best = Some(choice),
+                Some(nearer) if choice.cost + LOCALITY < nearer.cost => best = Some(choice),
+                Some(_) => {}
+            }
+        }
+        best
     }
 }
 
-/// The cheapest of up to `choices` endpoints of a `tier`.
-fn cheapest(
+/// The cheapest endpoint of a `tier`: of all if it has at most `sample_size`, and otherwise of that many random ones.
+fn cheapest_in_tier(
     tier: Range<usize>,
-    choices: usize,
-    mut cost: impl FnMut(usize) -> Option<f64>,
-    weight: impl Fn(usize) -> f64,
+    sample_size: usize,
+    mut cost_of: impl FnMut(usize) -> Option<f64>,
+    weight_of: impl Fn(usize) -> f64,
     rng: &mut impl Rng,
 ) -> Option<Choice> {
-    let (mut best, mut tied) = (None::<Choice>, 0.0);
-    for nth in 0..tier.len().min(choices) {
-        let (index, weight) = match tier.len() <= choices {
-            true => (tier.start + nth, weight(tier.start + nth)),
-            false => loop {
-                let drawn = rng.random_range(tier.clone());
-                if rng.random::<f64>() < weight(drawn).max(WEIGHT_MIN) {
-                    break (drawn, 1.0);
-                }
-            },
-        };
-        let Some(cost) = cost(index) else { continue };
-        if best.is_none_or(|(_, lowest)| cost < lowest) {
-            (best, tied) = (Some((index, cost)), weight);
-        } else if best.is_some_and(|(_, lowest)| cost == lowest) {
-            tied += weight;
-            if rng.random::<f64>() * tied < weight {
-                best = Some((index, cost));
+    let mut cheapest = CheapestSoFar::default();
+    if tier.len() <= sample_size {
+        for index in tier {
+            let weight = weight_of(index);
+            if let Some(cost) = cost_of(index) {
+                cheapest.offer(Choice { index, cost }, weight, rng);
+            }
+        }
+    } else {
+        for _ in 0..sample_size {
+            let index = draw_by_weight(&tier, &weight_of, rng);
+            if let Some(cost) = cost_of(index) {
+                // The draw has followed the weights already, so a tie must not count them again.
+                cheapest.offer(Choice { index, cost }, 1.0, rng);
             }
         }
     }
-    best
+    cheapest.choice
+}
+
+/// A random endpoint of a `tier`, with a chance in proportion to its weight (rejection sampling).
+fn draw_by_weight(tier: &Range<usize>, weight_of: impl Fn(usize) -> f64, rng: &mut impl Rng) -> usize {
+    loop {
+        let index = rng.random_range(tier.clone());
+        let chance_to_keep = weight_of(index).max(WEIGHT_MIN);
+        if rng.random::<f64>() < chance_to_keep {
+            return index;
+        }
+    }
+}
+
+/// The cheapest of the endpoints that were offered so far.
+#[derive(Default)]
+struct CheapestSoFar {
+    choice: Option<Choice>,
+    /// The total weight of the offered endpoints that cost as much as `choice`.
+    tied_weight: f64,
+}
+
+impl CheapestSoFar {
+    /// A cheaper endpoint always replaces the choice. One that costs the same does so with a chance of its share of the tied
+    /// weight, so that each of them ends up chosen in proportion to its `weight` (reservoir sampling).
+    fn offer(&mut self, offered: Choice, weight: f64, rng: &mut impl Rng) {
+        let Some(current) = self.choice else {
+            *self = Self { choice: Some(offered), tied_weight: weight };
+            return;
+        };
+        if offered.cost < current.cost {
+            *self = Self { choice: Some(offered), tied_weight: weight };
+        } else if offered.cost == current.cost {
+            self.tied_weight += weight;
+            if rng.random::<f64>() * self.tied_weight < weight {
+                self.choice = Some(offered);
+            }
+        }
+    }
+}
+
+/// An endpoint that may get a call because none is healthy.
+struct LastResort {
+    index: usize,
+    /// How long its gate stays shut. `None`, for an open gate, sorts first.
+    shut_for: Option<Duration>,
+    cost: f64,
+}
+
+impl LastResort {
+    fn new(index: usize, candidate: Candidate) -> Self {
+        let shut_for = match candidate.gate {
+            Gate::Shut { left } => Some(left),
+            Gate::Free | Gate::Trial => None,
+        };
+        Self { index, shut_for, cost: candidate.cost }
+    }
+
+    /// The endpoint that is expected back sooner comes first, and among equals the cheaper one.
+    fn compare(&self, other: &Self) -> Ordering {
+        let by_return = self.shut_for.cmp(&other.shut_for);
+        let by_cost = self.cost.total_cmp(&other.cost);
+        by_return.then(by_cost)
+    }
 }
 
 /// Whether an endpoint responds, as far as that is known without calling it.
@@ -243,11 +354,14 @@ impl Condition {
     /// The gate of an endpoint in this condition, given that of its `circuit`. As a last resort, a suspect node that still
     /// responds here comes before a busy process, and one that cannot be reached comes last.
     pub fn gate(self, circuit: Gate) -> Gate {
-        match (self, circuit) {
-            (Self::Unreachable, _) => Gate::Shut { left: Duration::MAX },
-            (Self::Responsive, gate) | (_, gate @ Gate::Shut { .. }) => gate,
-            (Self::Suspect, _) => Gate::Shut { left: Duration::ZERO },
-            (Self::Unresponsive, _) => Gate::Shut { left: TICK },
+        // A last resort is chosen by the time that is `left`, so these times are ranks, not forecasts.
+        let is_ejected = matches!(circuit, Gate::Shut { .. });
+        match self {
+            Self::Responsive => circuit,
+            Self::Suspect | Self::Unresponsive if is_ejected => circuit,
+            Self::Suspect => Gate::Shut { left: Duration::ZERO },
+            Self::Unresponsive => Gate::Shut { left: TICK },
+            Self::Unreachable => Gate::Shut { left: Duration::MAX },
         }
     }
 }
