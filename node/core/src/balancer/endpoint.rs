@@ -132,6 +132,15 @@ impl State {
     fn latency(&self, now: Moment) -> Option<Duration> {
         self.latency.filter(|(_, at)| now.since(*at) < SHOWN).map(|(latency, _)| latency)
     }
+
+    /// Adds a successful call to the latency that is shown: a moving average, in which it counts for an eighth.
+    fn record_latency(&mut self, now: Moment, took: Duration) {
+        let average = match self.latency(now) {
+            Some(before) => (7 * before + took) / 8,
+            None => took,
+        };
+        self.latency = Some((average, now));
+    }
 }
 
 impl EndpointState {
@@ -174,7 +183,9 @@ impl EndpointState {
     /// Records that a connection to it works, which ends an ejection for being unreachable.
     pub fn reached(&self) -> Option<Change> {
         let mut state = self.state();
-        state.breaker.ejection.filter(|why| *why == Ejection::Unreachable)?;
+        if state.breaker.ejection != Some(Ejection::Unreachable) {
+            return None;
+        }
         state.breaker = Breaker::default();
         state.methods.values_mut().for_each(History::forget_errors);
         Some(Change::Restored)
@@ -272,26 +283,33 @@ impl EndpointState {
         let stats = &mut *lock(&method.stats);
         let state = &mut *self.state();
         state.stop_waiting(now, method, ticket);
-        if !matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout | CallOutcome::Planned) {
+        let may_still_hang =
+            matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout | CallOutcome::Planned);
+        if !may_still_hang {
             state.probed_at = None;
         }
-        let is_abandoned_poll = ticket.is_overtaken && outcome == CallOutcome::Cancelled;
-        if let Some(age) = stats.poll_age().filter(|_| outcome == CallOutcome::Success) {
+        if outcome == CallOutcome::Success
+            && let Some(age) = stats.poll_age()
+        {
             state.overtake(now, ticket.began, age);
         }
-        if let Some(history) =
-            state.methods.get_mut(&method.id).filter(|_| ticket.is_pending && !is_abandoned_poll)
+        // A history counts only a call's first outcome, and no long poll that its caller gave up.
+        let is_abandoned_poll = ticket.is_overtaken && outcome == CallOutcome::Cancelled;
+        if ticket.is_pending
+            && !is_abandoned_poll
+            && let Some(history) = state.methods.get_mut(&method.id)
         {
             history.end(ticket, outcome);
         }
-        match (outcome, took.filter(|_| !ticket.is_overtaken)) {
-            (CallOutcome::Success, Some(took)) => {
-                state.load.observe(now, ticket.ahead.into(), took, &mut stats.latency);
-                state.latency =
-                    Some((state.latency(now).map_or(took, |before| (7 * before + took) / 8), now));
-            }
-            (CallOutcome::Refused, _) => state.backoff_until = now + BACKOFF,
-            _ => {}
+        if outcome == CallOutcome::Success
+            && !ticket.is_overtaken
+            && let Some(took) = took
+        {
+            state.load.observe(now, ticket.ahead.into(), took, &mut stats.latency);
+            state.record_latency(now, took);
+        }
+        if outcome == CallOutcome::Refused {
+            state.backoff_until = now + BACKOFF;
         }
         let change = state.breaker.record(now, ticket, outcome, stats);
         *ticket = Ticket { began: ticket.began, ..Ticket::default() };
