@@ -12,8 +12,11 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use h2::client::SendRequest;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, Version, header, uri};
+use h2::{
+    SendStream,
+    client::{ResponseFuture, SendRequest},
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, Version, header, request, uri};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::Full;
 use std::{
@@ -42,6 +45,9 @@ const SPARE_STREAMS: usize = 1;
 const RESETS_TOLERATED: usize = 50;
 /// How long an upload waits for window before it counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(100);
+/// Values of `grpc-status`.
+const CANCELLED: &str = "1";
+const DEADLINE_EXCEEDED: &str = "4";
 
 /// A request to be sent.
 #[derive(Debug)]
@@ -103,6 +109,24 @@ struct Wire {
     flow: Arc<flow::Shared>,
     liveness: Arc<Liveness>,
     opened: Instant,
+}
+
+impl Wire {
+    /// Opens a stream by sending the `head` of a request.
+    fn send_head(&self, head: request::Parts) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
+        let mut head = Request::from_parts(head, ());
+        address(&mut head, self.scheme.clone(), &self.authority);
+        remove_hop_headers(head.headers_mut());
+        self.sender.clone().send_request(head, false)
+    }
+
+    /// Marks the connection as ended if `error` concerns all of it. Its own task may do that too late for a retry, which looks
+    /// for a connection at once.
+    fn note_failure(&self, error: &h2::Error) {
+        if error.is_io() || error.is_go_away() {
+            self.flow.ended.store(true, Relaxed);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -224,11 +248,10 @@ impl Connection {
 
     /// Reserves a stream, if the server allows one more.
     pub(crate) fn reserve(&self) -> bool {
-        let room = self.0.wire.sender.current_max_send_streams().saturating_sub(SPARE_STREAMS).max(1);
-        self.0
-            .reserved
-            .try_update(Relaxed, Relaxed, |reserved| (reserved < room).then_some(reserved + 1))
-            .is_ok()
+        let streams_max = self.0.wire.sender.current_max_send_streams();
+        let calls_max = streams_max.saturating_sub(SPARE_STREAMS).max(1);
+        let one_more = |reserved| if reserved < calls_max { Some(reserved + 1) } else { None };
+        self.0.reserved.try_update(Relaxed, Relaxed, one_more).is_ok()
     }
 
     pub(crate) fn release(&self) {
@@ -286,24 +309,17 @@ impl Connection {
         request: OutboundRequest,
     ) -> Result<impl Future<Output = Result<Response<ResponseBody>, h2::Error>> + use<>, h2::Error> {
         let Inner { wire, stalled, .. } = &*self.0;
-        let Wire { sender, scheme, authority, .. } = &**wire;
-        let open = |head| {
-            let mut head = Request::from_parts(head, ());
-            address(&mut head, scheme.clone(), authority);
-            remove_hop_headers(head.headers_mut());
-            sender.clone().send_request(head, false)
-        };
         let (response, upload) = match request {
             OutboundRequest::Complete(request) => {
                 let (head, body) = request.into_parts();
-                let (response, mut stream) = open(head)?;
+                let (response, mut stream) = wire.send_head(head)?;
                 // If the stream has failed already, the response says why.
                 stream.send_data(body, true).ok();
                 (response, None)
             }
             OutboundRequest::Streaming(request) => {
                 let (head, body) = request.into_parts();
-                let (response, stream) = open(head)?;
+                let (response, stream) = wire.send_head(head)?;
                 let sender =
                     BodySender::new(stream).with_trailers_limit(wire.flow.header_limit.load(Relaxed));
                 let task = tokio::spawn(upload(body, sender, stalled.clone()));
@@ -315,12 +331,8 @@ impl Connection {
             wire.liveness.expect();
         }
         Ok(async move {
-            // Its task may still be closing it when the retry looks for a connection.
-            let response = response.await.inspect_err(|error| {
-                wire.flow.ended.fetch_or(error.is_io() || error.is_go_away(), Relaxed);
-            })?;
-            // The transport of a process that hangs may still send DEADLINE_EXCEEDED and CANCELLED.
-            if crate::status::code(response.headers()).is_none_or(|code| code != "4" && code != "1") {
+            let response = response.await.inspect_err(|error| wire.note_failure(error))?;
+            if is_sign_of_life(response.headers()) {
                 wire.liveness.received();
             }
             Ok(response.map(|stream| ResponseBody { body: wire.flow.body(stream), wire, upload }))
@@ -331,9 +343,11 @@ impl Connection {
     pub fn probe(&self) -> impl Future<Output = bool> + use<> {
         let response = self.send(OutboundRequest::Complete(Box::new(probe_request())));
         async {
-            match response {
-                Ok(response) => response.await.err().is_none_or(|error| error.is_reset()),
-                Err(_) => false,
+            let Ok(response) = response else { return false };
+            match response.await {
+                Ok(_) => true,
+                // A reset is a reaction, too.
+                Err(error) => error.is_reset(),
             }
         }
     }
@@ -341,23 +355,50 @@ impl Connection {
     /// Probes the connection when responses are late, and runs `recover` while the probe is, too. Only the first call has an
     /// effect.
     pub fn monitor<R: Future<Output = ()> + Send>(&self, recover: impl Fn() -> R + Send + Sync + 'static) {
-        let (connection, liveness) = (Arc::downgrade(&self.0), Arc::downgrade(&self.0.wire.liveness));
-        let released = self.0.released.token().clone();
-        let probe = move || {
-            let probe = connection.upgrade().map(|inner| Self(inner).probe());
-            let (liveness, released) = (liveness.upgrade(), released.clone());
-            async move {
-                if let Some(probe) = probe
-                    && released.run_until_cancelled(probe).await.is_none()
-                {
+        let prober = Prober {
+            connection: Arc::downgrade(&self.0),
+            liveness: Arc::downgrade(&self.0.wire.liveness),
+            released: self.0.released.token().clone(),
+        };
+        self.0.wire.liveness.monitor(move || prober.probe(), recover);
+    }
+}
+
+/// Probes a connection for its monitor, without keeping it open.
+struct Prober {
+    connection: Weak<Inner>,
+    liveness: Weak<Liveness>,
+    /// Cancelled when the connection's last user has let go of it.
+    released: CancellationToken,
+}
+
+impl Prober {
+    /// Sends a probe, and records a sign of life when it ends, unless the connection was released first. After GOAWAY, or
+    /// without any user, a connection cannot be probed. That is no evidence against it, so it counts as a sign of life, too.
+    fn probe(&self) -> impl Future<Output = ()> + use<> {
+        let reaction = self.connection.upgrade().map(|inner| Connection(inner).probe());
+        let liveness = self.liveness.upgrade();
+        let released = self.released.clone();
+        async move {
+            if let Some(reaction) = reaction {
+                let was_released = released.run_until_cancelled(reaction).await.is_none();
+                if was_released {
                     return;
                 }
-                // After GOAWAY, or without any user, a connection cannot be probed. That is no evidence against it.
-                liveness.inspect(|liveness| liveness.received());
             }
-        };
-        self.0.wire.liveness.monitor(probe, recover);
+            if let Some(liveness) = liveness {
+                liveness.received();
+            }
+        }
     }
+}
+
+/// Whether a response with these `headers` shows that the server works. The transport of a process that hangs may still send
+/// DEADLINE_EXCEEDED and CANCELLED.
+#[inline]
+fn is_sign_of_life(headers: &HeaderMap) -> bool {
+    let Some(code) = crate::status::code(headers) else { return true };
+    code != DEADLINE_EXCEEDED && code != CANCELLED
 }
 
 impl AsRef<Self> for Connection {
@@ -418,22 +459,32 @@ fn remove_hop_headers(headers: &mut HeaderMap) {
 async fn upload(mut body: Body, mut sender: BodySender, stalled: GuardCount) {
     let mut stall = pin!(None);
     poll_fn(|context| {
-        let before = sender.sent();
+        let sent_before = sender.sent();
         if sender.poll_send(context, &mut body).is_ready() {
             return Poll::Ready(());
         }
         if !sender.is_blocked() {
             stall.set(None);
-        } else if stall.is_none() || sender.sent() != before {
-            stall.set(Some(async {
-                sleep(STALLED_AFTER).await;
-                let _stalled = stalled.guard();
-                std::future::pending().await
-            }));
+            return Poll::Pending;
         }
-        stall.as_mut().as_pin_mut().map_or(Poll::Pending, |stall| stall.poll(context))
+        // A server that reads slowly has not stalled, so any progress restarts the timer.
+        let has_progressed = sender.sent() != sent_before;
+        if stall.is_none() || has_progressed {
+            stall.set(Some(count_as_stalled(&stalled)));
+        }
+        match stall.as_mut().as_pin_mut() {
+            Some(stall) => stall.poll(context),
+            None => Poll::Pending,
+        }
     })
     .await;
+}
+
+/// Counts an upload among the `stalled` ones, from [`STALLED_AFTER`] until this future is dropped.
+async fn count_as_stalled(stalled: &GuardCount) {
+    sleep(STALLED_AFTER).await;
+    let _counted = stalled.guard();
+    std::future::pending().await
 }
 
 /// The body of a response. Dropping it cancels the call, even if its request waits for window.
