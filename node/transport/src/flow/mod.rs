@@ -40,7 +40,7 @@ use crate::{
 use bytes::Bytes;
 use early_ack::EarlyAck;
 use h2::{Ping, PingPong, RecvStream, client, server};
-use meter::{Meter, Reader};
+use meter::{Arrivals, Meter, Reader};
 use p2p_core::{
     Moment,
     flow::{WINDOW_BASE, WindowEstimator, connection_window},
@@ -276,49 +276,89 @@ impl FlowControl {
 
     /// Reacts to what has arrived. Ready once the other side has vanished.
     pub fn poll(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) -> Poll<()> {
-        if !std::mem::replace(&mut self.subscribed, true) {
-            self.shared.budget.subscribe(Arc::as_ptr(&self.shared).addr(), context.waker());
-            self.shared.task.get_or_init(|| context.waker().clone());
-        }
-        let (arrivals, streams) = lock(&self.shared.reader).meter.take();
-        if !streams.is_empty() {
-            let inboxes = lock(&self.shared.inboxes);
-            streams.iter().filter_map(|id| inboxes.get(id)).for_each(|inbox| lock(inbox).count(&self.shared));
-        }
+        self.subscribe_once(context);
+        let arrivals = self.take_arrivals();
         if arrivals.acknowledged {
-            if self.announcement == Announcement::First {
-                self.estimator.established(self.now());
-                self.queue = self.is_between_nodes.then(|| Box::new(QueueSampler::new(self.now())));
-            }
-            self.announcement = Announcement::Acknowledged;
+            self.record_acknowledgement();
         }
-        let began = self.began;
-        if let Some(queue) = &mut self.queue {
-            queue.sent(self.shared.written.swap(0, Relaxed), || Moment::at(began.elapsed()));
-        }
-        let is_due = self.queue.as_mut().is_some_and(|queue| queue.received(arrivals.data))
-            && self.settled_window().is_some();
-        if self.estimator.received(arrivals.data, || Moment::at(began.elapsed())) || is_due {
+        if self.record_traffic(arrivals.data) {
             self.ping();
         }
-        self.ping_deadline.take_if(|_| arrivals.any);
+        if arrivals.any {
+            self.ping_deadline = None;
+        }
         if self.poll_vanished(context).is_ready() {
             return Poll::Ready(());
         }
-        if self.estimator.is_sampling()
-            && self.pings.as_mut().is_some_and(|pings| pings.poll_pong(context).is_ready())
-        {
-            let now = self.now();
-            self.estimator.pong_received(now);
-            if let Some(queue) = &mut self.queue {
-                queue.pong_received(now, self.estimator.window());
-            }
-        }
+        self.receive_pong(context);
         // A sender that does not acknowledge a smaller window gets no larger one for the connection, either.
         if self.announcement == Announcement::Acknowledged {
             self.resize(context, http2);
         }
         Poll::Pending
+    }
+
+    /// Lets the budget and the connection's streams wake its task.
+    fn subscribe_once(&mut self, context: &Context<'_>) {
+        if self.subscribed {
+            return;
+        }
+        self.subscribed = true;
+        self.shared.budget.subscribe(Arc::as_ptr(&self.shared).addr(), context.waker());
+        self.shared.task.get_or_init(|| context.waker().clone());
+    }
+
+    /// Takes what has arrived since the last poll, and counts the data that waits in the streams that have received some.
+    fn take_arrivals(&self) -> Arrivals {
+        let (arrivals, streams) = lock(&self.shared.reader).meter.take();
+        if !streams.is_empty() {
+            let inboxes = lock(&self.shared.inboxes);
+            for inbox in streams.iter().filter_map(|id| inboxes.get(id)) {
+                lock(inbox).count(&self.shared);
+            }
+        }
+        arrivals
+    }
+
+    /// Records that the other side has acknowledged our settings. The first time, that completes the first round trip.
+    fn record_acknowledgement(&mut self) {
+        if self.announcement == Announcement::First {
+            self.estimator.established(self.now());
+            if self.is_between_nodes {
+                self.queue = Some(Box::new(QueueSampler::new(self.now())));
+            }
+        }
+        self.announcement = Announcement::Acknowledged;
+    }
+
+    /// Records the bytes that were written and `received`. Returns whether a ping is due, as a sample for the window or for the
+    /// queue's limit.
+    fn record_traffic(&mut self, received: u64) -> bool {
+        let began = self.began;
+        let now = || Moment::at(began.elapsed());
+        let mut queue_needs_sample = false;
+        if let Some(queue) = &mut self.queue {
+            queue.sent(self.shared.written.swap(0, Relaxed), now);
+            queue_needs_sample = queue.received(received);
+        }
+        let window_needs_sample = self.estimator.received(received, now);
+        window_needs_sample || (queue_needs_sample && self.settled_window().is_some())
+    }
+
+    /// Completes the current sample, if the response to its ping has arrived.
+    fn receive_pong(&mut self, context: &mut Context<'_>) {
+        if !self.estimator.is_sampling() {
+            return;
+        }
+        let Some(pings) = &mut self.pings else { return };
+        if pings.poll_pong(context).is_pending() {
+            return;
+        }
+        let now = self.now();
+        self.estimator.pong_received(now);
+        if let Some(queue) = &mut self.queue {
+            queue.pong_received(now, self.estimator.window());
+        }
     }
 
     fn queue_limit(&self) -> u32 {
