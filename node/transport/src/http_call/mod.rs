@@ -181,21 +181,18 @@ pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>)
 /// The call is not one that [`to_call`] makes.
 pub fn from_call_unguarded(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>), Status> {
     let (head, messages) = call.into_parts();
-    let malformed =
-        || Status::invalid_argument("this is an HTTP service; use a listener or `p2pctl services connect`");
-    let method = head.uri.path().rsplit('/').next().unwrap_or_default();
-    let verb = Method::from_bytes(head.headers.get(VERB).map_or(method.as_bytes(), HeaderValue::as_bytes));
-    let verb =
-        verb.ok().filter(|verb| Protocol::http_method(verb.as_str()) == method).ok_or_else(malformed)?;
+    let verb = verb_of_call(&head).ok_or_else(malformed_call)?;
     check_verb(&verb)?;
-    let target = head.headers.get(TARGET).map(HeaderValue::as_bytes);
-    let target = target.filter(|target| target.starts_with(b"/") || *target == b"*");
-    let target = target.and_then(|target| PathAndQuery::try_from(target).ok()).ok_or_else(malformed)?;
+    let target = target_of_call(&head.headers).ok_or_else(malformed_call)?;
     let mut headers = headers::from_metadata(&head.headers, TO_SERVER);
     let framing = Framing::of_request(&headers)?;
     let (body, upgrade) = if headers.contains_key(header::UPGRADE) {
-        let protocols = headers::offered_upgrade(&headers).filter(|_| framing == Framing::Length(0));
-        headers.insert(header::UPGRADE, protocols.ok_or_else(malformed)?);
+        // The messages of an upgrade carry the new protocol, so its request can have no body.
+        if framing != Framing::Length(0) {
+            return Err(malformed_call());
+        }
+        let protocols = headers::offered_upgrade(&headers).ok_or_else(malformed_call)?;
+        headers.insert(header::UPGRADE, protocols);
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         (Body::empty(), Some(Upgrade(messages)))
     } else if framing == Framing::Length(0) {
@@ -208,6 +205,34 @@ pub fn from_call_unguarded(call: Request<Body>) -> Result<(Request<Body>, Option
     *request.uri_mut() = target.into();
     *request.headers_mut() = headers;
     Ok((request, upgrade))
+}
+
+/// The verb of the request in a call: that in its metadata, or else the name of its method. The verb must belong to that method,
+/// for which the call was authorized.
+fn verb_of_call(call: &http::request::Parts) -> Option<Method> {
+    let method = call.uri.path().rsplit('/').next().unwrap_or_default();
+    let name = match call.headers.get(VERB) {
+        Some(verb) => verb.as_bytes(),
+        None => method.as_bytes(),
+    };
+    let verb = Method::from_bytes(name).ok()?;
+    if Protocol::http_method(verb.as_str()) != method {
+        return None;
+    }
+    Some(verb)
+}
+
+/// The target of the request in a call. Only a path or `*` is valid: any other form could name another host.
+fn target_of_call(metadata: &HeaderMap) -> Option<PathAndQuery> {
+    let target = metadata.get(TARGET)?.as_bytes();
+    if !target.starts_with(b"/") && target != b"*" {
+        return None;
+    }
+    PathAndQuery::try_from(target).ok()
+}
+
+fn malformed_call() -> Status {
+    Status::invalid_argument("this is an HTTP service; use a listener or `p2pctl services connect`")
 }
 
 /// The provider's end: the server's `response` as that of the call. If its body fails, `cut` makes the trailers.
