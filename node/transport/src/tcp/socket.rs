@@ -166,13 +166,17 @@ impl AsyncRead for Socket {
         let read = Pin::new(stream).poll_read(context, buffer);
         ack.after_read(self.stream(), read.is_pending(), context);
         let read = ready!(read);
+        let is_empty = buffer.filled().len() == before;
+        // Only the first read decides: the other side has hung up if it ended first, and without sending a byte.
         self.0.hung_up_at.get_or_init(|| {
-            (buffer.filled().len() == before && !self.0.is_half_closed.load(Ordering::Relaxed))
-                .then(Instant::now)
+            let has_hung_up = is_empty && !self.0.is_half_closed.load(Ordering::Relaxed);
+            if has_hung_up { Some(Instant::now()) } else { None }
         });
         read?;
-        let is_reset = buffer.filled().len() == before && self.0.was_reset.load(Ordering::Relaxed);
-        Poll::Ready(if is_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) })
+        if is_empty && self.0.was_reset.load(Ordering::Relaxed) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
