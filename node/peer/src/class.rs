@@ -3,11 +3,12 @@
 //! Streams of one connection queue behind each other in its socket's buffer, so a download would delay the others by hundreds of
 //! milliseconds. TCP services, large HTTP transfers and the legs of their tunnels, therefore have connections of their own.
 
-use crate::{Key, PeerSlot};
+use crate::{Key, PeerConnection, PeerSlot};
 use p2p_core::gossip::View;
 use p2p_runtime::lane::Lane;
 use p2p_transport::lock;
 use std::{
+    cmp::Reverse,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -52,6 +53,17 @@ impl Class {
     pub(crate) fn of_legs(&self) -> Self {
         if self.carries_tcp() { Self::TcpLeg } else { Self::Calls }
     }
+
+    /// The most connections of its kind to one peer.
+    fn connections_max(&self) -> usize {
+        if *self == Self::Transfers { TRANSFERS_PER_PEER } else { PER_PEER }
+    }
+
+    /// The highest load of a connection that suits a new stream. A leg wants one for itself: its tunnel lasts, and any of the
+    /// later streams in that may carry bulk.
+    fn acceptable_load(&self) -> Load {
+        if *self == Self::TcpLeg { Load::Unused } else { Load::Quiet }
+    }
 }
 
 /// The bytes of a connection, in both directions.
@@ -90,12 +102,12 @@ pub(crate) enum Load {
 
 impl Load {
     pub(crate) fn of(slot: &PeerSlot, view: &View) -> Self {
-        if !slot.has(|open| open.is_held() && open.validity.holds()) {
+        let is_in_use = slot.has(|open| open.is_held() && open.validity.holds());
+        if !is_in_use {
+            // A dial has a stream that waits for it.
             return if slot.is_dialling() { Self::Quiet } else { Self::Unused };
         }
-        let may_serve =
-            |relay: &_| view.members.get::<p2p_core::NodeId>(relay).is_some_and(|it| it.may_serve());
-        if slot.has(|open| open.liveness().is_silent() || !open.via().is_none_or(may_serve)) {
+        if slot.has(|open| open.liveness().is_silent() || has_lost_its_relay(open, view)) {
             Self::Stalled
         } else if slot.has(|open| open.traffic.is_bulk()) {
             Self::Bulk
@@ -105,23 +117,63 @@ impl Load {
     }
 }
 
+/// Whether `connection` goes through a relay that no longer serves.
+fn has_lost_its_relay(connection: &PeerConnection, view: &View) -> bool {
+    let Some(via) = connection.via() else { return false };
+    let Some(relay) = view.members.get(via) else { return true };
+    !relay.may_serve()
+}
+
 /// The slot for a new stream among the `open` ones of its peer; `None` to add one.
 pub(crate) fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a Key> {
-    // A tunnel lasts, and any of its later streams may carry bulk.
-    let acceptable = if *class == Class::TcpLeg { Load::Unused } else { Load::Quiet };
-    let suitable = || open.iter().filter(|(key, load)| key.class == *class && *load <= acceptable);
-    let in_lane = || suitable().filter(|(key, _)| key.lane == lane);
-    let limit = if *class == Class::Transfers { TRANSFERS_PER_PEER } else { PER_PEER };
-    if open.len() < SPREAD_MAX.min(limit)
-        && in_lane().count() < SPREAD
-        && in_lane().all(|(_, load)| *load != Load::Unused)
-    {
+    if should_spread(open, class, lane) {
         return None;
     }
-    // Further streams gather on one connection, where their writes are batched.
-    let best = suitable().min_by_key(|(key, load)| (key.lane != lane, *load, std::cmp::Reverse(key.number)));
-    let at_limit = || open.iter().min_by_key(|(_, load)| *load).filter(|_| open.len() >= limit);
-    best.or_else(at_limit).map(|(key, _)| *key)
+    if let Some(key) = best_suitable(open, class, lane) {
+        return Some(key);
+    }
+    if open.len() < class.connections_max() {
+        return None;
+    }
+    // At the limit, the stream must share a connection with bulk, or with another service.
+    let (least_loaded, _) = open.iter().min_by_key(|(_, load)| *load)?;
+    Some(least_loaded)
+}
+
+/// Whether a slot suits a new stream of `class`: it is of that class, and not too busy.
+fn suits(key: &Key, load: Load, class: &Class) -> bool {
+    key.class == *class && load <= class.acceptable_load()
+}
+
+/// Whether a stream gets a new connection even if an open one would suit. That is so while the peer has few connections, and the
+/// lane has fewer than [`SPREAD`] that suit, all of them in use.
+fn should_spread(open: &[(&Key, Load)], class: &Class, lane: Lane) -> bool {
+    if open.len() >= SPREAD_MAX.min(class.connections_max()) {
+        return false;
+    }
+    let mut in_use = 0;
+    for &(key, load) in open {
+        if key.lane != lane || !suits(key, load, class) {
+            continue;
+        }
+        if load == Load::Unused {
+            return false;
+        }
+        in_use += 1;
+    }
+    in_use < SPREAD
+}
+
+/// The best slot that suits: preferably in the stream's own lane, then the least loaded, then the newest. The last rule gathers
+/// further streams on one connection, where their writes are batched.
+fn best_suitable<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a Key> {
+    let suitable = open.iter().filter(|(key, load)| suits(key, *load, class));
+    let (best, _) = suitable.min_by_key(|(key, load)| {
+        let is_in_other_lane = key.lane != lane;
+        let newest_first = Reverse(key.number);
+        (is_in_other_lane, *load, newest_first)
+    })?;
+    Some(best)
 }
 
 #[cfg(test)]
