@@ -13,6 +13,7 @@ use std::{
     },
     time::Duration,
 };
+use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 /// The time within which the attempts at all addresses start, which is before any relay is tried.
@@ -46,42 +47,20 @@ impl DirectDialler {
         connected: &AtomicUsize,
     ) -> Result<PeerConnection, DialError> {
         let addresses = self.addresses_of(place, &pool.view.borrow());
-        let refused = &CancellationToken::new();
-        let needs_proof = &needs_proof;
-        let attempt = |is_preferred: bool, address: SocketAddr| async move {
-            let abandoned = async {
-                refused.cancelled().await;
-                tokio::time::sleep(AFTER_REFUSAL).await;
-            };
-            let tcp = tokio::select! {
-                tcp = dial::connect(address) => tcp,
-                () = abandoned => return Err(None),
-            };
-            if is_preferred && matches!(tcp, Err(DialError::Refused { .. })) {
-                refused.cancel();
-            }
-            let tcp = tcp.map_err(|error| is_preferred.then_some(error))?;
-            connected.fetch_add(1, Relaxed);
-            match pool.handshake(place.1, class, tcp).await.and_then(|it| it.expect(&place.0)) {
-                Ok(connection) if needs_proof() => Ok((address, prove_path(connection).await)),
-                Ok(connection) => Ok((address, connection)),
-                Err(error) if is_preferred => Err(Some(error)),
-                Err(_) => {
-                    connected.fetch_sub(1, Relaxed);
-                    Err(None)
-                }
-            }
-        };
-        let attempts: Vec<_> =
-            addresses.iter().enumerate().map(|(index, address)| attempt(index == 0, *address)).collect();
-        let (address, connection) =
-            first_of(attempts, SPREAD.div_f64(addresses.len() as f64)).await.map_err(|errors| {
-                errors.into_iter().flatten().next().unwrap_or(DialError::Timeout { address: place.1 })
-            })?;
-        if addresses.len() > 1 {
-            lock(&self.last_reached).insert(place.0.clone(), address);
+        let (node, _) = place;
+        let dial =
+            DirectDial { pool, place, class, needs_proof, connected, refused: CancellationToken::new() };
+        let mut attempts = Vec::with_capacity(addresses.len());
+        for (index, address) in addresses.iter().enumerate() {
+            let rank = if index == 0 { Rank::Preferred } else { Rank::Other };
+            attempts.push(dial.attempt(*address, rank));
         }
-        Ok(connection)
+        let stagger = SPREAD.div_f64(addresses.len() as f64);
+        let reached = first_of(attempts, stagger).await.map_err(|failures| dial.error_of(failures))?;
+        if addresses.len() > 1 {
+            lock(&self.last_reached).insert(node.clone(), reached.address);
+        }
+        Ok(reached.connection)
     }
 
     /// At least one address. The preferred one comes first: that which worked last, or else the member's first.
@@ -91,6 +70,94 @@ impl DirectDialler {
         let last = lock(&self.last_reached).get(node).copied();
         addresses.sort_by_key(|address| Some(*address) != last);
         addresses
+    }
+}
+
+/// Whether an address is the one that a dial tries first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rank {
+    Preferred,
+    Other,
+}
+
+/// A connection, and the address at which it was made.
+struct Reached {
+    address: SocketAddr,
+    connection: PeerConnection,
+}
+
+/// Why the attempt at one address has failed.
+enum Failure {
+    /// The preferred address has this error.
+    Preferred(DialError),
+    /// Another address has failed, or the attempt was given up. That says nothing about the member.
+    Inconclusive,
+}
+
+/// What the attempts of one [`DirectDialler::dial`] share.
+struct DirectDial<'a, P> {
+    pool: &'a PeerPool,
+    place: &'a Place,
+    class: &'a Class,
+    needs_proof: P,
+    connected: &'a AtomicUsize,
+    /// Cancelled when the preferred address has refused.
+    refused: CancellationToken,
+}
+
+impl<P: Fn() -> bool> DirectDial<'_, P> {
+    /// Connects to the member at one of its addresses.
+    async fn attempt(&self, address: SocketAddr, rank: Rank) -> Result<Reached, Failure> {
+        let tcp = self.connect(address, rank).await?;
+        self.connected.fetch_add(1, Relaxed);
+        let (node, known_address) = self.place;
+        let answered = self.pool.handshake(*known_address, self.class, tcp).await;
+        match answered.and_then(|connection| connection.expect(node)) {
+            Ok(connection) if (self.needs_proof)() => {
+                Ok(Reached { address, connection: prove_path(connection).await })
+            }
+            Ok(connection) => Ok(Reached { address, connection }),
+            Err(error) if rank == Rank::Preferred => Err(Failure::Preferred(error)),
+            Err(_) => {
+                // That was probably an unrelated host, so it is no sign that TCP reaches the member.
+                self.connected.fetch_sub(1, Relaxed);
+                Err(Failure::Inconclusive)
+            }
+        }
+    }
+
+    /// Connects over TCP, but gives up [`AFTER_REFUSAL`] after the preferred address has refused.
+    async fn connect(&self, address: SocketAddr, rank: Rank) -> Result<TcpStream, Failure> {
+        let given_up = async {
+            self.refused.cancelled().await;
+            tokio::time::sleep(AFTER_REFUSAL).await;
+        };
+        let tcp = tokio::select! {
+            tcp = dial::connect(address) => tcp,
+            () = given_up => return Err(Failure::Inconclusive),
+        };
+        let error = match tcp {
+            Ok(tcp) => return Ok(tcp),
+            Err(error) => error,
+        };
+        if rank == Rank::Other {
+            return Err(Failure::Inconclusive);
+        }
+        if matches!(error, DialError::Refused { .. }) {
+            self.refused.cancel();
+        }
+        Err(Failure::Preferred(error))
+    }
+
+    /// The error of a dial whose attempts have all failed.
+    fn error_of(&self, failures: Vec<Failure>) -> DialError {
+        for failure in failures {
+            if let Failure::Preferred(error) = failure {
+                return error;
+            }
+        }
+        let (_, address) = self.place;
+        DialError::Timeout { address: *address }
     }
 }
 
