@@ -201,6 +201,7 @@ impl Forwarder {
         Ok(permit.watch(back))
     }
 
+    /// Admits a tunnel between two members, within the limits on tunnels.
     fn permit(
         self: &Arc<Self>,
         view: &View,
@@ -208,21 +209,25 @@ impl Forwarder {
         from: &NodeId,
         to: &NodeId,
     ) -> Result<Arc<Permit>, Status> {
-        if let Some(stranger) =
-            [from, to].into_iter().find(|node| view.members.get(*node).is_none_or(|it| it.evicted))
-        {
-            return Err(Status::not_found(format!("the relay knows no member {stranger}")));
+        for node in [from, to] {
+            let is_member = view.members.get(node).is_some_and(|member| !member.evicted);
+            if !is_member {
+                return Err(Status::not_found(format!("the relay knows no member {node}")));
+            }
         }
         let mut tunnels = lock(&self.tunnels);
-        if tunnels.total >= TOTAL || tunnels.open.get(from).is_some_and(|open| open.len() >= PER_MEMBER) {
+        let opened_by_member = tunnels.open.get(from).map_or(0, Vec::len);
+        if tunnels.total >= TOTAL || opened_by_member >= PER_MEMBER {
             self.refused.inc();
             return Err(Status::resource_exhausted("the relay has too many tunnels"));
         }
         tunnels.last_id += 1;
         tunnels.total += 1;
-        let (id, closed) = (tunnels.last_id, CancellationToken::new());
+        let id = tunnels.last_id;
+        let closed = CancellationToken::new();
         let open = tunnels.open.entry(from.clone()).or_default();
-        // It keeps its place until it is gone, so that tunnels whose ends do not read cannot pile up.
+        // A pair keeps only its newest tunnels. A closed one counts until it is gone, so that tunnels whose ends do not read
+        // cannot pile up.
         if let Some(stale) = open.iter().filter(|open| open.to == *to).nth_back(PER_PAIR - 1) {
             stale.closed.cancel();
         }
