@@ -142,27 +142,35 @@ pub(super) async fn run(opened: Opened, expired: impl Future<Output = ()>, servi
     });
     let mut abandoned = pin!(shared.liveness().closed.cancelled());
     let mut looks = tokio::time::interval(LOOK);
-    let (mut told, mut heard, mut row, mut still) = (false, 0, 0, Still::default());
+    let mut is_closing = false;
+    let mut frames_received = 0;
+    // The frames since this task last yielded.
+    let mut row = 0;
+    let mut still = Still::default();
     let ended = loop {
         let read = tokio::select! {
             biased;
             read = frames.message(), if row < ROW_MAX => read,
-            () = &mut closing, if !told => {
-                told = true;
+            () = &mut closing, if !is_closing => {
+                is_closing = true;
                 shared.close();
                 continue;
             }
             () = &mut abandoned, if shared.accepted => break Err(Fault::Stalled),
-            _ = looks.tick() => match still.look(&shared, heard) {
-                true => break Err(Fault::Stalled),
-                false => continue,
-            },
+            _ = looks.tick() => {
+                let has_stalled = still.look(&shared, frames_received);
+                if has_stalled {
+                    break Err(Fault::Stalled);
+                }
+                continue;
+            }
             () = tokio::task::yield_now(), if row == ROW_MAX => {
                 row = 0;
                 continue;
             }
         };
-        (heard, row) = (heard + 1, row + 1);
+        frames_received += 1;
+        row += 1;
         let received = match read {
             Ok(Some(frame)) => shared.received(frame).map_err(Fault::Violation),
             Ok(None) if shared.is_over() => break Ok(()),
@@ -176,19 +184,22 @@ pub(super) async fn run(opened: Opened, expired: impl Future<Output = ()>, servi
     };
     match ended {
         Ok(()) => shared.fail("it is closed", None),
-        Err(fault) => {
-            shared.metrics.fault(fault.word());
-            match &fault {
-                Fault::Violation(_) | Fault::Stalled => {
-                    p2p_runtime::warn!(peer.id = shared.asking.peer(), %fault, "peer stream ended");
-                }
-                Fault::NoHello | Fault::Status(_) | Fault::Ended => {
-                    p2p_runtime::debug!(peer.id = shared.asking.peer(), %fault, "peer stream ended");
-                }
-            }
-            shared.fail(&fault.to_string(), fault.to_status());
+        Err(fault) => fail_with(&shared, &fault),
+    }
+}
+
+/// Counts and logs the `fault` that has ended a stream, and fails its calls.
+fn fail_with(shared: &Shared, fault: &Fault) {
+    shared.metrics.fault(fault.word());
+    match fault {
+        Fault::Violation(_) | Fault::Stalled => {
+            p2p_runtime::warn!(peer.id = shared.asking.peer(), %fault, "peer stream ended");
+        }
+        Fault::NoHello | Fault::Status(_) | Fault::Ended => {
+            p2p_runtime::debug!(peer.id = shared.asking.peer(), %fault, "peer stream ended");
         }
     }
+    shared.fail(&fault.to_string(), fault.to_status());
 }
 
 /// Held by the reader of a stream. Fails the stream when the reader ends for whatever reason, since its callers would wait in
