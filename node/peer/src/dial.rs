@@ -260,25 +260,58 @@ pub async fn dial(
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
-    let dialled = handshake(false, false, address, connect(address).await?, config, live).await?;
+    let dialled = handshake(Purpose::Calls, address, connect(address).await?, config, live).await?;
     let overtime = Duration::from_secs(dialled.expires.as_secs()).saturating_add(OVERTIME);
     dialled.close_at(schedule::reached(UnixTime::since_unix_epoch(overtime)));
     Ok(dialled)
 }
 
 pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError> {
-    let network = |error: io::Error| match error.kind() == io::ErrorKind::ConnectionRefused {
-        true => DialError::Refused { address },
-        false => DialError::Network { address, error },
-    };
-    connect_to_node(address).await.map_err(network)
+    connect_to_node(address).await.map_err(|error| {
+        if error.kind() == io::ErrorKind::ConnectionRefused {
+            DialError::Refused { address }
+        } else {
+            DialError::Network { address, error }
+        }
+    })
 }
 
-/// Opens a connection over `tcp`, or a tunnel. Tells the peer whether it is only for `gossip`. The caller must go on
-/// with [`PeerConnection::close_at`].
+/// What a new connection will carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Calls,
+    /// Only gossip. The peer is told, and keeps the connection off its call threads.
+    Gossip,
+    /// Streams that cannot be repeated.
+    Tcp,
+}
+
+/// The protocols that a handshake offers by ALPN, preferred first.
+fn offered_protocols(purpose: Purpose, config: &rustls::ClientConfig) -> Vec<Vec<u8>> {
+    let mut protocols = Vec::new();
+    if purpose == Purpose::Gossip {
+        protocols.push(GOSSIP_ALPN.to_vec());
+    }
+    protocols.extend_from_slice(&config.alpn_protocols);
+    protocols
+}
+
+/// The certificate that the peer has presented, if it is valid now. TLS does not verify that of a resumed session again.
+fn valid_certificate(tls: &rustls::ClientConnection) -> Result<PeerCertificate, String> {
+    let chain = tls.peer_certificates().unwrap_or_default();
+    if chain.is_empty() {
+        return Err("the peer presented no certificate".to_owned());
+    }
+    let certificate = PeerCertificate::parse_chain(chain).map_err(|error| error.to_string())?;
+    if !certificate.is_in_time(UnixTime::now()) {
+        return Err(format!("the certificate of {} is not currently valid", certificate.spiffe));
+    }
+    Ok(certificate)
+}
+
+/// Opens a connection over `tcp`, or a tunnel. The caller must go on with [`PeerConnection::close_at`].
 pub(super) async fn handshake(
-    gossip: bool,
-    carries_tcp: bool,
+    purpose: Purpose,
     address: SocketAddr,
     tcp: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     config: Arc<rustls::ClientConfig>,
@@ -291,27 +324,20 @@ pub(super) async fn handshake(
     let tls_error = |why: String| DialError::Tls { address, why };
     // The verifier checks the SPIFFE id; the name would only be used for SNI.
     let name = ServerName::IpAddress(address.ip().into());
-    let protocols =
-        gossip.then(|| GOSSIP_ALPN.to_vec()).into_iter().chain(config.alpn_protocols.iter().cloned());
     let tls = TlsConnector::from(config.clone())
-        .with_alpn(protocols.collect())
+        .with_alpn(offered_protocols(purpose, &config))
         .connect_with(name, tcp, |tls| tls.set_buffer_limit(Some(PEER_TLS_BUFFER)))
         .await
         .map_err(|error| tls_error(explain::handshake(&error)))?;
-    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-    if chain.is_empty() {
-        return Err(tls_error("the peer presented no certificate".to_owned()));
-    }
-    let certificate = PeerCertificate::parse_chain(chain).map_err(|error| tls_error(error.to_string()))?;
-    // Needed because a resumed session is not verified again.
-    if !certificate.is_in_time(UnixTime::now()) {
-        return Err(tls_error(format!("the certificate of {} is not currently valid", certificate.spiffe)));
-    }
-    let node = certificate.spiffe.node().cloned();
-    let node = node.ok_or_else(|| tls_error(format!("{} is not a node", certificate.spiffe)))?;
+    let (_, tls_state) = tls.get_ref();
+    let certificate = valid_certificate(tls_state).map_err(tls_error)?;
+    let Some(node) = certificate.spiffe.node().cloned() else {
+        return Err(tls_error(format!("{} is not a node", certificate.spiffe)));
+    };
     let live = live.register_holder(&certificate);
-    let (expires, broken) = (certificate.not_after, Arc::<OnceLock<String>>::default());
-    let session = reauth::session(tls.get_ref().1, Side::Client, Arc::new(certificate.clone()), live.clone());
+    let expires = certificate.not_after;
+    let broken = Arc::<OnceLock<String>>::default();
+    let session = reauth::session(tls_state, Side::Client, Arc::new(certificate.clone()), live.clone());
     let session = session.map_err(|error| tls_error(error.to_string()))?;
     let caller = Arc::new(auth::Connection::with_certificate(address.ip(), certificate));
     let authority = address.to_string().parse().map_err(|_| tls_error("no authority".to_owned()))?;
@@ -330,7 +356,7 @@ pub(super) async fn handshake(
         caller,
         stream: Arc::default(),
         via: None,
-        carries_tcp,
+        carries_tcp: purpose == Purpose::Tcp,
         traffic,
     })
 }

@@ -36,6 +36,7 @@ pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
 
 use class::Class;
 use connector::{Paths, PeerSlot};
+use dial::Purpose;
 use p2p_auth::revocation::Revocations;
 use p2p_core::{NodeId, gossip::View};
 use p2p_identity::IdentityStore;
@@ -253,6 +254,17 @@ impl PeerPool {
         self.departures.track(node, connection, &self.view);
     }
 
+    /// What a connection of `class` carries, if the current lane dials it.
+    fn purpose_of(&self, class: &Class) -> Purpose {
+        if class.carries_tcp() {
+            Purpose::Tcp
+        } else if self.gossip_lane.get() == Some(&Lane::current()) {
+            Purpose::Gossip
+        } else {
+            Purpose::Calls
+        }
+    }
+
     async fn handshake(
         &self,
         address: SocketAddr,
@@ -260,10 +272,8 @@ impl PeerPool {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<PeerConnection, DialError> {
         let present = self.identity.current();
-        let for_gossip = !class.carries_tcp() && self.gossip_lane.get() == Some(&Lane::current());
         let dialled = dial::handshake(
-            for_gossip,
-            class.carries_tcp(),
+            self.purpose_of(class),
             address,
             stream,
             present.peer_client_config(),
