@@ -84,7 +84,7 @@ impl Connector for PeerConnector {
                 tokio::time::sleep(TICK).await;
             }
             if peers.slots.existing(place).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
-                peers.reconnect(place);
+                peers.unreachable.report(&peers, place);
             }
         };
         beside(overdue, peers.checked(address, peers.relays.paths.reach(&peers, place, class, paths))).await

@@ -4,8 +4,8 @@
 //! ([`stream`]), that of the main runtime gossip; without call threads, it carries all. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
 //! it breaks, cannot follow a renewal ([`reauth`]), or has been unused for [`IDLE_MAX`]. Beyond
 //! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
-//! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
-//! `relay`.
+//! has ended. One that falls silent is replaced (`liveness`, `recovery`), and its peer is listed as `unreachable` meanwhile.
+//! A peer that cannot be dialled is reached through a `relay`.
 //!
 //! `slots` holds the connections, `direct` dials them, and `background` does so for gossip. TCP services have further connections (`class`), which silence does not end,
 //! but membership does (`departures`).
@@ -25,6 +25,7 @@ mod slots;
 pub mod stream;
 #[cfg(test)]
 mod tests;
+mod unreachable;
 
 #[doc(hidden)]
 pub use background::{BackgroundDial, CONNECTED_TIMEOUT};
@@ -47,7 +48,6 @@ use prometheus_client::{
 };
 use slots::{Key, SlotTable};
 use std::{
-    collections::BTreeSet,
     net::SocketAddr,
     sync::{
         Arc, OnceLock,
@@ -93,7 +93,7 @@ pub struct PeerPool {
     next_own_dial: AtomicU64,
     streams: Arc<Streams>,
     view: watch::Sender<Arc<View>>,
-    unreachable: watch::Sender<BTreeSet<NodeId>>,
+    unreachable: unreachable::UnreachablePeers,
     relays: relay::Relays,
     dials: Family<DialLabels, Counter>,
 }
@@ -129,7 +129,7 @@ impl PeerPool {
             next_own_dial: AtomicU64::default(),
             streams: Streams::new(metrics),
             view: watch::Sender::default(),
-            unreachable: watch::Sender::default(),
+            unreachable: unreachable::UnreachablePeers::default(),
             relays: relay::Relays::new(metrics),
             dials,
         }

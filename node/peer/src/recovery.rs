@@ -9,7 +9,7 @@ use p2p_core::{
 };
 use p2p_proto::v1::MemberState;
 use p2p_runtime::lane::Lane;
-use p2p_transport::liveness::{Liveness, beside, probe_request};
+use p2p_transport::liveness::{Liveness, probe_request};
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -267,25 +267,6 @@ impl PeerPool {
         move || replace(pool.clone(), place.clone(), silent.clone(), carries_tcp).boxed()
     }
 
-    /// Reports a peer as unreachable, and dials it until it responds or is gone.
-    pub(crate) fn reconnect(self: &Arc<Self>, place: &Place) {
-        if !self.unreachable.send_if_modified(|nodes| nodes.insert(place.0.clone())) {
-            return;
-        }
-        // What has cut off one connection has probably cut off those of the other lanes.
-        self.check_all(|other| other == place);
-        self.relays.relink.send(place.0.clone()).ok();
-        let (pool, place) = (self.clone(), place.clone());
-        tokio::spawn(async move {
-            let slot = pool.slot_for(&place, &Class::Calls);
-            tokio::select! {
-                _ = beside(pool.departures.expire_unreachable(&place.0), PeerSlot::restore(Arc::downgrade(&slot))) => {}
-                () = pool.gone(&place) => {}
-            }
-            pool.unreachable.send_if_modified(|nodes| nodes.remove(&place.0));
-        });
-    }
-
     /// Waits until the cluster knows no running node at `place`.
     pub(crate) async fn gone(&self, (node, address): &Place) {
         let is_gone = |view: &Arc<View>| {
@@ -310,7 +291,7 @@ async fn probe_stream(shared: Weak<crate::stream::Shared>) {
 async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>, carries_tcp: bool) {
     let Some(pool) = pool.upgrade() else { return };
     let since = Instant::now();
-    pool.reconnect(&place);
+    pool.unreachable.report(&pool, &place);
     let replaced = async {
         pool.unreachable().wait_for(|nodes| !nodes.contains(&place.0)).await.ok();
         sleep(CATCH_UP).await;

@@ -35,6 +35,11 @@ impl Key {
     pub(crate) fn of_calls(place: &Place) -> Self {
         Self { place: place.clone(), lane: Lane::current(), class: Class::Calls, number: 0 }
     }
+
+    /// The peer.
+    pub(crate) fn node(&self) -> &NodeId {
+        &self.place.0
+    }
 }
 
 #[derive(Debug)]

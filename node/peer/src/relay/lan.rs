@@ -2,7 +2,7 @@
 //!
 //! Another office may use the same addresses, so a failure here is no evidence against a member, and no fault.
 
-use super::{lock, path::retire};
+use super::{lock, migration::retire};
 use crate::{Class, DIAL_TIMEOUT, DialError, PeerConnection, PeerPool, direct::prove_path};
 use p2p_core::{Epoch, NodeId, gossip::View, lan, relay::OUTBOUND_ONLY};
 use p2p_transport::{connect, interfaces};
@@ -50,7 +50,7 @@ impl Target {
         connected: &AtomicUsize,
     ) -> Result<PeerConnection, DialError> {
         let connection = dial(pool, &self.node, self.address, class, connected).await?;
-        let is_in_doubt = pool.unreachable.borrow().contains(&self.node);
+        let is_in_doubt = pool.unreachable.contains(&self.node);
         Ok(if is_in_doubt { prove_path(connection).await } else { connection })
     }
 }

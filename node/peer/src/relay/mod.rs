@@ -11,6 +11,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `path` | the dialler: direct or through which relay, and the return to the direct path |
+//! | `migration` | when an open connection leaves its relay |
 //! | `lan` | the direct path to outbound-only members on this node's own network |
 //! | `forward` | the relay, and the delivery of tunnels to this node's server |
 //! | `home` | the outbound-only node; the check that any other can be dialled |
@@ -20,6 +21,7 @@
 mod forward;
 mod home;
 mod lan;
+mod migration;
 mod path;
 mod release;
 mod tunnel;
@@ -30,7 +32,7 @@ pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
 use crate::{Class, DialError, PeerConnection, PeerPool};
 use futures_util::stream::BoxStream;
-use p2p_core::{Epoch, NodeId};
+use p2p_core::NodeId;
 use p2p_proto::v1::IncomingTunnel;
 use p2p_runtime::{shutdown::ShutdownWatch, telemetry::Metrics};
 use p2p_transport::{count::GuardCount, lock};
@@ -38,6 +40,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
 };
 use tokio::sync::{broadcast, mpsc, watch};
 use tonic::Status;
@@ -53,8 +56,7 @@ pub struct Relays {
     pub(crate) relink: broadcast::Sender<NodeId>,
     /// The calls that wait for a restarting relay.
     pub(crate) held_calls: GuardCount,
-    /// The starts of relays that have released their tunnels.
-    released: watch::Sender<BTreeMap<NodeId, Epoch>>,
+    releases: release::Releases,
 }
 
 impl Relays {
@@ -66,7 +68,7 @@ impl Relays {
             forwarder: forward::Forwarder::register(registry),
             relink: broadcast::Sender::new(1024),
             held_calls: GuardCount::default(),
-            released: watch::Sender::default(),
+            releases: release::Releases::default(),
         })
     }
 
@@ -125,7 +127,26 @@ impl PeerPool {
     /// Lets go of the connections for which this node is its own relay, since their legs keep its server from stopping.
     pub fn release_own_tunnels(&self) {
         let own = self.own_node();
-        path::retire(self, |_, slot| slot.has(|open| open.via() == Some(&own)));
+        migration::retire(self, |_, slot| slot.has(|open| open.via() == Some(&own)));
+    }
+
+    /// Records that `relay` has no more requests.
+    pub fn release_tunnels(&self, relay: &NodeId) {
+        let view = self.view.borrow().clone();
+        self.relays.releases.record(&view, relay);
+        self.relays.paths.follow(self, &view);
+    }
+
+    /// Whether the member `to` is ending this node's tunnels through the relay `via`.
+    pub fn is_tunnel_ending(&self, via: &NodeId, to: &NodeId) -> bool {
+        let view = self.view.borrow().clone();
+        let own = self.own_node();
+        *via != own && self.relays.releases.tunnel_lasts(&view, &own, via, to) == Some(Duration::ZERO)
+    }
+
+    /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`.
+    pub async fn tunnel_ending(&self, from: &NodeId, via: &NodeId) {
+        self.relays.releases.tunnel_ending(self, from, via).await;
     }
 }
 

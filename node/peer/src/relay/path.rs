@@ -1,13 +1,22 @@
-//! The dialler's part: the direct path if it works, otherwise a relay.
+//! The dialler's part: the direct path to a member if it works, otherwise a tunnel through a relay.
+//!
+//! A [`Dial`] of a member that has an address is a [`Race`] between both paths, in which the direct one has a head start. If a
+//! relay wins, the member is on a *detour*: later dials give the head start to the relays, until probes find that the direct
+//! path works again. An *outbound-only* member has no address, and needs a relay unless it is on this node's own network.
+//!
+//! A *place* is a member and its address. A *leg* is the connection between a relay and one end of a tunnel. A *background* dial
+//! is one of gossip, for which no call waits.
 
 use super::{
     Data, TUNNEL_TO, Tunnel,
     lan::Target,
     lock,
+    migration::{Migration, retire},
     tunnel::{self, holding, pipe},
 };
 use crate::{
-    Class, DIAL_TIMEOUT, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place, recovery::RELAY_PAUSE,
+    BackgroundDial, Class, DIAL_TIMEOUT, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place,
+    recovery::RELAY_PAUSE,
 };
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
@@ -21,7 +30,9 @@ use prometheus_client::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::pending,
     io,
+    net::SocketAddr,
     pin::pin,
     sync::{
         Arc, Mutex,
@@ -62,52 +73,77 @@ pub enum DetourCause {
 /// Which relays a dial tries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayChoice {
+    /// All that may reach the member.
     Any,
-    /// Preferably those that need no dial themselves.
+    /// The same, but preferably those to which a connection is open, so that they need no dial themselves.
     Connected,
     /// Only the first of `Connected`.
     One,
 }
 
-/// Counts a connection through a relay, until this is dropped.
-struct Counted(Family<[(&'static str, String); 1], Gauge>, [(&'static str, String); 1]);
+/// When a direct connection must pass a large message before it counts. A path that drops full packets may let a handshake
+/// through.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PathProof {
+    Always,
+    IfUnreachable,
+}
+
+/// The label of a relay in metrics.
+type RelayLabel = [(&'static str, String); 1];
+
+/// Counts one connection through a relay, until this is dropped.
+struct Counted {
+    gauges: Family<RelayLabel, Gauge>,
+    label: RelayLabel,
+}
+
+impl Counted {
+    fn new(gauges: &Family<RelayLabel, Gauge>, relay: &NodeId) -> Self {
+        let label = [("via", relay.to_string())];
+        gauges.get_or_create(&label).inc();
+        Self { gauges: gauges.clone(), label }
+    }
+}
 
 impl Drop for Counted {
+    /// A relay's series ends with its last connection.
     fn drop(&mut self) {
-        if self.0.get_or_create_owned(&self.1).dec() <= 1 {
-            self.0.remove(&self.1);
+        let count_before = self.gauges.get_or_create_owned(&self.label).dec();
+        if count_before <= 1 {
+            self.gauges.remove(&self.label);
         }
     }
 }
 
-/// Which members are reached through a relay although they could be dialled.
+/// Finds the path to a member, and remembers what earlier dials have found.
 #[derive(Debug)]
 pub(crate) struct PathFinder {
-    /// Those members, each with the relay that reaches it.
+    /// The members that are reached through a relay although they have an address, each with that relay.
     detours: watch::Sender<BTreeMap<NodeId, NodeId>>,
     /// Why each detour began.
     causes: Mutex<BTreeMap<NodeId, DetourCause>>,
     /// Since when members have refused connections.
     refusing: Mutex<BTreeMap<NodeId, Instant>>,
-    /// The members that were dialled anew for the sake of a nearer relay, while they list one.
-    moved: Mutex<BTreeSet<NodeId>>,
-    via: Family<[(&'static str, String); 1], Gauge>,
+    migration: Migration,
+    /// The number of open connections through each relay.
+    relayed_connections: Family<RelayLabel, Gauge>,
 }
 
 impl PathFinder {
     pub(super) fn register(registry: &mut Registry) -> Self {
-        let via = Family::default();
+        let relayed_connections = Family::default();
         registry.register(
             "peer_connections_relayed",
             "Connections from this node to peers through a relay",
-            via.clone(),
+            relayed_connections.clone(),
         );
         Self {
             detours: watch::Sender::default(),
             causes: Mutex::default(),
             refusing: Mutex::default(),
-            moved: Mutex::default(),
-            via,
+            migration: Migration::default(),
+            relayed_connections,
         }
     }
 
@@ -115,11 +151,16 @@ impl PathFinder {
         self.detours.subscribe()
     }
 
+    fn is_detoured(&self, node: &NodeId) -> bool {
+        self.detours.borrow().contains_key(node)
+    }
+
+    /// Why the detour to `node` began.
     pub(super) fn cause(&self, node: &NodeId) -> DetourCause {
         lock(&self.causes).get(node).copied().unwrap_or(DetourCause::NoConnection)
     }
 
-    /// Connects to `place`. Boxed, because the dial of a relay comes here again.
+    /// Connects to `place`, over one of `paths`. Boxed, because the dial of a relay comes here again.
     pub(crate) fn reach<'a>(
         &'a self,
         pool: &'a Arc<PeerPool>,
@@ -128,334 +169,401 @@ impl PathFinder {
         paths: Paths,
     ) -> BoxFuture<'a, Result<PeerConnection, DialError>> {
         async move {
-            let (node, address) = (&place.0, place.1);
-            if address == OUTBOUND_ONLY {
-                return self.reach_outbound_only(pool, place, class).await;
+            let dial = Dial { finder: self, pool, place, class, past_tcp: AtomicUsize::new(0) };
+            if dial.address() == OUTBOUND_ONLY {
+                return dial.reach_outbound_only().await;
             }
-            let may_relay = paths != Paths::Direct;
-            let is_detoured = may_relay && self.detours.borrow().contains_key(node);
-            let connected = AtomicUsize::new(0);
-            let is_connected = || connected.load(Relaxed) > 0;
-            let background = if let Paths::Background(options) = paths { Some(options) } else { None };
-            let seeks_relay = is_detoured || background.map_or(may_relay, |options| options.seeks_relay);
-            let choice = if background.is_some() { RelayChoice::Connected } else { RelayChoice::Any };
-            let relayed = async {
-                if !is_detoured && background.is_none() {
-                    head_start(&connected).await;
-                } else if !is_detoured && is_stalled(&connected, seeks_relay).await {
-                    return self.relayed(pool, place, class, RelayChoice::One).await;
-                }
-                self.relayed_after_restart(pool, place, class, choice).await
+            let background = match paths {
+                Paths::Direct => return dial.direct(Duration::ZERO, PathProof::IfUnreachable).await,
+                Paths::Any => None,
+                Paths::Background(options) => Some(options),
             };
-            let unconnected = async {
-                sleep(DIAL_TIMEOUT).await;
-                !is_connected()
-            };
-            let direct = async {
-                sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
-                let in_doubt = || is_detoured || background.is_some_and(|options| options.replaces) || pool.unreachable.borrow().contains(node);
-                let dialled = pool.direct.dial(pool, place, class, in_doubt, &connected).await;
-                if is_connected() {
-                    lock(&self.refusing).remove(node);
-                }
-                dialled
-            };
-            let relayed = tokio::select! {
-                biased;
-                direct = direct => match direct {
-                    Err(error) if may_relay && !is_connected() && self.is_cut_off(node, &error) && seeks_relay => {
-                        self.relayed(pool, place, class, choice).await.or(Err(error))?
-                    }
-                    direct => return direct,
-                },
-                Ok(relayed) = relayed, if may_relay => relayed,
-                true = unconnected, if background.is_some() => return Err(DialError::Timeout { address }),
-            };
-            if !is_detoured {
-                let cause = if is_connected() { DetourCause::Stalled } else { DetourCause::NoConnection };
-                lock(&self.causes).insert(node.clone(), cause);
-            }
-            Ok(relayed)
+            let race = Race { dial: &dial, is_detoured: self.is_detoured(dial.node()), background };
+            race.run().await
         }
         .boxed()
     }
 
-    /// Connects on this node's own network if the member may be there, and otherwise through a relay.
-    async fn reach_outbound_only(
-        &self,
-        pool: &Arc<PeerPool>,
-        place: &Place,
-        class: &Class,
-    ) -> Result<PeerConnection, DialError> {
-        let lan = &pool.relays.lan;
-        let Some(target) = Target::of(pool, &place.0) else {
-            lan.forget(&place.0);
-            return self.relayed(pool, place, class, RelayChoice::Any).await;
-        };
-        let connected = AtomicUsize::new(0);
-        let beside = async {
-            head_start(&connected).await;
-            self.relayed_after_restart(pool, place, class, RelayChoice::Any).await
-        };
-        let dialled = match lan.has_failed(&target) {
-            true => self.relayed(pool, place, class, RelayChoice::Any).await,
-            false => tokio::select! {
-                biased;
-                direct = target.dial(pool, class, &connected) => match direct {
-                    Ok(direct) => Ok(direct),
-                    Err(_) => self.relayed(pool, place, class, RelayChoice::Any).await,
-                },
-                Ok(relayed) = beside => Ok(relayed),
-            },
-        };
-        match &dialled {
-            Ok(connection) if connection.via().is_none() => lan.succeeded(pool, &target),
-            // A member that no relay reaches either may be restarting, and its address is still good.
-            Err(_) if lan.has_reached(&place.0) => {}
-            Ok(_) | Err(_) => lan.failed(pool, target),
-        }
-        dialled
+    /// Records that `node` has refused a connection. Returns for how long it has done so.
+    fn record_refusal(&self, node: &NodeId) -> Duration {
+        let mut refusing = lock(&self.refusing);
+        let since = refusing.entry(node.clone()).or_insert_with(Instant::now);
+        since.elapsed()
     }
 
-    /// [`Self::relayed`] beside a direct dial. A firewall lets that wait for seconds, in which a restarting relay may return.
-    async fn relayed_after_restart(
-        &self,
-        pool: &Arc<PeerPool>,
-        place: &Place,
-        class: &Class,
-        choice: RelayChoice,
-    ) -> Result<PeerConnection, DialError> {
-        loop {
-            match self.relayed(pool, place, class, choice).await {
-                Err(_) if self.awaits_relay(pool, place) => sleep(RELAY_PAUSE).await,
-                result => return result,
-            }
-        }
-    }
-
-    /// Whether `error` suggests a broken path rather than a stopped process.
-    fn is_cut_off(&self, node: &NodeId, error: &DialError) -> bool {
-        !matches!(error, DialError::Refused { .. })
-            || lock(&self.refusing).entry(node.clone()).or_insert_with(Instant::now).elapsed() >= REFUSING
-    }
-
-    async fn relayed(
-        &self,
-        pool: &Arc<PeerPool>,
-        place: &Place,
-        class: &Class,
-        choice: RelayChoice,
-    ) -> Result<PeerConnection, DialError> {
-        let own = pool.own_node();
-        let view = pool.view.borrow().clone();
-        let usable = |node: &NodeId| {
-            !pool.unreachable.borrow().contains(node) && !self.detours.borrow().contains_key(node)
-        };
-        let open =
-            pool.slots.matching(|_, slot| choice != RelayChoice::Any && slot.has(PeerConnection::is_usable));
-        let open: BTreeSet<_> = open.iter().map(|slot| slot.connector().key.place.0.clone()).collect();
-        let mut relays = relay::towards_preferring(
-            &view,
-            &own,
-            &place.0,
-            usable,
-            |it| open.contains(it),
-            &mut rand::rng(),
-        );
-        if choice == RelayChoice::One {
-            relays.truncate(1);
-        }
-        // The view does not list this node while it leaves, and only a moment after it has become a relay.
-        if relays.is_empty() && pool.relays.forwarder.has_listener(&place.0) {
-            relays.push(own.clone());
-        }
-        let mut waiting = relays.into_iter();
-        let (mut running, mut why) = (FuturesUnordered::new(), "no relay is connected to it".to_owned());
-        loop {
-            running.extend(waiting.next().map(|relay| self.through(pool, relay, &own, place, class)));
-            tokio::select! {
-                ended = running.next() => match ended {
-                    Some(Ok(connection)) => return Ok(connection),
-                    Some(Err(error)) => why = error,
-                    None => return Err(DialError::Network { address: place.1, error: io::Error::other(why) }),
-                },
-                () = sleep(STAGGER), if waiting.len() > 0 => {}
-            }
-        }
-    }
-
-    async fn through(
-        &self,
-        pool: &Arc<PeerPool>,
-        relay: NodeId,
-        own: &NodeId,
-        (node, address): &Place,
-        class: &Class,
-    ) -> Result<PeerConnection, String> {
-        let leg = class.of_legs();
-        let opened = match open_tunnel(pool, &relay, own, node, &leg).await {
-            // The pool dials anew now.
-            Err(silent) if silent.code() == Code::Aborted => open_tunnel(pool, &relay, own, node, &leg).await,
-            opened => opened,
-        };
-        let (incoming, writer) = opened.map_err(|status| format!("via {relay}: {}", status.message()))?;
-        let counted = Counted(self.via.clone(), [("via", relay.to_string())]);
-        counted.0.get_or_create(&counted.1).inc();
-        let connection =
-            pool.handshake(*address, class, Tunnel::new(holding(incoming, counted), writer).0).await;
-        let connection = connection.and_then(|connection| connection.expect(node));
-        connection
-            .map(|connection| connection.through(relay.clone()))
-            .map_err(|error| format!("via {relay}: {error}"))
-    }
-
-    /// Records that a member that could be dialled is reached through a relay, and starts to probe the direct path.
+    /// Records a detour if the pool's new `connection` is one. The first to a member starts the probes of its direct path.
     pub(crate) fn note(&self, pool: &Arc<PeerPool>, connection: &PeerConnection) {
-        let Some(relay) = connection.via().filter(|_| connection.address != OUTBOUND_ONLY) else { return };
-        let (node, mut before) = (&connection.node, None);
-        self.detours.send_if_modified(|detours| {
-            before = detours.insert(node.clone(), relay.clone());
-            before.as_ref() != Some(relay)
-        });
-        if before.is_none() {
-            let cause = self.cause(node);
-            p2p_runtime::warn!(peer.id = %node, via = %relay, %cause, "no direct connection to the peer; using a relay");
-            let pool = pool.clone();
-            let place = (node.clone(), connection.address);
-            tokio::spawn(async move { pool.relays.paths.return_to_direct(&pool, place).await });
+        let Some(relay) = connection.via() else { return };
+        if connection.address == OUTBOUND_ONLY {
+            return;
         }
+        let node = &connection.node;
+        let mut previous_relay = None;
+        self.detours.send_if_modified(|detours| {
+            previous_relay = detours.insert(node.clone(), relay.clone());
+            previous_relay.as_ref() != Some(relay)
+        });
+        if previous_relay.is_some() {
+            return;
+        }
+        let cause = self.cause(node);
+        p2p_runtime::warn!(peer.id = %node, via = %relay, %cause, "no direct connection to the peer; using a relay");
+        let pool = pool.clone();
+        let place = (node.clone(), connection.address);
+        tokio::spawn(async move { pool.relays.paths.end_detour_when_possible(&pool, place).await });
     }
 
-    async fn return_to_direct(&self, pool: &PeerPool, place: Place) {
-        let is_relayed =
-            |other: &Place, slot: &PeerSlot| *other == place && slot.has(|open| open.via().is_some());
-        let probe = async {
-            let mut path = DirectPath::default();
-            // Without a connection, the next dial finds out.
-            loop {
-                sleep(DirectPath::PROBE_PAUSE).await;
-                if pool.slots.matching(|key, slot| is_relayed(&key.place, slot)).is_empty()
-                    && !self.awaits_relay(pool, &place)
-                {
-                    return;
-                }
-                let connected = AtomicUsize::new(0);
-                let dial = pool.direct.dial(pool, &place, &Class::Calls, || true, &connected);
-                if path.probed(matches!(timeout(DirectPath::PROBE_PAUSE, dial).await, Ok(Ok(_)))) {
-                    p2p_runtime::info!(peer.id = %place.0, "the direct connection to the peer works again");
-                    return;
-                }
+    /// Waits until the detour to `place` is no longer needed, or the member is gone. Then has new calls dial it anew.
+    async fn end_detour_when_possible(&self, pool: &PeerPool, place: Place) {
+        let (node, _) = &place;
+        futures_util::future::select(pin!(self.probe_direct_path(pool, &place)), pin!(pool.gone(&place)))
+            .await;
+        self.detours.send_modify(|detours| {
+            detours.remove(node);
+        });
+        retire(pool, |other, slot| *other == place && is_relayed(slot));
+    }
+
+    /// Dials `place` directly from time to time. Returns once that works reliably, or nothing uses the detour.
+    async fn probe_direct_path(&self, pool: &PeerPool, place: &Place) {
+        let (node, _) = place;
+        let mut path = DirectPath::default();
+        loop {
+            sleep(DirectPath::PROBE_PAUSE).await;
+            if !has_relayed_connection(pool, place) && !self.awaits_relay(pool, place) {
+                // The next dial finds out which path works.
+                return;
             }
-        };
-        futures_util::future::select(pin!(probe), pin!(pool.gone(&place))).await;
-        self.detours.send_modify(|detours| drop(detours.remove(&place.0)));
-        retire(pool, is_relayed);
+            let past_tcp = AtomicUsize::new(0);
+            let needs_proof = || true;
+            let dial = pool.direct.dial(pool, place, &Class::Calls, needs_proof, &past_tcp);
+            let has_succeeded = matches!(timeout(DirectPath::PROBE_PAUSE, dial).await, Ok(Ok(_)));
+            let is_reliable = path.probed(has_succeeded);
+            if is_reliable {
+                p2p_runtime::info!(peer.id = %node, "the direct connection to the peer works again");
+                return;
+            }
+        }
     }
 
     /// Whether the member at `place` needs a relay, and may lack one only because it or a relay is restarting.
     pub(crate) fn awaits_relay(&self, pool: &PeerPool, (node, address): &Place) -> bool {
         let view = pool.view.borrow().clone();
-        let needs_relay = *address == OUTBOUND_ONLY || self.detours.borrow().contains_key(node);
-        if !needs_relay || view.members.get(node).is_none_or(|member| !member.may_serve()) {
+        let is_outbound_only = *address == OUTBOUND_ONLY;
+        let needs_relay = is_outbound_only || self.is_detoured(node);
+        if !needs_relay || !may_serve(&view, node) {
             return false;
         }
         let now = p2p_runtime::unix_ms();
         let is_restarting =
-            |node| view.members.get::<NodeId>(node).is_some_and(|member| member.may_be_restarting(now));
-        let relays = relay::towards(&view, &pool.own_node(), node, |_| true, &mut rand::rng());
+            |node: &NodeId| view.members.get(node).is_some_and(|member| member.may_be_restarting(now));
+        let any_relay = |_: &NodeId| true;
+        let relays = relay::towards(&view, &pool.own_node(), node, any_relay, &mut rand::rng());
         if relays.is_empty() {
-            // Its record may no longer name the relay that it has lost.
-            view.members.keys().any(is_restarting)
-        } else {
-            // A dial may have failed just before the record of a new process named its relay.
-            (*address == OUTBOUND_ONLY && is_restarting(node)) || relays.iter().all(is_restarting)
+            // The member's record may no longer name the relay that it has lost, so that may be any member.
+            return view.members.keys().any(is_restarting);
+        }
+        if is_outbound_only && is_restarting(node) {
+            // A dial may have failed just before the record of the new process named its relay.
+            return true;
+        }
+        relays.iter().all(is_restarting)
+    }
+
+    /// Follows the cluster: forgets members that are gone, and moves connections to the relays that suit them now.
+    pub(crate) fn follow(&self, pool: &PeerPool, view: &View) {
+        lock(&self.refusing).retain(|node, _| may_serve(view, node));
+        lock(&self.causes).retain(|node, _| view.members.contains_key(node));
+        self.migration.follow(pool, view);
+    }
+}
+
+/// The race between the direct path and the relays, for a member that has an address.
+struct Race<'a> {
+    dial: &'a Dial<'a>,
+    /// Whether the member was on a detour when the race began.
+    is_detoured: bool,
+    /// The options of a background dial; `None` if a call waits.
+    background: Option<BackgroundDial>,
+}
+
+impl Race<'_> {
+    /// The first connection over either path. A failure of the relays leaves the race to the direct path.
+    async fn run(&self) -> Result<PeerConnection, DialError> {
+        let relayed = tokio::select! {
+            biased;
+            direct = self.direct() => match direct {
+                Ok(connection) => return Ok(connection),
+                Err(error) => self.fall_back_to_relays(error).await?,
+            },
+            Ok(connection) = self.relayed() => connection,
+            // The long timeout of a background dial is only for a slow handshake.
+            () = self.dial.tcp_timed_out(), if self.background.is_some() => {
+                return Err(DialError::Timeout { address: self.dial.address() });
+            }
+        };
+        if !self.is_detoured {
+            self.record_detour_cause();
+        }
+        Ok(relayed)
+    }
+
+    /// The direct side of the race. A path that has failed before, or has just fallen silent, must prove itself.
+    async fn direct(&self) -> Result<PeerConnection, DialError> {
+        let delay = if self.is_detoured { HEAD_START } else { Duration::ZERO };
+        let replaces_silent = self.background.is_some_and(|options| options.replaces);
+        let proof =
+            if self.is_detoured || replaces_silent { PathProof::Always } else { PathProof::IfUnreachable };
+        self.dial.direct(delay, proof).await
+    }
+
+    /// The relays' side of the race. On a detour it starts at once, and otherwise after the direct path's head start.
+    async fn relayed(&self) -> Result<PeerConnection, DialError> {
+        if self.is_detoured {
+            return self.dial.relayed_across_restarts(self.relay_choice()).await;
+        }
+        if self.background.is_some() {
+            return self.relayed_in_background().await;
+        }
+        self.dial.wait_out_head_start().await;
+        self.dial.relayed_across_restarts(self.relay_choice()).await
+    }
+
+    /// [`Self::relayed`] for a background dial, which spares the relays: a handshake has a whole [`DIAL_TIMEOUT`].
+    async fn relayed_in_background(&self) -> Result<PeerConnection, DialError> {
+        sleep(HEAD_START).await;
+        // On a starved host, the news of the connection may be due at the same time.
+        tokio::task::yield_now().await;
+        if self.seeks_relay() && !self.dial.is_past_tcp() {
+            return self.dial.relayed_across_restarts(self.relay_choice()).await;
+        }
+        sleep(DIAL_TIMEOUT - HEAD_START).await;
+        if !self.dial.is_past_tcp() {
+            // The race times out now.
+            return pending().await;
+        }
+        // The host is probably just busy, but the link may drop large packets. One relay is enough to tell.
+        self.dial.relayed(RelayChoice::One).await
+    }
+
+    /// Tries the relays at once after the direct path has failed, if the `error` suggests a broken path rather than a stopped
+    /// process. If they fail too, that error is the result.
+    async fn fall_back_to_relays(&self, error: DialError) -> Result<PeerConnection, DialError> {
+        if self.dial.is_past_tcp() {
+            // The path works, and the handshake has failed.
+            return Err(error);
+        }
+        if matches!(error, DialError::Refused { .. }) {
+            let refusing_for = self.dial.finder.record_refusal(self.dial.node());
+            if refusing_for < REFUSING {
+                return Err(error);
+            }
+        }
+        if !self.seeks_relay() {
+            return Err(error);
+        }
+        self.dial.relayed(self.relay_choice()).await.or(Err(error))
+    }
+
+    /// Whether relays are tried if TCP does not connect. Only a background dial can opt out, and not on a detour.
+    fn seeks_relay(&self) -> bool {
+        match self.background {
+            Some(options) => options.seeks_relay || self.is_detoured,
+            None => true,
         }
     }
 
-    /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
-    fn leave_remote_relays(&self, pool: &PeerPool, view: &View, own: &NodeId) {
-        let is_remote = |node: &NodeId, slot: &PeerSlot| {
-            slot.has(|open| open.via().is_some_and(|via| relay::has_nearer(view, own, node, via)))
+    /// A background dial avoids further dials, of relays.
+    fn relay_choice(&self) -> RelayChoice {
+        if self.background.is_some() { RelayChoice::Connected } else { RelayChoice::Any }
+    }
+
+    /// Records how far the direct path got before a relay won.
+    fn record_detour_cause(&self) {
+        let cause = if self.dial.is_past_tcp() { DetourCause::Stalled } else { DetourCause::NoConnection };
+        lock(&self.dial.finder.causes).insert(self.dial.node().clone(), cause);
+    }
+}
+
+/// One dial of a member, and the paths that it can take.
+struct Dial<'a> {
+    finder: &'a PathFinder,
+    pool: &'a Arc<PeerPool>,
+    place: &'a Place,
+    class: &'a Class,
+    /// The number of direct attempts whose TCP has connected. A member may have several addresses.
+    past_tcp: AtomicUsize,
+}
+
+impl Dial<'_> {
+    fn node(&self) -> &NodeId {
+        let (node, _) = self.place;
+        node
+    }
+
+    fn address(&self) -> SocketAddr {
+        let (_, address) = self.place;
+        *address
+    }
+
+    fn is_past_tcp(&self) -> bool {
+        self.past_tcp.load(Relaxed) > 0
+    }
+
+    /// Waits as long as the direct path has before relays are tried.
+    async fn wait_out_head_start(&self) {
+        sleep(HEAD_START).await;
+        if self.is_past_tcp() {
+            sleep(HANDSHAKE_HEAD_START).await;
+        }
+    }
+
+    /// Resolves after [`DIAL_TIMEOUT`] if TCP has not connected by then, and otherwise never.
+    async fn tcp_timed_out(&self) {
+        sleep(DIAL_TIMEOUT).await;
+        if self.is_past_tcp() {
+            pending::<()>().await;
+        }
+    }
+
+    /// Connects without a relay, after `delay`.
+    async fn direct(&self, delay: Duration, proof: PathProof) -> Result<PeerConnection, DialError> {
+        sleep(delay).await;
+        let needs_proof = || match proof {
+            PathProof::Always => true,
+            PathProof::IfUnreachable => self.pool.unreachable.contains(self.node()),
         };
-        let mut moved = lock(&self.moved);
-        moved.retain(|node| relay::lists_near(view, own, node));
-        let due =
-            pool.slots.matching(|key, slot| !moved.contains(&key.place.0) && is_remote(&key.place.0, slot));
-        let due: BTreeSet<NodeId> = due.iter().map(|slot| slot.connector().key.place.0.clone()).collect();
-        retire(pool, |(node, _), slot| due.contains(node) && is_remote(node, slot));
-        moved.extend(due);
+        let dialled =
+            self.pool.direct.dial(self.pool, self.place, self.class, needs_proof, &self.past_tcp).await;
+        if self.is_past_tcp() {
+            lock(&self.finder.refusing).remove(self.node());
+        }
+        dialled
     }
 
-    /// Moves away from relays that are leaving, and closes the connections through those that are gone.
-    pub(crate) fn follow(&self, pool: &PeerPool, view: &View) {
-        lock(&self.refusing)
-            .retain(|node, _| view.members.get(node).is_some_and(|member| member.may_serve()));
-        lock(&self.causes).retain(|node, _| view.members.contains_key(node));
-        let own = pool.own_node();
-        self.leave_remote_relays(pool, view, &own);
-        retire(pool, |(node, _), slot| {
-            let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
-            let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
-                return false;
-            };
-            let relay = connection.via().and_then(|relay| view.members.get(relay));
-            if relay.is_some_and(|relay| relay.may_serve()) || connection.via() == Some(&own) {
-                return false;
+    /// Connects to an outbound-only member: on this node's own network (LAN) if it may be there, and otherwise through a relay.
+    async fn reach_outbound_only(&self) -> Result<PeerConnection, DialError> {
+        let lan = &self.pool.relays.lan;
+        let Some(target) = Target::of(self.pool, self.node()) else {
+            lan.forget(self.node());
+            return self.relayed(RelayChoice::Any).await;
+        };
+        let dialled = if lan.has_failed(&target) {
+            self.relayed(RelayChoice::Any).await
+        } else {
+            self.race_lan_against_relays(&target).await
+        };
+        match &dialled {
+            Ok(connection) if connection.via().is_none() => lan.succeeded(self.pool, &target),
+            // A member that no relay reaches either may be restarting, and its address is still good.
+            Err(_) if lan.has_reached(self.node()) => {}
+            Ok(_) | Err(_) => lan.failed(self.pool, target),
+        }
+        dialled
+    }
+
+    /// Dials the member's local address. Relays are tried once that has failed, or has used up its head start.
+    async fn race_lan_against_relays(&self, target: &Target) -> Result<PeerConnection, DialError> {
+        let relayed = async {
+            self.wait_out_head_start().await;
+            self.relayed_across_restarts(RelayChoice::Any).await
+        };
+        tokio::select! {
+            biased;
+            direct = target.dial(self.pool, self.class, &self.past_tcp) => match direct {
+                Ok(connection) => Ok(connection),
+                Err(_) => self.relayed(RelayChoice::Any).await,
+            },
+            Ok(connection) = relayed => Ok(connection),
+        }
+    }
+
+    /// Repeats [`Self::relayed`] while it may fail only because of a restart. This runs beside a direct dial, which a firewall
+    /// lets wait for seconds: time enough for a relay to return.
+    async fn relayed_across_restarts(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
+        loop {
+            match self.relayed(choice).await {
+                Err(_) if self.finder.awaits_relay(self.pool, self.place) => sleep(RELAY_PAUSE).await,
+                result => return result,
             }
-            let lasts = connection.via().and_then(|via| pool.tunnel_lasts(view, &own, via, node));
-            if matches!(slot.connector().key.class, Class::Tcp(_)) && lasts > Some(Duration::ZERO) {
-                return false;
+        }
+    }
+
+    /// Connects through the first relay that works. The next one is tried whenever one fails, or has taken [`STAGGER`]. The
+    /// error is that of the last to fail.
+    async fn relayed(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
+        let own = self.pool.own_node();
+        let mut untried = self.relays_to_try(&own, choice).into_iter();
+        let mut attempts = FuturesUnordered::new();
+        let mut last_error = "no relay is connected to it".to_owned();
+        loop {
+            if let Some(relay) = untried.next() {
+                attempts.push(self.through(relay, &own));
             }
-            let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);
-            if !is_leaving {
-                // The relay may be back soon. If not, the end of the leg ends them.
-                if has_tcp_streams {
-                    return false;
-                }
-                if !connection.liveness().is_guarded() {
-                    connection.liveness().closed.cancel();
-                }
+            tokio::select! {
+                ended = attempts.next() => match ended {
+                    Some(Ok(connection)) => return Ok(connection),
+                    Some(Err(error)) => last_error = error,
+                    None => break,
+                },
+                () = sleep(STAGGER), if untried.len() > 0 => {}
             }
-            true
-        });
+        }
+        Err(DialError::Network { address: self.address(), error: io::Error::other(last_error) })
     }
-}
 
-/// Waits as long as a direct dial has before relays are tried. `connected` counts its attempts that got past TCP.
-async fn head_start(connected: &AtomicUsize) {
-    sleep(HEAD_START).await;
-    if connected.load(Relaxed) > 0 {
-        sleep(HANDSHAKE_HEAD_START).await;
+    /// The relays that may reach the member, best first. `own` is this node.
+    fn relays_to_try(&self, own: &NodeId, choice: RelayChoice) -> Vec<NodeId> {
+        let view = self.pool.view.borrow().clone();
+        let preferred = match choice {
+            RelayChoice::Any => BTreeSet::new(),
+            RelayChoice::Connected | RelayChoice::One => connected_members(self.pool),
+        };
+        let is_preferred = |relay: &NodeId| preferred.contains(relay);
+        // A leg is always direct.
+        let is_usable =
+            |relay: &NodeId| !self.pool.unreachable.contains(relay) && !self.finder.is_detoured(relay);
+        let mut relays =
+            relay::towards_preferring(&view, own, self.node(), is_usable, is_preferred, &mut rand::rng());
+        if choice == RelayChoice::One {
+            relays.truncate(1);
+        }
+        // This node may be the member's relay although the view does not say so: while it leaves, or has only just become one.
+        if relays.is_empty() && self.pool.relays.forwarder.has_listener(self.node()) {
+            relays.push(own.clone());
+        }
+        relays
     }
-}
 
-/// [`head_start`] for a background dial. Returns whether TCP has connected, and the handshake has then taken a whole timeout:
-/// the host is probably busy, but the link may drop large packets.
-async fn is_stalled(connected: &AtomicUsize, seeks_relay: bool) -> bool {
-    sleep(HEAD_START).await;
-    // On a starved host, the news of the connection may be due at the same time.
-    tokio::task::yield_now().await;
-    if seeks_relay && connected.load(Relaxed) == 0 {
-        return false;
+    /// Opens a tunnel through `relay`, and shakes hands with the member inside it.
+    async fn through(&self, relay: NodeId, own: &NodeId) -> Result<PeerConnection, String> {
+        let opened = match self.open_tunnel(&relay, own).await {
+            // The leg has fallen silent. The pool dials a new one for the second attempt.
+            Err(status) if status.code() == Code::Aborted => self.open_tunnel(&relay, own).await,
+            opened => opened,
+        };
+        let (incoming, writer) = opened.map_err(|status| format!("via {relay}: {}", status.message()))?;
+        let counted = Counted::new(&self.finder.relayed_connections, &relay);
+        let Tunnel(tunnel) = Tunnel::new(holding(incoming, counted), writer);
+        let describe = |error: DialError| format!("via {relay}: {error}");
+        let connection = self.pool.handshake(self.address(), self.class, tunnel).await.map_err(describe)?;
+        let connection = connection.expect(self.node()).map_err(describe)?;
+        Ok(connection.through(relay))
     }
-    sleep(DIAL_TIMEOUT - HEAD_START).await;
-    connected.load(Relaxed) > 0 || std::future::pending().await
-}
 
-async fn open_tunnel(
-    pool: &Arc<PeerPool>,
-    relay: &NodeId,
-    own: &NodeId,
-    to: &NodeId,
-    leg: &Class,
-) -> Result<(Data, DuplexStream), Status> {
-    let (writer, outgoing) = pipe();
-    let incoming = if relay == own {
-        pool.relays.forwarder.far_leg(pool, to, leg, outgoing).await?
-    } else {
-        tunnel::open(direct(pool, relay, leg).await?, TUNNEL_TO, to.as_str(), outgoing).await?
-    };
-    Ok((incoming, writer))
+    /// Returns what arrives through a new tunnel to the member, and the writer of its other direction.
+    async fn open_tunnel(&self, relay: &NodeId, own: &NodeId) -> Result<(Data, DuplexStream), Status> {
+        let class = self.class.of_legs();
+        let (writer, outgoing) = pipe();
+        let incoming = if relay == own {
+            // This node is the relay itself, so only the leg to the member is needed.
+            self.pool.relays.forwarder.far_leg(self.pool, self.node(), &class, outgoing).await?
+        } else {
+            let leg = direct(self.pool, relay, &class).await?;
+            tunnel::open(leg, TUNNEL_TO, self.node().as_str(), outgoing).await?
+        };
+        Ok((incoming, writer))
+    }
 }
 
 /// The monitored, direct connection to a member, for a leg of a tunnel.
@@ -464,10 +572,11 @@ pub(super) async fn direct(
     node: &NodeId,
     class: &Class,
 ) -> Result<PeerConnection, Status> {
-    let address = pool.view.borrow().members.get(node).and_then(|member| member.address);
-    let address = address.filter(|address| *address != OUTBOUND_ONLY);
-    let address = address.ok_or_else(|| Status::unavailable("it has no address"))?;
-    let connection = PeerPool::get_from(pool.slot_for(&(node.clone(), address), class), Paths::Direct)
+    let Some(address) = dialable_address(&pool.view.borrow(), node) else {
+        return Err(Status::unavailable("it has no address"));
+    };
+    let slot = pool.slot_for(&(node.clone(), address), class);
+    let connection = PeerPool::get_from(slot, Paths::Direct)
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
     if connection.via().is_some() {
@@ -477,12 +586,28 @@ pub(super) async fn direct(
     Ok(connection)
 }
 
-/// Lets go of connections, which close when their calls have ended.
-pub(super) fn retire(pool: &PeerPool, which: impl Fn(&Place, &PeerSlot) -> bool) {
-    for slot in pool.slots.remove(|key, slot| which(&key.place, slot)) {
-        let key = &slot.connector().key;
-        if !key.class.carries_tcp() {
-            pool.relays.relink.send(key.place.0.clone()).ok();
-        }
-    }
+/// The address of `node`, unless it is unknown or outbound-only.
+fn dialable_address(view: &View, node: &NodeId) -> Option<SocketAddr> {
+    let address = view.members.get(node)?.address?;
+    if address == OUTBOUND_ONLY { None } else { Some(address) }
+}
+
+/// Whether `node` is a member that may take calls.
+fn may_serve(view: &View, node: &NodeId) -> bool {
+    view.members.get(node).is_some_and(|member| member.may_serve())
+}
+
+/// The members to which a usable connection is open.
+fn connected_members(pool: &PeerPool) -> BTreeSet<NodeId> {
+    let slots = pool.slots.matching(|_, slot| slot.has(PeerConnection::is_usable));
+    slots.iter().map(|slot| slot.connector().key.node().clone()).collect()
+}
+
+fn has_relayed_connection(pool: &PeerPool, place: &Place) -> bool {
+    let relayed = pool.slots.matching(|key, slot| key.place == *place && is_relayed(slot));
+    !relayed.is_empty()
+}
+
+fn is_relayed(slot: &PeerSlot) -> bool {
+    slot.has(|connection| connection.via().is_some())
 }

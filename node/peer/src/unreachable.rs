@@ -1,0 +1,49 @@
+//! The peers that do not respond to this node, and the dials that go on until they do.
+
+use crate::{Class, PeerPool, PeerSlot, Place};
+use p2p_core::NodeId;
+use p2p_transport::liveness::beside;
+use std::{collections::BTreeSet, sync::Arc};
+use tokio::sync::watch;
+
+/// The unreachable peers. Each has one task that dials it, and takes it off this list.
+#[derive(Debug, Default)]
+pub(crate) struct UnreachablePeers {
+    nodes: watch::Sender<BTreeSet<NodeId>>,
+}
+
+impl UnreachablePeers {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.nodes.subscribe()
+    }
+
+    pub(crate) fn contains(&self, node: &NodeId) -> bool {
+        self.nodes.borrow().contains(node)
+    }
+
+    /// Reports a peer as unreachable, and dials it until it responds or is gone.
+    pub(crate) fn report(&self, pool: &Arc<PeerPool>, place: &Place) {
+        let (node, _) = place;
+        let is_new = self.nodes.send_if_modified(|nodes| nodes.insert(node.clone()));
+        if !is_new {
+            return;
+        }
+        // What has cut off one connection has probably cut off those of the other lanes.
+        pool.check_all(|other| other == place);
+        pool.relays.relink.send(node.clone()).ok();
+        let pool = pool.clone();
+        let place = place.clone();
+        tokio::spawn(async move { pool.unreachable.reconnect(&pool, &place).await });
+    }
+
+    /// Dials `place` until it responds or is gone, and then takes it off the list. If that takes long, its connections end.
+    async fn reconnect(&self, pool: &Arc<PeerPool>, place: &Place) {
+        let (node, _) = place;
+        let slot = pool.slot_for(place, &Class::Calls);
+        tokio::select! {
+            _ = beside(pool.departures.expire_unreachable(node), PeerSlot::restore(Arc::downgrade(&slot))) => {}
+            () = pool.gone(place) => {}
+        }
+        self.nodes.send_if_modified(|nodes| nodes.remove(node));
+    }
+}
