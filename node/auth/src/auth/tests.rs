@@ -1,3 +1,5 @@
+mod decisions;
+
 use super::*;
 use crate::token::tests::{Coordinator, NOW};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
