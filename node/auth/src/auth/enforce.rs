@@ -4,7 +4,7 @@ use super::{
     Access, Auth, Caller, Withdrawn,
     callers::Outcome,
     listener::{advice_for_bridge, command_to_allow, command_to_allow_caller, lines_to_allow},
-    policy,
+    refusal,
 };
 use arc_swap::Guard;
 use p2p_config::Listener;
@@ -13,7 +13,7 @@ use p2p_core::{
     policy::{ActsAs, Allow, Decision, Gate, Policy, Requester, Route, Rule, Rules},
 };
 use p2p_runtime::error::{Fault, Reason};
-use std::sync::Arc;
+use std::{hash::Hash, sync::Arc};
 
 /// The cluster's policy at this node.
 #[derive(Debug, Default)]
@@ -48,7 +48,10 @@ impl PolicyState {
 
     /// The route of `path`, a method of the class `access`.
     pub fn route(&self, access: Access, path: &str) -> Option<&Route> {
-        self.policy().filter(|_| access == Access::Authenticated)?.routes.find_in_any_case(path)
+        if access != Access::Authenticated {
+            return None;
+        }
+        self.policy()?.routes.find_in_any_case(path)
     }
 
     /// Whether only its name can tell if the user `uid` is a workload at this node.
@@ -72,17 +75,13 @@ impl PolicyState {
     /// Gives a local user or container its workload, and the caller the identity that it has for `method`.
     pub(super) fn identify(&self, caller: &mut Caller, method: Option<&str>) {
         let Self::Active { policy, node } = self else { return };
-        if let Some(user) = caller.user()
-            && let Some(name) = policy.workload_of(&node.name, user.uid, caller.connection.user_name())
-        {
-            caller.act_as(&node.cluster, name);
-        } else if let Some(name) =
-            caller.bridge().and_then(|bridge| policy.workload_behind(&node.name, bridge))
-        {
-            caller.act_as(&node.cluster, name);
+        if let Some(workload) = workload_of(caller, policy, &node.name) {
+            caller.act_as(&node.cluster, workload);
         }
         // A token is its own proof, which no rule replaces.
-        if let Some(path) = method.filter(|_| caller.token().is_none()) {
+        if let Some(path) = method
+            && caller.token().is_none()
+        {
             caller.present_as(policy.identity(&caller.requester(path), path));
         }
     }
@@ -110,6 +109,16 @@ impl PolicyState {
     }
 }
 
+/// The workload that `policy` makes of the caller's Unix user at `node`, or else of its container's bridge.
+fn workload_of<'p>(caller: &Caller, policy: &'p Policy, node: &NodeId) -> Option<&'p NodeId> {
+    if let Some(user) = caller.user()
+        && let Some(workload) = policy.workload_of(node, user.uid, caller.connection.user_name())
+    {
+        return Some(workload);
+    }
+    policy.workload_behind(node, caller.bridge()?)
+}
+
 impl Auth {
     /// The cluster's policy at this node.
     #[doc(hidden)]
@@ -134,9 +143,12 @@ impl Auth {
     /// `caller` as it appears in a call of `path` that this node makes on its behalf.
     #[doc(hidden)]
     pub fn on_behalf_of(&self, caller: &Arc<Caller>, access: Access, path: &str) -> Arc<Caller> {
+        if access != Access::Authenticated {
+            return caller.clone();
+        }
         let state = self.cluster_policy.load();
-        let policy = state.policy().filter(|_| access == Access::Authenticated);
-        match policy.map_or(ActsAs::Own, |policy| policy.identity(&caller.requester(path), path)) {
+        let Some(policy) = state.policy() else { return caller.clone() };
+        match policy.identity(&caller.requester(path), path) {
             ActsAs::Own => caller.clone(),
             other @ (ActsAs::WithoutWorkload | ActsAs::Anonymous) => {
                 let mut caller = Caller::clone(caller);
@@ -149,79 +161,111 @@ impl Auth {
     /// Checks a call of `path`, a method of a user service. Returns why the policy would deny it if it did not only audit.
     pub(super) fn check_user_call(&self, caller: &Caller, path: &str) -> Result<Option<String>, Fault> {
         let requester = caller.requester(path);
-        let decision = self.decide(&requester, path)?;
-        let is_raw = caller.connection.via.as_ref().is_some_and(|via| via.needs_rule);
-        let decision = if is_raw { decision.at_raw_listener() } else { decision };
+        let mut decision = self.decide(&requester, path)?;
+        if caller.connection.via.as_ref().is_some_and(|via| via.needs_rule) {
+            decision = decision.at_raw_listener();
+        }
         if decision.allowed {
-            return Ok(decision.audited.then(|| decision.reason(&requester)));
+            let would_deny = if decision.audited { Some(decision.reason(&requester)) } else { None };
+            return Ok(would_deny);
         }
         // Callers without credentials learn nothing about the policy.
         if requester.is_anonymous() {
-            return Err(policy::needs_credentials(caller, path));
+            return Err(refusal::needs_credentials(caller, path));
         }
-        let hint = match (requester.uid, requester.principal, requester.workload) {
-            (Some(uid), Principal::Anonymous, None) => {
-                let otherwise = match self.cluster_policy.load().policy() {
-                    Some(_) => String::new(),
-                    None => format!(", or without a policy list uid:{uid} in `access`"),
-                };
-                format!("; make the user a workload with `p2pctl policy allow`{otherwise}")
-            }
-            (_, Principal::Token(_), _) if !requester.in_scope || !requester.subject_vouched => String::new(),
-            (None, Principal::Token(_) | Principal::Certificate(_), None) if decision.is_unlisted() => {
-                let command = command_to_allow_caller(
-                    caller,
-                    self.cluster_policy.load().policy().map(Arc::as_ref),
-                    path,
-                );
-                command.map(|command| format!("; `{command}` would admit it")).unwrap_or_default()
-            }
-            _ => String::new(),
-        };
-        let text = format!("{requester} may not call {path}: {}{hint}", decision.reason(&requester));
+        let mut text = format!("{requester} may not call {path}: {}", decision.reason(&requester));
+        if let Some(advice) = self.advice(caller, &requester, &decision, path) {
+            text = format!("{text}; {advice}");
+        }
         let mut fault = Fault::new(Reason::Denied, text);
         fault.metadata = Some(Box::new(("principal", caller.name())));
         Err(fault)
     }
 
-    /// [`Self::check_user_call`], counted.
-    pub(super) fn authorize_user_call(&self, caller: &Caller, path: &str) -> Result<(), Fault> {
-        let generation: u64 = self.callers.generation();
-        let checked = self.check_user_call(caller, path);
-        let outcome = match &checked {
-            Ok(None) => Outcome::Allowed,
-            Ok(Some(_)) => Outcome::Audited,
-            Err(fault) if fault.reason == Reason::NotProvided => return checked.map(drop),
-            Err(_) => Outcome::Denied,
-        };
-        let pair = self.callers.count(caller, path, outcome, generation);
-        if let (Err(fault), Some(via)) = (&checked, &caller.connection.via)
-            // The page guard logs these with their own remedy.
-            && !(via.needs_rule && caller.is_anonymous() && !via.listener.protocol.carries_connections())
-            && let Some(count) = self.callers.warnings.admit((pair, fault.to_string()))
-        {
-            let command =
-                command_to_allow(caller, via, self.cluster_policy.load().policy().map(Arc::as_ref), path);
-            let allow = lines_to_allow(caller, &via.node, path);
-            let listener = via.listener.listen;
-            if command.is_some() {
-                p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; an admin can admit it with this command");
-            } else {
-                p2p_runtime::warn!(%listener, count, reason = %fault, allow, "refused a caller");
+    /// What would admit a caller whom `decision` denies.
+    fn advice(
+        &self,
+        caller: &Caller,
+        requester: &Requester<'_>,
+        decision: &Decision,
+        path: &str,
+    ) -> Option<String> {
+        if requester.workload.is_some() {
+            return None;
+        }
+        let state = self.cluster_policy.load();
+        let policy = state.policy().map(Arc::as_ref);
+        match requester.principal {
+            Principal::Anonymous => {
+                let uid = requester.uid?;
+                let advice = "make the user a workload with `p2pctl policy allow`";
+                if policy.is_some() {
+                    return Some(advice.to_owned());
+                }
+                Some(format!("{advice}, or without a policy list uid:{uid} in `access`"))
+            }
+            // No rule makes up for what the token itself lacks.
+            Principal::Token(_) if !requester.in_scope || !requester.subject_vouched => None,
+            Principal::Token(_) | Principal::Certificate(_) => {
+                if requester.uid.is_some() || !decision.is_unlisted() {
+                    return None;
+                }
+                let command = command_to_allow_caller(caller, policy, path)?;
+                Some(format!("`{command}` would admit it"))
             }
         }
-        if let Some(reason) = checked?
-            && let Some(count) = self.callers.warnings.admit((pair, &reason))
-        {
-            p2p_runtime::warn!(
-                caller = caller.name(),
-                method = path,
-                count,
-                reason,
-                "the policy would deny this call"
-            );
+    }
+
+    /// [`Self::check_user_call`], counted and logged.
+    pub(super) fn authorize_user_call(&self, caller: &Caller, path: &str) -> Result<(), Fault> {
+        let generation: u64 = self.callers.generation();
+        match self.check_user_call(caller, path) {
+            Ok(None) => {
+                self.callers.count(caller, path, Outcome::Allowed, generation);
+                Ok(())
+            }
+            Ok(Some(reason)) => {
+                let pair = self.callers.count(caller, path, Outcome::Audited, generation);
+                if let Some(count) = self.callers.warnings.admit((pair, &reason)) {
+                    let caller = caller.name();
+                    p2p_runtime::warn!(
+                        caller,
+                        method = path,
+                        count,
+                        reason,
+                        "the policy would deny this call"
+                    );
+                }
+                Ok(())
+            }
+            // A node that awaits the policy has not judged the caller.
+            Err(fault) if fault.reason == Reason::NotProvided => Err(fault),
+            Err(fault) => {
+                let pair = self.callers.count(caller, path, Outcome::Denied, generation);
+                self.log_refusal_at_listener(caller, path, &fault, pair);
+                Err(fault)
+            }
         }
-        Ok(())
+    }
+
+    /// Logs a refusal with its remedy if the caller came through a listener, whose clients often see only a reset.
+    fn log_refusal_at_listener(&self, caller: &Caller, path: &str, fault: &Fault, pair: impl Hash) {
+        let Some(via) = &caller.connection.via else { return };
+        // The guard against web pages logs anonymous HTTP requests, with its own remedy.
+        let is_http = via.needs_rule && !via.listener.protocol.carries_connections();
+        if is_http && caller.is_anonymous() {
+            return;
+        }
+        let Some(count) = self.callers.warnings.admit((pair, fault.to_string())) else { return };
+        let command =
+            command_to_allow(caller, via, self.cluster_policy.load().policy().map(Arc::as_ref), path);
+        let allow = lines_to_allow(caller, &via.node, path);
+        let listener = via.listener.listen;
+        if command.is_some() {
+            p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; an admin can admit it with this command");
+        } else {
+            p2p_runtime::warn!(%listener, count, reason = %fault, allow, "refused a caller");
+        }
     }
 
     /// Checks that the containers on `bridge` may connect to a `listener` of this `node`.
@@ -259,19 +303,22 @@ impl Auth {
     /// when a reload of `access` denies it.
     #[doc(hidden)]
     pub fn denied_later(self: &Arc<Self>, caller: &Arc<Caller>, path: &MethodPath, tcp: bool) -> Withdrawn {
-        let (auth, caller, path) = (self.clone(), caller.clone(), path.clone());
+        let auth = self.clone();
+        let caller = caller.clone();
+        let path = path.clone();
         Box::pin(async move {
             loop {
-                // These count from their creation.
-                let changes = (auth.policy_changed.notified(), auth.access_changed.notified());
+                // Notifications count from their creation, so a change during the check is not missed.
+                let policy_changed = auth.policy_changed.notified();
+                let access_changed = auth.access_changed.notified();
                 if (tcp || auth.cluster_policy.load().policy().is_some())
                     && let Err(fault) = auth.check_user_call(&caller, path.as_str())
                 {
                     return fault;
                 }
                 tokio::select! {
-                    () = changes.0 => {}
-                    () = changes.1, if tcp => {}
+                    () = policy_changed => {}
+                    () = access_changed, if tcp => {}
                 }
             }
         })

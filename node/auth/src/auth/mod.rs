@@ -3,7 +3,9 @@
 //! | file | contents |
 //! |---|---|
 //! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
-//! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
+//! | [`policy`] | decides who may call a built-in method |
+//! | `classes` | the access classes, and the class of each method |
+//! | `refusal` | words the refusals of `policy` |
 //! | `rights` | the methods of tokens that may view, deploy or change the policy |
 //! | `enforce` `callers` | the cluster's policy; who calls which service |
 //! | [`session`] | the certificate that a node has last proved on its connection |
@@ -22,6 +24,7 @@
 mod act;
 mod bearer;
 mod callers;
+mod classes;
 pub mod coordinators;
 mod enforce;
 pub mod evidence;
@@ -31,6 +34,7 @@ mod metrics;
 mod model;
 pub mod policy;
 mod proxies;
+mod refusal;
 #[doc(hidden)]
 pub mod rights;
 pub mod session;
@@ -57,7 +61,7 @@ use callers::Callers;
 use evidence::Failure;
 use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
 use metrics::AuthMetrics;
-use p2p_config::{AccessRules, Allow, Network};
+use p2p_config::{AccessRules, Network, access::AccessRule};
 use p2p_core::{
     ClusterId, Principal, Subject,
     policy::{Rule, Rules},
@@ -197,25 +201,30 @@ impl Auth {
         connection: &Arc<Connection>,
         headers: &mut HeaderMap,
     ) -> Result<Caller, Fault> {
-        let (address, reading) =
-            (self.origin(connection, headers), self.reading(method, connection, headers));
-        let caller =
-            evidence::authenticate(connection, headers, reading, &self.verifier, arrived, wall_clock);
-        let identified = |mut caller: Caller| {
-            self.cluster_policy.load().identify(&mut caller, method);
-            caller.coming_from(address)
-        };
-        caller.map(identified).map_err(|failure| {
-            self.metrics.failed(failure.word());
-            let subject = failure.subject();
-            let subject = subject.as_ref().map(Subject::as_str);
-            if let Some(count) = self.failure_lines.admit((address, failure.word(), subject)) {
-                p2p_runtime::warn!(peer.address = %address, subject, error = %failure, count, "authentication failed");
-            } else {
-                p2p_runtime::debug!(peer.address = %address, subject, error = %failure, "authentication failed again");
+        let address = self.origin(connection, headers);
+        let reading = self.reading(method, connection, headers);
+        match evidence::authenticate(connection, headers, reading, &self.verifier, arrived, wall_clock) {
+            Ok(mut caller) => {
+                self.cluster_policy.load().identify(&mut caller, method);
+                Ok(caller.coming_from(address))
             }
-            failure.to_fault()
-        })
+            Err(failure) => {
+                self.report(&failure, address);
+                Err(failure.to_fault())
+            }
+        }
+    }
+
+    /// Counts and logs a failed authentication from `address`.
+    fn report(&self, failure: &Failure, address: IpAddr) {
+        self.metrics.failed(failure.word());
+        let subject = failure.subject();
+        let subject = subject.as_ref().map(Subject::as_str);
+        if let Some(count) = self.failure_lines.admit((address, failure.word(), subject)) {
+            p2p_runtime::warn!(peer.address = %address, subject, error = %failure, count, "authentication failed");
+        } else {
+            p2p_runtime::debug!(peer.address = %address, subject, error = %failure, "authentication failed again");
+        }
     }
 
     /// Removes the header `name` if it has a token of this cluster, which a service could use in its caller's place.
@@ -251,14 +260,23 @@ impl Auth {
     }
 
     fn reading(&self, method: Option<&str>, connection: &Connection, headers: &HeaderMap) -> Reading<'_> {
-        let is_open = |path| {
-            self.policy.load().rules.find(path).is_some_and(|rule| rule.allow.contains(&Allow::Anonymous))
-                || self.cluster_policy.load().opens(path)
+        let token_optional = match method {
+            Some(path) if headers.contains_key(AUTHORIZATION) => {
+                self.may_come_without_token(path, connection)
+            }
+            Some(_) | None => false,
         };
-        let is_known = connection.principal != Principal::Anonymous || connection.is_believed_for_its_place();
-        let token_optional =
-            method.is_some_and(|path| headers.contains_key(AUTHORIZATION) && (is_known || is_open(path)));
         Reading { mark: &self.mark, token_optional }
+    }
+
+    /// Whether a call of `path` needs no token of ours, so that its `authorization` may be meant for the service: either the
+    /// connection says who calls, or a rule admits anybody.
+    fn may_come_without_token(&self, path: &str, connection: &Connection) -> bool {
+        if connection.principal != Principal::Anonymous || connection.is_believed_for_its_place() {
+            return true;
+        }
+        let is_open_here = self.policy.load().rules.find(path).is_some_and(AccessRule::widens);
+        is_open_here || self.cluster_policy.load().opens(path)
     }
 
     /// Resolves when the token of `caller` is revoked, or has been expired for [`OVERTIME`]. `None` for callers without a
@@ -303,21 +321,23 @@ impl Auth {
     /// [`Reason::Unauthenticated`] without credentials, and
     /// [`Reason::Denied`] with a message that says what is missing.
     pub fn authorize(&self, caller: &Caller, access: Access, path: &str, what: &str) -> Result<(), Fault> {
-        let checked = match access == Access::Authenticated {
-            true => self.authorize_user_call(caller, path),
-            false => policy::authorize(&self.policy.load().rules, caller, access, path, what),
+        let decision = if access == Access::Authenticated {
+            self.authorize_user_call(caller, path)
+        } else {
+            policy::authorize(&self.policy.load().rules, caller, access, path, what)
         };
-        checked.inspect_err(|fault| {
-            if fault.reason == Reason::NotProvided {
-                return;
-            }
+        // A node that awaits the policy has not judged the caller.
+        if let Err(fault) = &decision
+            && fault.reason != Reason::NotProvided
+        {
             let evidence = match &caller.principal {
                 Principal::Anonymous => "none",
                 Principal::Certificate(_) => "certificate",
                 Principal::Token(_) => "token",
             };
             self.metrics.denied(access, evidence);
-        })
+        }
+        decision
     }
 
     /// Checks whether `caller` may register an upstream with a private key from this host's disk.
@@ -331,10 +351,10 @@ impl Auth {
 
     /// Like [`Self::authorize`], but a refusal does not count in metrics.
     pub fn allows(&self, caller: &Caller, access: Access, path: &str) -> bool {
-        match access == Access::Authenticated {
-            true => self.check_user_call(caller, path).is_ok(),
-            false => policy::authorize(&self.policy.load().rules, caller, access, path, path).is_ok(),
+        if access == Access::Authenticated {
+            return self.check_user_call(caller, path).is_ok();
         }
+        policy::authorize(&self.policy.load().rules, caller, access, path, path).is_ok()
     }
 
     /// Who has called which user service at this node.

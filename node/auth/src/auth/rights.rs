@@ -30,13 +30,23 @@ const VIEW: &[&str] = &[
 pub(super) const SET_SERVICE_STATE: &str = "p2p.v1.RegistryService/SetServiceState";
 const CONTROL_SERVICE: &str = "p2p.v1.RegistryService/ControlService";
 
-/// What `services drain` and `enable` call at the service's own node. The handlers of the acts call [`check_deploy`].
-pub(super) const DEPLOY_HERE: &[&str] = &[
-    "p2p.v1.ClusterService/GetStatus",
-    "p2p.v1.ClusterService/ListNodes",
-    "p2p.v1.RegistryService/EndStreams",
-    "p2p.v1.RegistryService/ListServices",
-    SET_SERVICE_STATE,
+/// What a method of `--deploy` acts on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Concern {
+    /// The service that its request names, which [`check_deploy`] must compare with the token's.
+    OneService,
+    /// No service: the method only reads, and every deployer gets the same response.
+    NoService,
+}
+
+/// The methods of `--deploy`.
+pub const DEPLOY: &[(&str, Concern)] = &[
+    ("p2p.v1.ClusterService/GetStatus", Concern::NoService),
+    ("p2p.v1.ClusterService/ListNodes", Concern::NoService),
+    (CONTROL_SERVICE, Concern::OneService),
+    ("p2p.v1.RegistryService/EndStreams", Concern::OneService),
+    ("p2p.v1.RegistryService/ListServices", Concern::NoService),
+    (SET_SERVICE_STATE, Concern::OneService),
 ];
 
 const POLICY: &[&str] = &[
@@ -52,28 +62,50 @@ const POLICY: &[&str] = &[
 pub fn includes(right: Right<'_>, path: &str) -> bool {
     match right {
         Right::View => VIEW.contains(&path),
-        Right::Deploy(_) => DEPLOY_HERE.contains(&path) || path == CONTROL_SERVICE,
+        Right::Deploy(_) => is_part_of_deploy(path),
         Right::Policy => POLICY.contains(&path),
     }
 }
 
-/// Whether a right of the caller's token includes `path`. Like an admin, a writer must come directly to the node that acts.
-pub(super) fn grant(caller: &Caller, path: &str) -> bool {
-    let mut rights = caller.token().into_iter().flat_map(|token| token.scope.rights());
-    rights.any(|right| includes(right, path) && !(right.writes() && caller.forwarded_by.is_some()))
+fn is_part_of_deploy(path: &str) -> bool {
+    DEPLOY.iter().any(|(method, _)| *method == path)
 }
 
-/// The flag of `token issue` for the weakest right that includes `path`. Generic calls have none, since their target decides.
+/// Whether a deploy at the service's own node calls `path`. Only a deploy at another node needs `ControlService`.
+pub(super) fn is_part_of_local_deploy(path: &str) -> bool {
+    is_part_of_deploy(path) && path != CONTROL_SERVICE
+}
+
+/// Whether a right of the caller's token includes `path`.
+pub(super) fn grant(caller: &Caller, path: &str) -> bool {
+    let Some(token) = caller.token() else { return false };
+    for right in token.scope.rights() {
+        // Like an admin, a writer must come directly to the node that acts.
+        if right.writes() && caller.forwarded_by.is_some() {
+            continue;
+        }
+        if includes(right, path) {
+            return true;
+        }
+    }
+    false
+}
+
+/// The flag of `token issue` for the weakest right that includes `path`.
 pub fn flag_for(path: &str) -> Option<&'static str> {
+    // For a generic call, its target decides.
+    if path.starts_with("p2p.v1.RpcService/") {
+        return None;
+    }
     let flags = [(Right::View, "--view"), (Right::Deploy(""), "--deploy NAME"), (Right::Policy, "--policy")];
-    let found = flags.into_iter().find(|(right, _)| includes(*right, path));
-    found.filter(|_| !path.starts_with("p2p.v1.RpcService/")).map(|(_, flag)| flag)
+    let (_, flag) = flags.into_iter().find(|(right, _)| includes(*right, path))?;
+    Some(flag)
 }
 
 /// Checks a call of `path` through the method `generic`, for a token that has the latter only by its right to view.
 pub fn check_generic(caller: &Caller, generic: &str, path: &str) -> Result<(), Fault> {
-    let is_named = caller.token().is_none_or(|token| token.scope.matches(generic));
-    if is_named || VIEW.contains(&path) {
+    let Some(token) = caller.token() else { return Ok(()) };
+    if token.scope.matches(generic) || VIEW.contains(&path) {
         return Ok(());
     }
     let text = format!(
@@ -85,16 +117,21 @@ pub fn check_generic(caller: &Caller, generic: &str, path: &str) -> Result<(), F
 /// Checks that the caller's token, if it has one, may set `service` to `state`.
 pub fn check_deploy(caller: &Caller, service: &ServiceName, state: ServiceState) -> Result<(), Fault> {
     let Some(token) = caller.token() else { return Ok(()) };
-    let text = if state == ServiceState::Disabled {
-        "no token may disable a service; use `p2pctl services drain`, or ask an admin".to_owned()
-    } else if service.package_pattern().is_some() {
-        format!("no token may deploy the pattern {service}; ask an admin, or register its services by name")
-    } else if token.scope.may_deploy(service) {
-        return Ok(());
-    } else {
-        format!(
+    if state == ServiceState::Disabled {
+        let text = "no token may disable a service; use `p2pctl services drain`, or ask an admin";
+        return Err(Fault::new(Reason::Denied, text));
+    }
+    if service.package_pattern().is_some() {
+        let text = format!(
+            "no token may deploy the pattern {service}; ask an admin, or register its services by name"
+        );
+        return Err(Fault::new(Reason::Denied, text));
+    }
+    if !token.scope.may_deploy(service) {
+        let text = format!(
             "this token may not deploy {service}; that takes one from `p2pctl token issue --deploy {service}`"
-        )
-    };
-    Err(Fault::new(Reason::Denied, text))
+        );
+        return Err(Fault::new(Reason::Denied, text));
+    }
+    Ok(())
 }
