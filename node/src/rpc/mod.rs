@@ -13,7 +13,7 @@
 //! | `p2p.v1.TunnelEndService` | nodes | `tunnel_end` |
 //! | `p2p.v1.UpstreamService` | nodes | `upstream` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
-//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, RegisterWithSettings, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` |
+//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, RegisterWithSettings, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` `permit` |
 //! | `p2p.v1.InsightService` | nodes, admins; admins: Tap; coordinators: TapNode | `insight` |
 //! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` |
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
@@ -46,6 +46,7 @@ pub(crate) mod insight;
 mod join_token;
 mod members;
 mod peer;
+mod permit;
 pub(crate) mod policy;
 mod reflection;
 mod registry;

@@ -1,8 +1,8 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
 use super::{
-    Parts, caller, coordinator_only, from_root_coordinator, note, note_made, reflection::may_see,
-    root_coordinator_only, services,
+    Parts, caller, coordinator_only, from_root_coordinator, note, note_made, permit::Permitted,
+    reflection::may_see, root_coordinator_only, services,
 };
 use crate::{
     auth::{Access, Caller},
@@ -10,18 +10,17 @@ use crate::{
     registry::{Method, Registry},
     server::stack::namespace,
 };
-use p2p_auth::auth::rights;
-use p2p_core::suggest;
+use p2p_core::{NodeId, Role, suggest};
 use p2p_proto::v1::{
     ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, DeregisterServiceResponse,
     EndStreamsRequest, EndStreamsResponse, GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest,
     ListMethodsResponse, ListServicesRequest, ListServicesResponse, RegisterServiceRequest,
-    RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithSettingsRequest, ServiceState,
-    SetServiceStateRequest, SetServiceStateResponse, registry_service_client::RegistryServiceClient,
+    RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithSettingsRequest, SetServiceStateRequest,
+    SetServiceStateResponse, registry_service_client::RegistryServiceClient,
     registry_service_server::RegistryService,
 };
 use std::sync::Arc;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 const GET_DESCRIPTORS: &str = "p2p.v1.RegistryService/GetDescriptors";
 
@@ -136,9 +135,9 @@ impl RegistryService for Methods {
         request: Request<EndStreamsRequest>,
     ) -> Result<Response<EndStreamsResponse>, Status> {
         note(request.extensions(), || format!("service {}", request.get_ref().name));
-        check_deploy(request.extensions(), &request.get_ref().name, ServiceState::Unspecified)?;
-        let ended = services::end_streams(&self.0, &request.into_inner().name);
-        ended.map(|ended| Response::new(EndStreamsResponse { ended })).map_err(|fault| fault.to_status())
+        let request = Permitted::check(request)?;
+        let ended = services::end_streams(&self.0, &request).map_err(|fault| fault.to_status())?;
+        Ok(Response::new(EndStreamsResponse { ended }))
     }
 
     async fn control_service(
@@ -147,25 +146,19 @@ impl RegistryService for Methods {
     ) -> Result<Response<ControlServiceResponse>, Status> {
         note(request.extensions(), || controlled(request.get_ref()));
         // The member will see only this node.
-        check_deploy(request.extensions(), &request.get_ref().name, request.get_ref().state())?;
-        let request = request.into_inner();
-        let is_own =
-            self.0.facts.role == p2p_core::Role::Coordinator && request.node_id == self.0.facts.node.as_str();
+        let request = Permitted::check(request)?;
+        let node_id = &request.message().node_id;
+        let is_own = self.0.facts.role == Role::Coordinator && node_id == self.0.facts.node.as_str();
         let allowed = if is_own { coordinator_only(&self.0) } else { root_coordinator_only(&self.0) };
         allowed.map_err(|fault| fault.to_status())?;
-        let is_member = |node: &p2p_core::NodeId| self.0.gossip.view().borrow().members.contains_key(node);
-        let Some(node) = request.node_id.parse().ok().filter(is_member) else {
-            let text = "no member has that id; `p2pctl cluster nodes` lists them";
-            return Err(Fault::new(Reason::NotFound, text).to_status());
-        };
+        let node = self.member(node_id).map_err(|fault| fault.to_status())?;
         if is_own {
-            return services::control(&self.0, request)
-                .await
-                .map(Response::new)
-                .map_err(|fault| fault.to_status());
+            let response = services::control(&self.0, &request).await.map_err(|fault| fault.to_status())?;
+            return Ok(Response::new(response));
         }
         let mut member = RegistryServiceClient::new(super::members::connect(&self.0, &node).await?);
-        member.control_node_service(request).await.map(|response| Response::new(response.into_inner()))
+        let response = member.control_node_service(request.message().clone()).await?;
+        Ok(Response::new(response.into_inner()))
     }
 
     async fn control_node_service(
@@ -174,10 +167,9 @@ impl RegistryService for Methods {
     ) -> Result<Response<ControlServiceResponse>, Status> {
         note(request.extensions(), || controlled(request.get_ref()));
         from_root_coordinator(request.extensions())?;
-        services::control(&self.0, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(|fault| fault.to_status())
+        let request = Permitted::check(request)?;
+        let response = services::control(&self.0, &request).await.map_err(|fault| fault.to_status())?;
+        Ok(Response::new(response))
     }
 
     async fn set_service_state(
@@ -188,20 +180,10 @@ impl RegistryService for Methods {
             let message = request.get_ref();
             format!("service {}: {}", message.name, message.state().as_str_name())
         });
-        check_deploy(request.extensions(), &request.get_ref().name, request.get_ref().state())?;
-        let set = services::set_state(&self.0, &request.into_inner()).await;
-        set.map(|service| Response::new(SetServiceStateResponse { service: Some(service) }))
-            .map_err(|fault| fault.to_status())
+        let request = Permitted::check(request)?;
+        let service = services::set_state(&self.0, &request).await.map_err(|fault| fault.to_status())?;
+        Ok(Response::new(SetServiceStateResponse { service: Some(service) }))
     }
-}
-
-fn check_deploy(extensions: &Extensions, name: &str, state: ServiceState) -> Result<(), Status> {
-    let caller = caller(extensions)?;
-    if caller.token().is_none() {
-        return Ok(());
-    }
-    let checked = services::selector(name).and_then(|it| rights::check_deploy(&caller, &it.name, state));
-    checked.map_err(|fault| fault.to_status())
 }
 
 fn controlled(request: &ControlServiceRequest) -> String {
@@ -209,6 +191,15 @@ fn controlled(request: &ControlServiceRequest) -> String {
 }
 
 impl Methods {
+    fn member(&self, node_id: &str) -> Result<NodeId, Fault> {
+        if let Ok(node) = node_id.parse::<NodeId>()
+            && self.0.gossip.view().borrow().members.contains_key(&node)
+        {
+            return Ok(node);
+        }
+        Err(Fault::new(Reason::NotFound, "no member has that id; `p2pctl cluster nodes` lists them"))
+    }
+
     /// Members may read every schema. A token may read that of a service if its scope includes one of the service's methods:
     /// without it, callers that have no .proto file could not use the token. Likewise for a workload.
     fn may_read(&self, caller: &Caller, service: &str) -> Result<(), Fault> {

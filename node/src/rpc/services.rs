@@ -1,6 +1,6 @@
 //! Lists services for `RegistryService`, and manages those of this node's upstreams for admins.
 
-use super::Parts;
+use super::{Parts, permit::Permitted};
 use crate::{
     config::{
         HealthCheck, InstanceName, Labels, UpstreamConfig,
@@ -13,7 +13,7 @@ use crate::{
 };
 use p2p_core::{NodeId, Protocol, ServiceName, balancer};
 use p2p_proto::v1::{
-    CircuitState, ControlServiceRequest, ControlServiceResponse, RegisterServiceRequest,
+    CircuitState, ControlServiceRequest, ControlServiceResponse, EndStreamsRequest, RegisterServiceRequest,
     RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, ServiceInstance, ServiceProvider,
     ServiceRecord, ServiceState, SetServiceStateRequest,
 };
@@ -244,28 +244,41 @@ pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<u32, Faul
 }
 
 /// Ends the open streams of a service.
-pub(super) fn end_streams(parts: &Parts, service: &str) -> Result<u32, Fault> {
-    parts.upstreams.end_streams(&selector(service)?).map(|ended| u32::try_from(ended).unwrap_or(u32::MAX))
+pub(super) fn end_streams(parts: &Parts, request: &Permitted<EndStreamsRequest>) -> Result<u32, Fault> {
+    end_streams_of(parts, &selector(&request.message().name)?)
 }
 
-/// What a coordinator asks for on an admin's behalf.
+/// Enables, drains or disables a service.
+pub(super) async fn set_state(
+    parts: &Parts,
+    request: &Permitted<SetServiceStateRequest>,
+) -> Result<ServiceInfo, Fault> {
+    let request = request.message();
+    set_state_of(parts, selector(&request.name)?, request.state()).await
+}
+
+/// Does what a coordinator asks for on an admin's behalf.
 pub(super) async fn control(
     parts: &Parts,
-    request: ControlServiceRequest,
+    request: &Permitted<ControlServiceRequest>,
 ) -> Result<ControlServiceResponse, Fault> {
-    let (name, state) = (request.name, request.state);
-    let ended = if request.end_streams { end_streams(parts, &name)? } else { 0 };
-    let service = match state == i32::from(ServiceState::Unspecified) {
-        true => one(parts, &selector(&name)?.name)?,
-        false => set_state(parts, &SetServiceStateRequest { name, state }).await?,
+    let request = request.message();
+    let selector = selector(&request.name)?;
+    let ended = if request.end_streams { end_streams_of(parts, &selector)? } else { 0 };
+    let service = if request.state == i32::from(ServiceState::Unspecified) {
+        one(parts, &selector.name)?
+    } else {
+        set_state_of(parts, selector, request.state()).await?
     };
     Ok(ControlServiceResponse { service: Some(service), ended })
 }
 
-/// Enables, drains or disables a service.
-pub(super) async fn set_state(parts: &Parts, request: &SetServiceStateRequest) -> Result<ServiceInfo, Fault> {
-    let selector = selector(&request.name)?;
-    let state = request.state();
+fn end_streams_of(parts: &Parts, selector: &Selector) -> Result<u32, Fault> {
+    let ended = parts.upstreams.end_streams(selector)?;
+    Ok(u32::try_from(ended).unwrap_or(u32::MAX))
+}
+
+async fn set_state_of(parts: &Parts, selector: Selector, state: ServiceState) -> Result<ServiceInfo, Fault> {
     match state {
         ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
         ServiceState::Unspecified | ServiceState::NotServing => {

@@ -1,6 +1,7 @@
 //! Access tokens on real nodes: issued by one, presented to any, and verified again by the node that serves the call.
 
 use crate::support::{Binary, Client, Cluster, error_details, eventually, greeter::HelloRequest};
+use p2p_auth::auth::rights::{self, Concern};
 use p2p_proto::v1::{
     GetInfoRequest, IssueTokenRequest, ListNodesRequest, VerifyTokenRequest, VerifyTokenResponse,
     auth_service_client::AuthServiceClient, cluster_service_client::ClusterServiceClient,
@@ -260,6 +261,24 @@ async fn a_minter_passes_on_no_more_than_it_has() {
     }
     let stranger = issue(&client, &["demo.*"], 60).await.expect_err("refused");
     assert_eq!(stranger.code(), Code::Unauthenticated, "{stranger}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_method_of_a_deployer_compares_the_service_unless_its_row_concerns_none() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin(&cluster.c1).await;
+    let deployer = issue(&admin, &["p2p.deploy.shop/*"], 600).await.expect("issued");
+    let client = cluster.certificates.stranger(&cluster.c1).await;
+    for (method, concern) in rights::DEPLOY {
+        let (body, status, text) = match concern {
+            Concern::OneService => (json!({"name": "billing"}), 403, "this token may not deploy billing"),
+            Concern::NoService => (json!({}), 200, ""),
+        };
+        let request = http(&client, Method::POST, &format!("/{method}"), &deployer).json(&body);
+        let response = request.send().await.expect("a response");
+        assert_eq!(response.status(), status, "{method}");
+        assert!(response.text().await.expect("text").contains(text), "{method}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,68 @@
+//! Ties the acts of `--deploy` to the comparison of the request's service with the token's.
+//!
+//! The stack admits a deployer to these methods before their request is decoded. So the acts in `services.rs` take only a
+//! [`Permitted`] request, which nothing but that comparison can make.
+
+use super::{caller, services};
+use p2p_auth::auth::rights;
+use p2p_proto::v1::{ControlServiceRequest, EndStreamsRequest, ServiceState, SetServiceStateRequest};
+use tonic::{Request, Status};
+
+/// The request of a method whose row in [`rights::DEPLOY`] concerns one service.
+pub(super) trait DeployRequest {
+    /// `NAME` or `NAME@INSTANCE`.
+    fn service(&self) -> &str;
+    /// The state that the request sets, or `Unspecified`.
+    fn new_state(&self) -> ServiceState;
+}
+
+/// A request whose caller may act on its service.
+pub(super) struct Permitted<R>(R);
+
+impl<R: DeployRequest> Permitted<R> {
+    /// Refuses a token that may not deploy the request's service. Other callers have been admitted for all services.
+    pub(super) fn check(request: Request<R>) -> Result<Self, Status> {
+        let caller = caller(request.extensions())?;
+        let message = request.into_inner();
+        if caller.token().is_some() {
+            let selector = services::selector(message.service()).map_err(|fault| fault.to_status())?;
+            rights::check_deploy(&caller, &selector.name, message.new_state())
+                .map_err(|fault| fault.to_status())?;
+        }
+        Ok(Self(message))
+    }
+
+    pub(super) fn message(&self) -> &R {
+        &self.0
+    }
+}
+
+impl DeployRequest for SetServiceStateRequest {
+    fn service(&self) -> &str {
+        &self.name
+    }
+
+    fn new_state(&self) -> ServiceState {
+        self.state()
+    }
+}
+
+impl DeployRequest for ControlServiceRequest {
+    fn service(&self) -> &str {
+        &self.name
+    }
+
+    fn new_state(&self) -> ServiceState {
+        self.state()
+    }
+}
+
+impl DeployRequest for EndStreamsRequest {
+    fn service(&self) -> &str {
+        &self.name
+    }
+
+    fn new_state(&self) -> ServiceState {
+        ServiceState::Unspecified
+    }
+}
