@@ -455,9 +455,12 @@ impl Caller {
     /// Tells the next node who calls: by the token, which it verifies itself, or else by name. For a token that may write, this
     /// node calls in its own name.
     pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
-        self.identify_as(self.header.as_ref().filter(|_| self.shown.is_none()), headers, here);
+        let name = if self.shown.is_none() { self.header.as_ref() } else { None };
+        self.identify_as(name, headers, here);
         headers.insert(HOP, HeaderValue::from_static("1"));
-        if let Some(shown) = self.shown.as_ref().filter(|_| !self.has_writing_token()) {
+        if let Some(shown) = &self.shown
+            && !self.has_writing_token()
+        {
             headers.append(AUTHORIZATION, shown.header.clone());
         }
     }
@@ -477,10 +480,10 @@ pub(super) enum Failure {
 
 impl Failure {
     fn of_token(refusal: TokenRefusal, header: &HeaderValue) -> Self {
-        match matches!(refusal, TokenRefusal::Expired | TokenRefusal::NotYetValid | TokenRefusal::Revoked) {
-            true => Self::GenuineToken(refusal, header.clone()),
-            false => Self::Token(refusal),
+        if matches!(refusal, TokenRefusal::Expired | TokenRefusal::NotYetValid | TokenRefusal::Revoked) {
+            return Self::GenuineToken(refusal, header.clone());
         }
+        Self::Token(refusal)
     }
 
     /// Whose token was refused, if that is proven.
@@ -517,48 +520,89 @@ pub(super) fn authenticate(
     arrived: Instant,
     wall_clock: fn() -> UnixTime,
 ) -> Result<Caller, Failure> {
-    let own = &connection.principal;
-    let forwarded_by = headers.remove(HOP).and(connection.peer()).cloned();
-    let asserted = headers.remove(PRINCIPAL).filter(|_| forwarded_by.is_some());
+    // Only a node can forward a call, and so assert its caller. Services must not see these headers from anybody else.
+    let has_hopped = headers.remove(HOP).is_some();
+    let asserted = headers.remove(PRINCIPAL);
     headers.remove(ENTRY_NODE);
+    let forwarded_by = if has_hopped { connection.peer().cloned() } else { None };
+
     let shown = match reading.take(headers, forwarded_by.is_some())? {
+        Some(header) => Some(verify_token(connection, header, verifier, wall_clock())?),
         None => None,
-        Some(header) => {
-            let token = verifier
-                .verify_bytes(bearer::bytes(&header), wall_clock())
-                .map_err(|refusal| Failure::of_token(refusal, &header))?;
-            if connection.peer().is_none() {
-                connection.rests_on(&token);
-                // Checked again, because a revocation in between did not find this connection.
-                verifier.check(&token)?;
-            }
-            Some(Shown { token, header })
-        }
     };
-    let mut workload =
-        asserted.as_ref().filter(|_| shown.is_none()).and_then(|value| asserted_workload(value, own));
-    let (principal, header) = match (&shown, &forwarded_by, asserted) {
-        (Some(shown), _, _) => (shown.token.principal(), Some(shown.token.header.clone())),
-        (None, None, _) if let Some((name, header)) = connection.workload() => {
-            workload = Some(name.clone());
-            (own.clone(), Some(header.clone()))
-        }
-        (None, None, _) => (own.clone(), connection.header.clone()),
-        (None, Some(_), None) => (Principal::Anonymous, None),
-        // For limits, workloads count as their node.
-        (None, Some(_), Some(value)) if workload.is_some() => (own.clone(), Some(value)),
-        (None, Some(_), Some(value)) => (Principal::Certificate(asserted_id(&value, own)?), Some(value)),
+    let identity = if let Some(shown) = &shown {
+        Identity::of_token(&shown.token)
+    } else if forwarded_by.is_some() {
+        Identity::asserted_by(&connection.principal, asserted)?
+    } else {
+        Identity::of_connection(connection)
     };
     Ok(Caller {
         connection: connection.clone(),
         address: connection.address,
-        principal,
+        principal: identity.principal,
         forwarded_by,
         arrived,
         shown,
-        workload,
-        header,
+        workload: identity.workload,
+        header: identity.header,
     })
+}
+
+/// Verifies the token in `header`. From then on, its revocation closes a client's `connection`.
+fn verify_token(
+    connection: &Connection,
+    header: HeaderValue,
+    verifier: &Verifier,
+    now: UnixTime,
+) -> Result<Shown, Failure> {
+    let token = verifier
+        .verify_bytes(bearer::bytes(&header), now)
+        .map_err(|refusal| Failure::of_token(refusal, &header))?;
+    if connection.peer().is_none() {
+        connection.rests_on(&token);
+        // Checked again, because a revocation in between did not find this connection.
+        verifier.check(&token)?;
+    }
+    Ok(Shown { token, header })
+}
+
+/// Who a request is from.
+struct Identity {
+    principal: Principal,
+    workload: Option<NodeId>,
+    /// The name that services find in [`PRINCIPAL`].
+    header: Option<HeaderValue>,
+}
+
+impl Identity {
+    fn of_token(token: &AccessToken) -> Self {
+        Self { principal: token.principal(), workload: None, header: Some(token.header.clone()) }
+    }
+
+    /// The opener of `connection`, or the workload that its listener makes of every caller.
+    fn of_connection(connection: &Connection) -> Self {
+        let principal = connection.principal.clone();
+        match connection.workload() {
+            Some((name, header)) => {
+                Self { principal, workload: Some(name.clone()), header: Some(header.clone()) }
+            }
+            None => Self { principal, workload: None, header: connection.header.clone() },
+        }
+    }
+
+    /// The caller that the node `forwarder` names in `header`. Without one, the caller is anonymous, not that node.
+    fn asserted_by(forwarder: &Principal, header: Option<HeaderValue>) -> Result<Self, Failure> {
+        let Some(value) = &header else {
+            return Ok(Self { principal: Principal::Anonymous, workload: None, header: None });
+        };
+        if let Some(workload) = asserted_workload(value, forwarder) {
+            // For limits, workloads count as their node.
+            return Ok(Self { principal: forwarder.clone(), workload: Some(workload), header });
+        }
+        let principal = Principal::Certificate(asserted_id(value, forwarder)?);
+        Ok(Self { principal, workload: None, header })
+    }
 }
 
 fn asserted_workload(value: &HeaderValue, forwarder: &Principal) -> Option<NodeId> {
@@ -569,9 +613,13 @@ fn asserted_workload(value: &HeaderValue, forwarder: &Principal) -> Option<NodeI
 
 /// A node may assert members of its own cluster only.
 fn asserted_id(value: &HeaderValue, forwarder: &Principal) -> Result<SpiffeId, Failure> {
-    let id: Option<SpiffeId> = value.to_str().ok().and_then(|text| text.parse().ok());
-    let ours = |id: &SpiffeId| matches!(forwarder, Principal::Certificate(own) if own.cluster == id.cluster);
-    id.filter(ours).ok_or(Failure::Assertion)
+    let Principal::Certificate(own) = forwarder else { return Err(Failure::Assertion) };
+    let text = value.to_str().map_err(|_| Failure::Assertion)?;
+    let id: SpiffeId = text.parse().map_err(|_| Failure::Assertion)?;
+    if id.cluster != own.cluster {
+        return Err(Failure::Assertion);
+    }
+    Ok(id)
 }
 
 #[cfg(test)]
