@@ -39,23 +39,31 @@ pub(super) fn command_to_allow(
     policy: Option<&Policy>,
     path: &str,
 ) -> Option<String> {
-    let target =
-        target_to_allow(policy, path).filter(|_| !matches!(caller.principal, Principal::Token(_)))?;
-    let workload = match caller.workload() {
-        Some(name) => name.to_string(),
-        None => {
-            let uid = caller.user()?.uid;
-            let name =
-                caller.connection.user_name().filter(|it| is_shell_word(it) && it.parse::<NodeId>().is_ok());
-            let is_free =
-                |name: &str| policy.and_then(|it| it.workloads.get(name)).is_none_or(|it| it.user == name);
-            match name {
-                Some(name) if is_free(name) => format!("{name} --user {name}"),
-                Some(_) | None => format!("uid-{uid} --user {uid}"),
-            }
-        }
-    };
-    Some(format!("p2pctl policy allow {target} --workload {workload} --nodes {}", via.node))
+    if matches!(caller.principal, Principal::Token(_)) {
+        return None;
+    }
+    let target = target_to_allow(policy, path)?;
+    let command = format!("p2pctl policy allow {target}");
+    let node = &via.node;
+    if let Some(workload) = caller.workload() {
+        return Some(format!("{command} --workload {workload} --nodes {node}"));
+    }
+    let uid = caller.user()?.uid;
+    if let Some(name) = caller.connection.user_name()
+        && can_name_workload_after(name, policy)
+    {
+        return Some(format!("{command} --workload {name} --user {name} --nodes {node}"));
+    }
+    Some(format!("{command} --workload uid-{uid} --user {uid} --nodes {node}"))
+}
+
+/// Whether a workload can have the name of its `user`: that is a valid name, and not that of another user's workload.
+fn can_name_workload_after(user: &str, policy: Option<&Policy>) -> bool {
+    if !is_shell_word(user) || user.parse::<NodeId>().is_err() {
+        return false;
+    }
+    let Some(policy) = policy else { return true };
+    policy.workloads.get(user).is_none_or(|workload| workload.user == user)
 }
 
 /// The command that admits a token's subject or a certificate to `path`.
@@ -65,16 +73,23 @@ pub(super) fn command_to_allow_caller(
     path: &str,
 ) -> Option<String> {
     let name = caller.name();
-    let target = target_to_allow(policy, path).filter(|_| is_shell_word(&name.replace([':', '@'], "")))?;
+    if !is_shell_word(&name.replace([':', '@'], "")) {
+        return None;
+    }
+    let target = target_to_allow(policy, path)?;
     Some(format!("p2pctl policy allow {target} --caller {name}"))
 }
 
 /// The service of `path`, or the method if that has a rule of its own.
 fn target_to_allow<'a>(policy: Option<&Policy>, path: &'a str) -> Option<&'a str> {
-    let (service, _) = path.split_once('/').filter(|_| is_shell_word(path))?;
-    let rule = |path: &str| policy?.access.find(path).map(std::ptr::from_ref);
-    let has_own_rule = rule(path) != rule(&format!("{service}/*"));
-    Some(if has_own_rule { path } else { service })
+    if !is_shell_word(path) {
+        return None;
+    }
+    let (service, _) = path.split_once('/')?;
+    let Some(policy) = policy else { return Some(service) };
+    let rule_of_method = policy.access.find(path).map(std::ptr::from_ref);
+    let rule_of_service = policy.access.find(&format!("{service}/*")).map(std::ptr::from_ref);
+    Some(if rule_of_method == rule_of_service { service } else { path })
 }
 
 /// What admits the containers on `bridge`, which `policy` does not name, at a `listener` of `node`.
@@ -117,25 +132,25 @@ pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Opti
         return None;
     }
     let service = path.split_once('/').map_or(path, |(service, _)| service);
+    let (who, declaration) = if matches!(caller.principal, Principal::Token(_)) {
+        (caller.name(), None)
+    } else if let Some(workload) = caller.workload() {
+        // The policy has made a workload of a user or a bridge. A listener's own workload may be unknown to it.
+        let is_declared = caller.user().is_some() || caller.bridge().is_some();
+        let declaration = if is_declared { None } else { Some(format!("{workload}: {{nodes: [{node}]}}")) };
+        (caller.name(), declaration)
+    } else {
+        let uid = caller.user()?.uid.to_string();
+        let (workload, user) = match caller.connection.user_name() {
+            Some(name) if name.parse::<NodeId>().is_ok() => (name, name),
+            Some(_) | None => ("app", uid.as_str()),
+        };
+        (format!("workload:{workload}"), Some(format!("{workload}: {{nodes: [{node}], user: {user}}}")))
+    };
     // The log would escape double quotes.
-    let rule =
-        |who: &str| format!("access: [{{methods: ['{service}/*'], allow: ['{}']}}]", who.replace('\'', "''"));
-    let declared = |name: &str, user: Option<&str>| {
-        let user = user.map(|user| format!(", user: {user}")).unwrap_or_default();
-        format!("workloads: {{{name}: {{nodes: [{node}]{user}}}}}, {}", rule(&format!("workload:{name}")))
-    };
-    let keys = match (caller.workload(), caller.user(), &caller.principal) {
-        (Some(_), Some(_), _) | (_, _, Principal::Token(_)) => Some(rule(&caller.name())),
-        (Some(_), None, _) if caller.bridge().is_some() => Some(rule(&caller.name())),
-        (Some(name), None, _) => Some(declared(name.as_str(), None)),
-        (None, Some(user), _) => {
-            let name = caller.connection.user_name().filter(|name| name.parse::<NodeId>().is_ok());
-            Some(name.map_or_else(
-                || declared("app", Some(&user.uid.to_string())),
-                |name| declared(name, Some(name)),
-            ))
-        }
-        (None, None, _) => None,
-    };
-    keys.map(|keys| format!("{{{keys}}}"))
+    let rule = format!("access: [{{methods: ['{service}/*'], allow: ['{}']}}]", who.replace('\'', "''"));
+    match declaration {
+        Some(declaration) => Some(format!("{{workloads: {{{declaration}}}, {rule}}}")),
+        None => Some(format!("{{{rule}}}")),
+    }
 }
