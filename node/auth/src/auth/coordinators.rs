@@ -1,7 +1,7 @@
 //! The response of a node that is asked for what only coordinators do.
 
 use p2p_core::{
-    Role, SpiffeId,
+    NodeId, Role, SpiffeId,
     gossip::{MemberView, View},
 };
 use p2p_identity::PeerCertificate;
@@ -25,20 +25,25 @@ pub fn not_coordinator(own: &SpiffeId, why: impl Display, view: &View) -> Fault 
 ///
 /// As [`not_coordinator`], with the coordinators that may.
 pub fn check_acts_for_admins(own: &SpiffeId, view: &View) -> Result<(), Fault> {
-    let may = |member: &MemberView| {
-        !PeerCertificate::parse_chain(&member.records.node.certificate_chain).is_ok_and(|it| has_joined(&it))
-    };
     if own.role != Role::Coordinator {
-        return Err(refer(own, &format!("{} is not a coordinator", own.name), view, may));
+        return Err(refer(own, &format!("{} is not a coordinator", own.name), view, is_certified_by_root));
     }
-    if view.members.get(&own.name).is_none_or(|member| may(member)) {
+    if view.members.get(&own.name).is_none_or(|member| is_certified_by_root(member)) {
         return Ok(());
     }
     let here = format!(
         "{} has joined the cluster, and only a coordinator certified by the root acts on other members",
         own.name
     );
-    Err(refer(own, &here, view, may))
+    Err(refer(own, &here, view, is_certified_by_root))
+}
+
+fn is_certified_by_root(coordinator: &MemberView) -> bool {
+    match PeerCertificate::parse_chain(&coordinator.records.node.certificate_chain) {
+        Ok(certificate) => !has_joined(&certificate),
+        // This only chooses whom to name. The member that is asked checks the certificate itself.
+        Err(_) => true,
+    }
 }
 
 /// Whether the coordinator with this certificate has a CA of its own, which may not vouch for admins.
@@ -49,24 +54,38 @@ pub fn has_joined(coordinator: &PeerCertificate) -> bool {
 /// The maximum number of addresses in a referral, which must fit into a header.
 const REFERRED_MAX: usize = 16;
 
+/// An address of a coordinator to which the caller can turn.
+struct Referral<'a> {
+    node: &'a NodeId,
+    address: &'a str,
+    /// The place of the address among those of its node.
+    rank: usize,
+}
+
+/// The refusal `here`, followed by the other live coordinators that are able to act.
 fn refer(own: &SpiffeId, here: &str, view: &View, is_able: impl Fn(&MemberView) -> bool) -> Fault {
-    let others = view
-        .members
-        .iter()
-        .filter(|(node, member)| **node != own.name && member.role() == Role::Coordinator)
-        .filter(|(_, member)| member.state == MemberState::Alive && is_able(member))
-        .flat_map(|(node, member)| {
-            member.records.node.addresses.iter().enumerate().map(move |it| (node, it))
-        });
+    let mut referrals = Vec::new();
+    for (node, member) in view.members.iter() {
+        if *node == own.name || member.role() != Role::Coordinator {
+            continue;
+        }
+        if member.state != MemberState::Alive || !is_able(member) {
+            continue;
+        }
+        for (rank, address) in member.records.node.addresses.iter().enumerate() {
+            referrals.push(Referral { node, address, rank });
+        }
+    }
     // First addresses come first, because clients try only a few.
-    let mut others: Vec<_> = others.collect();
-    others.sort_by_key(|(_, (index, _))| *index);
-    let (names, addresses): (Vec<String>, Vec<&str>) = (others.into_iter().take(REFERRED_MAX))
-        .map(|(node, (_, address))| (format!("{node} at {address}"), address.as_str()))
-        .unzip();
-    let ask = match names.is_empty() {
-        true => "no other coordinator is alive".to_owned(),
-        false => format!("ask a coordinator: {}", names.join(", ")),
+    referrals.sort_by_key(|referral| referral.rank);
+    referrals.truncate(REFERRED_MAX);
+
+    let names: Vec<String> = referrals.iter().map(|it| format!("{} at {}", it.node, it.address)).collect();
+    let addresses: Vec<&str> = referrals.iter().map(|it| it.address).collect();
+    let ask = if names.is_empty() {
+        "no other coordinator is alive".to_owned()
+    } else {
+        format!("ask a coordinator: {}", names.join(", "))
     };
     let mut fault = Fault::new(Reason::NotCoordinator, format!("{here}; {ask}"));
     fault.metadata = Some(Box::new(("coordinators", addresses.join(","))));
