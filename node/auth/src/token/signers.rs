@@ -58,6 +58,37 @@ struct Learning {
     bans: Option<Arc<BTreeSet<NodeId>>>,
 }
 
+impl Learning {
+    /// Notes `trust` and its evicted nodes. Returns whether either has changed, so that all keys must be verified again.
+    fn adopt(&mut self, trust: &Arc<Trust>) -> bool {
+        let bans = trust.bans().snapshot();
+        let has_same_trust = self.trust.as_ref().is_some_and(|known| Arc::ptr_eq(known, trust));
+        let has_same_bans = self.bans.as_ref().is_some_and(|known| Arc::ptr_eq(known, &bans));
+        if has_same_trust && has_same_bans {
+            return false;
+        }
+        self.refused.clear();
+        self.trust = Some(trust.clone());
+        self.bans = Some(bans);
+        true
+    }
+
+    fn has_just_refused(&self, fingerprint: &[u8; 32], now: UnixTime) -> bool {
+        let Some(refused_at) = self.refused.get(fingerprint) else { return false };
+        refused_at.abs_diff(now.as_secs()) < TICK.as_secs()
+    }
+
+    /// Remembers the refusal of a chain. Returns whether it is the first.
+    fn refuse(&mut self, fingerprint: [u8; 32], now: UnixTime) -> bool {
+        let is_first = !self.refused.contains_key(&fingerprint);
+        if self.refused.len() >= MAX_SIGNERS {
+            self.refused.clear();
+        }
+        self.refused.insert(fingerprint, now.as_secs());
+        is_first
+    }
+}
+
 /// All keys with which this node verifies tokens.
 #[derive(Default)]
 pub struct Signers {
@@ -102,38 +133,33 @@ impl Signers {
 
     /// Adds the unknown keys that members publish for coordinators. Returns whether any key was added or removed.
     pub fn learn_orphaned(&self, view: &View, trust: &Arc<Trust>, now: UnixTime) -> bool {
-        let known = self.known.load();
-        let is_wanted = |chain: &Chain| {
-            let leaf = chain.first().and_then(|leaf| PeerCertificate::parse(leaf).ok());
-            // The publisher may not have heard of an eviction yet.
-            let leaf = leaf.filter(|leaf| !trust.bans().contains(&leaf.spiffe.name));
-            let key = leaf.and_then(|leaf| VerifyingKey::from_spki(&leaf.public_key));
-            key.is_some_and(|key| !known.contains_key(key.kid()))
-        };
-        let members = view.members.values().filter(|member| !member.evicted);
-        let offers =
-            members.flat_map(|member| member.records.node.orphaned_signers.iter().take(MAX_PUBLISHED));
-        self.update(offers.map(chain_of).filter(is_wanted).map(|chain| (None, chain)), trust, now)
+        let mut offers = Vec::new();
+        for member in view.members.values().filter(|member| !member.evicted) {
+            for signer in member.records.node.orphaned_signers.iter().take(MAX_PUBLISHED) {
+                let chain = chain_of(signer);
+                if self.is_worth_verifying(&chain, trust) {
+                    offers.push((None, chain));
+                }
+            }
+        }
+        self.update(offers.into_iter(), trust, now)
     }
 
-    /// The keys that `own` should publish: those that neither their coordinator nor another live member does. Of several
-    /// members that have begun at once, the one with the lowest name goes on.
+    /// Whether `chain` has a key that is not known yet, of a coordinator that is not evicted.
+    fn is_worth_verifying(&self, chain: &Chain, trust: &Trust) -> bool {
+        let Some(leaf) = leaf_of(chain) else { return false };
+        // The publisher may not have heard of an eviction yet.
+        if trust.bans().contains(&leaf.spiffe.name) {
+            return false;
+        }
+        let Some(key) = VerifyingKey::from_spki(&leaf.public_key) else { return false };
+        !self.known.load().contains_key(key.kid())
+    }
+
+    /// The keys that `own` should publish: those that neither their coordinator nor another live member does.
     pub fn orphaned(&self, view: &View, own: &NodeId) -> Vec<TokenSigner> {
-        let has = |signers: &[TokenSigner], signer: &Signer| {
-            signers.iter().take(MAX_PUBLISHED).any(|it| it.certificate_chain == signer.chain)
-        };
-        let is_ours = |signer: &Arc<Signer>| {
-            // The record of a coordinator that is down expires with its certificate.
-            let issuer = view.members.get(&signer.issuer.name).filter(|member| member.may_serve());
-            if issuer.is_some_and(|issuer| has(&issuer.records.node.token_signers, signer)) {
-                return false;
-            }
-            let mut members = view.members.iter();
-            let first =
-                members.find(|(_, it)| it.may_serve() && has(&it.records.node.orphaned_signers, signer));
-            first.is_none_or(|(node, _)| node == own)
-        };
-        let ours = self.all().into_iter().filter(is_ours).take(MAX_PUBLISHED);
+        let all = self.all();
+        let ours = all.iter().filter(|signer| falls_to(own, signer, view)).take(MAX_PUBLISHED);
         ours.map(|it| TokenSigner { certificate_chain: it.chain.iter().cloned().map(Into::into).collect() })
             .collect()
     }
@@ -153,13 +179,8 @@ impl Signers {
         let before = self.known.load();
         let mut known = HashMap::clone(&before);
         known.retain(|_, signer| now.as_secs() <= signer.not_after);
-        let bans = trust.bans().snapshot();
-        let same_bans = learning.bans.as_ref().is_some_and(|known| Arc::ptr_eq(known, &bans));
-        if !same_bans || !learning.trust.as_ref().is_some_and(|proven| Arc::ptr_eq(proven, trust)) {
+        if learning.adopt(trust) {
             known.retain(|_, signer| prove(&signer.chain, None, trust, now).is_ok());
-            learning.refused.clear();
-            learning.trust = Some(trust.clone());
-            learning.bans = Some(bans);
         }
         let mut changed = known.len() != before.len();
         for (publisher, chain) in offers {
@@ -167,8 +188,7 @@ impl Signers {
                 continue;
             }
             let id = fingerprint(publisher, &chain);
-            let refused_at = learning.refused.get(&id).copied();
-            if refused_at.is_some_and(|at| at.abs_diff(now.as_secs()) < TICK.as_secs()) {
+            if learning.has_just_refused(&id, now) {
                 continue;
             }
             match prove(&chain, publisher, trust, now) {
@@ -178,16 +198,13 @@ impl Signers {
                 }
                 Ok(_) => p2p_runtime::warn!(limit = MAX_SIGNERS, "too many token signers; one is left out"),
                 Err(why) => {
-                    let publisher = publisher.map_or("the disk or a member", NodeId::as_str);
+                    let is_first_refusal = learning.refuse(id, now);
                     // Every key expires, a moment before its coordinator stops publishing it.
-                    let leaf = chain.first().and_then(|leaf| PeerCertificate::parse(leaf).ok());
-                    if refused_at.is_none() && leaf.is_none_or(|leaf| now <= leaf.not_after) {
+                    let has_expired = leaf_of(&chain).is_some_and(|leaf| now > leaf.not_after);
+                    if is_first_refusal && !has_expired {
+                        let publisher = publisher.map_or("the disk or a member", NodeId::as_str);
                         p2p_runtime::warn!(publisher, why, "a token signer is not trusted");
                     }
-                    if learning.refused.len() >= MAX_SIGNERS {
-                        learning.refused.clear();
-                    }
-                    learning.refused.insert(id, now.as_secs());
                 }
             }
         }
@@ -201,6 +218,32 @@ impl Signers {
     fn chains(&self) -> Vec<Chain> {
         self.all().iter().map(|signer| signer.chain.clone()).collect()
     }
+}
+
+/// Whether it falls to the node `own` to publish `signer`. Of several members that have begun at once, the one with the
+/// lowest name goes on.
+fn falls_to(own: &NodeId, signer: &Signer, view: &View) -> bool {
+    // The record of a coordinator that is down expires with its certificate, so it does not count.
+    if let Some(issuer) = view.members.get(&signer.issuer.name)
+        && issuer.may_serve()
+        && is_among(&issuer.records.node.token_signers, signer)
+    {
+        return false;
+    }
+    for (node, member) in view.members.iter() {
+        if member.may_serve() && is_among(&member.records.node.orphaned_signers, signer) {
+            return node == own;
+        }
+    }
+    true
+}
+
+fn is_among(published: &[TokenSigner], signer: &Signer) -> bool {
+    published.iter().take(MAX_PUBLISHED).any(|it| it.certificate_chain == signer.chain)
+}
+
+fn leaf_of(chain: &Chain) -> Option<PeerCertificate> {
+    PeerCertificate::parse(chain.first()?).ok()
 }
 
 fn chain_of(signer: &TokenSigner) -> Chain {
