@@ -1,4 +1,7 @@
 //! The life of a connection.
+//!
+//! Each way in has its own start: [`serve`] at the node's port, [`serve_plain`] without TLS, [`serve_tunnel`] through a relay,
+//! and [`serve_local`] at the Unix socket. Each identifies the client, and hands the [`Proven`] connection to [`speak_http`].
 
 use super::{
     admission::{Activity, Ticket},
@@ -7,7 +10,7 @@ use super::{
     expiry::Expiry,
     http2::{self, Requests},
     linger::linger,
-    preface::{Missed, Waiting},
+    preface::{Heads, Missed, PrefaceDeadline, Waiting},
     unparsed::Explained,
 };
 use crate::{
@@ -33,11 +36,12 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, Principal, Role};
 use p2p_transport::{count::CountGuard, head::HEAD_MAX, read_ahead::ReadAhead, settings::PEER_TLS_BUFFER};
+use rustls::ServerConnection;
 use rustls_pki_types::UnixTime;
 use std::{
     convert::Infallible,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     os::fd::AsFd as _,
     pin::pin,
     sync::{
@@ -49,6 +53,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpStream, UnixStream},
+    runtime::Handle,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
@@ -56,6 +61,9 @@ use tonic::body::Body;
 
 /// First byte of every TLS handshake (RFC 8446 § 5.1, content type 22).
 const TLS_HANDSHAKE: u8 = 22;
+
+/// How the preface of HTTP/2 begins (RFC 9113 § 3.4). Without TLS there is no ALPN, so this tells HTTP/2 from HTTP/1.1.
+const HTTP2_START: &[u8] = b"PRI";
 
 /// The answer to plain HTTP.
 const SPEAK_TLS: &str = "this port speaks TLS; use https:// in the address";
@@ -92,6 +100,7 @@ impl Refusal {
         matches!(self, Self::Untrusted(_) | Self::Certificate(_) | Self::Evicted(_))
     }
 
+    /// The label of this refusal in the metrics.
     pub(in crate::server) fn word(&self) -> &'static str {
         match self {
             Self::Timeout => "timeout",
@@ -107,6 +116,9 @@ impl Refusal {
     }
 }
 
+/// TLS at the node's port. Boxed, because it is large and moved several times.
+type TlsSocket = Box<TlsStream<Tap<TcpStream, ReadAhead>>>;
+
 /// A connection whose peer has been identified.
 struct Proven<S> {
     stream: S,
@@ -120,7 +132,8 @@ struct Proven<S> {
 
 impl<S> Proven<S> {
     fn new(stream: S, http2: bool, connection: Connection, live: LiveConnection) -> Self {
-        Self { stream, http2, connection: Arc::new(connection.closed_by(live.clone())), live, ingress: None }
+        let connection = Arc::new(connection.closed_by(live.clone()));
+        Self { stream, http2, connection, live, ingress: None }
     }
 }
 
@@ -138,8 +151,8 @@ pub(in crate::server) async fn serve(
     tcp.set_nodelay(true).ok();
     match &server.security {
         Security::Plain(principal) => {
-            serve_plain(server, tcp, Connection::new(peer.ip(), principal.clone()), None, ticket, shutdown)
-                .await
+            let connection = Connection::new(peer.ip(), principal.clone());
+            serve_plain(server, tcp, connection, None, ticket, shutdown).await
         }
         Security::Tls(identity) => {
             // Boxed, so that the open connection does not keep the memory that only its handshake needs.
@@ -149,17 +162,29 @@ pub(in crate::server) async fn serve(
                 proven = proof => proven?,
                 () = shutdown.reached(Phase::Draining) => return Ok(()),
             };
-            let is_gossip = proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN);
-            match server.threads.main().filter(|_| is_gossip && proven.connection.peer().is_some()) {
-                None => speak_http(server, proven, ticket, shutdown).await,
-                Some(main) => {
-                    drop(thread);
-                    let serving = main.spawn(serve_moved(server.clone(), proven, ticket, shutdown));
-                    AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
-                }
-            }
+            let Some(main) = gossip_runtime(server, &proven) else {
+                return speak_http(server, proven, ticket, shutdown).await;
+            };
+            // The connection no longer counts as load of this thread.
+            drop(thread);
+            let serving = main.spawn(serve_moved(server.clone(), proven, ticket, shutdown));
+            AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
         }
     }
+}
+
+/// The runtime that a node's gossip connection moves to, so that calls cannot delay it. `None` for any other connection,
+/// and if no runtime is free of calls.
+fn gossip_runtime<'a, S>(server: &'a Server, proven: &Proven<Box<TlsStream<S>>>) -> Option<&'a Handle> {
+    let is_gossip = tls_state(&proven.stream).alpn_protocol() == Some(GOSSIP_ALPN);
+    let is_of_node = proven.connection.peer().is_some();
+    if is_gossip && is_of_node { server.threads.main() } else { None }
+}
+
+/// What the handshake has established, such as the protocol and the client's certificates.
+fn tls_state<S>(tls: &TlsStream<S>) -> &ServerConnection {
+    let (_socket, state) = tls.get_ref();
+    state
 }
 
 /// Serves a connection without TLS.
@@ -172,75 +197,114 @@ pub(in crate::server) async fn serve_plain(
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     tcp.set_nodelay(true).ok();
-    // There is no ALPN; the first bytes tell HTTP/2 from HTTP/1.1.
-    let mut first = [0; 3];
+    let mut first = [0; HTTP2_START.len()];
     let wait = tokio::time::timeout(server.admission.limits().preface, tcp.peek(&mut first));
     let read = tokio::select! {
         read = wait => read.map_err(|_elapsed| Refusal::Timeout)??,
         () = drain::connection(&mut shutdown) => return Ok(()),
     };
-    let http2 = first[..read] == *b"PRI" && connection.listener().is_none_or(|it| it.service.is_none());
+    let proven = register_plain(server, tcp, &first[..read], connection, listener);
+    speak_http(server, proven, ticket, shutdown).await
+}
+
+/// Registers a connection without TLS, whose `first` bytes tell its version of HTTP. HTTP/1 at a listener gets an ingress,
+/// which finds its requests for HTTP services.
+fn register_plain(
+    server: &Server,
+    tcp: TcpStream,
+    first: &[u8],
+    connection: Connection,
+    listener: Option<ListenerConfig>,
+) -> Proven<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
+    let http2 = first == HTTP2_START && !is_for_one_service(&connection);
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
     let (adapter, stream) = Adapter::new(tcp);
     let mut proven = Proven::new(ReadAhead::of(stream), http2, connection, live);
-    proven.ingress = listener
-        .filter(|_| !http2)
-        .map(|it| Arc::new(Ingress::new(adapter, &server.stack, &proven.connection, it)));
-    speak_http(server, proven, ticket, shutdown).await
+    if !http2 && let Some(listener) = listener {
+        let ingress = Ingress::new(adapter, &server.stack, &proven.connection, listener);
+        proven.ingress = Some(Arc::new(ingress));
+    }
+    proven
+}
+
+/// Whether the connection's listener leads to a single HTTP service. Such a listener speaks only HTTP/1.
+fn is_for_one_service(connection: &Connection) -> bool {
+    connection.listener().is_some_and(|listener| listener.service.is_some())
 }
 
 /// Serves a connection whose handshake another runtime has made.
 async fn serve_moved(
     server: Arc<Server>,
-    mut proven: Proven<Box<TlsStream<Tap<TcpStream, ReadAhead>>>>,
+    mut proven: Proven<TlsSocket>,
     ticket: Arc<Ticket>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     // A socket stays registered with the runtime that it began in, so a duplicate takes its place.
-    let tcp = proven.stream.get_mut().0.stream_mut();
+    let (socket, _state) = proven.stream.get_mut();
+    let tcp = socket.stream_mut();
     *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
     speak_http(&server, proven, ticket, shutdown).await
 }
 
-/// Performs the TLS handshake. The stream is boxed, because it is large and moved several times.
+/// Identifies the client by a TLS handshake. An invalid certificate counts against the client's address.
 async fn prove(
     server: &Server,
     identity: &IdentityStore,
-    mut tcp: TcpStream,
+    tcp: TcpStream,
     peer: SocketAddr,
     exempt: bool,
     ticket: &Ticket,
-) -> Result<Proven<Box<TlsStream<Tap<TcpStream, ReadAhead>>>>, Refusal> {
-    let failures = server.stack.limits().failures();
-    match (!exempt).then(|| failures.admit_handshake(peer.ip())) {
-        None | Some(Ok(Duration::ZERO)) => {}
-        // Other hosts may share a member's address; what they do must not keep the member out.
-        Some(_) if server.is_home_of_member(peer.ip()) => {}
-        Some(Ok(delay)) => tokio::time::sleep(delay).await,
-        Some(Err(_)) => return Err(Refusal::Blocked),
+) -> Result<Proven<TlsSocket>, Refusal> {
+    if !exempt {
+        throttle_handshake(server, peer.ip()).await?;
     }
     let acceptor = TlsAcceptor::from(identity.listener_config());
-    let handshake = tokio::time::timeout(server.admission.limits().handshake, async {
-        expect_tls(&mut tcp).await?;
-        match acceptor.accept(ReadAhead::of(tcp)).into_fallible().await {
-            Ok(tls) => Ok(Box::new(tls)),
-            Err((error, mut tcp)) => {
-                let refusal = if shows_bad_evidence(&error) {
-                    failures.note_handshake(peer.ip());
-                    Refusal::Untrusted(explain::handshake(&error))
-                } else {
-                    Refusal::Handshake(explain::handshake(&error))
-                };
-                // The alert says why; a connection reset could discard it.
-                tcp.shutdown().await?;
-                linger(&mut tcp).await;
-                Err(refusal)
-            }
-        }
-    });
+    let timeout = server.admission.limits().handshake;
+    let handshake = tokio::time::timeout(timeout, accept_tls(server, &acceptor, tcp, peer.ip()));
     let tls = handshake.await.map_err(|_elapsed| Refusal::Timeout)??;
-    let connection = connection_of(&tls, peer).inspect_err(|_| failures.note_handshake(peer.ip()))?;
-    register(server, identity, tls, connection, ticket)
+    match connection_of(&tls, peer) {
+        Ok(connection) => register(server, identity, tls, connection, ticket),
+        Err(refusal) => {
+            server.stack.limits().failures().note_handshake(peer.ip());
+            Err(refusal)
+        }
+    }
+}
+
+/// Delays the handshake of an address that has presented many invalid certificates, and refuses it after a flood of them.
+async fn throttle_handshake(server: &Server, address: IpAddr) -> Result<(), Refusal> {
+    match server.stack.limits().failures().admit_handshake(address) {
+        Ok(Duration::ZERO) => {}
+        // Other hosts may share a member's address; what they do must not keep the member out.
+        _ if server.is_home_of_member(address) => {}
+        Ok(delay) => tokio::time::sleep(delay).await,
+        Err(_flood) => return Err(Refusal::Blocked),
+    }
+    Ok(())
+}
+
+/// Performs the TLS handshake, and lets the client learn why it has failed.
+async fn accept_tls(
+    server: &Server,
+    acceptor: &TlsAcceptor,
+    mut tcp: TcpStream,
+    address: IpAddr,
+) -> Result<TlsSocket, Refusal> {
+    expect_tls(&mut tcp).await?;
+    let (error, mut tcp) = match acceptor.accept(ReadAhead::of(tcp)).into_fallible().await {
+        Ok(tls) => return Ok(Box::new(tls)),
+        Err(failed) => failed,
+    };
+    let refusal = if is_invalid_certificate(&error) {
+        server.stack.limits().failures().note_handshake(address);
+        Refusal::Untrusted(explain::handshake(&error))
+    } else {
+        Refusal::Handshake(explain::handshake(&error))
+    };
+    // The alert says why; a connection reset could discard it.
+    tcp.shutdown().await?;
+    linger(&mut tcp).await;
+    Err(refusal)
 }
 
 /// Serves a connection that a member has opened through a relay. It has no address: the relay's would pass for its own.
@@ -264,21 +328,29 @@ pub(in crate::server) async fn serve_tunnel(
     };
     let ending = server.stack.gateway().pool().tunnel_ending(&peer, relay);
     let proven = register(server, identity, tls, connection, &ticket)?;
-    let serve = |shutdown| async move {
-        match server.threads.main().filter(|_| proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN))
-        {
-            None => speak_http(server, proven, ticket, shutdown).await,
-            Some(main) => {
-                let server = server.clone();
-                let serving = main.spawn(async move { speak_http(&server, proven, ticket, shutdown).await });
-                AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
-            }
-        }
-    };
-    drain::tunnel(shutdown, ending, closed, |shutdown| Box::pin(serve(shutdown))).await
+    let serve = |shutdown| Box::pin(speak_http_in_tunnel(server, proven, ticket, shutdown));
+    drain::tunnel(shutdown, ending, closed, serve).await
 }
 
-/// Makes a connection end when its certificate is revoked.
+/// Serves gossip on its own runtime, and calls on this one. A tunnel has no socket that would have to move.
+async fn speak_http_in_tunnel<S>(
+    server: &Arc<Server>,
+    proven: Proven<Box<TlsStream<S>>>,
+    ticket: Arc<Ticket>,
+    shutdown: ShutdownWatch,
+) -> Result<(), Refusal>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let Some(main) = gossip_runtime(server, &proven) else {
+        return speak_http(server, proven, ticket, shutdown).await;
+    };
+    let server = server.clone();
+    let serving = main.spawn(async move { speak_http(&server, proven, ticket, shutdown).await });
+    AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
+}
+
+/// Registers a connection after its handshake, so that it ends when its certificate is revoked. Refuses an evicted node.
 fn register<S>(
     server: &Server,
     identity: &IdentityStore,
@@ -290,9 +362,10 @@ fn register<S>(
         ticket.is_member();
     }
     if connection.peer().is_some() {
-        tls.get_mut().1.set_buffer_limit(Some(PEER_TLS_BUFFER));
+        let (_socket, state) = tls.get_mut();
+        state.set_buffer_limit(Some(PEER_TLS_BUFFER));
     }
-    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
+    let chain = tls_state(&tls).peer_certificates().unwrap_or_default();
     let live = match &connection.certificate {
         Some(certificate) => server.revocations.live().register_holder(certificate),
         None => server.revocations.live().register(connection.principal.clone(), Vec::new()),
@@ -301,11 +374,13 @@ fn register<S>(
     if let Some(node) = identity.bans().banned_in(chain) {
         return Err(Refusal::Evicted(node));
     }
+    // The session lets the client present a renewed certificate without a new handshake.
     if let Some(certificate) = connection.certificate.clone() {
-        let session = reauth::session(tls.get_ref().1, Side::Server, certificate, live.clone());
-        connection = connection.with_session(session.map_err(|error| Refusal::Handshake(error.to_string()))?);
+        let session = reauth::session(tls_state(&tls), Side::Server, certificate, live.clone())
+            .map_err(|error| Refusal::Handshake(error.to_string()))?;
+        connection = connection.with_session(session);
     }
-    let http2 = matches!(tls.get_ref().1.alpn_protocol(), Some(b"h2" | GOSSIP_ALPN));
+    let http2 = matches!(tls_state(&tls).alpn_protocol(), Some(b"h2" | GOSSIP_ALPN));
     Ok(Proven::new(tls, http2, connection, live))
 }
 
@@ -321,24 +396,25 @@ pub(in crate::server) async fn serve_local(
         Security::Plain(principal) => Connection::new(local::ADDRESS, principal.clone()),
         Security::Tls(identity) => local::connection_of(&stream, identity).await?,
     };
-    let ahead = tokio::time::timeout(server.admission.limits().preface, Reread::ahead(stream, 3));
+    let ahead =
+        tokio::time::timeout(server.admission.limits().preface, Reread::ahead(stream, HTTP2_START.len()));
     let stream = tokio::select! {
         read = ahead => read.map_err(|_elapsed| Refusal::Timeout)??,
         () = drain::connection(&mut shutdown) => return Ok(()),
     };
-    let http2 = stream.first() == b"PRI";
+    let http2 = stream.first() == HTTP2_START;
     let stream = Tap::through(stream, Authority::new(http2));
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
     speak_http(server, Proven::new(stream, http2, connection, live), ticket, shutdown).await
 }
 
 /// Whether a handshake failed because of the client's certificate, not ours.
-fn shows_bad_evidence(error: &io::Error) -> bool {
-    let error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
-    matches!(error, Some(rustls::Error::InvalidCertificate(_)))
+fn is_invalid_certificate(error: &io::Error) -> bool {
+    let Some(cause) = error.get_ref() else { return false };
+    matches!(cause.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
 }
 
-/// Answers plain HTTP with a readable hint that this port speaks TLS.
+/// Refuses a client whose first byte is not that of TLS. Plain HTTP gets a readable hint.
 async fn expect_tls(tcp: &mut TcpStream) -> Result<(), Refusal> {
     let mut first = [0; 1];
     if tcp.peek(&mut first).await? == 0 {
@@ -346,6 +422,7 @@ async fn expect_tls(tcp: &mut TcpStream) -> Result<(), Refusal> {
     }
     match first[0] {
         TLS_HANDSHAKE => Ok(()),
+        // An HTTP request begins with its method, such as GET.
         byte if byte.is_ascii_uppercase() => {
             let problem = Fault::new(Reason::InvalidArgument, SPEAK_TLS).to_problem().to_string();
             let answer = format!(
@@ -365,7 +442,7 @@ async fn expect_tls(tcp: &mut TcpStream) -> Result<(), Refusal> {
 /// Identifies the client by its certificate. The handshake verified the chain, but a resumed session was not verified again,
 /// so the validity period is checked here.
 fn connection_of<S>(tls: &TlsStream<S>, peer: SocketAddr) -> Result<Connection, Refusal> {
-    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
+    let chain = tls_state(tls).peer_certificates().unwrap_or_default();
     if chain.is_empty() {
         return Ok(Connection::new(peer.ip(), Principal::Anonymous));
     }
@@ -393,98 +470,165 @@ async fn speak_http<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    // Clients wait until the node is ready. Other nodes may gossip before that; the calls that they forward wait in the stack.
     if connection.peer().is_none() {
         server.stack.ready.wait().await;
     }
-    let (speaker, activity) = (ticket.clone(), ticket.activity());
-    let (timeout, of_http1) = (server.admission.limits().preface, (!http2).then(|| activity.clone()));
-    let stream = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
-    let stream = Waiting::on(stream, timeout, of_http1, move || speaker.speaks());
-    let heads = stream.reading().heads();
-    if connection.user.is_none()
-        && connection.bridge().is_none()
-        && connection.listener().is_none_or(|it| it.workload.is_none())
-    {
+    let activity = ticket.activity();
+    // In HTTP/1 every head has a deadline, which begins between two calls; in HTTP/2 only the preface has one.
+    let http1_calls = if http2 { None } else { Some(activity.clone()) };
+    let (stream, heads) = limit_reads(server, stream, &live, &ticket, http1_calls);
+    if !is_known_by_its_place(&connection) {
         ticket.rests_on(&live);
     }
     let expiry = Expiry { connection: connection.clone(), server: server.clone() };
-    // Nodes decide themselves how long to keep their connections.
-    let idle =
-        Some(server.admission.limits().idle).filter(|idle| !idle.is_zero() && connection.peer().is_none());
-    let mut ends = Ends { shutdown, expiry, live, ticket, idle, heads: heads.clone() };
+    let idle = idle_timeout(server, &connection);
+    let mut ends = Ends { shutdown, expiry, live, ticket, idle, heads };
     let requests = Requests { stack: server.stack.clone(), connection, activity };
-    let result = if http2 {
-        let (streams, drain) = (server.admission.limits().streams, AtomicBool::new(false));
-        let mut serving = Box::pin(http2::serve(stream, requests, streams, &drain, ends.shutdown.clone()));
-        let result = ends.serve(serving.as_mut(), |_| drain.store(true, Ordering::Relaxed)).await;
-        result.map_err(|error| (Offence::of_http2(&error), peer::error_chain(&error)))
+    let served = if http2 {
+        serve_http2(server, stream, requests, &mut ends).await
     } else {
-        // The builder has its own block, so that the open connection does not keep its memory.
-        let mut serving = Box::pin({
-            let heads = heads.clone();
-            let ingress = ingress.clone();
-            let stream = Explained::new(stream, ingress.as_ref().map(|it| it.has_forwarded.clone()));
-            let service = service_fn(move |request| {
-                heads.ended();
-                answer_http1(&requests, ingress.as_ref(), request)
-            });
-            let mut builder = http1::Builder::new();
-            builder.header_read_timeout(None).max_buf_size(HEAD_MAX);
-            builder.serve_connection(TokioIo::new(stream), service).with_upgrades()
-        });
-        let result = ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await;
-        drop(serving);
-        if let Some(upgraded) = ingress.as_ref().and_then(|ingress| ingress.adapter.take_upgraded()) {
-            // Its call ends when the node drains.
-            let Ok(()) = ends.serve(pin!(upgraded.never_error()), |_| ()).await;
-        }
-        result.map_err(|error| (Offence::of_http1(&error), peer::error_chain(&error)))
+        serve_http1(stream, requests, ingress.as_ref(), &mut ends).await
     };
-    let offence = match heads.missed() {
-        Some(Missed::First) => return Err(Refusal::Preface),
-        Some(Missed::Later) => Some(Offence::HeadLate),
-        None => result.as_ref().err().and_then(|(offence, _)| *offence),
+    report_end(server, &ends.heads, served)
+}
+
+/// Paces the reads of `stream`, and fails them when the head of a request is late. Also returns the state of those heads.
+fn limit_reads<S>(
+    server: &Server,
+    stream: S,
+    live: &LiveConnection,
+    ticket: &Arc<Ticket>,
+    http1_calls: Option<Activity>,
+) -> (PrefaceDeadline<Tap<S, Paced>>, Arc<Heads>) {
+    let timeout = server.admission.limits().preface;
+    let paced = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
+    let ticket = ticket.clone();
+    let stream = Waiting::on(paced, timeout, http1_calls, move || ticket.speaks());
+    let heads = stream.reading().heads();
+    (stream, heads)
+}
+
+/// Whether the client is known without credentials: as a Unix user, a container, or the workload of a listener.
+fn is_known_by_its_place(connection: &Connection) -> bool {
+    let is_workload = connection.listener().is_some_and(|listener| listener.workload.is_some());
+    connection.user.is_some() || connection.bridge().is_some() || is_workload
+}
+
+/// How long the connection may stay without calls. Nodes decide themselves how long to keep their connections.
+fn idle_timeout(server: &Server, connection: &Connection) -> Option<Duration> {
+    let timeout = server.admission.limits().idle;
+    if timeout.is_zero() || connection.peer().is_some() {
+        return None;
+    }
+    Some(timeout)
+}
+
+/// The error that has ended an open connection.
+struct Failure {
+    /// Set if the client's data has caused the error.
+    offence: Option<Offence>,
+    message: String,
+}
+
+/// Serves HTTP/2 until the client is done, or one of `ends` closes the connection.
+async fn serve_http2(
+    server: &Server,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    requests: Requests,
+    ends: &mut Ends,
+) -> Result<(), Failure> {
+    let streams_max = server.admission.limits().streams;
+    let drain = AtomicBool::new(false);
+    let mut serving = Box::pin(http2::serve(stream, requests, streams_max, &drain, ends.shutdown.clone()));
+    let served = ends.serve(serving.as_mut(), |_| drain.store(true, Ordering::Relaxed)).await;
+    served.map_err(|error| Failure { offence: Offence::of_http2(&error), message: peer::error_chain(&error) })
+}
+
+/// Serves HTTP/1, and then the protocol that the client may have upgraded to, such as WebSocket.
+async fn serve_http1(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    requests: Requests,
+    ingress: Option<&Arc<Ingress>>,
+    ends: &mut Ends,
+) -> Result<(), Failure> {
+    // The builder has its own block, so that the open connection does not keep its memory.
+    let mut serving = Box::pin({
+        let heads = ends.heads.clone();
+        let ingress = ingress.cloned();
+        let has_forwarded = ingress.as_ref().map(|ingress| ingress.has_forwarded.clone());
+        let stream = Explained::new(stream, has_forwarded);
+        let service = service_fn(move |request| {
+            heads.ended();
+            answer_http1(&requests, ingress.as_ref(), request)
+        });
+        let mut builder = http1::Builder::new();
+        // `limit_reads` has set the deadline for heads.
+        builder.header_read_timeout(None).max_buf_size(HEAD_MAX);
+        builder.serve_connection(TokioIo::new(stream), service).with_upgrades()
+    });
+    let served = ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await;
+    drop(serving);
+    if let Some(ingress) = ingress
+        && let Some(upgraded) = ingress.adapter.take_upgraded()
+    {
+        // There is nothing to drain: the call of an upgraded connection ends by itself when the node drains.
+        let Ok(()) = ends.serve(pin!(upgraded.never_error()), |_| ()).await;
+    }
+    served.map_err(|error| Failure { offence: Offence::of_http1(&error), message: peer::error_chain(&error) })
+}
+
+/// Counts and logs how a connection has ended. One whose first request never came counts as refused.
+fn report_end(server: &Server, heads: &Heads, served: Result<(), Failure>) -> Result<(), Refusal> {
+    let offence = match (heads.missed(), &served) {
+        (Some(Missed::First), _) => return Err(Refusal::Preface),
+        (Some(Missed::Later), _) => Some(Offence::HeadLate),
+        (None, Err(failure)) => failure.offence,
+        (None, Ok(())) => None,
     };
     if let Some(offence) = offence {
         server.metrics.offended(offence);
     }
-    if let Err((_, error)) = result {
-        tracing::debug!(target: "p2p_node::server::accept", error, "connection ended");
+    if let Err(failure) = served {
+        tracing::debug!(target: "p2p_node::server::accept", error = failure.message, "connection ended");
     }
     Ok(())
 }
 
-/// Boxed, because hyper moves the future several times before running it.
+/// Hands a request to the HTTP service that it is for, or else to the stack. The future is boxed, because hyper moves it
+/// several times before running it.
 fn answer_http1(
-    Requests { stack, connection, activity }: &Requests,
+    requests: &Requests,
     ingress: Option<&Arc<Ingress>>,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<AnswerBody>, Infallible>> {
-    let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
+    let stack = requests.stack.clone();
+    let connection = requests.connection.clone();
+    let activity = requests.activity.clone();
+    let begun = activity.begin();
     let mut request = Box::new(request.map(|body| Body::new(WholeBody::new(body, activity.clone()))));
-    if connection.user.is_some() && connection.listener().is_none() {
+    let is_at_local_socket = connection.user.is_some() && connection.listener().is_none();
+    if is_at_local_socket {
+        // Some clients send the socket's path as `Host`.
         crate::server::stack::host::replace_path(request.headers_mut());
     }
     let version = request.version();
-    let activity = activity.clone();
     if let Some(ingress) = ingress.cloned()
         && let Some(service) = ingress.service(&stack, &request)
     {
         return Box::pin(async move {
-            Ok(announce_close(
-                &stack,
-                &activity,
-                version,
-                ingress.answer(&stack, service, request, begun).await,
-            ))
+            let response = ingress.answer(&stack, service, request, begun).await;
+            Ok(announce_close(&stack, &activity, version, response))
         });
     }
     Box::pin(async move {
         let response = stack.answer(connection, request).await;
-        Ok(announce_close(&stack, &activity, version, response.map(|body| body.of_connection(begun))))
+        let response = response.map(|body| body.of_connection(begun));
+        Ok(announce_close(&stack, &activity, version, response))
     })
 }
 
+/// Adds `Connection: close` to the responses of a stopping node.
 /// HTTP/1.1 has no GOAWAY: a connection that closes unannounced fails the request that is on its way.
 fn announce_close(
     stack: &Stack,
