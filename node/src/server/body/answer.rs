@@ -4,7 +4,7 @@ mod accounting;
 mod cutoff;
 
 pub(in crate::server) use accounting::Call;
-pub(in crate::server) use cutoff::Cutoff;
+pub(in crate::server) use cutoff::{Cutoff, GRPC_OK};
 
 use super::{boundary::Boundary, idle::Activity};
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 use accounting::Accounting;
 use bytes::Bytes;
-use cutoff::CutoffTimer;
+use cutoff::{CutoffTimer, Window};
 use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -27,7 +27,7 @@ use std::{
     fmt,
     future::poll_fn,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 use tokio::sync::mpsc;
 use tonic::{Status, body::Body};
@@ -51,22 +51,23 @@ impl HttpBody for AnswerBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let Poll::Ready(next) = Pin::new(&mut this.inner).poll_frame(context) else {
-            return this.timer.poll(context, false).map(|fault| Some(Ok(Frame::trailers(this.end(&fault)))));
+            // While the service is silent, only the cutoff can end the response.
+            let fault = ready!(this.timer.poll(context, Window::Open));
+            let trailers = this.end(&fault);
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         };
         this.accounting.responded();
         // The deadline, a revoked token, a new policy, idleness, or a drain.
-        if let Some(fault) = next.as_ref().and_then(|frame| this.timer.check(context, frame)) {
-            return Poll::Ready(Some(Ok(Frame::trailers(this.end(&fault)))));
+        if let Some(frame) = &next
+            && let Some(fault) = this.timer.check(context, frame)
+        {
+            let trailers = this.end(&fault);
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
-        let pass = |frame: Frame<Bytes>| {
-            // After the deadline or a drain, only the rest of a message.
-            let frame = frame.map_data(|data| this.timer.pass(data, &mut this.inner));
-            // The limits on messages and trailers.
-            let frame = refuse_oversized(frame, this.header_limit);
-            // The time that the client has to read it.
-            this.accounting.hand_over(frame)
+        let next = match next {
+            Some(Ok(frame)) => Some(Ok(this.pass(frame))),
+            end @ (Some(Err(_)) | None) => end,
         };
-        let next = next.map(|frame| frame.map(pass));
         // Metrics, the audit log and the span; the end frees the call's places in the limits.
         this.accounting.record(next.as_ref(), &this.inner);
         Poll::Ready(next)
@@ -93,6 +94,7 @@ impl AnswerBody {
         Self::of_call(inner, Cutoff::default(), None, None)
     }
 
+    /// A body that `cutoff` may end early. Its messages count as `activity`; `registration` makes a stop wait for it.
     pub(in crate::server) fn of_call(
         inner: Body,
         cutoff: Cutoff,
@@ -107,7 +109,8 @@ impl AnswerBody {
     pub(in crate::server) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
         self.accounting.call = call;
         self.accounting.slot = slot;
-        self.timer.boundary = self.accounting.may_stream().then(Boundary::default);
+        // Only a stream is ended between two messages.
+        self.timer.boundary = if self.accounting.may_stream() { Some(Boundary::default()) } else { None };
     }
 
     /// Attaches `span`, which then ends with the call; returns it if there is no call.
@@ -134,40 +137,58 @@ impl AnswerBody {
     /// Ends the response when it is overdue, and returns its trailers. For a sender that waits for window, and so does not poll
     /// the body.
     pub(in crate::server) fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<HeaderMap> {
-        self.timer.poll(context, true).map(|fault| self.end(&fault))
+        let fault = ready!(self.timer.poll(context, Window::Exhausted));
+        Poll::Ready(self.end(&fault))
     }
 
     /// Moves a stream into a task of its own, where it ends in time even if nobody polls the returned body. For protocols that
     /// carry the status in the body: their client finds it when it reads on.
     pub(in crate::server) fn detach(mut self) -> Self {
-        if self.timer.boundary.is_none() || self.is_end_stream() {
+        let is_stream = self.timer.boundary.is_some();
+        if !is_stream || self.is_end_stream() {
             return self;
         }
         let (sender, mut frames) = mpsc::channel(1);
-        tokio::spawn(async move {
-            loop {
-                let permit = tokio::select! {
-                    biased;
-                    permit = sender.reserve() => permit,
-                    trailers = poll_fn(|context| self.poll_overdue(context)) => {
-                        let _client_left = sender.send(Ok(Frame::trailers(trailers))).await;
-                        return;
-                    }
-                };
-                let Ok(permit) = permit else { return };
-                tokio::select! {
-                    frame = self.frame() => match frame {
-                        Some(Ok(data)) if data.is_data() => permit.send(Ok(data)),
-                        // The deadline must not add a second status while this one waits for the client.
-                        Some(status) => return permit.send(status),
-                        None => return,
-                    },
-                    () = sender.closed() => return,
-                }
-            }
-        });
+        tokio::spawn(async move { self.send_frames(&sender).await });
         let frames = stream::poll_fn(move |context| frames.poll_recv(context));
         Self::new(Body::new(StreamBody::new(frames)))
+    }
+
+    /// Sends the frames to `client` as fast as it takes them, until the status is sent or the client has left.
+    async fn send_frames(&mut self, client: &mpsc::Sender<Result<Frame<Bytes>, Status>>) {
+        loop {
+            // Wait for room first. The response may become overdue meanwhile.
+            let room = tokio::select! {
+                biased;
+                room = client.reserve() => room,
+                trailers = poll_fn(|context| self.poll_overdue(context)) => {
+                    let _client_left = client.send(Ok(Frame::trailers(trailers))).await;
+                    return;
+                }
+            };
+            let Ok(room) = room else { return };
+            let next = tokio::select! {
+                next = self.frame() => next,
+                () = client.closed() => return,
+            };
+            let Some(frame) = next else { return };
+            let is_data = frame.as_ref().is_ok_and(Frame::is_data);
+            room.send(frame);
+            // Anything else is the status. The deadline must not add a second one while this one waits for the client.
+            if !is_data {
+                return;
+            }
+        }
+    }
+
+    /// Turns a frame of the service into the one that the client gets.
+    fn pass(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
+        // After the deadline or a drain, only the rest of a message.
+        let frame = frame.map_data(|data| self.timer.pass(data, &mut self.inner));
+        // The limits on messages and trailers.
+        let frame = refuse_oversized(frame, self.header_limit);
+        // The time that the client has to read it.
+        self.accounting.hand_over(frame)
     }
 
     /// Ends the response, and with it the call. Returns its trailers.
@@ -181,17 +202,19 @@ impl AnswerBody {
     }
 }
 
-/// In a stream that has begun, a message over the size limit shows in the trailers.
+/// Replaces trailers that report a message over the size limit, or that exceed the client's `header_limit` themselves.
 fn refuse_oversized(frame: Frame<Bytes>, header_limit: u32) -> Frame<Bytes> {
     let Some(trailers) = frame.trailers_ref() else { return frame };
-    match oversized(trailers)
-        .or_else(|| head::check(&[], trailers, header_limit as usize).err().map(too_large))
-    {
-        Some(fault) => Frame::trailers(fault.to_trailers()),
-        None => frame,
+    if let Some(fault) = oversized(trailers) {
+        return Frame::trailers(fault.to_trailers());
     }
+    if let Err(excess) = head::check(&[], trailers, header_limit as usize) {
+        return Frame::trailers(too_large(excess).to_trailers());
+    }
+    frame
 }
 
+/// The fault for headers or trailers that the client would not accept.
 fn too_large(excess: TooLarge) -> Fault {
     Fault::new(Reason::HeadersTooLarge, format!("the response was dropped: the client {excess}"))
 }
@@ -201,16 +224,18 @@ pub(in crate::server) fn limit_headers(
     mut response: Response<AnswerBody>,
     limit: usize,
 ) -> Response<AnswerBody> {
+    // The body checks the trailers when they come.
     response.body_mut().header_limit = u32::try_from(limit).unwrap_or(u32::MAX);
-    let Err(excess) = head::check(&[(":status", response.status().as_str())], response.headers(), limit)
-    else {
-        return response;
-    };
+    let checked = head::check(&[(":status", response.status().as_str())], response.headers(), limit);
+    let Err(excess) = checked else { return response };
+
     let fault = too_large(excess);
     response.body_mut().end(&fault);
     let is_grpc = grpc_media_type(response.headers()).is_some();
     let mut refusal = if is_grpc { fault.into_grpc() } else { fault.into_http() };
-    refusal.headers_mut().extend(response.headers_mut().remove(CALL_ID).map(|id| (CALL_ID, id)));
+    if let Some(call_id) = response.headers_mut().remove(CALL_ID) {
+        refusal.headers_mut().append(CALL_ID, call_id);
+    }
     refusal.map(AnswerBody::new)
 }
 
@@ -285,9 +310,10 @@ mod tests {
             let blocked =
                 tokio::time::timeout(GRACE / 2, poll_fn(|context| answer.poll_overdue(context))).await;
             assert!(blocked.is_err(), "cut after {before} bytes");
-            let trailers = match window_opens {
-                true => answer.frame().await.unwrap().unwrap().into_trailers().unwrap(),
-                false => poll_fn(|context| answer.poll_overdue(context)).await,
+            let trailers = if window_opens {
+                answer.frame().await.unwrap().unwrap().into_trailers().unwrap()
+            } else {
+                poll_fn(|context| answer.poll_overdue(context)).await
             };
             assert_eq!(trailers[Status::GRPC_STATUS], "4");
             assert_eq!(deadline.elapsed() < GRACE, window_opens);

@@ -17,6 +17,9 @@ use tonic::{Status, body::Body};
 /// How long a stream may take beyond its deadline to complete a message. Clients report a partial one in place of the status.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
+/// The `grpc-status` of a call that has succeeded.
+pub(in crate::server) const GRPC_OK: &str = "0";
+
 /// When a call ends early, and with which fault.
 #[derive(Default)]
 pub(in crate::server) struct Cutoff {
@@ -24,7 +27,7 @@ pub(in crate::server) struct Cutoff {
     pub(in crate::server) source: DeadlineSource,
     /// Ends the call at once.
     pub(in crate::server) withdrawn: Option<Withdrawn>,
-    /// Ends it like a deadline, with time for the rest of a message.
+    /// Ends the call like a deadline, with time for the rest of a message.
     pub(in crate::server) drain: Option<Withdrawn>,
 }
 
@@ -35,24 +38,37 @@ impl Cutoff {
     }
 }
 
+/// Polls `signal`, and returns its fault if it has resolved. The signal is then removed, so it fires only once.
 fn fired(signal: &mut Option<Withdrawn>, context: &mut Context<'_>) -> Option<Fault> {
     let Poll::Ready(fault) = signal.as_mut()?.poll_unpin(context) else { return None };
     *signal = None;
     Some(fault)
 }
 
-/// Enforces a [`Cutoff`] on a response, between two messages if it is a stream.
+/// Whether flow control lets the response's data leave.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Window {
+    Open,
+    /// The last data waits for the client to read.
+    Exhausted,
+}
+
+/// Enforces a [`Cutoff`] on a response.
+///
+/// A withdrawal ends the response at once. So does the deadline, unless a stream is within a message: then a grace period
+/// begins, and the stream ends with that message or with the period. A drain acts as a deadline that passes right now.
 #[derive(Default)]
 pub(super) struct CutoffTimer {
     pub(super) cutoff: Cutoff,
-    /// Set for streams, until their last data.
+    /// The position within the current message. Set for streams, until their last data.
     pub(super) boundary: Option<Boundary>,
+    /// Wakes the task at the deadline. Set once the response has had to wait.
     timer: Option<Pin<Box<Sleep>>>,
     /// Whether a frame was checked.
     has_begun: bool,
     /// Whether the deadline has passed, and was moved by [`GRACE`].
     in_grace: bool,
-    /// Set if the deadline is that of a drain.
+    /// The fault of a drain, if that has set the deadline.
     drained: Option<Box<Fault>>,
 }
 
@@ -61,77 +77,129 @@ impl CutoffTimer {
         Self { cutoff, ..Self::default() }
     }
 
-    /// The fault that takes the place of `frame`. A response that never pauses is never pending, so it is checked here, too. And
+    /// The fault that takes the place of `frame`. A response that never pauses is never pending, so each frame is checked. And
     /// one that fails because its request was cut off ends with the reason for that.
     pub(super) fn check(
         &mut self,
         context: &mut Context<'_>,
         frame: &Result<Frame<Bytes>, Status>,
     ) -> Option<Fault> {
-        if !frame.as_ref().is_ok_and(Frame::is_data) {
+        let is_first = !self.has_begun;
+        self.has_begun = true;
+        let is_data = frame.as_ref().is_ok_and(Frame::is_data);
+        if !is_data {
+            // No more data follows, so there is no message to complete.
             self.boundary = None;
-        }
-        let trailers = frame.as_ref().ok().and_then(Frame::trailers_ref);
-        let is_success = trailers.and_then(p2p_transport::status::code).is_some_and(|code| code == "0");
-        // The deadline was checked for the headers, and a first message that comes with them is as timely.
-        let follows_headers = !std::mem::replace(&mut self.has_begun, true) && self.timer.is_none();
-        if follows_headers
-            && frame.as_ref().is_ok_and(Frame::is_data)
-            && self.boundary.is_none()
-            && self.cutoff.drain.is_none()
-        {
+            if is_success(frame) {
+                return None;
+            }
+        } else if is_first && self.is_prompt_unary() {
+            // The deadline was checked for the headers, and a message that comes with them is as timely.
             return fired(&mut self.cutoff.withdrawn, context);
         }
-        if is_success { None } else { self.overdue(context, false) }
+        self.enforce(context, Window::Open)
     }
 
-    /// Waits for the fault with which the response must end. It is `blocked` while its last data waits for window.
-    pub(super) fn poll(&mut self, context: &mut Context<'_>, blocked: bool) -> Poll<Fault> {
+    /// Whether the response is no stream, has never had to wait, and cannot be drained.
+    fn is_prompt_unary(&self) -> bool {
+        self.boundary.is_none() && self.timer.is_none() && self.cutoff.drain.is_none()
+    }
+
+    /// Waits for the fault with which the response must end.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>, window: Window) -> Poll<Fault> {
         self.wake_at_deadline(context);
-        self.overdue(context, blocked).map_or(Poll::Pending, Poll::Ready)
+        match self.enforce(context, window) {
+            Some(fault) => Poll::Ready(fault),
+            None => Poll::Pending,
+        }
     }
 
-    fn overdue(&mut self, context: &mut Context<'_>, blocked: bool) -> Option<Fault> {
-        let Cutoff { deadline, source, withdrawn, drain } = &mut self.cutoff;
-        if let Some(fault) = fired(withdrawn, context) {
+    /// Returns the fault if the response must end now. Begins the grace period if it must end after its current message.
+    fn enforce(&mut self, context: &mut Context<'_>, window: Window) -> Option<Fault> {
+        if let Some(fault) = fired(&mut self.cutoff.withdrawn, context) {
             return Some(fault);
         }
-        if let Some(fault) = fired(drain, context).filter(|_| !self.in_grace) {
-            *deadline = Some(Instant::now());
+        // A drain does not shorten a grace period that has begun.
+        if let Some(fault) = fired(&mut self.cutoff.drain, context)
+            && !self.in_grace
+        {
+            self.cutoff.deadline = Some(Instant::now());
             self.drained = Some(Box::new(fault));
         }
-        // Data that waits has passed the boundary, but the client may have only a part of it.
-        let is_within = self.boundary.as_ref().is_some_and(|it| blocked || it.is_within_message());
-        let passed = (*deadline)? <= Instant::now() || (self.in_grace && !is_within);
-        if passed && !self.in_grace && is_within {
-            *deadline = Some(Instant::now() + GRACE);
-            self.in_grace = true;
-            self.timer = None;
-            self.wake_at_deadline(context);
+
+        let deadline = self.cutoff.deadline?;
+        let is_time_left = Instant::now() < deadline;
+        let is_within_message = self.is_within_message(window);
+        if self.in_grace {
+            if is_time_left && is_within_message {
+                return None;
+            }
+            return Some(self.take_fault());
+        }
+        if is_time_left {
             return None;
         }
-        passed.then(|| self.drained.take().map_or_else(|| source.exceeded(), |fault| *fault))
+        if is_within_message {
+            self.begin_grace(context);
+            return None;
+        }
+        Some(self.take_fault())
+    }
+
+    /// Whether the client of a stream may have received only a part of a message.
+    fn is_within_message(&self, window: Window) -> bool {
+        let Some(boundary) = &self.boundary else { return false };
+        // Data that waits for window has passed the boundary, but has not reached the client in whole.
+        window == Window::Exhausted || boundary.is_within_message()
+    }
+
+    /// Moves the deadline to the end of the grace period.
+    fn begin_grace(&mut self, context: &mut Context<'_>) {
+        self.cutoff.deadline = Some(Instant::now() + GRACE);
+        self.in_grace = true;
+        self.timer = None;
+        self.wake_at_deadline(context);
+    }
+
+    /// The fault for a deadline that has passed: that of the drain that has set it, or else a timeout.
+    fn take_fault(&mut self) -> Fault {
+        match self.drained.take() {
+            Some(fault) => *fault,
+            None => self.cutoff.source.exceeded(),
+        }
     }
 
     fn wake_at_deadline(&mut self, context: &mut Context<'_>) {
-        if let Some(deadline) = self.cutoff.deadline {
-            let _due = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline))).poll_unpin(context);
-        }
+        let Some(deadline) = self.cutoff.deadline else { return };
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        // Polled only to register the waker: `enforce` reads the clock itself.
+        let _due = timer.poll_unpin(context);
     }
 
-    /// Follows the messages in `data`. After the deadline, only the rest of the current one passes, and nothing of the
-    /// `rest` of the body.
+    /// Follows the messages in `data`, and returns what the client gets of it. In the grace period, that is only the remainder
+    /// of the current message, and nothing of the `rest` of the body.
     pub(super) fn pass(&mut self, mut data: Bytes, rest: &mut Body) -> Bytes {
         let Some(boundary) = &mut self.boundary else { return data };
+        // Each advance stops at the end of a message.
         let mut passed = boundary.advance(&data);
-        while !self.in_grace && passed < data.len() {
-            passed += boundary.advance(&data[passed..]);
+        if !self.in_grace {
+            while passed < data.len() {
+                passed += boundary.advance(&data[passed..]);
+            }
+            return data;
         }
-        if self.in_grace && !boundary.is_within_message() {
+        if !boundary.is_within_message() {
             data.truncate(passed);
-            // Messages may have been dropped, so the provider's status no longer counts.
+            // Messages may have been dropped, so the provider's status no longer counts. The next poll ends the response.
             *rest = Body::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
         }
         data
     }
+}
+
+/// Whether `frame` is the trailers of a call that has succeeded, which no cutoff turns into a failure.
+fn is_success(frame: &Result<Frame<Bytes>, Status>) -> bool {
+    let Ok(frame) = frame else { return false };
+    let Some(trailers) = frame.trailers_ref() else { return false };
+    p2p_transport::status::code(trailers).is_some_and(|code| code == GRPC_OK)
 }
