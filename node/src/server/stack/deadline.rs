@@ -2,6 +2,7 @@
 
 use super::{
     Stack,
+    exchange::Exchange,
     kind::{asks_on, is_stream},
     steps::{Authorized, Route},
 };
@@ -10,15 +11,14 @@ use crate::{
     error::Fault,
     limit::Client,
     registry::Method,
-    router::{DeadlineSource, RouteSettings},
+    router::DeadlineSource,
     server::{
         body::{
-            answer::{AnswerBody, Cutoff},
+            answer::{AnswerBody, Cutoff, GRPC_OK},
             ask::AskBody,
             idle::{Activity, first},
         },
         http_service::after_sending,
-        resume::Resumable,
         stop::{
             drain,
             in_flight::{Entry, Registration},
@@ -36,14 +36,14 @@ use p2p_transport::http_call;
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 use tower::Service;
 
-/// Enforces the limits until the headers of the response; its body enforces them from there.
+/// Chooses the [`Ends`] of a request, and enforces them until the headers of the response; its body does so from there.
 pub(super) struct Deadline<S>(pub(super) S);
 
 impl<'a, 's, S> Service<Authorized<'a, 's>> for Deadline<S>
@@ -60,48 +60,43 @@ where
 
     fn call(&mut self, mut authorized: Authorized<'a, 's>) -> Self::Future {
         let Authorized { exchange, caller, route, deadline } = &mut authorized;
-        let (stack, request) = (exchange.stack, &mut exchange.request);
+        let stack = exchange.stack;
         let mut ends = Ends::default();
         match route {
             Route::Method(method) => {
-                let source;
-                (*deadline, source) =
-                    deadline_of(stack, method, &exchange.route, caller, request.headers(), exchange.now);
-                let is_long_poll = exchange.route.is_long_poll;
-                if let Some(call) = &mut exchange.call {
-                    call.set_deadline(*deadline);
-                    if is_long_poll {
-                        call.note_stream();
-                    }
-                }
-                // A tunnel has a signal of its own.
-                let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
-                ends = Ends::of_call(
-                    stack,
-                    (method, is_long_poll),
-                    caller,
-                    *deadline,
-                    shutdown,
-                    exchange.resumable.as_ref(),
-                );
-                ends.cutoff.source = source;
-                ends.tracked =
-                    exchange.tracked.as_ref().filter(|_| method.protocol().rules().carries_http).cloned();
-                ends.registration = register(stack, method, &exchange.route, caller, ends.activity.as_ref());
-                if asks_on(method.info.streaming) && !request.body().is_end_stream() {
-                    ends.cover(request.body_mut());
+                ends = MethodCall { exchange, method, caller }.ends();
+                *deadline = ends.cutoff.deadline;
+                note_in_metrics(exchange, *deadline);
+                if asks_on(method.info.streaming) && !exchange.request.body().is_end_stream() {
+                    ends.cover_request(exchange.request.body_mut());
                 }
             }
-            Route::Gateway(endpoint) if !endpoint.keeps_time() => {
-                (*deadline, ends.cutoff.source) = (default_deadline(stack), DeadlineSource::Node)
+            // `/rpc` gives each of its calls a deadline of its own. A stopping node waits for them.
+            Route::Gateway(endpoint) if endpoint.keeps_time() => {
+                ends.registration = Some(stack.in_flight.register(unary_call(caller)));
             }
-            Route::Gateway(_) => ends.registration = Some(stack.in_flight.register(unary_call(caller))),
+            // The deadline is not part of the cutoff, so it does not end a body that streams events.
+            Route::Gateway(_) => {
+                *deadline = default_deadline(stack);
+                ends.cutoff.source = DeadlineSource::Node;
+            }
             Route::Options => {}
         }
-        ResponseFuture { timer: deadline.map(sleep_until), ends, inner: self.0.call(authorized) }
+        let timer = deadline.map(sleep_until);
+        ResponseFuture { timer, ends, inner: self.0.call(authorized) }
     }
 }
 
+/// Tells the metrics of a call its deadline, and that a long poll counts as a stream.
+fn note_in_metrics(exchange: &mut Exchange<'_>, deadline: Option<Instant>) {
+    let Some(call) = &mut exchange.call else { return };
+    call.set_deadline(deadline);
+    if exchange.route.is_long_poll {
+        call.note_stream();
+    }
+}
+
+/// A plain unary call of `caller`, as a stopping node sees it.
 fn unary_call(caller: &Caller) -> Entry {
     Entry {
         arrived: caller.arrived,
@@ -113,136 +108,255 @@ fn unary_call(caller: &Caller) -> Entry {
     }
 }
 
-/// Lets a stopping node wait for a call, unless it is a stream or the nodes' own business.
-fn register(
-    stack: &Stack,
-    method: &Method,
-    route: &RouteSettings,
-    caller: &Caller,
-    activity: Option<&Activity>,
-) -> Option<Registration> {
-    let is_of_peer = caller.forwarded_by.is_some();
-    let is_built_in = method.info.path.is_reserved();
-    if (method.is_described() && is_stream(method.info.streaming)) || method.access == Access::Node {
-        return None;
-    }
-    let direction = match method.is_here() && !is_built_in {
-        true if is_of_peer => Direction::Inbound,
-        true => Direction::Local,
-        false => Direction::Outbound,
-    };
-    let is_http = method.protocol().rules().carries_http;
-    // A PUT may be a long upload.
-    let is_repeatable =
-        if is_http { method.info.idempotency == Idempotency::NoSideEffects } else { method.is_repeatable() };
-    Some(stack.in_flight.register(Entry {
-        direction,
-        // A route cannot make a call repeatable here, because its client does not know the route.
-        is_repeatable: is_repeatable && !route.forbids_repetition(),
-        activity: activity.cloned(),
-        may_be_unary: !method.is_described() && !is_http,
-        ..unary_call(caller)
-    }))
-}
-
+/// The deadline by the node's default timeout.
 fn default_deadline(stack: &Stack) -> Option<Instant> {
     Instant::now().checked_add(stack.router.own_timeout())
 }
 
-/// For unauthenticated callers of the node's own unary methods, which respond at once, it is at most the default timeout:
-/// otherwise they could decide how long the node waits for the rest of the request.
-fn deadline_of(
-    stack: &Stack,
-    method: &Method,
-    route: &RouteSettings,
-    caller: &Caller,
-    headers: &HeaderMap,
-    now: Instant,
-) -> (Option<Instant>, DeadlineSource) {
-    let (own, source) = stack.router.deadline_as(method.info.streaming, method, route, headers, now);
-    let brief = method.info.path.is_reserved() && !is_stream(method.info.streaming);
-    if brief && Client::of(caller).is_stranger() {
-        (own.into_iter().chain(default_deadline(stack)).min(), source)
-    } else {
-        (own, source)
+/// An authorized call of a method, with the rules that choose its [`Ends`].
+struct MethodCall<'a, 's> {
+    exchange: &'a Exchange<'s>,
+    method: &'a Method,
+    caller: &'a Arc<Caller>,
+}
+
+impl MethodCall<'_, '_> {
+    /// Every call ends at its deadline and with its token, and a watch when the node drains.
+    fn ends(&self) -> Ends {
+        let (deadline, source) = self.deadline();
+        let mut withdrawn = self.token_end(deadline);
+        let mut idle = None;
+        let mut drain = None;
+        // A lasting call also ends with a new policy, when it is idle, and when the node drains.
+        let activity = self.activity_if_lasting();
+        if let Some(activity) = &activity {
+            withdrawn = first(withdrawn, Some(self.policy_end()));
+            idle = self.idle_end(activity);
+            drain = Some(self.drain_end(activity.clone()));
+        }
+        let withdrawn = first(withdrawn, idle.or(self.watch_end()));
+        Ends {
+            cutoff: Cutoff { deadline, source, withdrawn, drain },
+            registration: self.register(activity.as_ref()),
+            activity,
+            tracked: if self.is_http() { self.exchange.tracked.clone() } else { None },
+        }
+    }
+
+    fn is_stream(&self) -> bool {
+        is_stream(self.method.info.streaming)
+    }
+
+    /// Whether the method is one of the node's own.
+    fn is_built_in(&self) -> bool {
+        self.method.info.path.is_reserved()
+    }
+
+    /// Whether the call carries a request for an HTTP service.
+    fn is_http(&self) -> bool {
+        self.method.protocol().rules().carries_http
+    }
+
+    /// Counts the messages of a lasting call: a long poll, or a stream of a user service. `None` for the node's own streams,
+    /// which may be quiet for long until something changes.
+    fn activity_if_lasting(&self) -> Option<Activity> {
+        let is_long_poll = self.exchange.route.is_long_poll;
+        let is_user_stream = self.is_stream() && !self.is_built_in();
+        if !is_long_poll && !is_user_stream {
+            return None;
+        }
+        let activity = Activity::new(is_long_poll);
+        // An HTTP request ends by itself, unless its response turns out to be endless.
+        activity.set_finite(self.is_http());
+        Some(activity)
+    }
+
+    /// A gRPC call without a schema counts as a stream, but may turn out to be unary.
+    fn may_be_unary(&self) -> bool {
+        !self.method.is_described() && !self.is_http()
+    }
+
+    /// The signal that drains this call: that of its tunnel, or else the node's.
+    fn shutdown(&self) -> ShutdownWatch {
+        let of_tunnel = self.exchange.request.extensions().get::<ShutdownWatch>();
+        of_tunnel.unwrap_or(&self.exchange.stack.shutdown).clone()
+    }
+
+    /// The call's deadline, and the setting that it comes from.
+    ///
+    /// Unauthenticated callers of the node's own unary methods, which respond at once, get at most the default timeout:
+    /// otherwise they could decide how long the node waits for the rest of the request.
+    fn deadline(&self) -> (Option<Instant>, DeadlineSource) {
+        let Exchange { stack, request, route, now, .. } = self.exchange;
+        let streaming = self.method.info.streaming;
+        let (asked, source) =
+            stack.router.deadline_as(streaming, self.method, route, request.headers(), *now);
+        let responds_at_once = self.is_built_in() && !self.is_stream();
+        if responds_at_once && Client::of(self.caller).is_stranger() {
+            let earliest = [asked, default_deadline(stack)].into_iter().flatten().min();
+            return (earliest, source);
+        }
+        (asked, source)
+    }
+
+    /// Ends the call when its token is revoked or expires. `None` for a call without a token.
+    fn token_end(&self, deadline: Option<Instant>) -> Option<Cancellation> {
+        // A call that is sure to end before its token does needs no timer for that.
+        let lasts_at_most = match deadline {
+            Some(deadline) if !self.is_stream() => deadline.into_std() - self.caller.arrived,
+            Some(_) | None => Duration::MAX,
+        };
+        self.exchange.stack.auth().withdrawn_within(self.caller, lasts_at_most)
+    }
+
+    /// Ends the call when a new policy denies it.
+    fn policy_end(&self) -> Cancellation {
+        let needs_rule = self.method.protocol().needs_rule();
+        self.exchange.stack.router.auth().denied_later(self.caller, &self.method.info.path, needs_rule)
+    }
+
+    /// Ends the call when no message has passed for its idle timeout, if it has one.
+    fn idle_end(&self, activity: &Activity) -> Option<Cancellation> {
+        let (timeout, setting) = self.method.idle_timeout(self.exchange.stack.stream_idle_timeout())?;
+        Some(activity.ceases(timeout, setting))
+    }
+
+    /// Ends one of the node's own watches as soon as the node drains: it has no work to finish, and would use up the grace
+    /// period. `None` for any other call.
+    fn watch_end(&self) -> Option<Cancellation> {
+        if !self.is_stream() || !self.is_built_in() {
+            return None;
+        }
+        let name = self.method.info.path.method();
+        if !matches!(name, "Watch" | "Events" | "Tap" | "TapNode" | "ServerReflectionInfo") {
+            return None;
+        }
+        let at_listener = self.caller.connection.listener().is_some();
+        Some(Box::pin(drain::watch(self.shutdown(), at_listener)))
+    }
+
+    /// Ends a lasting call at a quiet moment when the node drains. A resumable TCP connection has rules of its own.
+    fn drain_end(&self, activity: Activity) -> Cancellation {
+        let Exchange { stack, resumable, .. } = self.exchange;
+        match resumable {
+            Some(call) => Box::pin(stack.parking.clone().drain(call.clone(), self.shutdown(), activity)),
+            None => Box::pin(drain::stream(self.shutdown(), activity, self.may_be_unary())),
+        }
+    }
+
+    /// Lets a stopping node wait for the call, unless it is known to be a stream or is the nodes' own business.
+    fn register(&self, activity: Option<&Activity>) -> Option<Registration> {
+        let is_known_stream = self.method.is_described() && self.is_stream();
+        if is_known_stream || self.method.access == Access::Node {
+            return None;
+        }
+        let entry = Entry {
+            direction: self.direction(),
+            is_repeatable: self.is_repeatable(),
+            activity: activity.cloned(),
+            may_be_unary: self.may_be_unary(),
+            ..unary_call(self.caller)
+        };
+        Some(self.exchange.stack.in_flight.register(entry))
+    }
+
+    /// Whether the call is for a user service of this host, and if so, whether it has come from another node.
+    fn direction(&self) -> Direction {
+        if !self.method.is_here() || self.is_built_in() {
+            Direction::Outbound
+        } else if self.caller.forwarded_by.is_some() {
+            Direction::Inbound
+        } else {
+            Direction::Local
+        }
+    }
+
+    /// Whether the client may repeat the call if a stop cuts it off.
+    fn is_repeatable(&self) -> bool {
+        // A route can forbid that, but not allow it, because the client does not know the route.
+        if self.exchange.route.forbids_repetition() {
+            return false;
+        }
+        if self.is_http() {
+            // A PUT is idempotent, but may be a long upload.
+            return self.method.info.idempotency == Idempotency::NoSideEffects;
+        }
+        self.method.is_repeatable()
     }
 }
 
-/// What ends a gRPC call before its service does.
+/// What ends a call before its service does.
 #[derive(Default)]
 struct Ends {
     cutoff: Cutoff,
     /// Set for streams and long polls of user services.
     activity: Option<Activity>,
+    /// Set while a stopping node would wait for the call.
     registration: Option<Registration>,
     /// Set for an HTTP request at its entry node.
     tracked: Option<Arc<Tracked>>,
 }
 
 impl Ends {
-    fn of_call(
-        stack: &Stack,
-        (method, is_long_poll): (&Method, bool),
-        caller: &Arc<Caller>,
-        deadline: Option<Instant>,
-        shutdown: &ShutdownWatch,
-        resumable: Option<&Arc<Resumable>>,
-    ) -> Self {
-        let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
-        // The node's own streams may be quiet for long until something changes.
-        let is_lasting = is_long_poll || (stream && !path.is_reserved());
-        let limit = is_lasting.then(|| method.idle_timeout(stack.stream_idle_timeout())).flatten();
-        let activity = is_lasting.then(|| Activity::new(is_long_poll));
-        let is_http = method.protocol().rules().carries_http;
-        if let Some(activity) = &activity {
-            activity.set_finite(is_http);
-        }
-        let idle = activity
-            .as_ref()
-            .zip(limit)
-            .map(|(activity, (timeout, setting))| activity.ceases(timeout, setting));
-        // Watches have no work to finish, and would use up the grace period.
-        let watch = stream
-            && path.is_reserved()
-            && matches!(path.method(), "Watch" | "Events" | "Tap" | "TapNode" | "ServerReflectionInfo");
-        let watch_end = watch.then(|| -> Cancellation {
-            Box::pin(drain::watch(shutdown.clone(), caller.connection.listener().is_some()))
-        });
-        let drain = activity.clone().map(|activity| -> Cancellation {
-            match resumable {
-                Some(call) => Box::pin(stack.parking.clone().drain(call.clone(), shutdown.clone(), activity)),
-                None => {
-                    Box::pin(drain::stream(shutdown.clone(), activity, !method.is_described() && !is_http))
-                }
-            }
-        });
-        let denied = is_lasting
-            .then(|| stack.router.auth().denied_later(caller, path, method.protocol().needs_rule()));
-        let timeout = deadline.filter(|_| !stream).map_or(Duration::MAX, |at| at.into_std() - caller.arrived);
-        let withdrawn =
-            first(first(stack.auth().withdrawn_within(caller, timeout), denied), idle.or(watch_end));
-        Self {
-            cutoff: Cutoff { deadline, withdrawn, drain, ..Cutoff::default() },
-            activity,
-            ..Self::default()
-        }
+    /// Lets a withdrawal or a drain end the body of a streaming request, too.
+    fn cover_request(&mut self, body: &mut Body) {
+        let withdrawn = share(&mut self.cutoff.withdrawn);
+        let drain = share(&mut self.cutoff.drain);
+        let Some(either) = first(withdrawn, drain) else { return };
+        let activity = self.activity.clone().unwrap_or_default();
+        *body = Body::new(AskBody::new(std::mem::take(body), either, activity));
     }
 
-    /// Lets a withdrawal or a drain end the body of a streaming request, too.
-    fn cover(&mut self, body: &mut Body) {
-        let share = |signal: &mut Option<Cancellation>| -> Option<Cancellation> {
-            let shared = signal.take()?.shared();
-            *signal = Some(Box::pin(shared.clone()));
-            Some(Box::pin(shared))
-        };
-        if let Some(either) = first(share(&mut self.cutoff.withdrawn), share(&mut self.cutoff.drain)) {
-            let activity = self.activity.clone().unwrap_or_default();
-            *body = Body::new(AskBody::new(std::mem::take(body), either, activity));
+    /// The fault of a call that was cancelled before its response. For an HTTP request, the fault says whether the server may
+    /// have received it.
+    fn cancelled(&mut self, context: &mut Context<'_>) -> Option<Fault> {
+        let fault = self.cutoff.cancelled(context)?;
+        // Until the response, exactly the HTTP requests are finite.
+        let is_http = self.activity.as_ref().is_some_and(Activity::is_finite);
+        let may_be_sent = self.tracked.as_deref().is_none_or(Tracked::is_sent);
+        Some(if is_http && may_be_sent { after_sending(fault) } else { fault })
+    }
+
+    /// Hands the ends over to the body of `response`, which enforces them from here.
+    fn hand_over(self, mut response: Response<Body>) -> Response<AnswerBody> {
+        let Self { mut cutoff, activity, registration, .. } = self;
+        // Only the response tells whether an HTTP request has become a stream.
+        if let Some(activity) = &activity
+            && activity.is_finite()
+        {
+            activity.set_finite(!http_call::is_endless(response.headers()));
+            // A timeout covers the handshake, but not the upgraded connection.
+            if cutoff.deadline.is_some() && is_upgrade(response.headers()) {
+                cutoff.deadline = None;
+            }
         }
+        // The stream also ends when the instance that serves it is drained.
+        if let Some(StreamEnd(instance_drained)) = response.extensions_mut().remove() {
+            cutoff.drain = first(cutoff.drain, Some(Box::pin(instance_drained)));
+        }
+        response.map(|body| AnswerBody::of_call(body, cutoff, activity, registration))
     }
 }
 
+/// Returns a second future that resolves together with `signal`, if there is one.
+fn share(signal: &mut Option<Cancellation>) -> Option<Cancellation> {
+    let shared = signal.take()?.shared();
+    *signal = Some(Box::pin(shared.clone()));
+    Some(Box::pin(shared))
+}
+
+/// Whether an HTTP service has switched to another protocol, such as WebSocket.
+fn is_upgrade(headers: &HeaderMap) -> bool {
+    http_call::status(headers) == Some(StatusCode::SWITCHING_PROTOCOLS)
+}
+
+/// Whether the headers of a response already carry the status of a failed call.
+fn has_failed(response: &Response<Body>) -> bool {
+    p2p_transport::status::code(response.headers()).is_some_and(|code| code != GRPC_OK)
+}
+
 pin_project_lite::pin_project! {
+    /// Waits for the headers of the response, unless the call is cancelled or its deadline passes first.
     pub(super) struct ResponseFuture<F> {
         #[pin]
         inner: F,
@@ -258,36 +372,24 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         let polled = this.inner.poll(context);
-        let is_ok = |response: &Response<Body>| {
-            p2p_transport::status::code(response.headers()).is_none_or(|code| code == "0")
-        };
-        // A call that fails after it was cancelled fails because of that.
-        if !matches!(&polled, Poll::Ready(Ok(response)) if is_ok(response))
-            && let Some(fault) = this.ends.cutoff.cancelled(context)
-        {
-            let is_http = this.ends.activity.as_ref().is_some_and(Activity::is_finite);
-            let may_be_sent = this.ends.tracked.as_deref().is_none_or(Tracked::is_sent);
-            return Poll::Ready(Err(if is_http && may_be_sent { after_sending(fault) } else { fault }));
-        }
-        if polled.is_pending() && this.timer.as_pin_mut().is_some_and(|timer| timer.poll(context).is_ready())
-        {
-            return Poll::Ready(Err(this.ends.cutoff.source.exceeded()));
+        let has_succeeded = matches!(&polled, Poll::Ready(Ok(response)) if !has_failed(response));
+        // A cancellation ends a call that still waits. It also explains a failure, which it has probably caused.
+        if !has_succeeded && let Some(fault) = this.ends.cancelled(context) {
+            return Poll::Ready(Err(fault));
         }
         let source = this.ends.cutoff.source;
-        polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
-            let Ends { mut cutoff, activity, registration, .. } = std::mem::take(this.ends);
-            if let Some(activity) = activity.as_ref().filter(|activity| activity.is_finite()) {
-                activity.set_finite(!http_call::is_endless(response.headers()));
-                // A timeout covers the handshake, but not the upgraded connection.
-                cutoff.deadline.take_if(|_| {
-                    http_call::status(response.headers()) == Some(StatusCode::SWITCHING_PROTOCOLS)
-                });
+        match polled {
+            Poll::Ready(Ok(response)) => {
+                let ends = std::mem::take(this.ends);
+                Poll::Ready(Ok(ends.hand_over(response)))
             }
-            let drained =
-                response.extensions_mut().remove().map(|StreamEnd(end)| -> Cancellation { Box::pin(end) });
-            cutoff.drain = first(cutoff.drain, drained);
-            response.map(|body| AnswerBody::of_call(body, cutoff, activity, registration))
-        })
+            Poll::Ready(Err(fault)) => Poll::Ready(Err(source.explain(fault))),
+            Poll::Pending => {
+                let Some(timer) = this.timer.as_pin_mut() else { return Poll::Pending };
+                ready!(timer.poll(context));
+                Poll::Ready(Err(source.exceeded()))
+            }
+        }
     }
 }
 
