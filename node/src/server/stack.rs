@@ -98,16 +98,22 @@ fn run_inner_layers(
         .call(request)
 }
 
+/// Whether another node has forwarded a call of a user service.
 fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
     let method = exchange.stack.registry().find(exchange.request.uri().path());
-    exchange.connection.peer().is_some() && Target::Grpc(method).user_method().is_some()
+    let is_from_node = exchange.connection.peer().is_some();
+    is_from_node && Target::Grpc(method).user_method().is_some()
 }
 
-fn needs_user_name(Exchange { stack, request, .. }: &Exchange<'_>, uid: u32) -> bool {
+/// Whether the name of the caller's Unix user is not known yet, although the policy or the list of scrapers needs it.
+fn lacks_user_name(exchange: &Exchange<'_>) -> bool {
+    let Exchange { stack, connection, request, .. } = exchange;
+    let Some(uid) = connection.unnamed_user() else { return false };
     stack.auth().cluster_policy().needs_name_of(uid)
         || stack.gateway.scrapers.need_name_of(uid, request.uri().path())
 }
 
+/// The innermost step: hands a call to the router, and a request for one of the node's HTTP endpoints to the gateway.
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let Authorized { exchange, caller, mut route, deadline } = request;
     let stack = exchange.stack;
@@ -133,7 +139,7 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     }
     let request = exchange.request.take();
     let routed = stack.router.dispatch(method, &exchange.route, &caller, deadline, request)?;
-    let response = routed.await?.0;
+    let (response, _) = routed.await?;
     call::admit_response(exchange, method, &caller, response)
 }
 
@@ -158,7 +164,7 @@ pub struct Stack {
     pub(super) origins: Origins,
     pub(crate) in_flight: InFlight,
     pub(super) parking: Arc<Parking>,
-    /// Until it is set, clients wait, and so do the calls that other nodes forward.
+    /// Set once the node is ready. Until then clients wait, and so do the calls that other nodes forward.
     pub(super) ready: SetOnce<()>,
 }
 
@@ -235,20 +241,23 @@ impl Stack {
 
     /// Handles a request, which arrived on a connection or over a peer stream.
     ///
-    /// It is boxed here and in all steps, and functions that only choose the next step are not async: each async function would
-    /// hold the request twice, and what a call needs should fit into the processor's cache together with many others.
+    /// The request is boxed here and in all steps, and functions that only choose the next step are not async: each async
+    /// function would hold the request twice, and what a call needs should fit into the processor's cache together with many
+    /// others.
     pub fn answer(
         &self,
         connection: Arc<Connection>,
         request: Box<Request<Body>>,
     ) -> impl Future<Output = Response<AnswerBody>> {
-        match self.is_of_web(&connection, &request) {
-            false => Either::Left(self.answer_native(connection, request)),
-            true => Either::Right(self.answer_web(connection, request).boxed()),
+        if self.is_of_web(&connection, &request) {
+            // gRPC-Web and Connect are translated to gRPC and back.
+            Either::Right(self.answer_web(connection, request).boxed())
+        } else {
+            Either::Left(self.answer_native(connection, request))
         }
     }
 
-    /// Handles a request that needs no translation.
+    /// Handles a request that needs no translation, within a span if it is traced.
     pub(super) fn answer_native(
         &self,
         connection: Arc<Connection>,
@@ -260,7 +269,7 @@ impl Stack {
         }
     }
 
-    /// Handles a request, traced or not.
+    /// Runs a request, traced or not, through the layers, and turns their result into a response.
     pub(super) fn answer_any(
         &self,
         connection: Arc<Connection>,
@@ -268,19 +277,20 @@ impl Stack {
     ) -> impl Future<Output = Response<AnswerBody>> {
         let mut exchange = Exchange::new(self, connection, request);
         async move {
-            // Others hear of a starting node a moment before it has the policy.
+            // Other nodes hear of a starting node a moment before it has the policy, so their calls wait for that.
             if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {
                 Box::pin(exchange.stack.ready.wait()).await;
                 exchange.now = Instant::now();
             }
-            if exchange.connection.unnamed_user().is_some_and(|uid| needs_user_name(&exchange, uid)) {
+            if lacks_user_name(&exchange) {
                 Box::pin(super::listener::users::retry_name(&exchange.connection)).await;
                 exchange.now = Instant::now();
             }
             let result = run_layers(&mut exchange).await;
             let finishing = match (result, &exchange.target) {
+                // The common case: a gRPC call has its response.
                 (Ok(response), Target::Grpc(_)) => return exchange.finish(response),
-                // Boxed, so that the future of a call that succeeds stays small.
+                // A fault, or an HTTP request. Boxed, so that the future of the common case stays small.
                 (result, _) => Box::pin(exchange.respond(result)),
             };
             finishing.await

@@ -1,6 +1,7 @@
 //! The layers that decide at once, in their order.
 
 use super::{
+    Stack,
     exchange::{Authenticated, Exchange, Target},
     host, http_only,
     kind::{grpc_media_type, is_grpc},
@@ -8,21 +9,24 @@ use super::{
 };
 use crate::{
     audit::Act,
-    auth::{Caller, HOP, access_of, audit_entry, is_audited},
+    auth::{Caller, Connection, HOP, access_of, audit_entry, is_audited},
     error::{Fault, Reason},
     gateway::Endpoint,
-    limit::Client,
+    limit::{Client, Slot},
     registry::{Method, Part, Registry},
     router::RouteSettings,
-    server::{body::answer::Call, resume},
+    server::{body::answer::Call, resume, web},
     shutdown::Phase,
 };
 use http::{Request, Uri};
 use p2p_core::{MethodPath, Principal, method::StreamingKind};
 use p2p_transport::head::{self, HEAD_MAX};
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 use tokio::time::Instant;
 use tonic::body::Body;
+
+/// The method through which a relay carries the connections of other nodes.
+const TUNNEL_METHOD: &str = "p2p.v1.RelayService/Tunnel";
 
 /// Where an authorized request goes.
 pub(super) enum Route {
@@ -41,44 +45,52 @@ pub(super) struct Authorized<'a, 's> {
     pub(super) deadline: Option<Instant>,
 }
 
+/// Finds what the request is for: a method in its namespace, or an HTTP endpoint. A mistake is kept for [`authorize`].
 pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
-    let request = &mut exchange.request;
+    let Exchange { stack, connection, request, target, mistake, .. } = exchange;
     let is_grpc = is_grpc(request);
-    if exchange.connection.listener().is_some()
-        && (crate::server::may_come_from_a_page(request)
-            || (!is_grpc && host::lan_name(&exchange.connection, request, &[]).is_some()))
-    {
-        exchange.connection =
-            Arc::new(exchange.connection.for_page(crate::server::web::page_header(request)));
-    }
-    exchange.mistake = namespace::enter(exchange.stack.registry(), &exchange.connection, request, is_grpc)
-        .err()
-        .map(Box::new);
-    exchange.target = match is_grpc {
-        true if exchange.mistake.is_some() => Target::Grpc(None),
-        true => {
-            // No rule looks at a query, but a server might.
-            if request.uri().query().is_some() {
-                *request.uri_mut() = Uri::try_from(request.uri().path()).unwrap_or_default();
-            }
-            method_of(exchange.stack.registry(), request.uri().path())
+    // Any web page can make a browser call a listener, so such a request loses the rights of the browser's user.
+    if connection.listener().is_some() {
+        let may_be_of_page = web::may_come_from_a_page(request)
+            || (!is_grpc && host::lan_name(connection, request, &[]).is_some());
+        if may_be_of_page {
+            *connection = Arc::new(connection.for_page(web::page_header(request)));
         }
-        false => Target::Http(endpoint_of(request).ok()),
+    }
+    let entered = namespace::enter(stack.registry(), connection, request, is_grpc);
+    *mistake = entered.err().map(Box::new);
+    *target = if !is_grpc {
+        Target::Http(endpoint_of(request).ok())
+    } else if mistake.is_some() {
+        Target::Grpc(None)
+    } else {
+        remove_query(request);
+        method_of(stack.registry(), request.uri().path())
     };
     exchange
 }
 
-fn method_of(registry: &Registry, path: &str) -> Target {
-    match registry.find(path) {
-        None => path
-            .parse()
-            .ok()
-            .filter(|path| registry.knows_service(path))
-            .map_or(Target::Grpc(None), Target::Unlisted),
-        found => Target::Grpc(found),
+/// Removes the query of a gRPC call: no rule looks at it, but a server might.
+fn remove_query(request: &mut Request<Body>) {
+    if request.uri().query().is_some() {
+        *request.uri_mut() = Uri::try_from(request.uri().path()).unwrap_or_default();
     }
 }
 
+/// The method at `path`. One that the registry lacks is unlisted if its service is known, and otherwise unknown.
+fn method_of(registry: &Registry, path: &str) -> Target {
+    if let Some(method) = registry.find(path) {
+        return Target::Grpc(Some(method));
+    }
+    if let Ok(path) = path.parse::<MethodPath>()
+        && registry.knows_service(&path)
+    {
+        return Target::Unlisted(path);
+    }
+    Target::Grpc(None)
+}
+
+/// The HTTP endpoint that a request other than a gRPC call names.
 fn endpoint_of(request: &Request<Body>) -> Result<Endpoint, Fault> {
     if grpc_media_type(request.headers()).is_some() {
         let text =
@@ -88,65 +100,49 @@ fn endpoint_of(request: &Request<Body>) -> Result<Endpoint, Fault> {
     Endpoint::resolve(request.uri().path())
 }
 
+/// Begins the metrics of a call and, at its entry node, its statistics.
 pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
+    let is_from_node = exchange.connection.peer().is_some();
     if let Target::Grpc(Some(method)) = &exchange.target {
-        let part = if exchange.connection.peer().is_some() { Part::Provider } else { Part::Entry };
+        let part = if is_from_node { Part::Provider } else { Part::Entry };
         exchange.call = Some(Call::start(method.clone(), part, exchange.now));
     }
-    let called = match &exchange.target {
-        Target::Grpc(Some(method)) => Some((&method.info.path, method.info.streaming)),
-        Target::Unlisted(path) => Some((path, StreamingKind::Unspecified)),
-        Target::Grpc(None) | Target::Http(_) => None,
-    };
-    let is_forwarded = exchange.connection.peer().is_some() && exchange.request.headers().contains_key(HOP);
-    if let Some((path, streaming)) = called.filter(|_| !is_forwarded) {
-        exchange.tracked = exchange
-            .stack
-            .router
-            .insight()
-            .track(path, streaming, Some(&exchange.call_id), exchange.now.into_std())
-            .map(Arc::new);
-        if let Some(call) = &mut exchange.call {
-            call.keep(exchange.tracked.clone());
-        }
-        if let (Target::Grpc(Some(method)), Some(tracked)) = (&exchange.target, &exchange.tracked)
-            && method.protocol().rules().carries_http
-        {
-            tracked.note_http_request(exchange.request.headers());
-        }
+    let is_forwarded = is_from_node && exchange.request.headers().contains_key(HOP);
+    if !is_forwarded {
+        begin_statistics(exchange);
     }
     exchange
 }
 
+/// Tracks a call of a known service in the statistics.
+fn begin_statistics(exchange: &mut Exchange<'_>) {
+    let Exchange { stack, request, target, call_id, now, call, tracked, .. } = exchange;
+    let (path, streaming) = match &*target {
+        Target::Grpc(Some(method)) => (&method.info.path, method.info.streaming),
+        Target::Unlisted(path) => (path, StreamingKind::Unspecified),
+        Target::Grpc(None) | Target::Http(_) => return,
+    };
+    *tracked = stack.insight().track(path, streaming, Some(call_id), now.into_std()).map(Arc::new);
+    if let Some(call) = call {
+        call.keep(tracked.clone());
+    }
+    if let Some(tracked) = tracked
+        && let Target::Grpc(Some(method)) = target
+        && method.protocol().rules().carries_http
+    {
+        tracked.note_http_request(request.headers());
+    }
+}
+
+/// Identifies the caller, and names it to the later steps and the statistics. A node that has stopped refuses everybody.
 pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Authenticated<'a, 's>, Fault> {
-    let Exchange { stack, connection, request, target, now, .. } = exchange;
-    if stack.shutdown.phase() >= Phase::Stopped {
+    if exchange.stack.shutdown.phase() >= Phase::Stopped {
         return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down"));
     }
-    let (auth, failures) = (stack.auth(), stack.limits.failures());
-    let origin = auth.origin(connection, request.headers());
-    // Credentials in forwarded calls are not the node's own, so bad ones do not count against it.
-    let of_client = connection.peer().is_none();
-    let method = target.user_method();
-    let is_limited =
-        of_client && failures.is_watchful() && auth.must_verify_for(method, connection, request.headers());
-    let refused = |fault| stack.limits.refused(&Client::at(origin), connection.used_only_by(origin), fault);
-    if is_limited {
-        failures.admit_token(origin).map_err(refused)?;
-    }
-    let caller = auth.authenticate_for(now.into_std(), method, connection, request.headers_mut()).map_err(
-        |invalid| {
-            let over_budget = if is_limited { failures.check(origin).err() } else { None };
-            if of_client {
-                failures.note(origin);
-            }
-            over_budget.map_or(invalid, refused)
-        },
-    )?;
-    let caller = Arc::new(caller);
+    let caller = verify_credentials(exchange)?;
     // A forwarded call is not rate-limited, and gets its caller from the router if it goes to a handler.
     if caller.forwarded_by.is_none() {
-        request.extensions_mut().insert(caller.clone());
+        exchange.request.extensions_mut().insert(caller.clone());
     }
     exchange.is_anonymous = caller.is_anonymous();
     if let Some(tracked) = &exchange.tracked {
@@ -155,125 +151,196 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     Ok(Authenticated { exchange, caller })
 }
 
+/// Verifies the request's credentials, within the budget of failed authentications that each client address has.
+fn verify_credentials(exchange: &mut Exchange<'_>) -> Result<Arc<Caller>, Fault> {
+    let Exchange { stack, connection, request, target, now, .. } = exchange;
+    let auth = stack.auth();
+    let failures = stack.limits.failures();
+    let origin = auth.origin(connection, request.headers());
+    let method = target.user_method();
+    // Credentials in forwarded calls are not the node's own, so bad ones do not count against it.
+    let is_client = connection.peer().is_none();
+    // The budget limits only tokens that have yet to be verified, and only while some address has exceeded it.
+    let is_limited =
+        is_client && failures.is_watchful() && auth.must_verify_for(method, connection, request.headers());
+    if is_limited && let Err(flood) = failures.admit_token(origin) {
+        return Err(refuse_address(stack, connection, origin, flood));
+    }
+
+    let invalid = match auth.authenticate_for(now.into_std(), method, connection, request.headers_mut()) {
+        Ok(caller) => return Ok(Arc::new(caller)),
+        Err(invalid) => invalid,
+    };
+    // Checked before this failure counts, so that the failure that uses up the budget still gets its own reason.
+    let budget = if is_limited { failures.check(origin) } else { Ok(()) };
+    if is_client {
+        failures.note(origin);
+    }
+    match budget {
+        Ok(()) => Err(invalid),
+        Err(exceeded) => Err(refuse_address(stack, connection, origin, exceeded)),
+    }
+}
+
+/// Records that a limit has refused the client at `origin`, whose repeated refusals are delayed.
+fn refuse_address(stack: &Stack, connection: &Connection, origin: IpAddr, fault: Fault) -> Fault {
+    stack.limits.refused(&Client::at(origin), connection.used_only_by(origin), fault)
+}
+
+/// Finds out whether the call carries a TCP connection that may outlast it, or claims one that an earlier call has left.
 pub(super) fn find_resumable<'a, 's>(request: Authenticated<'a, 's>) -> Authenticated<'a, 's> {
     let Authenticated { exchange, caller } = request;
     let may_be_tcp = match &exchange.target {
-        Target::Grpc(method) => method.as_ref().is_none_or(|method| method.protocol().carries_connections()),
-        Target::Unlisted(_) => true,
+        Target::Grpc(Some(method)) => method.protocol().carries_connections(),
+        // After a restart, a claim may arrive before its service is listed again.
+        Target::Grpc(None) | Target::Unlisted(_) => true,
         Target::Http(_) => false,
     };
     if may_be_tcp {
         exchange.resumable = exchange.stack.parking.resumable(&caller, &mut exchange.request);
     }
-    if let Some(tracked) = exchange.tracked.as_ref().filter(|_| exchange.is_claim()) {
+    if let Some(tracked) = &exchange.tracked
+        && exchange.is_claim()
+    {
         tracked.note_resumed();
     }
     Authenticated { exchange, caller }
 }
 
+/// Limits the size of a client's headers, and counts the request as in flight.
 pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authenticated<'a, 's>, Fault> {
     let Authenticated { exchange, caller } = request;
-    // Stricter than h2, whose own refusals carry no gRPC status. Nodes add headers to what they forward.
-    if exchange.connection.peer().is_none() {
-        let size = head::size(exchange.request.headers());
-        if size > HEAD_MAX {
-            let text = format!("the request has {size} bytes of headers; {HEAD_MAX} are allowed");
-            return Err(Fault::new(Reason::HeadersTooLarge, text));
-        }
+    let is_from_node = exchange.connection.peer().is_some();
+    // Nodes add headers to what they forward.
+    if !is_from_node {
+        check_header_size(&exchange.request)?;
     }
-    let (limits, asked) = (&exchange.stack.limits, exchange.target.asked());
     // Tunnels have limits of their own. Counted here, those of others could use up what a relay needs for its gossip.
-    if exchange.connection.peer().is_some() && asked.path == "p2p.v1.RelayService/Tunnel" {
-        return Ok(Authenticated { exchange, caller });
+    let is_tunnel = is_from_node && exchange.target.asked().path == TUNNEL_METHOD;
+    if !is_tunnel {
+        let limits = &exchange.stack.limits;
+        let slot = take_slot(exchange, &caller).map_err(|fault| limits.refuse(&caller, fault))?;
+        exchange.slot = Some(slot);
     }
-    let slot = match &exchange.target {
-        _ if exchange.is_claim() => Ok(limits.resume_connection(&caller)),
-        Target::Grpc(Some(method)) if method.protocol().carries_connections() => {
-            limits.enter_connection(&caller)
-        }
-        Target::Grpc(_) | Target::Unlisted(_) | Target::Http(_) => {
-            limits.enter(asked.weight, asked.class, &caller)
-        }
-    };
-    exchange.slot = Some(slot.map_err(|fault| limits.refuse(&caller, fault))?);
     Ok(Authenticated { exchange, caller })
 }
 
+/// Refuses large headers before h2 would, whose own refusals carry no gRPC status.
+fn check_header_size(request: &Request<Body>) -> Result<(), Fault> {
+    let size = head::size(request.headers());
+    if size > HEAD_MAX {
+        let text = format!("the request has {size} bytes of headers; {HEAD_MAX} are allowed");
+        return Err(Fault::new(Reason::HeadersTooLarge, text));
+    }
+    Ok(())
+}
+
+/// Takes a place among the open TCP connections, or among the calls in flight. A resumed connection always gets one.
+fn take_slot(exchange: &Exchange<'_>, caller: &Caller) -> Result<Slot, Fault> {
+    let limits = &exchange.stack.limits;
+    if exchange.is_claim() {
+        return Ok(limits.resume_connection(caller));
+    }
+    if let Target::Grpc(Some(method)) = &exchange.target
+        && method.protocol().carries_connections()
+    {
+        return limits.enter_connection(caller);
+    }
+    let asked = exchange.target.asked();
+    limits.enter(asked.weight, asked.class, caller)
+}
+
+/// [`begin_audit`] as a layer.
 pub(super) fn audit<'a, 's>(request: Authenticated<'a, 's>) -> Authenticated<'a, 's> {
     begin_audit(request.exchange, Some(&request.caller));
     request
 }
 
-/// Begins an entry of the audit log if the call is an audited act.
+/// Begins an entry of the audit log if the call is an audited act. A call that was refused early has no `caller`.
 pub(super) fn begin_audit(exchange: &mut Exchange<'_>, caller: Option<&Caller>) {
     let Exchange { stack, connection, request, target, call, .. } = exchange;
+    let Some(call) = call else { return };
     let path = target.asked().path;
-    if let Some(call) = call.as_mut().filter(|_| stack.audit.is_on() && is_audited(path)) {
-        let origin = caller
-            .map_or_else(|| stack.auth().origin(connection, request.headers()), |caller| caller.address);
-        let act = Act::begin(&stack.audit, audit_entry(path, connection, origin, caller));
-        request.extensions_mut().insert(act.note().clone());
-        call.audit(act);
+    if !stack.audit.is_on() || !is_audited(path) {
+        return;
     }
+    let origin = match caller {
+        Some(caller) => caller.address,
+        None => stack.auth().origin(connection, request.headers()),
+    };
+    let act = Act::begin(&stack.audit, audit_entry(path, connection, origin, caller));
+    request.extensions_mut().insert(act.note().clone());
+    call.audit(act);
 }
 
+/// Decides whether the caller may have what it asks for, and where the request goes. Unknown targets are refused here.
 pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authorized<'a, 's>, Fault> {
     let Authenticated { exchange, caller } = request;
     if let Some(mistake) = exchange.mistake.take() {
         return Err(*mistake);
     }
     let route = match &exchange.target {
-        Target::Grpc(None) | Target::Unlisted(_) if exchange.is_claim() && caller.forwarded_by.is_some() => {
-            return Err(resume::unknown_claim());
-        }
-        Target::Grpc(None) | Target::Unlisted(_) => return Err(unknown(exchange, &caller)),
         Target::Grpc(Some(method)) => {
-            let path = method.info.path.as_str();
-            exchange.stack.auth().authorize(&caller, method.access, path, path)?;
-            if method.protocol().rules().carries_http {
-                http_only::authorize(&caller)?;
-            }
+            authorize_method(exchange.stack, method, &caller)?;
             exchange.route = RouteSettings::of(&exchange.stack.router, method);
             Route::Method(method.clone())
         }
         Target::Http(_) => authorize_http(exchange, &caller)?,
+        Target::Grpc(None) | Target::Unlisted(_) => {
+            if exchange.is_claim() && caller.forwarded_by.is_some() {
+                return Err(resume::unknown_claim());
+            }
+            return Err(unknown_method(exchange, &caller));
+        }
     };
     Ok(Authorized { exchange, caller, route, deadline: None })
 }
 
-fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> Result<Route, Fault> {
+/// Applies the rules for every method, and then those for HTTP services.
+fn authorize_method(stack: &Stack, method: &Method, caller: &Caller) -> Result<(), Fault> {
+    let path = method.info.path.as_str();
+    stack.auth().authorize(caller, method.access, path, path)?;
+    if method.protocol().rules().carries_http {
+        http_only::authorize(caller)?;
+    }
+    Ok(())
+}
+
+/// Authorizes a request that is no call: a preflight, or a request for one of the node's HTTP endpoints.
+fn authorize_http(exchange: &Exchange<'_>, caller: &Caller) -> Result<Route, Fault> {
+    let Exchange { stack, request, .. } = exchange;
     host::check_named(request)?;
-    let options = request.method() == http::Method::OPTIONS;
-    if options && (request.uri().path() == "*" || stack.names_a_method(request.uri().path())) {
+    let path = request.uri().path();
+    let is_options = request.method() == http::Method::OPTIONS;
+    if is_options && (path == "*" || stack.names_a_method(path)) {
         return Ok(Route::Options);
     }
-    if ![http::Method::GET, http::Method::POST].contains(request.method())
-        && stack.names_a_method(request.uri().path())
-    {
-        let fault = Fault::new(
-            Reason::MethodNotAllowed,
-            "a method is called with POST, or with GET if it has no side effects",
-        );
+    let is_get_or_post = matches!(*request.method(), http::Method::GET | http::Method::POST);
+    if !is_get_or_post && stack.names_a_method(path) {
+        let text = "a method is called with POST, or with GET if it has no side effects";
+        let fault = Fault::new(Reason::MethodNotAllowed, text);
         return Err(Fault { allow: Some("GET, POST, OPTIONS"), ..fault });
     }
+
     let endpoint = endpoint_of(request)?;
     host::check(&caller.connection, request)?;
-    if caller.connection.listener().is_some() && crate::server::web::may_come_from_another_site(request) {
-        return Err(Fault::new(
-            Reason::Denied,
-            "web pages of other sites may not use the endpoints of a listener",
-        ));
+    if caller.connection.listener().is_some() && web::may_come_from_another_site(request) {
+        let text = "web pages of other sites may not use the endpoints of a listener";
+        return Err(Fault::new(Reason::Denied, text));
     }
-    // What an endpoint accepts is no secret.
-    if !options && !stack.gateway.scrapers.admit(endpoint, &caller.connection) {
+    // What an endpoint accepts is no secret, and a listed scraper needs no credentials.
+    let is_exempt = is_options || stack.gateway.scrapers.admit(endpoint, &caller.connection);
+    if !is_exempt {
         stack.auth().authorize(caller, stack.gateway.access(endpoint), endpoint.method(), endpoint.path())?;
     }
     Ok(Route::Gateway(endpoint))
 }
 
 /// The fault for a method that is not in the registry.
-fn unknown(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> Fault {
-    let (registry, wire_path) = (stack.registry(), request.uri().path());
+fn unknown_method(exchange: &Exchange<'_>, caller: &Caller) -> Fault {
+    let stack = exchange.stack;
+    let registry = stack.registry();
+    let wire_path = exchange.request.uri().path();
     if let Ok(path) = wire_path.parse::<MethodPath>()
         && !path.is_reserved()
     {
@@ -282,8 +349,12 @@ fn unknown(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> F
         if caller.forwarded_by.is_some() {
             return stack.router.not_provided(path);
         }
+        // Only a caller who may call the method learns that its providers are absent.
         if let Some(absent) = registry.absent(wire_path) {
-            return stack.auth().authorize(caller, access_of(path), path, path).err().unwrap_or(absent);
+            return match stack.auth().authorize(caller, access_of(path), path, path) {
+                Ok(()) => absent,
+                Err(denied) => denied,
+            };
         }
     }
     // Anonymous callers and token holders are not told the names of similar methods.

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     auth::Caller,
     error::{Fault, Reason},
-    registry::Part,
+    registry::{Method, Part},
     router::{GRPC_TIMEOUT, grpc_timeout, timeout_header, within},
     server::body::answer::{AnswerBody, Call},
 };
@@ -19,16 +19,15 @@ use tokio::time::Instant;
 
 /// Runs a call that the layers have refused with `fault` once its method is listed, or else returns the fault.
 pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<Response<AnswerBody>, Fault> {
-    let caller = exchange.request.extensions().get::<Arc<Caller>>().cloned();
     // Only an authorized call at its entry node is refused for this reason.
-    let may_wait = fault.reason == Reason::NoProvider && !exchange.is_claim();
-    let (Target::Unlisted(path), Some(caller)) = (&exchange.target, caller.filter(|_| may_wait)) else {
+    if fault.reason != Reason::NoProvider || exchange.is_claim() {
         return Err(fault);
-    };
+    }
+    let Target::Unlisted(path) = &exchange.target else { return Err(fault) };
+    let Some(caller) = exchange.request.extensions().get::<Arc<Caller>>().cloned() else { return Err(fault) };
     let path = path.clone();
     let stack = exchange.stack;
-    let timeout = exchange.request.headers().get(GRPC_TIMEOUT).and_then(grpc_timeout);
-    let deadline = timeout.and_then(|timeout| Instant::from_std(caller.arrived).checked_add(timeout));
+    let deadline = deadline_of_caller(exchange, &caller);
     call::follow(exchange, deadline);
     let withdrawn = stack.auth().withdrawn(&caller).unwrap_or_else(|| Box::pin(pending()));
     let found = tokio::select! {
@@ -38,17 +37,30 @@ pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<R
     };
     let Some(method) = found else { return Err(fault) };
 
+    retarget(exchange, method, deadline);
+    run_inner_layers(Authenticated { exchange, caller }).await
+}
+
+/// The deadline that the caller has set. Other timeouts depend on the method.
+fn deadline_of_caller(exchange: &Exchange<'_>, caller: &Caller) -> Option<Instant> {
+    let timeout = grpc_timeout(exchange.request.headers().get(GRPC_TIMEOUT)?)?;
+    Instant::from_std(caller.arrived).checked_add(timeout)
+}
+
+/// Makes the exchange a call of `method` that begins now, with the time that is left until `deadline`.
+fn retarget(exchange: &mut Exchange<'_>, method: Arc<Method>, deadline: Option<Instant>) {
     if let Some(deadline) = deadline {
         exchange.request.headers_mut().insert(GRPC_TIMEOUT, timeout_header(deadline));
     }
-    if let Some(tracked) = exchange.tracked.as_ref().filter(|_| method.protocol().rules().carries_http) {
+    if let Some(tracked) = &exchange.tracked
+        && method.protocol().rules().carries_http
+    {
         tracked.note_http_request(exchange.request.headers());
     }
     exchange.now = Instant::now();
-    exchange
-        .call
-        .insert(Call::start(method.clone(), Part::Entry, exchange.now))
-        .keep(exchange.tracked.clone());
-    (exchange.target, exchange.slot) = (Target::Grpc(Some(method)), None);
-    run_inner_layers(Authenticated { exchange, caller }).await
+    let call = exchange.call.insert(Call::start(method.clone(), Part::Entry, exchange.now));
+    call.keep(exchange.tracked.clone());
+    exchange.target = Target::Grpc(Some(method));
+    // The inner layers admit the call again, by the limits of its method.
+    exchange.slot = None;
 }
