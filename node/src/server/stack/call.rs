@@ -85,9 +85,7 @@ impl Adapter {
             Self::Resumable(call) => {
                 stack.parking.route(&call, method, caller, deadline, std::mem::take(request)).await
             }
-            Self::Web(dialect) => {
-                web::call(&stack.router, (method, caller), deadline, dialect, request).await
-            }
+            Self::Web(dialect) => web::call(&stack.router, method, caller, deadline, dialect, request).await,
         }
     }
 }

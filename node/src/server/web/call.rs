@@ -17,7 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::stream::{try_unfold, unfold};
-use http::{HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use p2p_core::method::{Idempotency, StreamingKind};
@@ -40,55 +40,91 @@ struct Codec {
 /// Borrows the request until it is sent, so that the stack can drain one that is refused.
 pub(in crate::server) async fn call(
     router: &Router,
-    (mut method, caller): (&Method, &Arc<Caller>),
+    mut method: &Method,
+    caller: &Arc<Caller>,
     deadline: Option<Instant>,
     dialect: Arc<Dialect>,
     request: &mut Request<Body>,
 ) -> Result<Response<Body>, Fault> {
-    let mistake = dialect.mistake.get().cloned().or_else(|| misfit(&dialect, method));
-    if let Some(mistake) = mistake {
-        return Err(dialect.mistake.get_or_init(|| mistake).clone());
-    }
+    check_fit(&dialect, method)?;
     let limit = router.answer_limit();
     let request_limit =
         if method.access == Access::Public { limit.bytes.min(PUBLIC_REQUEST_MAX) } else { limit.bytes };
     let mut codec = Codec { dialect: dialect.clone(), json: None, limit, request_limit };
     if dialect.json {
-        // A provider with other descriptors might interpret the message differently.
-        let target = request.headers().get(TARGET_NODE).and_then(|value| value.to_str().ok()?.parse().ok());
-        method = target.map_or(method.described(), |node| method.described_by(&node));
+        method = described_for(method, request.headers());
         codec.json = Some(router.json_method(method).await?);
     }
-    *request.body_mut() = match dialect.protocol != Protocol::Unary && asks_on(method.info.streaming) {
-        true => codec.clone().requests(std::mem::take(request.body_mut())),
-        false => Body::new(Full::new(codec.only_request(request.body_mut()).await?)),
+
+    let is_request_stream = dialect.protocol != Protocol::Unary && asks_on(method.info.streaming);
+    *request.body_mut() = if is_request_stream {
+        codec.clone().requests(std::mem::take(request.body_mut()))
+    } else {
+        Body::new(Full::new(codec.only_request(request.body_mut()).await?))
     };
-    let headers = request.headers_mut();
-    retain(headers, |name, value| match name.as_str() {
-        "traceparent" | "tracestate" => true,
-        "x-grpc-web" => false,
-        text => {
-            name == GRPC_TIMEOUT
-                || text.starts_with("p2p-")
-                || (is_metadata(name, value) && !text.starts_with("connect-"))
-        }
-    });
-    headers.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-    headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    make_grpc_headers(request.headers_mut());
+
     let route = RouteSettings::of(router, method);
     let routed = router.dispatch(method, &route, caller, deadline, Box::new(std::mem::take(request)))?.await;
+    // A mistake in a later message of the request is the cause of whatever the provider has answered.
     if let Some(mistake) = dialect.mistake.get() {
         return Err(mistake.clone());
     }
-    let (mut head, body) = routed?.0.into_parts();
+    let (response, _) = routed?;
+    translate_response(codec, response)
+}
+
+/// Refuses a request that has a mistake, or does not fit `method`. The dialect keeps the mistake for the response.
+fn check_fit(dialect: &Dialect, method: &Method) -> Result<(), Fault> {
+    if let Some(mistake) = dialect.mistake.get() {
+        return Err(mistake.clone());
+    }
+    if let Some(mistake) = misfit(dialect, method) {
+        return Err(dialect.mistake.get_or_init(|| mistake).clone());
+    }
+    Ok(())
+}
+
+/// `method` with only the providers that share one schema: that of the node that the request names, if it names one. A provider
+/// with other descriptors might interpret the message differently.
+fn described_for<'a>(method: &'a Method, headers: &HeaderMap) -> &'a Method {
+    if let Some(value) = headers.get(TARGET_NODE)
+        && let Ok(name) = value.to_str()
+        && let Ok(node) = name.parse()
+    {
+        return method.described_by(&node);
+    }
+    method.described()
+}
+
+/// Turns the headers of a web request into those of a gRPC call.
+fn make_grpc_headers(headers: &mut HeaderMap) {
+    retain(headers, is_passed_on);
+    headers.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    headers.insert(header::TE, HeaderValue::from_static("trailers"));
+}
+
+/// The trace, the timeout, the cluster's own headers and metadata travel on; the headers of the web protocols do not.
+fn is_passed_on(name: &HeaderName, value: &HeaderValue) -> bool {
+    match name.as_str() {
+        "traceparent" | "tracestate" => true,
+        "x-grpc-web" => false,
+        text if text.starts_with("connect-") => false,
+        text if text.starts_with("p2p-") => true,
+        _ => name == GRPC_TIMEOUT || is_metadata(name, value),
+    }
+}
+
+/// Translates the messages of the provider's response. One with the status in its headers has none.
+fn translate_response(codec: Codec, response: Response<Body>) -> Result<Response<Body>, Fault> {
+    let (mut head, body) = response.into_parts();
     if head.headers.contains_key(Status::GRPC_STATUS) {
         return Ok(Response::from_parts(head, Body::empty()));
     }
-    let encoding = Encoding::named(head.headers.remove("grpc-encoding").as_ref().map(HeaderValue::as_bytes));
-    Ok(Response::from_parts(
-        head,
-        codec.responses(body, encoding.map_err(|fault| of_provider(&fault, false))?),
-    ))
+    let named = head.headers.remove("grpc-encoding");
+    let encoding = Encoding::named(named.as_ref().map(HeaderValue::as_bytes))
+        .map_err(|fault| of_provider(&fault, Reason::ProviderGarbled))?;
+    Ok(Response::from_parts(head, codec.responses(body, encoding)))
 }
 
 /// Why `method` cannot be called in this way.
@@ -114,12 +150,9 @@ fn misfit(dialect: &Dialect, method: &Method) -> Option<Fault> {
     Some(Fault::new(reason, format!("{path} {text}")))
 }
 
-fn of_provider(fault: &Fault, is_cut_off: bool) -> Fault {
-    let reason = match is_cut_off {
-        _ if fault.reason == Reason::TooLarge => Reason::TooLarge,
-        true => Reason::ProviderLost,
-        false => Reason::ProviderGarbled,
-    };
+/// Blames the provider for a `fault` in its response, with `reason` unless a message was too large.
+fn of_provider(fault: &Fault, reason: Reason) -> Fault {
+    let reason = if fault.reason == Reason::TooLarge { Reason::TooLarge } else { reason };
     Fault::new(reason, format!("the provider's response: {fault}"))
 }
 
@@ -170,7 +203,10 @@ impl Codec {
         let messages = Messages::new(body, encoding, self.limit.bytes);
         Body::new(StreamBody::new(unfold(Some((self, messages)), |state| async move {
             let (codec, mut messages) = state?;
-            let next = messages.next().await.map_err(|fault| of_provider(&fault, messages.has_ended));
+            let next = messages.next().await.map_err(|fault| {
+                let reason = if messages.has_ended { Reason::ProviderLost } else { Reason::ProviderGarbled };
+                of_provider(&fault, reason)
+            });
             let end = match next.and_then(|next| next.map(|it| codec.response(it)).transpose()) {
                 Ok(Some(message)) => {
                     return Some((Ok::<_, Status>(Frame::data(message)), Some((codec, messages))));

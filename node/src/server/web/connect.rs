@@ -20,56 +20,92 @@ use tonic::{Code, Status, body::Body};
 /// The flag of the envelope that ends a stream.
 const END: u8 = 2;
 
+/// A unary response, read to its end.
+struct Reply {
+    /// With its prefix.
+    message: Option<Bytes>,
+    trailers: HeaderMap,
+    status: Status,
+}
+
+impl Reply {
+    /// Reads `body`, whose frames are whole messages. Without trailers, the status is in the `headers`.
+    async fn read(headers: &HeaderMap, body: &mut AnswerBody) -> Self {
+        let mut message = None;
+        let mut trailers = HeaderMap::new();
+        let status = loop {
+            let frame = match body.frame().await {
+                Some(Ok(frame)) => frame,
+                Some(Err(status)) => break status,
+                None if trailers.is_empty() => break status_in(headers),
+                None => break status_in(&trailers),
+            };
+            match frame.into_data() {
+                Ok(data) if message.is_none() => message = Some(data),
+                Ok(_second) => break Status::unimplemented("the method responds with a stream"),
+                Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
+            }
+        };
+        Self { message, trailers, status }
+    }
+}
+
 /// Waits for the status, which the HTTP status has to tell.
 pub(super) async fn unary(dialect: &Dialect, response: Response<AnswerBody>) -> Response<Body> {
     let (mut head, mut body) = response.into_parts();
-    let (mut message, mut trailers) = (None::<Bytes>, HeaderMap::new());
-    let status = loop {
-        match body.frame().await.map(|frame| frame.map(Frame::into_data)) {
-            Some(Ok(Ok(data))) if message.is_none() => message = Some(data),
-            Some(Ok(Ok(_))) => break Status::unimplemented("the method responds with a stream"),
-            Some(Ok(Err(frame))) => trailers = frame.into_trailers().unwrap_or_default(),
-            Some(Err(status)) => break status,
-            None => break status_in(if trailers.is_empty() { &head.headers } else { &trailers }),
-        }
-    };
+    let Reply { message, trailers, mut status } = Reply::read(&head.headers, &mut body).await;
     let headers = &mut head.headers;
-    let is_unknown = status.code() == Code::Unimplemented
-        && headers.contains_key(Status::GRPC_STATUS)
-        && !headers.contains_key(SERVED_BY);
-    trailers = take_trailers(headers).unwrap_or(trailers);
+    let is_refused_by_node = headers.contains_key(Status::GRPC_STATUS) && !headers.contains_key(SERVED_BY);
+    let is_unknown_method = is_refused_by_node && status.code() == Code::Unimplemented;
+    let trailers = take_trailers(headers).unwrap_or(trailers);
     retain(headers, is_shown);
-    for (name, value) in trailers.iter().filter(|(name, value)| is_shown(name, value)) {
-        if let Ok(name) = HeaderName::try_from(format!("trailer-{name}")) {
-            headers.try_append(name, value.clone()).ok();
-        }
-    }
-    let status = match (status.code(), message) {
-        (Code::Ok, Some(message)) => {
+    append_trailers(headers, &trailers);
+
+    if status.code() == Code::Ok {
+        if let Some(message) = message {
             if message.first() == Some(&COMPRESSED) {
                 headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             }
             return Response::from_parts(head, Body::new(Full::new(message.slice(PREFIX..))));
         }
-        (Code::Ok, None) => Status::unimplemented("the method has responded without a message"),
-        _ => status,
-    };
+        status = Status::unimplemented("the method has responded without a message");
+    }
+
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let pause =
-        status.metadata().get("grpc-retry-pushback-ms").and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-    headers.extend(pause.map(|millis| (header::RETRY_AFTER, millis.div_ceil(1000).max(1).into())));
+    if let Some(seconds) = retry_after(&status) {
+        headers.append(header::RETRY_AFTER, seconds.into());
+    }
     head.status = match dialect.mistake.get().map(|mistake| mistake.reason) {
         Some(Reason::UnsupportedMediaType) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         Some(Reason::MethodNotAllowed) => {
             headers.insert(header::ALLOW, HeaderValue::from_static("POST"));
             StatusCode::METHOD_NOT_ALLOWED
         }
-        None if is_unknown => StatusCode::NOT_FOUND,
+        None if is_unknown_method => StatusCode::NOT_FOUND,
         _ => {
-            StatusCode::from_u16(name_and_http(status.code()).1).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+            let (_name, http_status) = name_and_http(status.code());
+            StatusCode::from_u16(http_status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
         }
     };
     Response::from_parts(head, Body::new(Full::new(Bytes::from(error(&status).to_string()))))
+}
+
+/// A unary response carries its trailers as headers with the prefix `trailer-`.
+fn append_trailers(headers: &mut HeaderMap, trailers: &HeaderMap) {
+    for (name, value) in trailers {
+        if is_shown(name, value)
+            && let Ok(name) = HeaderName::try_from(format!("trailer-{name}"))
+        {
+            headers.try_append(name, value.clone()).ok();
+        }
+    }
+}
+
+/// The pause that `status` asks for before a retry, in whole seconds and at least one.
+fn retry_after(status: &Status) -> Option<u64> {
+    let pushback = status.metadata().get("grpc-retry-pushback-ms")?;
+    let millis: u64 = pushback.to_str().ok()?.parse().ok()?;
+    Some(millis.div_ceil(1000).max(1))
 }
 
 /// The status and the trailers become the last envelope.

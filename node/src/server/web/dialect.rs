@@ -11,18 +11,51 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header}
 use std::{sync::OnceLock, time::Duration};
 use tokio::time::Instant;
 
-/// The media types of POST requests, with whether their messages are JSON.
-const MEDIA: [(&str, Protocol, bool); 9] = [
-    ("application/proto", Protocol::Unary, false),
-    ("application/json", Protocol::Unary, true),
-    ("application/connect+proto", Protocol::Stream, false),
-    ("application/connect+json", Protocol::Stream, true),
-    ("application/grpc-web+proto", Protocol::GrpcWeb { text: false }, false),
-    ("application/grpc-web+json", Protocol::GrpcWeb { text: false }, true),
-    ("application/grpc-web", Protocol::GrpcWeb { text: false }, false),
-    ("application/grpc-web-text+proto", Protocol::GrpcWeb { text: true }, false),
-    ("application/grpc-web-text", Protocol::GrpcWeb { text: true }, false),
-];
+/// A media type, and what it says about a request.
+#[derive(Clone, Copy)]
+struct Media {
+    name: &'static str,
+    protocol: Protocol,
+    /// Whether the messages are JSON.
+    json: bool,
+}
+
+impl Media {
+    const UNARY_PROTO: Self = Self { name: "application/proto", protocol: Protocol::Unary, json: false };
+    const UNARY_JSON: Self = Self { name: "application/json", protocol: Protocol::Unary, json: true };
+    const ALL: [Self; 9] = [
+        Self::UNARY_PROTO,
+        Self::UNARY_JSON,
+        Self { name: "application/connect+proto", protocol: Protocol::Stream, json: false },
+        Self { name: "application/connect+json", protocol: Protocol::Stream, json: true },
+        Self { name: "application/grpc-web+proto", protocol: Protocol::GrpcWeb { text: false }, json: false },
+        Self { name: "application/grpc-web+json", protocol: Protocol::GrpcWeb { text: false }, json: true },
+        Self { name: "application/grpc-web", protocol: Protocol::GrpcWeb { text: false }, json: false },
+        Self {
+            name: "application/grpc-web-text+proto",
+            protocol: Protocol::GrpcWeb { text: true },
+            json: false,
+        },
+        Self { name: "application/grpc-web-text", protocol: Protocol::GrpcWeb { text: true }, json: false },
+    ];
+
+    /// A POST names its media type in `content-type`. A GET is a unary Connect call, and names its codec in the query.
+    fn of<B>(request: &Request<B>) -> Option<Self> {
+        if request.method() == Method::GET {
+            return match parameter(request.uri().query()?, "encoding")?.as_slice() {
+                b"proto" => Some(Self::UNARY_PROTO),
+                b"json" => Some(Self::UNARY_JSON),
+                _ => None,
+            };
+        }
+        if request.method() != Method::POST {
+            return None;
+        }
+        let content_type = header_text(request.headers(), "content-type")?;
+        let named = content_type.split(';').next()?.trim();
+        Self::ALL.iter().find(|media| media.name.eq_ignore_ascii_case(named)).copied()
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -43,6 +76,16 @@ impl Protocol {
             Self::Stream => ("connect-content-encoding", "connect-accept-encoding"),
             Self::GrpcWeb { .. } => ("grpc-encoding", "grpc-accept-encoding"),
         }
+    }
+
+    /// Whether a client that has sent `headers` accepts messages in gzip.
+    fn takes_gzip(self, headers: &HeaderMap) -> bool {
+        if self == Self::Unary {
+            return takes_gzip(headers);
+        }
+        let (_, accepted) = self.encoding_headers();
+        let Some(list) = header_text(headers, accepted) else { return false };
+        list.split(',').any(|name| name.trim() == "gzip")
     }
 }
 
@@ -65,68 +108,44 @@ pub(in crate::server) struct Dialect {
 impl Dialect {
     /// `None` for a request in none of the protocols.
     pub(in crate::server) fn of<B>(request: &Request<B>) -> Option<Self> {
-        let headers = request.headers();
-        let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let get = request.method() == Method::GET;
-        let query = request.uri().query().unwrap_or_default();
-        let parameter = |name| parameter(query, name);
-        let &(media, protocol, json) = if get {
-            let codec = parameter("encoding")?;
-            MEDIA[..2]
-                .iter()
-                .find(|(media, ..)| media.as_bytes().strip_prefix(b"application/") == Some(&codec))?
-        } else {
-            let named =
-                text("content-type").filter(|_| request.method() == Method::POST)?.split(';').next()?.trim();
-            MEDIA.iter().find(|(media, ..)| media.eq_ignore_ascii_case(named))?
-        };
-        let (encoding, accepted) = protocol.encoding_headers();
+        let media = Media::of(request)?;
         let mut dialect = Self {
-            protocol,
-            media,
-            json,
+            protocol: media.protocol,
+            media: media.name,
+            json: media.json,
             http2: request.version() == Version::HTTP_2,
             query: None,
             encoding: Encoding::Identity,
-            takes_gzip: match protocol {
-                Protocol::Unary => takes_gzip(headers),
-                Protocol::Stream | Protocol::GrpcWeb { .. } => {
-                    text(accepted).is_some_and(|list| list.split(',').any(|name| name.trim() == "gzip"))
-                }
-            },
+            takes_gzip: media.protocol.takes_gzip(request.headers()),
             timeout: None,
             mistake: OnceLock::new(),
         };
-        let invalid = |text: &str| Fault::new(Reason::InvalidArgument, text);
-        let mut read = || {
-            if text("connect-protocol-version").is_some_and(|version| version != "1") {
-                return Err(invalid("connect-protocol-version must be 1"));
-            }
-            if let Some(millis) = text("connect-timeout-ms") {
-                let millis = millis.parse().ok().filter(|_| millis.len() <= 10);
-                let millis = millis
-                    .ok_or_else(|| invalid("connect-timeout-ms must be a number of at most 10 digits"))?;
-                dialect.timeout = Some(Duration::from_millis(millis));
-            }
-            if !get {
-                dialect.encoding = Encoding::named(headers.get(encoding).map(HeaderValue::as_bytes))?;
-                return Ok(());
-            }
-            dialect.encoding = Encoding::named(parameter("compression").as_deref())?;
-            let mut message = parameter("message").ok_or_else(|| invalid("the query has no `message`"))?;
-            if parameter("base64").is_some_and(|flag| flag == b"1") {
-                message.retain(|byte| *byte != b'=');
-                message = URL_SAFE_NO_PAD
-                    .decode(message)
-                    .map_err(|_| invalid("`message` is not URL-safe base64"))?;
-            }
-            dialect.query = Some(message.into());
-            Ok(())
-        };
-        if let Err(mistake) = read() {
+        if let Err(mistake) = dialect.read_options(request) {
             dialect.mistake = mistake.into();
         }
         Some(dialect)
+    }
+
+    /// Reads the timeout, the compression, and the message of a GET, up to the first mistake.
+    fn read_options<B>(&mut self, request: &Request<B>) -> Result<(), Fault> {
+        let headers = request.headers();
+        if let Some(version) = header_text(headers, "connect-protocol-version")
+            && version != "1"
+        {
+            return Err(invalid("connect-protocol-version must be 1"));
+        }
+        if let Some(millis) = header_text(headers, "connect-timeout-ms") {
+            self.timeout = Some(parse_timeout(millis)?);
+        }
+        if request.method() == Method::GET {
+            let query = request.uri().query().unwrap_or_default();
+            self.encoding = Encoding::named(parameter(query, "compression").as_deref())?;
+            self.query = Some(message_in(query)?);
+        } else {
+            let (encoding, _) = self.protocol.encoding_headers();
+            self.encoding = Encoding::named(headers.get(encoding).map(HeaderValue::as_bytes))?;
+        }
+        Ok(())
     }
 
     /// The timeout as gRPC's header.
@@ -150,6 +169,36 @@ impl Dialect {
     pub(in crate::server) fn may_be_duplex(&self) -> bool {
         self.protocol == Protocol::Stream && self.http2
     }
+}
+
+fn invalid(text: &str) -> Fault {
+    Fault::new(Reason::InvalidArgument, text)
+}
+
+/// The value of a header. One that is no text reads as `?`, which is valid nowhere.
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let value = headers.get(name)?;
+    Some(value.to_str().unwrap_or("?"))
+}
+
+/// Parses the value of `connect-timeout-ms`.
+fn parse_timeout(millis: &str) -> Result<Duration, Fault> {
+    match millis.parse() {
+        Ok(number) if millis.len() <= 10 => Ok(Duration::from_millis(number)),
+        Ok(_) | Err(_) => Err(invalid("connect-timeout-ms must be a number of at most 10 digits")),
+    }
+}
+
+/// The message in the query of a GET request.
+fn message_in(query: &str) -> Result<Bytes, Fault> {
+    let mut message = parameter(query, "message").ok_or_else(|| invalid("the query has no `message`"))?;
+    let is_base64 = parameter(query, "base64").is_some_and(|flag| flag == b"1");
+    if is_base64 {
+        // Padding is optional.
+        message.retain(|byte| *byte != b'=');
+        message = URL_SAFE_NO_PAD.decode(message).map_err(|_| invalid("`message` is not URL-safe base64"))?;
+    }
+    Ok(message.into())
 }
 
 /// As bytes, because a binary message may be percent-encoded.
