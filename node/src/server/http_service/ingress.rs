@@ -48,6 +48,49 @@ enum Known {
     Unknown,
 }
 
+/// The service that a request names.
+struct Named {
+    service: ServiceName,
+    known: Known,
+}
+
+impl Named {
+    /// Looks `service` up in the namespace of the listener, or else of the request. Every HTTP service has the method `GET`.
+    fn look_up(stack: &Stack, listener: &Listener, request: &Request<Body>, service: ServiceName) -> Self {
+        let path = match listener.namespace.clone().or_else(|| namespace::of(request.headers())) {
+            Some(namespace) => ["/", namespace.as_str(), ".", service.as_str(), "/GET"].concat(),
+            None => ["/", service.as_str(), "/GET"].concat(),
+        };
+        let registry = stack.registry();
+        let known = match registry.find(&path) {
+            Some(method) if method.protocol().rules().carries_http => Known::Http,
+            Some(_) => Known::OtherProtocol,
+            None if path.parse().is_ok_and(|path: MethodPath| registry.knows_service(&path)) => Known::Absent,
+            None => Known::Unknown,
+        };
+        Self { service, known }
+    }
+
+    /// The service in the host `NAME.localhost`, as spelt or else in lower case. `None` if the request is for the node itself.
+    fn in_host(stack: &Stack, listener: &Listener, request: &Request<Body>) -> Option<Self> {
+        let name = service_in_host(request)?;
+        let mut named = Self::look_up(stack, listener, request, name.parse().ok()?);
+        if named.known != Known::Http {
+            named = Self::look_up(stack, listener, request, name.to_ascii_lowercase().parse().ok()?);
+        }
+        // Any other name below localhost is one of the node itself.
+        let path = request.uri().path();
+        let is_for_node = match named.known {
+            Known::Http => false,
+            Known::Absent => stack.registry().find(path).is_some(),
+            Known::OtherProtocol | Known::Unknown => {
+                stack.names_a_method(path) || Endpoint::resolve(path).is_ok()
+            }
+        };
+        if is_for_node { None } else { Some(named) }
+    }
+}
+
 impl Ingress {
     pub(in crate::server) fn new(
         adapter: Adapter,
@@ -71,45 +114,14 @@ impl Ingress {
         request: &Request<Body>,
     ) -> Option<Result<ServiceName, Status>> {
         let listener = self.connection.listener()?;
-        let look_up = |service: ServiceName| {
-            let path = match listener.namespace.clone().or_else(|| namespace::of(request.headers())) {
-                Some(namespace) => ["/", namespace.as_str(), ".", service.as_str(), "/GET"].concat(),
-                None => ["/", service.as_str(), "/GET"].concat(),
-            };
-            let known = match stack.registry().find(&path) {
-                Some(method) if method.protocol().rules().carries_http => Known::Http,
-                Some(_) => Known::OtherProtocol,
-                None if path.parse().is_ok_and(|path: MethodPath| stack.registry().knows_service(&path)) => {
-                    Known::Absent
-                }
-                None => Known::Unknown,
-            };
-            (service, known)
+        let named = match &listener.service {
+            Some(service) => Named::look_up(stack, listener, request, service.clone()),
+            None => Named::in_host(stack, listener, request)?,
         };
-        let (service, known) = match &listener.service {
-            Some(service) => look_up(service.clone()),
-            None => {
-                let name = service_in_host(request)?;
-                let (service, known) = match look_up(name.parse().ok()?) {
-                    found @ (_, Known::Http) => found,
-                    _ => look_up(name.to_ascii_lowercase().parse().ok()?),
-                };
-                // Any other name below localhost is one of the node itself.
-                let path = request.uri().path();
-                let is_for_node = match known {
-                    Known::Http => false,
-                    Known::Absent => stack.registry().find(path).is_some(),
-                    Known::OtherProtocol | Known::Unknown => {
-                        stack.names_a_method(path) || Endpoint::resolve(path).is_ok()
-                    }
-                };
-                (!is_for_node).then_some((service, known))?
-            }
-        };
-        Some(match known == Known::OtherProtocol {
-            true => Err(Status::unimplemented(format!("{service} is not an HTTP service"))),
-            false => Ok(service),
-        })
+        if named.known == Known::OtherProtocol {
+            return Some(Err(Status::unimplemented(format!("{} is not an HTTP service", named.service))));
+        }
+        Some(Ok(named.service))
     }
 
     pub(in crate::server) async fn answer(
