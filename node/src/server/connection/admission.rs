@@ -74,24 +74,12 @@ impl Admission {
         address: IpAddr,
         exempt: bool,
     ) -> Result<Ticket, &'static str> {
-        let (now, address) = (Instant::now(), client_address(address));
+        let now = Instant::now();
+        let address = client_address(address);
         let limits = self.limits.load();
         let mut table = locked(&self.table);
-        let of_address = table.by_address.get(&address).copied().unwrap_or_default();
-        if !exempt && of_address >= limits.per_address {
-            let same = |entry: &Entry| entry.address == address && entry.counted.load(Ordering::Relaxed);
-            if !table.make_room(now, same) {
-                return Err("address_limit");
-            }
-        }
-        if table.opening.len() >= limits.opening
-            && !table.make_room_to_open(now, (!exempt).then_some(address))
-        {
-            return Err("opening_limit");
-        }
-        if table.open.len() >= limits.connections.min(self.files) && !table.make_room(now, |_| true) {
-            return Err("limit");
-        }
+        let limited_address = if exempt { None } else { Some(address) };
+        self.make_room(&mut table, &limits, limited_address, now)?;
         let entry = Arc::new(Entry {
             address,
             opened: now,
@@ -111,6 +99,33 @@ impl Admission {
         self.show(&table);
         drop(table);
         Ok(Ticket { admission: self.clone(), number, entry })
+    }
+
+    /// Closes a connection at each limit that a newcomer would exceed, or returns the limit at which none may be closed.
+    /// `address` is the newcomer's, unless that is exempt.
+    fn make_room(
+        &self,
+        table: &mut Table,
+        limits: &ServerLimits,
+        address: Option<IpAddr>,
+        now: Instant,
+    ) -> Result<(), &'static str> {
+        if let Some(address) = address {
+            let of_address = table.by_address.get(&address).copied().unwrap_or_default();
+            let is_of_address =
+                |entry: &Entry| entry.address == address && entry.counted.load(Ordering::Relaxed);
+            if of_address >= limits.per_address && !table.make_room(now, is_of_address) {
+                return Err("address_limit");
+            }
+        }
+        if table.opening.len() >= limits.opening && !table.make_room_to_open(now, address) {
+            return Err("opening_limit");
+        }
+        let open_max = limits.connections.min(self.files);
+        if table.open.len() >= open_max && !table.make_room(now, |_| true) {
+            return Err("limit");
+        }
+        Ok(())
     }
 
     pub(in crate::server) fn expects_requests(&self, pause: Duration) -> bool {
