@@ -76,6 +76,16 @@ struct Origin {
     bridge: Option<Arc<str>>,
 }
 
+/// Whether a client whose socket has no user has sent data and then closed it.
+fn has_written_and_closed(accepted: &Accepted) -> bool {
+    // At other addresses, masquerading may hide an open socket.
+    if !accepted.peer.ip().to_canonical().is_loopback() {
+        return false;
+    }
+    // A port check closes at once, too, but has sent nothing.
+    rustix::io::ioctl_fionread(&accepted.stream).is_ok_and(|unread| unread > 0)
+}
+
 /// The listeners of a node, by address.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners(Mutex<BTreeMap<SocketAddr, Open>>);
@@ -220,23 +230,27 @@ impl Server {
         shutdown: ShutdownWatch,
     ) -> Option<Handle> {
         let peer = accepted.peer;
-        let located = self.locate(port, &accepted).inspect_err(|why| port.report(why));
-        let Ok((local, bridge)) = located else {
-            // A reset, like every other refusal.
-            rustix::net::sockopt::set_socket_linger(&accepted.stream, Some(Duration::ZERO)).ok();
-            return None;
+        let (local, bridge) = match self.locate(port, &accepted) {
+            Ok(located) => located,
+            Err(why) => {
+                port.report(&why);
+                // A reset, like every other refusal.
+                rustix::net::sockopt::set_socket_linger(&accepted.stream, Some(Duration::ZERO)).ok();
+                return None;
+            }
         };
-        // At once, because a client that has closed its socket has no user any more.
-        let owner = (port.config.workload.is_none() && bridge.is_none()).then(|| tcp::owner(peer, local));
-        // A port check closes at once, too, but has sent nothing. At other addresses, masquerading may hide an open socket.
-        let closed_early = matches!(owner, Some(Ok(None)))
-            && peer.ip().to_canonical().is_loopback()
-            && rustix::io::ioctl_fionread(&accepted.stream).is_ok_and(|length| length > 0);
-        let uid = owner.and_then(|owner| {
-            owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
-        });
-        let origin = Origin { address: peer.ip(), uid, bridge };
-        let (server, port) = (self.clone(), port.clone());
+        let mut origin = Origin { address: peer.ip(), uid: None, bridge };
+        let mut closed_early = false;
+        // A workload or a container needs no Unix user. For others it is found at once: a closed socket has no user any more.
+        if port.config.workload.is_none() && origin.bridge.is_none() {
+            match tcp::owner(peer, local) {
+                Ok(Some(uid)) => origin.uid = Some(uid),
+                Ok(None) => closed_early = has_written_and_closed(&accepted),
+                Err(error) => port.report(&format!("its user cannot be found: {error}")),
+            }
+        }
+        let server = self.clone();
+        let port = port.clone();
         if !port.config.protocol.carries_connections() {
             let counted = port.activity.count_connection();
             return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
@@ -268,9 +282,10 @@ impl Server {
     /// The address that a client has connected to, and its bridge if it is a container; or why it is a stranger.
     fn locate(&self, port: &Port, accepted: &Accepted) -> Result<(SocketAddr, Option<Arc<str>>), String> {
         let peer = SocketAddr::new(accepted.peer.ip().to_canonical(), accepted.peer.port());
-        let local = match port.config.listen.ip().to_canonical().is_unspecified() {
-            true => accepted.stream.local_addr().map_err(|error| format!("{peer} is gone: {error}"))?,
-            false => port.config.listen,
+        let local = if port.config.listen.ip().to_canonical().is_unspecified() {
+            accepted.stream.local_addr().map_err(|error| format!("{peer} is gone: {error}"))?
+        } else {
+            port.config.listen
         };
         let bridge = interface::bridge_of(&port.config, local.ip(), peer.ip())
             .map_err(|why| format!("{peer} {why}"))?;
