@@ -43,6 +43,29 @@ struct Accepted {
     response: Response<AnswerBody>,
 }
 
+impl Accepted {
+    /// The provider, if it has agreed to keep the connection for a later call.
+    fn resuming_provider(&self) -> Option<NodeId> {
+        let headers = self.response.headers();
+        if !self.call.ask.is_granted(headers) {
+            return None;
+        }
+        headers.get(SERVED_BY)?.to_str().ok()?.parse().ok()
+    }
+
+    /// Lets the call detach when this node or `provider` restarts, or the tunnel between them ends.
+    fn allow_detaching(&mut self, stack: &Stack, provider: NodeId) {
+        let relay = self.response.extensions_mut().remove().map(|ViaRelay(relay)| relay);
+        let parking = stack.parking.clone();
+        let pool = stack.gateway().pool().clone();
+        self.end.detachable().allow(move || {
+            parking.is_detaching_with(&provider)
+                || relay.as_ref().is_some_and(|relay| pool.is_tunnel_ending(relay, &provider))
+        });
+        self.end.detachable().on_overflow(resets::report_overflow);
+    }
+}
+
 type ParkedClient = Waiting<handover::Client>;
 
 impl<'a> Client<'a> {
@@ -131,36 +154,28 @@ impl<'a> Client<'a> {
         mut accepted: Box<Accepted>,
         socket: Socket,
     ) -> Result<Option<Box<ParkedClient>>, Broken> {
-        let Accepted { call, end, response } = &mut *accepted;
-        let parking = &self.stack.parking;
-        let provider =
-            response.headers().get(SERVED_BY).and_then(|name| name.to_str().ok()?.parse::<NodeId>().ok());
-        let provider = provider.filter(|_| call.ask.is_granted(response.headers()));
-        if let Some(provider) = provider.clone() {
-            let relay = response.extensions_mut().remove().map(|ViaRelay(relay)| relay);
-            let parking = parking.clone();
-            let pool = self.stack.gateway().pool().clone();
-            end.detachable().allow(move || {
-                parking.is_detaching_with(&provider)
-                    || relay.as_ref().is_some_and(|it| pool.is_tunnel_ending(it, &provider))
-            });
-            end.detachable().on_overflow(resets::report_overflow);
+        let provider = accepted.resuming_provider();
+        if let Some(provider) = &provider {
+            accepted.allow_detaching(self.stack, provider.clone());
+            accepted.call.end.set(Some(accepted.end.detachable())).ok();
         } else {
+            // A restart need not wait for a connection that cannot be resumed.
             self.open = None;
+            accepted.call.end.set(None).ok();
         }
-        call.end.set(provider.is_some().then(|| end.detachable())).ok();
+        let Accepted { end, response, .. } = &mut *accepted;
         // An idle connection should cost little.
         *response.headers_mut() = http::HeaderMap::new();
         *response.extensions_mut() = http::Extensions::new();
         let detached = match end.carry(&socket, response.body_mut(), AnswerBody::poll_overdue).await {
             // The restart has reported it.
-            Err(_) if *parking.restart.borrow() == Restart::Over => None,
+            Err(_) if *self.stack.parking.restart.borrow() == Restart::Over => None,
             carried => carried?,
         };
-        Ok(detached.zip(provider).map(|((id, socket), provider)| {
-            let end = handover::Client::of(&self.connection, provider);
-            Box::new(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })
-        }))
+        let Some((id, socket)) = detached else { return Ok(None) };
+        let Some(provider) = provider else { return Ok(None) };
+        let end = handover::Client::of(&self.connection, provider);
+        Ok(Some(Box::new(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })))
     }
 
     /// The call that resumes or opens `parked`; `None` if the next process must make it.
