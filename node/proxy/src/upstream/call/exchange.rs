@@ -46,7 +46,7 @@ impl Exchange {
 
     /// The trailers of the call, given those of a complete response.
     fn finish(self, trailers: HeaderMap) -> HeaderMap {
-        let upstream = &self.slot.0;
+        let upstream = &self.slot.upstream;
         match (self.upload.end(), self.rest) {
             (Some(UploadEnd::Complete), _) => {
                 upstream.channel.connector().http.release(self.connection);

@@ -45,9 +45,10 @@ impl Expectation {
                 decide(&sender, State::Accepted);
             }
             let decided = state.wait_for(|state| *state != State::Refused).await;
-            match decided.is_ok_and(|state| *state == State::Accepted) {
-                true => Ok(BodyStream::new(body)),
-                false => Err(Status::cancelled("the server has refused the body")),
+            if decided.is_ok_and(|state| *state == State::Accepted) {
+                Ok(BodyStream::new(body))
+            } else {
+                Err(Status::cancelled("the server has refused the body"))
             }
         };
         *request.body_mut() = Body::new(StreamBody::new(released.try_flatten_stream()));

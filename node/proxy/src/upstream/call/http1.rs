@@ -1,30 +1,90 @@
 //! Passes a call of an HTTP service to its server, as one HTTP/1.1 request.
+//!
+//! Between nodes, an HTTP request travels as a gRPC call (`http_call`). Here that call becomes a request again, and the server's
+//! response becomes the call's response.
 
 use super::{
-    Upstream,
+    Upstream, UpstreamCall,
     exchange::{Exchange, RestOfUpload},
     expect::Expectation,
+    traffic::AwaitedResponse,
     upload::{Upload, UploadEnd, status_of_failure},
 };
 use crate::{
     router::AttemptError,
-    upstream::connection::http_client::{KEEPS_CONNECTION, Owner, READS_CLOSED, SendError},
+    upstream::connection::http_client::{KEEPS_CONNECTION, Owner, READS_CLOSED, SendError, ServerConnection},
 };
-use http::{Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use p2p_core::{NodeId, balancer::RetryReason};
+use p2p_core::NodeId;
 use p2p_runtime::{
-    error::{Reason, trailers_of},
+    error::{Fault, Reason, trailers_of},
     log::Throttle,
 };
-use p2p_transport::{error_chain, http_call};
-use std::{error::Error, pin::pin, sync::Arc};
+use p2p_transport::{
+    error_chain,
+    http_call::{self, Upgrade},
+};
+use std::{
+    error::Error,
+    pin::{Pin, pin},
+    sync::Arc,
+};
 use tonic::{Code, Status, body::Body};
 
+/// Why a request has no response.
+enum NoResponse {
+    /// A drain has ended the wait for the server.
+    Drained(Fault),
+    Failed(SendError),
+}
+
+/// The body of a request on its way to the server, which may respond before it has read all of it.
+struct RequestBody {
+    upload: Upload,
+    /// Holds the body back until the server asks for it, if the request has `Expect: 100-continue`.
+    expectation: Option<Expectation>,
+    /// Whether the method is safe, like GET, so that the server has no use for a body.
+    has_safe_method: bool,
+}
+
+impl RequestBody {
+    /// Follows the body of `request`, whose `length` may be known.
+    fn watch(request: &mut Request<Body>, length: Option<u64>) -> Self {
+        let has_safe_method = request.method().is_safe();
+        let upload = Upload::watch(request.body_mut(), length);
+        let expectation = Expectation::of(request);
+        Self { upload, expectation, has_safe_method }
+    }
+
+    /// Releases or withholds a body that was held back, and returns what the response's `status` means for the unsent rest.
+    fn settle(&self, status: StatusCode) -> RestOfUpload {
+        if let Some(expectation) = &self.expectation {
+            let is_released = expectation.respond(status);
+            if !is_released {
+                return RestOfUpload::Refused;
+            }
+        }
+        if status >= StatusCode::BAD_REQUEST {
+            return RestOfUpload::Refused;
+        }
+        // Clients such as curl stop sending at a redirect, so no server can count on the rest.
+        if self.has_safe_method || status.is_redirection() {
+            return RestOfUpload::Optional;
+        }
+        RestOfUpload::Required
+    }
+}
+
 impl Upstream {
-    /// Makes the request. Once the server may have seen it, failures are responses: the entry node decides about a retry.
+    /// Makes the request that `call` carries. An error means that nothing was sent. Once the server may have seen the request,
+    /// failures are responses: the entry node decides about a retry.
+    ///
+    /// A request `is_repetition` if a server may have processed an earlier attempt. If it `is_long_poll`, a caller that stops waiting for the
+    /// response is no sign that the server hangs.
     pub(crate) async fn send_http(
         self: &Arc<Self>,
         call: Box<Request<Body>>,
@@ -32,93 +92,136 @@ impl Upstream {
         is_long_poll: bool,
     ) -> Result<Response<Body>, Box<AttemptError>> {
         let slot = self.take_slot()?;
+
+        // Decode the request. Its metadata is read first, since decoding consumes the call.
         let owner = Owner::of(call.headers(), self.settings.share_connections);
-        let is_last = http_call::is_last(call.headers());
+        let is_last_of_client = http_call::is_last(call.headers());
         let length = http_call::upload_length(call.headers());
         let (mut request, upgrade) = match http_call::from_call_unguarded(*call) {
             Ok(decoded) => decoded,
             Err(status) => return Ok(status.into_http()),
         };
+
+        // Get a connection before the body is read, so that a request of any size can still go to another instance.
         let pool = &self.channel.connector().http;
-        // A kept connection may be stale, and a request that is cut a second time fails.
         if is_repetition {
+            // An idle connection may be stale, and a request that is cut a second time fails.
             pool.close_idle(&owner);
         }
-        // Before the body is read, so that a request of any size can still go to another instance.
-        let awaited = self.traffic.responses.await_one();
-        let connection = self
-            .unless_drained(tokio::time::Instant::now(), pin!(pool.checkout(owner, request.headers())))
-            .await;
-        awaited.end();
-        let connection = match connection {
-            Ok(Ok(connection)) => connection,
-            Ok(Err(error)) => return self.no_response(&error, &Upload::default()).map(Status::into_http),
-            Err(drained) => return Ok(drained.into_grpc()),
+        let connection = match self.http_connection(owner, request.headers()).await {
+            Ok(connection) => connection,
+            Err(why) => return self.without_response(why, &Upload::default()),
         };
+
+        // Refuse a body that the server could read as another request (request smuggling).
         if self.settings.check_bodies
             && let Err(error) = http_call::check_body(&mut request).await
         {
-            return Ok(self.body_failed(status_of_failure(&error)).into_http());
+            let status = status_of_failure(&error);
+            self.log_refused_body(&status);
+            return Ok(status.into_http());
         }
-        let is_safe = request.method().is_safe();
-        let upload = Upload::watch(request.body_mut(), length);
-        let expectation = Expectation::of(&mut request);
+
+        // Send the request, and wait for the head of the response.
+        let body = RequestBody::watch(&mut request, length);
         let awaited = self.traffic.responses.await_one().unless(is_long_poll);
-        let sent =
-            self.unless_drained(tokio::time::Instant::now(), pin!(pool.send(connection, request))).await;
-        awaited.end();
-        let (mut response, mut connection) = match sent {
-            Ok(Ok(responded)) => responded,
-            Ok(Err(error)) => return self.no_response(&error, &upload).map(Status::into_http),
-            Err(drained) => return Ok(drained.into_grpc()),
+        let responded = self.wait_for_server(awaited, pin!(pool.send(connection, request))).await;
+        let (response, mut connection) = match responded {
+            Ok(responded) => responded,
+            Err(why) => return self.without_response(why, &body.upload),
         };
+        // Any response shows that the server does not hang.
         self.traffic.responses.reset();
-        if is_last {
+        if is_last_of_client {
             connection.client_is_done();
         }
-        let is_body_sent = expectation.as_ref().is_none_or(|it| it.respond(response.status()));
-        let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        // Any other response ends by itself, so a drain lets it finish.
-        let end = (is_upgraded || response.body().size_hint().exact().is_none()).then(|| self.stream_end());
-        let mut response = if is_upgraded {
-            let Some(upgrade) = upgrade else {
-                return Ok(self.not_http("an upgrade that was not requested").into_http());
-            };
-            let connection = match hyper::upgrade::on(&mut response).await {
-                Ok(connection) => TokioIo::new(connection),
-                Err(error) => return Ok(self.cut(&error, Code::Unavailable).into_http()),
-            };
-            upgrade.serve(response.into_parts().0, connection).map(|body| {
-                Body::new(body.map_frame(move |frame| {
-                    let _held = &slot;
-                    frame
-                }))
-            })
-        } else {
-            let server_closes = http_call::closes(response.version(), response.headers());
-            // Clients such as curl stop sending at a redirect, so no server can count on the rest.
-            let is_redirect = response.status().is_redirection();
-            let rest = if !is_body_sent || response.status() >= StatusCode::BAD_REQUEST {
-                RestOfUpload::Refused
-            } else if is_safe || is_redirect || server_closes {
-                RestOfUpload::Optional
-            } else {
-                RestOfUpload::Required
-            };
-            let exchange =
-                Exchange { slot, connection, upload: upload.clone(), rest, _expectation: expectation };
-            let upstream = self.clone();
-            let cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
-            let mut response = http_call::to_call_response(response, cut);
-            if exchange.connection.awaits_notice() && !server_closes {
-                response.headers_mut().insert(KEEPS_CONNECTION, READS_CLOSED);
-            }
-            response.map(|messages| exchange.attach(messages))
-        };
-        if let Some(end) = end {
-            response.extensions_mut().insert(end);
+
+        // Pass the response on.
+        let rest = body.settle(response.status());
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(self.pass_on_upgrade(response, upgrade, slot).await);
         }
-        Ok(response)
+        let exchange =
+            Exchange { slot, connection, upload: body.upload, rest, _expectation: body.expectation };
+        Ok(self.pass_on_response(response, exchange))
+    }
+
+    /// An idle connection of `owner` that can carry a request with `headers`, or a new one.
+    async fn http_connection(
+        &self,
+        owner: Owner,
+        headers: &HeaderMap,
+    ) -> Result<ServerConnection, NoResponse> {
+        let pool = &self.channel.connector().http;
+        let awaited = self.traffic.responses.await_one();
+        self.wait_for_server(awaited, pin!(pool.checkout(owner, headers))).await
+    }
+
+    /// Waits for `step`, unless a drain ends the wait. If the caller gives up first, `awaited` is dropped before its end, and
+    /// counts as a sign that the server hangs.
+    async fn wait_for_server<T>(
+        &self,
+        awaited: AwaitedResponse<'_>,
+        step: Pin<&mut impl Future<Output = Result<T, SendError>>>,
+    ) -> Result<T, NoResponse> {
+        let waited = self.unless_drained(tokio::time::Instant::now(), step).await;
+        awaited.end();
+        match waited {
+            Ok(result) => result.map_err(NoResponse::Failed),
+            Err(fault) => Err(NoResponse::Drained(fault)),
+        }
+    }
+
+    /// Turns a `101 Switching Protocols` into a stream of the connection's bytes. `upgrade` is the client's side of that stream,
+    /// if the client has asked for one.
+    async fn pass_on_upgrade(
+        self: &Arc<Self>,
+        mut response: Response<Incoming>,
+        upgrade: Option<Upgrade>,
+        slot: UpstreamCall,
+    ) -> Response<Body> {
+        let stream_end = self.stream_end();
+        let Some(upgrade) = upgrade else {
+            return self.not_http("an upgrade that was not requested").into_http();
+        };
+        let connection = match hyper::upgrade::on(&mut response).await {
+            Ok(connection) => TokioIo::new(connection),
+            Err(error) => return self.cut(&error, Code::Unavailable).into_http(),
+        };
+        let (head, _) = response.into_parts();
+        let mut response = upgrade.serve(head, connection).map(|body| holding_slot(body, slot));
+        response.extensions_mut().insert(stream_end);
+        response
+    }
+
+    /// Turns an ordinary `response` into that of the call, whose body keeps `exchange` until both bodies have ended.
+    fn pass_on_response(
+        self: &Arc<Self>,
+        response: Response<Incoming>,
+        mut exchange: Exchange,
+    ) -> Response<Body> {
+        // A response of known length ends by itself, so a drain lets it finish.
+        let has_length = response.body().size_hint().exact().is_some();
+        let stream_end = if has_length { None } else { Some(self.stream_end()) };
+
+        // A server that announces its close need not read the upload to its end (RFC 9112 § 9.5).
+        let server_closes = http_call::closes(response.version(), response.headers());
+        if server_closes && exchange.rest == RestOfUpload::Required {
+            exchange.rest = RestOfUpload::Optional;
+        }
+
+        let upload = exchange.upload.clone();
+        let upstream = self.clone();
+        let trailers_if_cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
+        let mut response = http_call::to_call_response(response, trailers_if_cut);
+        if exchange.connection.awaits_notice() && !server_closes {
+            // The connection is kept for this client, so the entry node must say when the client has closed its own.
+            response.headers_mut().insert(KEEPS_CONNECTION, READS_CLOSED);
+        }
+        if let Some(stream_end) = stream_end {
+            response.extensions_mut().insert(stream_end);
+        }
+        response.map(|messages| exchange.attach(messages))
     }
 
     /// Closes the idle server connections of the client connections with these `ids` at `entry_node`.
@@ -126,39 +229,59 @@ impl Upstream {
         self.channel.connector().http.close(entry_node.as_str().as_bytes(), ids);
     }
 
-    /// The status of a request without a response, or an error if nothing of it was sent.
-    fn no_response(&self, error: &SendError, upload: &Upload) -> Result<Status, Box<AttemptError>> {
-        let unsent =
-            |label, why: String| Err(self.refuse(label, RetryReason::NotSent, self.unreachable(&why)));
-        match error {
-            SendError::Dial(error) => unsent(error.word(), error.to_string()),
-            SendError::Unsent(error) => unsent("closed", error_chain(error)),
-            SendError::Sent(error) if error.is_parse() => Ok(self.not_http(&error.to_string())),
-            SendError::Sent(error) => Ok(self.disconnected(error, upload)),
+    /// The result of a request that the server has not responded to: an error if nothing was sent, otherwise a status.
+    fn without_response(
+        &self,
+        why: NoResponse,
+        upload: &Upload,
+    ) -> Result<Response<Body>, Box<AttemptError>> {
+        match why {
+            NoResponse::Drained(fault) => Ok(fault.into_grpc()),
+            NoResponse::Failed(SendError::Dial(error)) => {
+                Err(self.not_sent(error.word(), &error.to_string()))
+            }
+            NoResponse::Failed(SendError::Unsent(error)) => {
+                Err(self.not_sent("closed", &error_chain(&error)))
+            }
+            NoResponse::Failed(SendError::Sent(error)) if error.is_parse() => {
+                Ok(self.not_http(&error.to_string()).into_http())
+            }
+            NoResponse::Failed(SendError::Sent(error)) => Ok(self.disconnected(&error, upload).into_http()),
         }
     }
 
-    /// The status of a request whose connection has ended with `error`.
+    /// The status of a request whose connection has ended with `error`. If its own body has failed, the server is not to blame.
     fn disconnected(&self, error: &dyn Error, upload: &Upload) -> Status {
         match upload.end() {
-            Some(UploadEnd::Failed(status)) => self.body_failed(status.clone()),
+            Some(UploadEnd::Failed(status)) => {
+                self.log_refused_body(status);
+                status.clone()
+            }
             Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => self.cut(error, Code::Unavailable),
         }
     }
 
-    /// Logs a `status` that refuses the body of a request, because only this node's operator can allow it.
-    fn body_failed(&self, status: Status) -> Status {
+    /// Logs `status` if it refuses the body of a request, because only this node's operator can allow such bodies.
+    fn log_refused_body(&self, status: &Status) {
         static WARNINGS: Throttle = Throttle::new();
         if status.code() == Code::InvalidArgument
             && let Some(count) = WARNINGS.admit(self.name().to_string())
         {
             p2p_runtime::warn!(service = %self.name(), count, why = status.message(), "refused the body of a request");
         }
-        status
     }
 
+    /// The status of a request to which the server has sent `what` instead of a valid response.
     fn not_http(&self, what: &str) -> Status {
         self.metrics.call_failed("no_status");
         self.fault(Reason::UpstreamInvalid, &format!("sent no valid HTTP/1 response: {what}")).to_status()
     }
+}
+
+/// `body`, which keeps `slot` until it is dropped, so that an upgraded connection counts as a call in flight.
+fn holding_slot(body: Body, slot: UpstreamCall) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        let _held = &slot;
+        frame
+    }))
 }

@@ -33,7 +33,7 @@ use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri, header};
 use http_body::{Body as HttpBody, Frame};
 use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_core::{Protocol, balancer::RetryReason};
@@ -51,6 +51,7 @@ use p2p_transport::{
 };
 use std::{
     convert::Infallible,
+    num::NonZeroU32,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
@@ -60,9 +61,11 @@ use tonic::{Code, Status, body::Body};
 use traffic::Traffic;
 
 /// The prefix of headers that only nodes may set.
-const OURS: &str = "p2p-";
-/// How many of them a response gets: its node, its instance and its call id.
-const ADDED: usize = 3;
+const NODE_HEADER_PREFIX: &str = "p2p-";
+/// How many such headers a response gets: its node, its instance and its call id.
+const NODE_HEADERS_ADDED: usize = 3;
+/// How much of a wrong content type an error message shows, in bytes.
+const CONTENT_TYPE_SHOWN_MAX: usize = 64;
 
 /// A process that provides a service of this node.
 #[derive(Debug)]
@@ -78,7 +81,7 @@ pub(crate) struct Upstream {
 }
 
 impl Upstream {
-    /// Call it only for an upstream that is going to be hosted: it creates the metrics of its service.
+    /// Creates the metrics of the service, too, so call this only for an upstream that is going to be hosted.
     pub(super) fn new(
         id: UpstreamId,
         settings: Settings,
@@ -111,7 +114,7 @@ impl Upstream {
         self.metrics.ended(code);
     }
 
-    /// Calls that it has not answered completely.
+    /// The number of calls that the process has not answered completely.
     pub(super) fn in_flight(&self) -> u32 {
         self.traffic.in_flight.load(Ordering::Relaxed)
     }
@@ -121,18 +124,21 @@ impl Upstream {
         self.gone.notify_one();
     }
 
-    /// Resolves when the streams that are open now must end.
+    /// Resolves when the streams that are open now must end: the process is drained, or fenced off by its health check.
     fn stream_end(self: &Arc<Self>) -> StreamEnd {
         let upstream = self.clone();
-        let ended = self.traffic.clone().stream_end();
-        let ended = ended.map(move |is_fenced| match is_fenced {
-            true => upstream.fault(Reason::NoProvider, "fails its health check; open the stream again"),
-            false => upstream.fault(Reason::NoProvider, "is drained; open the stream again").planned("drain"),
+        let ended = self.traffic.clone().stream_end().map(move |is_fenced| {
+            if is_fenced {
+                upstream.fault(Reason::NoProvider, "fails its health check; open the stream again")
+            } else {
+                upstream.fault(Reason::NoProvider, "is drained; open the stream again").planned("drain")
+            }
         });
         StreamEnd(ended.boxed().shared())
     }
 
-    /// Waits for a `response`, unless [`Traffic::end_streams`] finds it overdue, like that of a long poll.
+    /// Waits for the `response` to a request that is sent `now`. A drain ([`Traffic::end_streams`]) ends the wait after a grace
+    /// period, since a long poll would outlast it.
     pub(crate) async fn unless_drained<F: Future>(
         &self,
         now: tokio::time::Instant,
@@ -148,12 +154,13 @@ impl Upstream {
         }
     }
 
+    /// Counts a call as in flight, unless the process is barred by its health check or has `max_concurrent` calls.
     fn take_slot(self: &Arc<Self>) -> Result<UpstreamCall, Box<AttemptError>> {
         if self.traffic.barred.load(Ordering::SeqCst) {
             let fault = self.fault(Reason::NotProvided, "fails its health check");
             return Err(AttemptError::new(RetryReason::Refused, fault));
         }
-        UpstreamCall::take(self).map_err(|fault| self.refuse("busy", RetryReason::Refused, fault))
+        UpstreamCall::take(self).map_err(|fault| self.busy(fault))
     }
 
     pub(crate) fn protocol(&self) -> Protocol {
@@ -166,14 +173,19 @@ impl Upstream {
         Arc::new(move |request| {
             let upstream = upstream.clone();
             Box::pin(async move {
-                match upstream.connect(true).await {
-                    Ok(permit) => Ok(match permit.send(OutboundRequest::Streaming(request)).await {
-                        Ok(response) => response.map(Body::new),
-                        Err(error) => error.result.unwrap_or_else(Fault::into_grpc),
-                    }),
+                // The size of the request is unknown.
+                let is_upload = true;
+                let permit = match upstream.connect(is_upload).await {
+                    Ok(permit) => permit,
                     Err(error) => {
-                        error.result.map_err(|fault| Box::new(Refused { fault, tried: false, request }))
+                        return error
+                            .result
+                            .map_err(|fault| Box::new(Refused { fault, tried: false, request }));
                     }
+                };
+                match permit.send(OutboundRequest::Streaming(request)).await {
+                    Ok(response) => Ok(response.map(Body::new)),
+                    Err(error) => Ok(error.result.unwrap_or_else(Fault::into_grpc)),
                 }
             })
         })
@@ -191,22 +203,39 @@ impl Upstream {
         }
     }
 
-    /// Reserves room for a call, which is an `upload` unless its request is small and complete. Sends nothing.
-    pub(crate) async fn connect(self: &Arc<Self>, upload: bool) -> Result<CallPermit, Box<AttemptError>> {
-        let busy = |fault| self.refuse("busy", RetryReason::Refused, fault);
+    /// Reserves a slot and an HTTP/2 stream for a call, which `is_upload` unless its request is small and complete. Sends nothing.
+    pub(crate) async fn connect(self: &Arc<Self>, is_upload: bool) -> Result<CallPermit, Box<AttemptError>> {
         let slot = self.take_slot()?;
-        match self.channel.reserve(upload).await {
+        match self.channel.reserve(is_upload).await {
             Ok(Some(stream)) => Ok(CallPermit { slot, stream }),
             Ok(None) => {
                 let told = "takes no more concurrent calls over the connections that this node has to it";
-                Err(busy(self.fault(Reason::ProviderBusy, told)))
+                Err(self.busy(self.fault(Reason::ProviderBusy, told)))
             }
-            Err(error) => {
-                Err(self.refuse(error.word(), RetryReason::NotSent, self.unreachable(&error.to_string())))
-            }
+            Err(error) => Err(self.not_sent(error.word(), &error.to_string())),
         }
     }
 
+    /// Removes the namespace from the path of a call: the process knows its services without it.
+    fn strip_namespace(&self, uri: &mut Uri) {
+        let Some(namespace) = &self.settings.namespace else { return };
+        *uri = match namespace.strip(uri.path().trim_start_matches('/')) {
+            Some(path) => format!("/{path}").parse().unwrap_or_default(),
+            None => Uri::default(),
+        };
+    }
+
+    /// The error of an attempt for which the process has no room.
+    fn busy(&self, fault: Fault) -> Box<AttemptError> {
+        self.refuse("busy", RetryReason::Refused, fault)
+    }
+
+    /// The error of an attempt that has not reached the process. `label` is for the metrics, and `why` for the log.
+    fn not_sent(&self, label: &'static str, why: &str) -> Box<AttemptError> {
+        self.refuse(label, RetryReason::NotSent, self.unreachable(why))
+    }
+
+    /// Counts an attempt that the process has not processed under `label`, and returns the error that lets the router retry.
     fn refuse(&self, label: &'static str, reason: RetryReason, fault: Fault) -> Box<AttemptError> {
         self.metrics.call_failed(label);
         AttemptError::new(reason, fault)
@@ -217,6 +246,7 @@ impl Upstream {
         Fault::new(reason, format!("the process that provides {} {told}", self.name()))
     }
 
+    /// Triggers a check of a process that cannot be reached, logs `why`, and returns the fault for the caller.
     fn unreachable(&self, why: &str) -> Fault {
         self.gone.notify_one();
         p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.connector().url(), why, "upstream not reached");
@@ -225,15 +255,18 @@ impl Upstream {
 
     /// The status of a call whose stream or connection broke.
     fn broken(&self, error: &h2::Error) -> Status {
-        if error.is_reset() && !error.is_remote() && !error.is_library() {
-            // Its caller is gone, or has lost its access. That is not the process's fault.
-            return request_cut_off();
-        }
+        // The HTTP/2 library itself raises an error only if the other side violates the protocol.
         if error.is_library() {
             return self.violated(error).to_status_with(Code::Unavailable);
         }
-        let reset = error.reason().filter(|_| error.is_reset() && error.is_remote());
-        let code = reset.map_or(Code::Unavailable, status::of_reset);
+        if error.is_reset() && !error.is_remote() {
+            // This node has reset the stream: the caller is gone, or has lost its access. That is not the process's fault.
+            return request_cut_off();
+        }
+        let code = match error.reason() {
+            Some(reason) if error.is_reset() => status::of_reset(reason),
+            Some(_) | None => Code::Unavailable,
+        };
         if code == Code::Cancelled {
             // Servers do that at the deadline, which the caller has chosen.
             return Status::cancelled(format!(
@@ -255,7 +288,7 @@ impl Upstream {
         self.fault(Reason::ProviderLost, "violated HTTP/2 during the call, which may have been processed")
     }
 
-    /// The status of a call that the process has closed or reset.
+    /// The status of a call that the process has closed or reset. The header [`CUT`] tells it from a status of the process.
     fn cut(&self, error: &dyn std::error::Error, code: Code) -> Status {
         self.gone.notify_one();
         self.metrics.call_failed("lost");
@@ -270,11 +303,12 @@ impl Upstream {
     fn invalid(&self, http: StatusCode, what: &str) -> Status {
         self.metrics.call_failed("not_grpc");
         // Other statuses may be due to the request, and one caller must not be able to eject the process.
-        let failed = http.is_server_error() || http == StatusCode::TOO_MANY_REQUESTS;
-        let reason = if failed { Reason::ProviderLost } else { Reason::UpstreamInvalid };
+        let is_process_failing = http.is_server_error() || http == StatusCode::TOO_MANY_REQUESTS;
+        let reason = if is_process_failing { Reason::ProviderLost } else { Reason::UpstreamInvalid };
         self.fault(reason, what).to_status_with(status::of_http(http))
     }
 
+    /// The fault of a call whose response has ended without `grpc-status`.
     fn no_status(&self) -> Fault {
         self.metrics.call_failed("no_status");
         self.fault(Reason::UpstreamInvalid, "ended its answer without a gRPC status")
@@ -283,8 +317,8 @@ impl Upstream {
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// An extension of a response: the fault with which its stream must end. The server awaits it, since it does not poll a body
-/// that waits for window.
+/// An extension of a response: the fault with which its stream must end. This node's server awaits it beside the body, because a
+/// body that waits for flow control is not polled.
 #[derive(Clone, Debug)]
 pub struct StreamEnd(pub Shared<BoxFuture<'static, Fault>>);
 
@@ -296,16 +330,17 @@ pub(crate) struct CallPermit {
 }
 
 impl CallPermit {
+    /// Whether the connection that will carry the call still responds.
     pub(crate) fn liveness(&self) -> &Arc<Liveness> {
         self.stream.connection().liveness()
     }
 
-    /// [`Self::send`] for a call that may last, until [`Traffic::end_streams`].
+    /// [`Self::send`] for a streaming call, which a drain or a fence ends: here before the response, by [`StreamEnd`] after it.
     pub(crate) async fn send_stream(
         self,
         request: OutboundRequest,
     ) -> Result<Response<UpstreamBody>, Box<AttemptError>> {
-        let StreamEnd(mut ended) = self.slot.0.stream_end();
+        let StreamEnd(mut ended) = self.slot.upstream.stream_end();
         tokio::select! {
             biased;
             fault = &mut ended => Ok(fault.to_status().into_http()),
@@ -321,53 +356,77 @@ impl CallPermit {
         self,
         mut request: OutboundRequest,
     ) -> Result<Response<UpstreamBody>, Box<AttemptError>> {
-        let (upstream, connection) = (&self.slot.0, self.stream.connection());
-        if let Some(namespace) = &upstream.settings.namespace {
-            let uri = request.uri_mut();
-            let own = namespace.strip(uri.path().trim_start_matches('/')).map(|path| format!("/{path}"));
-            *uri = own.and_then(|path| path.parse().ok()).unwrap_or_default();
-        }
+        let upstream = &self.slot.upstream;
+        let connection = self.stream.connection();
+        upstream.strip_namespace(request.uri_mut());
         if let Err(excess) = connection.check_headers(&mut request) {
             return Ok(upstream.fault(Reason::HeadersTooLarge, &excess.to_string()).to_status().into_http());
         }
-        let unprocessed = |error: h2::Error| {
-            upstream.channel.remove(connection);
-            upstream.refuse("closed", RetryReason::Closed, upstream.unreachable(&error.to_string()))
-        };
-        let (mut head, body) = match connection.send(request).map_err(unprocessed)?.await {
-            Ok(response) => response.into_parts(),
-            Err(error) if is_refusal(&error) => return Err(unprocessed(error)),
-            Err(error) => return Ok(upstream.broken(&error).into_http()),
-        };
-        strip(&mut head.headers);
-        // Fails only for headers that the router refuses as too large.
-        head.headers.try_reserve(ADDED).ok();
-        let has_status = p2p_transport::status::code(&head.headers).is_some();
-        match not_grpc(head.status, &head.headers) {
-            // A gRPC status takes precedence over that of HTTP.
-            Some(_) if has_status => {
-                head.status = StatusCode::OK;
-                head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-                head.headers.remove(header::CONTENT_LENGTH);
-                Ok(Response::from_parts(head, UpstreamBody(None)))
-            }
-            Some(what) => Ok(upstream.invalid(head.status, &what).into_http()),
-            None if !body.is_end_stream() => {
-                let take = |name: HeaderName| head.headers.remove(&name).map(|value| (name, value));
-                let names = [GRPC_STATUS, Status::GRPC_MESSAGE, Status::GRPC_STATUS_DETAILS];
-                let early = has_status.then(|| Box::new(names.into_iter().filter_map(take).collect()));
-                Ok(Response::from_parts(head, UpstreamBody(Some(Open { body, permit: self, early }))))
-            }
-            None if has_status => Ok(Response::from_parts(head, UpstreamBody(None))),
-            None => Ok(upstream.no_status().to_status().into_http()),
+        let response = connection.send(request).map_err(|error| self.unprocessed(&error))?.await;
+        match response {
+            Ok(response) => Ok(self.pass_on(response)),
+            Err(error) if is_refusal(&error) => Err(self.unprocessed(&error)),
+            Err(error) => Ok(upstream.broken(&error).into_http()),
         }
+    }
+
+    /// Gives up the connection, which has closed or refused the call before the process saw it. The router may retry.
+    fn unprocessed(&self, error: &h2::Error) -> Box<AttemptError> {
+        let upstream = &self.slot.upstream;
+        upstream.channel.remove(self.stream.connection());
+        upstream.refuse("closed", RetryReason::Closed, upstream.unreachable(&error.to_string()))
+    }
+
+    /// Turns the `response` of the process into the caller's, which is always gRPC and always ends with a status.
+    fn pass_on(self, response: Response<ResponseBody>) -> Response<UpstreamBody> {
+        let upstream = &self.slot.upstream;
+        let (mut head, body) = response.into_parts();
+        strip_node_headers(&mut head.headers);
+        // Fails only for headers that the router refuses as too large.
+        head.headers.try_reserve(NODE_HEADERS_ADDED).ok();
+        let has_status = p2p_transport::status::code(&head.headers).is_some();
+
+        if let Some(what) = not_grpc(head.status, &head.headers) {
+            if !has_status {
+                return upstream.invalid(head.status, &what).into_http();
+            }
+            // A gRPC status takes precedence over that of HTTP, so the response is repaired, and its body left out.
+            head.status = StatusCode::OK;
+            head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+            head.headers.remove(header::CONTENT_LENGTH);
+            return Response::from_parts(head, UpstreamBody { open: None });
+        }
+
+        // Without a body, the status belongs in the headers ("Trailers-Only").
+        if body.is_end_stream() {
+            if !has_status {
+                return upstream.no_status().to_status().into_http();
+            }
+            return Response::from_parts(head, UpstreamBody { open: None });
+        }
+
+        // With a body, a status in the headers would end the call for the client, so it is held back.
+        let early_status = if has_status { Some(Box::new(take_status(&mut head.headers))) } else { None };
+        let open = OpenBody { body, permit: self, early_status };
+        Response::from_parts(head, UpstreamBody { open: Some(open) })
     }
 }
 
+/// Moves the headers that make up a gRPC status out of `headers`.
+fn take_status(headers: &mut HeaderMap) -> HeaderMap {
+    let mut status = HeaderMap::new();
+    for name in [GRPC_STATUS, Status::GRPC_MESSAGE, Status::GRPC_STATUS_DETAILS] {
+        if let Some(value) = headers.remove(&name) {
+            status.insert(name, value);
+        }
+    }
+    status
+}
+
 /// Removes headers that only nodes may set, so that an upstream cannot impersonate one.
-fn strip(headers: &mut HeaderMap) {
+fn strip_node_headers(headers: &mut HeaderMap) {
     let names: Vec<HeaderName> =
-        headers.keys().filter(|name| name.as_str().starts_with(OURS)).cloned().collect();
+        headers.keys().filter(|name| name.as_str().starts_with(NODE_HEADER_PREFIX)).cloned().collect();
     for name in names {
         headers.remove(name);
     }
@@ -379,58 +438,93 @@ fn not_grpc(status: StatusCode, headers: &HeaderMap) -> Option<String> {
         return Some(format!("answered HTTP {} instead of gRPC", status.as_u16()));
     }
     let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-    let rest = content_type.strip_prefix(b"application/grpc");
-    let is_grpc =
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"+") || rest.starts_with(b";"));
-    let shown = || String::from_utf8_lossy(&content_type[..content_type.len().min(64)]).into_owned();
-    (!is_grpc).then(|| format!("answered {:?} instead of application/grpc", shown()))
+    if is_grpc_content_type(content_type) {
+        return None;
+    }
+    let shown = &content_type[..content_type.len().min(CONTENT_TYPE_SHOWN_MAX)];
+    Some(format!("answered {:?} instead of application/grpc", String::from_utf8_lossy(shown)))
+}
+
+/// Whether `content_type` is `application/grpc`, alone or with a suffix (`+proto`) or parameters. `application/grpc-web` is not.
+fn is_grpc_content_type(content_type: &[u8]) -> bool {
+    let Some(rest) = content_type.strip_prefix(b"application/grpc") else { return false };
+    rest.is_empty() || rest.starts_with(b"+") || rest.starts_with(b";")
 }
 
 /// A call in flight at the upstream, counted until its answer has been read or dropped.
 #[derive(Debug)]
-struct UpstreamCall(Arc<Upstream>);
+struct UpstreamCall {
+    upstream: Arc<Upstream>,
+}
 
 impl UpstreamCall {
     /// For a call that was just added to `in_flight`.
     fn counted(upstream: &Arc<Upstream>) -> Self {
         upstream.metrics.in_flight.inc();
-        Self(upstream.clone())
+        Self { upstream: upstream.clone() }
     }
 
+    /// Adds a call to `in_flight`, unless that has reached `max_concurrent`.
     fn take(upstream: &Arc<Upstream>) -> Result<Self, Fault> {
-        let most = upstream.settings.max_concurrent.map_or(u32::MAX, std::num::NonZeroU32::get);
-        let taken = upstream
-            .traffic
-            .in_flight
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, |calls| (calls < most).then_some(calls + 1));
-        match taken {
-            Ok(_) => Ok(Self::counted(upstream)),
-            Err(_) => {
-                let what = format!("takes no more than {most} calls at a time (max_concurrent)");
-                Err(upstream.fault(Reason::ProviderBusy, &what))
-            }
+        let most = upstream.settings.max_concurrent.map_or(u32::MAX, NonZeroU32::get);
+        let one_more = |calls| if calls < most { Some(calls + 1) } else { None };
+        if upstream.traffic.in_flight.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_err() {
+            let what = format!("takes no more than {most} calls at a time (max_concurrent)");
+            return Err(upstream.fault(Reason::ProviderBusy, &what));
         }
+        Ok(Self::counted(upstream))
     }
 }
 
 impl Drop for UpstreamCall {
     fn drop(&mut self) {
-        self.0.traffic.in_flight.fetch_sub(1, Ordering::Relaxed);
-        self.0.metrics.in_flight.dec();
+        self.upstream.traffic.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.upstream.metrics.in_flight.dec();
     }
 }
 
 /// Passes on an upstream's body as it arrives. If it breaks or ends without a status, the caller gets trailers that say so: a
 /// reset stream would look like a defect of this node.
 #[derive(Debug, Default)]
-pub(crate) struct UpstreamBody(Option<Open>);
+pub(crate) struct UpstreamBody {
+    /// `None` once the body has ended, which frees the call's slot and stream.
+    open: Option<OpenBody>,
+}
 
+/// A response body that has not ended yet.
 #[derive(Debug)]
-struct Open {
+struct OpenBody {
     body: ResponseBody,
     permit: CallPermit,
-    /// A status in the headers, which counts only if nothing follows.
-    early: Option<Box<HeaderMap>>,
+    /// A status that came in the headers. It counts only if neither data nor trailers follow.
+    early_status: Option<Box<HeaderMap>>,
+}
+
+impl OpenBody {
+    /// The caller's trailers if the process has sent `trailers`, which must have a status.
+    fn end_with_trailers(&self, mut trailers: HeaderMap) -> HeaderMap {
+        if p2p_transport::status::code(&trailers).is_none() {
+            return self.permit.slot.upstream.no_status().to_trailers();
+        }
+        strip_node_headers(&mut trailers);
+        trailers
+    }
+
+    /// The caller's trailers if the stream has ended without any.
+    fn end_without_trailers(&mut self) -> HeaderMap {
+        match self.early_status.take() {
+            Some(status) => *status,
+            None => self.permit.slot.upstream.no_status().to_trailers(),
+        }
+    }
+
+    /// The caller's trailers if the stream has broken with `error`.
+    fn end_with_error(&mut self, error: &h2::Error) -> HeaderMap {
+        match self.early_status.take() {
+            Some(status) => *status,
+            None => trailers_of(self.permit.slot.upstream.broken(error)),
+        }
+    }
 }
 
 impl HttpBody for UpstreamBody {
@@ -441,28 +535,26 @@ impl HttpBody for UpstreamBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(Open { body, permit, early }) = &mut self.0 else { return Poll::Ready(None) };
-        let upstream = &permit.slot.0;
-        let trailers =
-            match ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map(Frame::into_trailers)) {
-                Some(Ok(Err(data))) => {
-                    early.take_if(|_| data.data_ref().is_some_and(|data| !data.is_empty()));
-                    return Poll::Ready(Some(Ok(data)));
+        let Some(open) = &mut self.open else { return Poll::Ready(None) };
+        let trailers = match ready!(Pin::new(&mut open.body).poll_frame(context)) {
+            Some(Ok(frame)) => match frame.into_trailers() {
+                Ok(trailers) => open.end_with_trailers(trailers),
+                Err(data_frame) => {
+                    if data_frame.data_ref().is_some_and(|data| !data.is_empty()) {
+                        open.early_status = None;
+                    }
+                    return Poll::Ready(Some(Ok(data_frame)));
                 }
-                Some(Ok(Ok(mut trailers))) if p2p_transport::status::code(&trailers).is_some() => {
-                    strip(&mut trailers);
-                    Some(trailers)
-                }
-                Some(Err(_)) | None if early.is_some() => early.take().map(|status| *status),
-                Some(Err(error)) => Some(trailers_of(upstream.broken(&error))),
-                Some(Ok(Ok(_))) | None => Some(upstream.no_status().to_trailers()),
-            };
-        self.0 = None;
-        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
+            },
+            Some(Err(error)) => open.end_with_error(&error),
+            None => open.end_without_trailers(),
+        };
+        self.open = None;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_none()
+        self.open.is_none()
     }
 }
 

@@ -82,7 +82,7 @@ impl Seat {
 
     /// Whether the instance has yet to pass the check of its `health_url`.
     pub fn is_barred(&self) -> bool {
-        self.slot.0.traffic.barred.load(Ordering::SeqCst)
+        self.slot.upstream.traffic.barred.load(Ordering::SeqCst)
     }
 
     /// The response to the `request` that has claimed `parked`.
@@ -90,7 +90,7 @@ impl Seat {
         if let Some(fault) = futures_util::FutureExt::now_or_never(self.ended()) {
             return Err(Fault::new(Reason::NotFound, fault.message));
         }
-        let upstream = self.slot.0.clone();
+        let upstream = self.slot.upstream.clone();
         let (response, socket) = tcp::resume(parked, request, self.slot)
             .map_err(|_| upstream.fault(Reason::NotFound, "has reset the connection"))?;
         Ok(upstream.follow(response, socket, self.end))

@@ -30,7 +30,7 @@ fn what_only_nodes_write_is_not_taken_from_an_upstream() {
     for name in ["p2p-principal", "p2p-unprocessed", "x-own"] {
         answer.insert(HeaderName::from_static(name), HeaderValue::from_static("1"));
     }
-    strip(&mut answer);
+    strip_node_headers(&mut answer);
     assert_eq!(answer.len(), 2);
     assert!(answer.contains_key("x-own"));
 }

@@ -100,7 +100,9 @@ pub(crate) struct AwaitedResponse<'a>(Option<&'a Responses>);
 impl AwaitedResponse<'_> {
     /// Never counts the request if it `is_long_poll`, whose caller may leave before any response is due.
     pub(crate) fn unless(mut self, is_long_poll: bool) -> Self {
-        self.0.take_if(|_| is_long_poll);
+        if is_long_poll {
+            self.0 = None;
+        }
         self
     }
 

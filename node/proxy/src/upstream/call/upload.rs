@@ -23,9 +23,10 @@ pub(super) enum UploadEnd {
 
 /// The status of a call whose request body has failed with `error`.
 pub(super) fn status_of_failure(error: &Status) -> Status {
-    match error.code() == Code::InvalidArgument {
-        true => Fault::new(Reason::InvalidArgument, error.message()).to_status(),
-        false => request_cut_off(),
+    if error.code() == Code::InvalidArgument {
+        Fault::new(Reason::InvalidArgument, error.message()).to_status()
+    } else {
+        request_cut_off()
     }
 }
 
