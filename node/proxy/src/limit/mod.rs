@@ -15,6 +15,7 @@
 //! request → the first matching rule of `rate_limit_overrides`, otherwise its class → all matching shared rules
 //! ```
 //!
+//! A rule gives each client a budget of its own, unless it is `shared`: then all its clients draw on one.
 //! A client's own budget is charged before shared ones, so that a client over its limit takes nothing from others.
 //!
 //! `tower_governor` provides the key extraction. The responses are our own, made from governor's state: its own truncate
@@ -38,7 +39,7 @@ pub use layer::{Metered, RateLimit, RateLimitLayer};
 pub use refusals::{LATE_PER_SECOND, Refusals};
 
 use arc_swap::ArcSwap;
-use budget::{Budget, Ledger};
+use budget::Ledger;
 use budgets::{Budgets, Rule, Shown};
 use calls::Calls;
 use governor::clock::{Clock, MonotonicClock};
@@ -46,7 +47,7 @@ use http::Request;
 use keys::Keys;
 use p2p_auth::auth::{Caller, Connection};
 use p2p_config::{Config, LimitRule};
-use p2p_core::{Principal, SpiffeId, Subject};
+use p2p_core::{NodeId, Principal, SpiffeId, Subject};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::Metrics,
@@ -81,13 +82,10 @@ impl RateClass {
     /// All classes.
     pub const ALL: [Self; 5] = [Self::Rpc, Self::Health, Self::Metrics, Self::Grpc, Self::Default];
 
-    /// The class that applies to `caller` if this one has no limit. Callers of services of whom nothing is known then have that
-    /// of the default class.
-    fn of_caller(self, caller: &Caller) -> Self {
-        match (self, &caller.principal) {
-            (Self::Grpc, Principal::Anonymous) if caller.is_anonymous() => Self::Default,
-            (Self::Rpc | Self::Health | Self::Metrics | Self::Grpc | Self::Default, _) => self,
-        }
+    /// The class that applies to `caller` if this one has no limit. Wholly anonymous callers of user services fall back to the
+    /// default class, so that they are never unlimited by omission.
+    fn fallback_for(self, caller: &Caller) -> Self {
+        if self == Self::Grpc && caller.is_anonymous() { Self::Default } else { self }
     }
 
     /// Its name in configuration keys, metrics and output.
@@ -124,12 +122,19 @@ impl Client {
             Principal::Token(holder) => {
                 Self::Subject(caller.subject().unwrap_or_else(|| holder.subject.clone()))
             }
-            Principal::Anonymous if let Some(workload) = caller.subject() => Self::Subject(workload),
-            Principal::Anonymous => match caller.user() {
-                Some(user) => Self::User(user.uid),
-                None => Self::at(caller.address),
-            },
+            Principal::Anonymous => Self::without_credentials(caller),
         }
+    }
+
+    /// A caller without credentials counts as its workload, or else as its user on this host, or else as its address.
+    fn without_credentials(caller: &Caller) -> Self {
+        if let Some(workload) = caller.subject() {
+            return Self::Subject(workload);
+        }
+        if let Some(user) = caller.user() {
+            return Self::User(user.uid);
+        }
+        Self::at(caller.address)
     }
 
     /// The anonymous callers at `address`.
@@ -180,11 +185,14 @@ const HEALTH_WATCH: &str = "grpc.health.v1.Health/Watch";
 /// The request limits of a node.
 pub struct Limits<C: Clock = MonotonicClock> {
     budgets: ArcSwap<Budgets<C>>,
+    /// What clients have used of all budgets. It outlasts a reload.
     ledger: Ledger<C>,
     calls: Arc<Calls>,
     refusals: Refusals<C>,
     failures: Failures<C>,
+    /// The requests that a rate limit has refused, by class.
     refused: Family<Labels, Counter>,
+    /// The configured limits, as metrics.
     shown: Shown,
 }
 
@@ -204,6 +212,7 @@ impl Limits {
 impl<C: Clock + Clone> Limits<C> {
     fn with_clock(config: &Config, metrics: &Metrics, clock: C) -> Self {
         let refused = Family::<Labels, Counter>::default();
+        // Each counter is reported from the start, as 0.
         for class in RateClass::ALL.map(RateClass::word).into_iter().chain([OVERRIDE, SHARED]) {
             drop(refused.get_or_create(&Labels { class }));
         }
@@ -243,22 +252,37 @@ impl<C: Clock + Clone> Limits<C> {
     ///
     /// [`Reason::TooManyCalls`] at the limit of the client, [`Reason::Overloaded`] at that of this node.
     pub fn enter(&self, weight: Weight, class: RateClass, caller: &Caller) -> Result<Slot, Fault> {
-        let (node, client) = (caller.connection.peer(), Client::of(caller));
-        if weight == Weight::Watch && node.is_none() && is_identified(caller) {
+        match caller.connection.peer() {
+            Some(node) => self.enter_from_node(weight, class, node),
+            None => self.enter_from_client(weight, caller),
+        }
+    }
+
+    /// Counts a call that comes from another `node`. A node counts as one client, whomever it calls for.
+    fn enter_from_node(&self, weight: Weight, class: RateClass, node: &NodeId) -> Result<Slot, Fault> {
+        match weight {
+            Weight::Client => self.calls.enter(Weight::Forwarded, node),
+            // Counted for each class apart, so that the node's other calls take no slots from its gossip.
+            Weight::Vital => self.calls.enter(weight, (node, class)),
+            Weight::Stranger | Weight::Admin | Weight::Forwarded | Weight::Watch => {
+                self.calls.enter(weight, node)
+            }
+        }
+    }
+
+    /// Counts a call that enters the cluster at this node. Strangers get less room than other clients, and admins more.
+    fn enter_from_client(&self, weight: Weight, caller: &Caller) -> Result<Slot, Fault> {
+        let client = Client::of(caller);
+        if weight == Weight::Watch && is_identified(caller) {
             return self.calls.enter_identified_watch(client);
         }
-        let weight = match (weight, node) {
-            (Weight::Client, Some(_)) => Weight::Forwarded,
-            (Weight::Client, None) if client.is_stranger() => Weight::Stranger,
-            (Weight::Client, None) if caller.is_in_charge() => Weight::Admin,
-            (weight, _) => weight,
-        };
-        match node {
-            // A node counts as one client, whomever it calls for; its other calls take no slots from its gossip.
-            Some(node) if weight == Weight::Vital => self.calls.enter(weight, (node, class)),
-            Some(node) => self.calls.enter(weight, node),
-            None => self.calls.enter(weight, client),
+        if weight == Weight::Client && client.is_stranger() {
+            return self.calls.enter(Weight::Stranger, client);
         }
+        if weight == Weight::Client && caller.is_in_charge() {
+            return self.calls.enter(Weight::Admin, client);
+        }
+        self.calls.enter(weight, client)
     }
 
     /// Counts a connection of a TCP service. Pools keep many open, so they have a limit of their own.
@@ -280,8 +304,9 @@ impl<C: Clock + Clone> Limits<C> {
         self.calls.keep_tcp(caller.connection.peer(), Client::of(caller))
     }
 
-    /// Likewise counts a parked connection, which has entered the cluster here or at another `node`.
-    pub fn keep_connection(&self, node: Option<&p2p_core::NodeId>) -> Slot {
+    /// Counts a parked connection, which waits for its client to resume it. No limit applies. `node` is where it has entered the
+    /// cluster, unless that was here.
+    pub fn keep_connection(&self, node: Option<&NodeId>) -> Slot {
         self.calls.keep_tcp(node, ())
     }
 
@@ -321,10 +346,10 @@ impl<C: Clock + Clone> Limits<C> {
     /// [`Reason::RateLimited`], with the exact pause.
     pub fn charge<T>(&self, class: RateClass, path: &str, request: &Request<T>) -> Result<(), Fault> {
         let client = ByClient.extract(request).map_err(Fault::internal)?;
-        match request.extensions().get::<Arc<Caller>>() {
-            Some(caller) => self.charge_client(class, path, caller, &client),
-            None => Err(Fault::internal("a request without its caller reached the rate limit")),
-        }
+        let Some(caller) = request.extensions().get::<Arc<Caller>>() else {
+            return Err(Fault::internal("a request without its caller reached the rate limit"));
+        };
+        self.charge_client(class, path, caller, &client)
     }
 
     /// Charges `caller` for one more call of a batch.
@@ -336,8 +361,8 @@ impl<C: Clock + Clone> Limits<C> {
         self.charge_client(class, path, caller, &Client::of(caller))
     }
 
-    /// Charges `caller` for the method `path`, called through the method `generic`, by the rules that apply. Those that also
-    /// apply to the generic call were charged with it.
+    /// Charges `caller` for the method `path`, which it calls through the method `generic`, such as that of `POST /rpc`. The
+    /// generic call has paid for its class and its own rules, so only the other rules of `path` are charged.
     ///
     /// # Errors
     ///
@@ -347,16 +372,22 @@ impl<C: Clock + Clone> Limits<C> {
         if !budgets.has_rules() || !budgets.enabled || is_exempt(caller) {
             return Ok(());
         }
-        let own = budgets.own(path, caller);
-        let own =
-            own.filter(|rule| !budgets.own(generic, caller).is_some_and(|paid| std::ptr::eq(paid, *rule)));
-        if let Some(rule) = own {
-            self.take_by(rule, Some(&Client::of(caller)))?;
+        if let Some(rule) = budgets.own(path, caller) {
+            let is_paid = budgets.own(generic, caller).is_some_and(|paid| std::ptr::eq(paid, rule));
+            if !is_paid {
+                self.charge_own_rule(rule, &Client::of(caller))?;
+            }
         }
-        let mut shared = budgets.shared(path, caller).filter(|rule| !rule.means(generic, caller));
-        shared.try_for_each(|rule| self.take_by(rule, None))
+        for rule in budgets.shared(path, caller) {
+            let is_paid = rule.means(generic, caller);
+            if !is_paid {
+                self.charge_shared_rule(rule)?;
+            }
+        }
+        Ok(())
     }
 
+    /// Charges the client's own budget, which is that of a rule or else of the class, and then each shared budget that applies.
     fn charge_client(
         &self,
         class: RateClass,
@@ -365,52 +396,70 @@ impl<C: Clock + Clone> Limits<C> {
         client: &Client,
     ) -> Result<(), Fault> {
         let budgets = self.budgets.load();
-        // Limits on user services still apply, since a workload may run as root.
-        let is_operating = class != RateClass::Grpc && caller.user().is_some_and(|user| user.operator);
-        if !budgets.enabled || is_exempt(caller) || is_operating {
+        if !budgets.enabled || is_exempt(caller) || is_operating_node(class, caller) {
             return Ok(());
         }
         if let Some(rule) = budgets.own(path, caller) {
-            self.take_by(rule, Some(client))?;
-        } else if class != RateClass::Health || path != HEALTH_WATCH || !is_identified(caller) {
-            let class = match budgets.class(class) {
-                Some(_) => class,
-                None => class.of_caller(caller),
-            };
-            let budget = budgets.class(class).map(Arc::as_ref);
-            self.take(budget, Some(client), class.word(), || class_message(class))?;
+            self.charge_own_rule(rule, client)?;
+        } else if !is_identified_health_watch(class, path, caller) {
+            self.charge_class(&budgets, class, caller, client)?;
         }
-        budgets.shared(path, caller).try_for_each(|rule| self.take_by(rule, None))
+        for rule in budgets.shared(path, caller) {
+            self.charge_shared_rule(rule)?;
+        }
+        Ok(())
     }
 
-    /// Charges a rule's budget: that of `client`, or the shared one.
-    fn take_by(&self, rule: &Rule<C>, client: Option<&Client>) -> Result<(), Fault> {
-        let class = if client.is_some() { OVERRIDE } else { SHARED };
-        self.take(rule.budget.as_deref(), client, class, || rule_message(&rule.rule))
-    }
-
-    /// Charges the budget of `client`, or the shared one.
-    fn take(
+    /// Charges the budget that `client` has for `class`, or for its fallback if `class` has no limit.
+    fn charge_class(
         &self,
-        budget: Option<&Budget<C>>,
-        client: Option<&Client>,
-        class: &'static str,
-        message: impl FnOnce() -> (String, String),
+        budgets: &Budgets<C>,
+        class: RateClass,
+        caller: &Caller,
+        client: &Client,
     ) -> Result<(), Fault> {
-        let Some(budget) = budget else { return Ok(()) };
-        let Err(pause) = budget.take(client, &self.ledger) else { return Ok(()) };
+        let has_limit = budgets.class(class).is_some();
+        let class = if has_limit { class } else { class.fallback_for(caller) };
+        let Some(budget) = budgets.class(class) else { return Ok(()) };
+        if let Err(pause) = budget.take(Some(client), &self.ledger) {
+            self.count_refusal(class.word());
+            return Err(limited_by_class(class, pause));
+        }
+        Ok(())
+    }
+
+    /// Charges the budget that `rule` gives to `client` alone. A rule without a budget sets no limit.
+    fn charge_own_rule(&self, rule: &Rule<C>, client: &Client) -> Result<(), Fault> {
+        let Some(budget) = &rule.budget else { return Ok(()) };
+        if let Err(pause) = budget.take(Some(client), &self.ledger) {
+            self.count_refusal(OVERRIDE);
+            return Err(limited_by_rule(&rule.rule, pause));
+        }
+        Ok(())
+    }
+
+    /// Charges the one budget that all clients of `rule` share.
+    fn charge_shared_rule(&self, rule: &Rule<C>) -> Result<(), Fault> {
+        let Some(budget) = &rule.budget else { return Ok(()) };
+        if let Err(pause) = budget.take(None::<&Client>, &self.ledger) {
+            self.count_refusal(SHARED);
+            return Err(limited_by_rule(&rule.rule, pause));
+        }
+        Ok(())
+    }
+
+    fn count_refusal(&self, class: &'static str) {
         self.refused.get_or_create(&Labels { class }).inc();
-        let (what, key) = message();
-        Err(limited(&format!("{what} reached"), &key, pause))
     }
 
     /// Forgets clients whose budget is full again, yielding to other tasks in between. Call it about once a minute.
     pub async fn evict_idle(&self) {
-        for () in self.forget() {
+        for _step in self.forget() {
             tokio::task::yield_now().await;
         }
     }
 
+    /// Forgets idle clients and past failures in small steps: each item that is taken from the iterator does one.
     fn forget(&self) -> impl Iterator<Item = ()> {
         self.ledger.forget_full().chain(self.failures.forget_past())
     }
@@ -421,11 +470,24 @@ fn is_exempt(caller: &Caller) -> bool {
     caller.connection.peer().is_some()
 }
 
+/// Whether a user who operates this node calls the node itself. Limits on user services still apply to such users, since a
+/// workload may run as root.
+fn is_operating_node(class: RateClass, caller: &Caller) -> bool {
+    class != RateClass::Grpc && caller.user().is_some_and(|user| user.operator)
+}
+
+/// Whether an identified caller opens a [`HEALTH_WATCH`]. Such calls come in bursts, so their class does not limit them; a bound
+/// on open watches does.
+fn is_identified_health_watch(class: RateClass, path: &str, caller: &Caller) -> bool {
+    class == RateClass::Health && path == HEALTH_WATCH && is_identified(caller)
+}
+
 /// Whether `caller` is a workload, or has credentials.
 fn is_identified(caller: &Caller) -> bool {
     caller.principal != Principal::Anonymous || caller.workload().is_some()
 }
 
+/// The refusal that says `what` has happened, the configuration `key` that sets the limit, and the `pause` before a retry.
 fn limited(what: &str, key: &str, pause: Duration) -> Fault {
     let mut fault = Fault::new(Reason::RateLimited, format!("{what} ({key}){}", retry_in(pause)));
     fault.retry_after = Some(pause);
@@ -437,13 +499,12 @@ fn retry_in(pause: Duration) -> String {
     format!("; retry in {:.1} s", pause.as_secs_f64())
 }
 
-/// What is limited, and the key that sets the limit.
-fn class_message(class: RateClass) -> (String, String) {
+fn limited_by_class(class: RateClass, pause: Duration) -> Fault {
     let word = class.word();
-    (format!("rate limit of class {word}"), format!("rate_limit_{word}_requests"))
+    limited(&format!("rate limit of class {word} reached"), &format!("rate_limit_{word}_requests"), pause)
 }
 
-fn rule_message(rule: &LimitRule) -> (String, String) {
+fn limited_by_rule(rule: &LimitRule, pause: Duration) -> Fault {
     let whose = if rule.shared { " (shared by its callers)" } else { "" };
-    (format!("rate limit of {rule}{whose}"), "rate_limit_overrides".to_owned())
+    limited(&format!("rate limit of {rule}{whose} reached"), "rate_limit_overrides", pause)
 }

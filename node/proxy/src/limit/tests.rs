@@ -1,4 +1,4 @@
-use super::*;
+use super::{budget::Budget, *};
 use governor::clock::FakeRelativeClock;
 use p2p_config::Config;
 use p2p_core::TokenHolder;
