@@ -11,7 +11,6 @@ use crate::{
         schema::learn::{self, Learned},
     },
 };
-use p2p_config::service::HealthUrl;
 use p2p_core::{
     Protocol, ServiceName,
     instance::{Check, Health, Rules, State},
@@ -23,7 +22,8 @@ use p2p_proto::{
 };
 use std::{
     collections::BTreeSet,
-    sync::Arc,
+    num::NonZeroU32,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tokio::{task::AbortHandle, time::Instant};
@@ -63,6 +63,16 @@ pub(crate) struct Hosted {
     /// Its entry in the registry.
     pub(crate) shown: Option<Arc<Process>>,
     pub(crate) task: Option<AbortHandle>,
+}
+
+/// What the registry is told about whether an upstream takes calls.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Availability {
+    pub(super) state: ServiceState,
+    /// See [`Hosted::is_last_resort`].
+    pub(super) unresponsive: bool,
+    /// See [`Hosted::has_closed_port`].
+    pub(super) port_closed: bool,
 }
 
 /// What an upstream would publish, with or without what was `learned` of it.
@@ -140,25 +150,74 @@ impl Hosted {
         }
     }
 
+    pub(super) fn availability(&self) -> Availability {
+        Availability {
+            state: self.state(),
+            unresponsive: self.is_last_resort(),
+            port_closed: self.has_closed_port(),
+        }
+    }
+
+    /// Applies the state to calls at once, before any node learns of it. A failing health URL bars new calls, unless the upstream
+    /// is a last resort. A fence ends open streams, if the protocol obeys the URL.
+    pub(super) fn apply_to_calls(&self, availability: Availability) {
+        let upstream = &self.upstream;
+        upstream.metrics.drained.set((self.asked != ServiceState::Serving).into());
+        let fails_health_url = self.problem.is_some() && upstream.settings.health_url.is_some();
+        upstream.traffic.barred.store(fails_health_url && !availability.unresponsive, Ordering::SeqCst);
+        let ends_streams = upstream.protocol().rules().obeys_health_url;
+        upstream.traffic.set_fenced(ends_streams && self.is_fenced());
+    }
+
+    /// Whether the entry in the registry has this `availability`, and is up to date otherwise, too.
+    pub(super) fn is_shown_as(&self, availability: Availability) -> bool {
+        let Some(shown) = &self.shown else { return false };
+        if let Some(learned) = &self.learned
+            && !Arc::ptr_eq(&learned.services, &shown.offer.described)
+        {
+            return false;
+        }
+        shown.state == availability.state
+            && shown.unresponsive == availability.unresponsive
+            && shown.port_closed == availability.port_closed
+            && shown.not_serving == self.not_serving
+            && shown.ejection == shown.endpoint.ejection()
+    }
+
     /// Records the result of a check.
     pub(crate) fn record(&mut self, result: Result<(), Failure>) {
         let settings = &self.upstream.settings;
         let rules = Rules { interval: settings.health_interval, fences: settings.is_fenced_by_check() };
-        let check = result.as_ref().map_or_else(|failure| failure.check, |()| Check::Passed);
-        self.health.record(check, self.checked.map_or(Duration::ZERO, |at| at.elapsed()), rules);
+        let check = match &result {
+            Ok(()) => Check::Passed,
+            Err(failure) => failure.check,
+        };
+        let since_last_check = self.checked.map_or(Duration::ZERO, |at| at.elapsed());
+        self.health.record(check, since_last_check, rules);
         self.checked = Some(Instant::now());
-        self.starting_since.take_if(|_| check == Check::Passed);
-        self.is_port_confirmed.take_if(|_| check == Check::Passed);
-        match result.err().filter(|_| self.health.state() != State::Up) {
-            // The negative response still explains its state.
-            Some(Failure { problem: Problem::Timeout(_), .. })
-                if matches!(self.problem, Some(Problem::Unhealthy(_))) => {}
-            failure => {
-                self.has_declined = failure.as_ref().is_some_and(|it| it.has_declined);
-                self.problem = failure.map(|it| it.problem);
+        if check == Check::Passed {
+            self.starting_since = None;
+            self.is_port_confirmed = None;
+        }
+        match result {
+            Err(failure) if self.health.state() != State::Up => self.note_problem(failure),
+            // A failure that leaves it up is tolerated.
+            Ok(()) | Err(_) => {
+                self.has_declined = false;
+                self.problem = None;
             }
         }
         self.upstream.metrics.set_healthy(self.problem.is_none());
+    }
+
+    /// Notes why the upstream is not healthy. A timeout does not replace a negative response, which still explains its state.
+    fn note_problem(&mut self, failure: Failure) {
+        let is_timeout = matches!(failure.problem, Problem::Timeout(_));
+        if is_timeout && matches!(self.problem, Some(Problem::Unhealthy(_))) {
+            return;
+        }
+        self.has_declined = failure.has_declined;
+        self.problem = Some(failure.problem);
     }
 
     /// Takes over the health of the definition `before`, if both check the same process in the same way.
@@ -256,23 +315,25 @@ impl Hosted {
     }
 
     pub(crate) fn info(&self) -> UpstreamInfo {
-        let (id, spec) = (&self.upstream.id, &self.upstream.settings);
-        let expires = self.lease().and_then(|lease| self.renewed.1.checked_add(lease));
+        let Upstream { id, settings, .. } = &*self.upstream;
+        let (_, renewed_at) = self.renewed;
+        let expires = self.lease().and_then(|lease| renewed_at.checked_add(lease));
+        let health = match &settings.health_url {
+            Some(url) => url.redacted(),
+            None => settings.health.word().to_owned(),
+        };
         UpstreamInfo {
             name: id.name.to_string(),
             instance: id.instance.as_str().to_owned(),
-            url: spec.target().to_string(),
+            url: settings.target().to_string(),
             configured: self.registered.is_none(),
             registered_by: self.registered.as_ref().map(|(by, _)| by.clone()).unwrap_or_default(),
             state: self.asked.into(),
             healthy: self.problem.is_none(),
             problem: self.problem.as_ref().map(ToString::to_string).unwrap_or_default(),
-            health: spec
-                .health_url
-                .as_ref()
-                .map_or_else(|| spec.health.word().to_owned(), HealthUrl::redacted),
+            health,
             in_flight: self.upstream.in_flight(),
-            max_concurrent: spec.max_concurrent.map_or(0, std::num::NonZeroU32::get),
+            max_concurrent: settings.max_concurrent.map_or(0, NonZeroU32::get),
             lease_expires_at: expires.map(timestamp),
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),

@@ -27,17 +27,17 @@ use super::{
 };
 use crate::{
     endpoint::Transport,
-    registry::{Process, Registry},
+    registry::{Offer, Process, Registry},
 };
 use admission::Admission;
-use hosted::{FirstLook, Hosted, offer};
+use hosted::{Availability, FirstLook, Hosted, offer};
 use p2p_core::{ServiceName, balancer::Condition, instance::Check};
-use p2p_proto::v1::{Coverage, ServiceState, UpstreamInfo};
+use p2p_proto::v1::{Coverage, UpstreamInfo};
 use p2p_runtime::{error::Fault, telemetry::Metrics};
 use p2p_transport::lock;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::sync::Notify;
 use watch::Watch;
@@ -190,41 +190,50 @@ impl Hosting {
     /// Renews the entry of an upstream for the registry. Returns whether it has changed.
     fn update(&self, services: &mut HostedById, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
-        let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_last_resort());
-        upstream.metrics.drained.set((hosted.asked != ServiceState::Serving).into());
-        let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some() && !unresponsive;
-        upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
-        let ends_streams = upstream.protocol().rules().obeys_health_url;
-        upstream.traffic.set_fenced(ends_streams && hosted.is_fenced());
-        let port_closed = hosted.has_closed_port();
-        let is_current = |shown: &Arc<Process>| {
-            let same_schema =
-                hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
-            (shown.state, shown.unresponsive) == (state, unresponsive)
-                && shown.port_closed == port_closed
-                && same_schema
-                && shown.not_serving == hosted.not_serving
-                && shown.ejection == shown.endpoint.ejection()
+        // Read once, since another task may find the process silent at any time.
+        let availability = hosted.availability();
+        hosted.apply_to_calls(availability);
+        if hosted.is_shown_as(availability) {
+            return false;
+        }
+        let offer = offer(id, &hosted.upstream.settings, hosted.learned.as_ref());
+        if !self.may_publish(services, hosted, &offer) {
+            return false;
+        }
+        let process = self.process(hosted, offer, availability);
+        if let Some(hosted) = services.get_mut(id) {
+            hosted.shown = Some(Arc::new(process));
+        }
+        true
+    }
+
+    /// Whether `offer` may be published. The name of an upstream is published before its methods are known, so that callers get
+    /// UNAVAILABLE instead of UNIMPLEMENTED. No check has admitted the upstream by then, so that is done here.
+    fn may_publish(&self, services: &HostedById, hosted: &Hosted, offer: &Offer) -> bool {
+        if hosted.learned.is_some() {
+            return true;
+        }
+        // A closed port that was published can always be taken back.
+        let is_port_shown_closed = hosted.shown.as_ref().is_some_and(|shown| shown.port_closed);
+        if is_port_shown_closed && !hosted.has_closed_port() {
+            return true;
+        }
+        let Upstream { id, settings, .. } = &*hosted.upstream;
+        self.admission.granted(id, settings, hosted.registered.is_some()).is_ok()
+            && self.admission.fits(services, std::slice::from_ref(offer)).is_ok()
+    }
+
+    /// The entry of an upstream for the registry.
+    fn process(&self, hosted: &Hosted, offer: Offer, availability: Availability) -> Process {
+        let Availability { state, unresponsive, port_closed } = availability;
+        let upstream = &hosted.upstream;
+        let endpoint = match &hosted.shown {
+            Some(shown) if shown.takes_calls() => shown.endpoint.clone(),
+            // A process that comes back starts with a clean record.
+            Some(_) | None => {
+                self.registry.endpoint(&upstream.id.name, Transport::Upstream(upstream.clone()))
+            }
         };
-        if hosted.shown.as_ref().is_some_and(is_current) {
-            return false;
-        }
-        let offer = offer(id, &upstream.settings, hosted.learned.as_ref());
-        // Its name is published before its methods are known, so that callers get UNAVAILABLE instead of UNIMPLEMENTED.
-        let is_allowed =
-            || self.admission.granted(id, &upstream.settings, hosted.registered.is_some()).is_ok();
-        let takes_back_port = !port_closed && hosted.shown.as_ref().is_some_and(|shown| shown.port_closed);
-        if hosted.learned.is_none()
-            && !takes_back_port
-            && !(is_allowed() && self.admission.fits(services, std::slice::from_ref(&offer)).is_ok())
-        {
-            return false;
-        }
-        // A process that comes back starts with a clean record.
-        let running =
-            hosted.shown.as_ref().filter(|shown| shown.takes_calls()).map(|shown| shown.endpoint.clone());
-        let endpoint = running
-            .unwrap_or_else(|| self.registry.endpoint(&id.name, Transport::Upstream(upstream.clone())));
         let coverage = if offer.described.is_empty() { Coverage::All } else { Coverage::Unlisted };
         let process = Process {
             offer,
@@ -241,8 +250,7 @@ impl Hosting {
             let condition = if unresponsive { Condition::Unresponsive } else { Condition::Responsive };
             process.endpoint.set_condition(condition, false);
         }
-        services.entry(id.clone()).and_modify(|hosted| hosted.shown = Some(Arc::new(process)));
-        true
+        process
     }
 
     /// `learned`, or else no schema, if the records of this node have no room for what reflection has delivered.

@@ -36,6 +36,13 @@ pub(crate) struct Watch {
     upstream: Arc<Upstream>,
 }
 
+/// The state of an upstream when a check begins, copied so that no lock is held during the check.
+struct Before {
+    is_registered: bool,
+    is_healthy: bool,
+    known: Option<Learned>,
+}
+
 impl Watch {
     pub(crate) fn new(hosting: Arc<Hosting>, upstream: Arc<Upstream>) -> Self {
         Self { hosting, upstream }
@@ -146,28 +153,24 @@ impl Watch {
         checked.and(confirmed.map_err(|problem| Failure { check: Check::Unavailable, ..problem.into() }))
     }
 
-    /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has.
+    /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has. Returns those if
+    /// they were learned anew.
     async fn look(&self) -> Result<Option<Learned>, Failure> {
         let Self { hosting, upstream } = self;
-        let (registered, serves, known) = match hosting.services().get(upstream.name()) {
-            Some(hosted) => (hosted.registered.is_some(), hosted.problem.is_none(), hosted.learned.clone()),
-            None => return Ok(None),
-        };
+        let Some(Before { is_registered, is_healthy, known }) = self.before_check() else { return Ok(None) };
         let Upstream { id, settings, channel, .. } = &**upstream;
-        hosting.admission.granted(id, settings, registered)?;
+        hosting.admission.granted(id, settings, is_registered)?;
         channel.close_spare();
         self.confirm_port(health::check(&id.name, settings, channel).await).await?;
-        // Another release of the process may answer over a new connection.
-        let is_current = |known: &&Learned| {
-            !settings.is_reflected() || (known.asked == channel.oldest() && !known.is_due(Instant::now()))
-        };
-        if let Some(known) = known.as_ref().filter(is_current) {
+        if let Some(known) = &known
+            && self.is_up_to_date(known)
+        {
             hosting.admission.agrees(&offer(id, settings, Some(known)))?;
             return Ok(None);
         }
         let mut learned = match learn(&id.name, settings, channel).await {
             // It is healthy, but may be too busy to accept a connection.
-            Err(problem) if serves && !problem.is_certain() => {
+            Err(problem) if is_healthy && !problem.is_certain() => {
                 upstream.metrics.check_failed(problem.word());
                 return Ok(None);
             }
@@ -175,21 +178,50 @@ impl Watch {
             Err(problem) if settings.health_url.is_some() => {
                 return Err(Failure { check: Check::Unavailable, ..problem.into() });
             }
-            learned => hosting.within_bounds(id, settings, learned?),
+            Err(problem) => return Err(problem.into()),
+            Ok(learned) => hosting.within_bounds(id, settings, learned),
         };
-        if let Some(problem) = &learned.failure {
-            upstream.metrics.check_failed(problem.word());
-            let known = known.unwrap_or_default();
-            if known.failure.is_none_or(|it| it.to_string() != problem.to_string()) {
-                p2p_runtime::warn!(service = %id, %problem, "cannot learn the schema of an upstream; its calls are not affected");
-            }
-            if let Some(busy) = &mut learned.busy {
-                busy.start = known.busy.map_or(busy.start, |before| before.start);
-                learned.services = known.services;
-            }
-        }
+        self.note_schema_failure(&mut learned, known);
         hosting.admission.fits(&hosting.services(), &[offer(id, settings, Some(&learned))])?;
         Ok(Some(learned))
+    }
+
+    /// `None` if the upstream is gone.
+    fn before_check(&self) -> Option<Before> {
+        let services = self.hosting.services();
+        let hosted = services.get(self.upstream.name())?;
+        Some(Before {
+            is_registered: hosted.registered.is_some(),
+            is_healthy: hosted.problem.is_none(),
+            known: hosted.learned.clone(),
+        })
+    }
+
+    /// Whether the `known` schema still holds. One from reflection is asked for again when that is due, and when the connection
+    /// has changed, since another release of the process may answer over a new one.
+    fn is_up_to_date(&self, known: &Learned) -> bool {
+        if !self.upstream.settings.is_reflected() {
+            return true;
+        }
+        known.asked == self.upstream.channel.oldest() && !known.is_due(Instant::now())
+    }
+
+    /// If `learned` lacks its schema, counts that, and logs the reason when it is new. A process that is only too busy for
+    /// reflection keeps the `known` schema.
+    fn note_schema_failure(&self, learned: &mut Learned, known: Option<Learned>) {
+        let Some(problem) = &learned.failure else { return };
+        self.upstream.metrics.check_failed(problem.word());
+        let known = known.unwrap_or_default();
+        let is_new = known.failure.is_none_or(|before| before.to_string() != problem.to_string());
+        if is_new {
+            p2p_runtime::warn!(service = %self.upstream.id, %problem, "cannot learn the schema of an upstream; its calls are not affected");
+        }
+        if let Some(busy) = &mut learned.busy {
+            if let Some(before) = known.busy {
+                busy.start = before.start;
+            }
+            learned.services = known.services;
+        }
     }
 
     /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
