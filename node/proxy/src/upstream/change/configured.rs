@@ -173,38 +173,61 @@ impl Configured {
 /// All upstreams that should run. Of two with one id, an entry with a name comes before one without, and that before a
 /// registration.
 fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wanted> {
-    let named = configured
-        .iter()
-        .filter_map(|entry| Some((entry.id(entry.name.as_ref()?)?, entry.settings.clone(), None)));
-    let listed = configured.iter().filter(|entry| entry.name.is_none()).flat_map(|entry| {
-        let names = stored.listed.get(&entry.settings.upstream.to_string()).into_iter().flatten();
-        names.filter_map(|name| Some((entry.id(&name.parse().ok()?)?, entry.settings.clone(), None)))
-    });
-    let registered = stored.services.iter().filter_map(|(key, service)| {
-        let registration = service.registration.as_ref()?;
-        let id = UpstreamId::parse(key).filter(|id| !id.name.is_reserved());
-        let Some((id, settings)) = id.zip(registration.settings()) else {
-            p2p_runtime::error!(service = key, "a registered service is unreadable and not started");
-            return None;
-        };
-        let lease = Some(registration.lease_seconds).filter(|lease| *lease > 0).map(Duration::from_secs);
-        Some((id, settings, Some((registration.registered_by.clone(), lease))))
-    });
-    let mut wanted = BTreeMap::<UpstreamId, Wanted>::new();
-    for (id, settings, registered) in named.chain(listed).chain(registered) {
-        if let Some(first) = wanted.get(&id) {
-            if registered.is_some() {
-                p2p_runtime::warn!(service = %id, "a registered service is also in the configuration, which takes precedence");
-            } else if first.settings.upstream != settings.upstream {
-                p2p_runtime::warn!(service = %id, upstream = %settings.upstream, "another process provides this service already; give each its own instance");
+    let mut wanted = BTreeMap::new();
+    let mut want = |id: UpstreamId, settings, registered| {
+        let asked =
+            stored.services.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
+        add_wanted(&mut wanted, id, Wanted { settings, registered, asked });
+    };
+    for entry in configured {
+        if let Some(name) = &entry.name
+            && let Some(id) = entry.id(name)
+        {
+            want(id, entry.settings.clone(), None);
+        }
+    }
+    // An entry without a name stands for the services that its process has last listed.
+    for entry in configured.iter().filter(|entry| entry.name.is_none()) {
+        let Some(names) = stored.listed.get(&entry.settings.upstream.to_string()) else { continue };
+        for name in names {
+            if let Ok(name) = name.parse()
+                && let Some(id) = entry.id(&name)
+            {
+                want(id, entry.settings.clone(), None);
             }
-        } else if wanted.len() >= MAX_SERVICES {
-            p2p_runtime::error!(service = %id, most = MAX_SERVICES, "too many upstream services; not starting this one");
+        }
+    }
+    for (key, service) in &stored.services {
+        let Some(registration) = &service.registration else { continue };
+        if let Some(id) = UpstreamId::parse(key)
+            && !id.name.is_reserved()
+            && let Some(settings) = registration.settings()
+        {
+            let lease = match registration.lease_seconds {
+                0 => None,
+                seconds => Some(Duration::from_secs(seconds)),
+            };
+            want(id, settings, Some((registration.registered_by.clone(), lease)));
         } else {
-            let asked =
-                stored.services.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
-            wanted.insert(id, Wanted { settings, registered, asked });
+            p2p_runtime::error!(service = key, "a registered service is unreadable and not started");
         }
     }
     wanted
+}
+
+/// Adds `upstream`, unless its `id` is taken, or the node has too many.
+fn add_wanted(wanted: &mut BTreeMap<UpstreamId, Wanted>, id: UpstreamId, upstream: Wanted) {
+    if let Some(first) = wanted.get(&id) {
+        if upstream.registered.is_some() {
+            p2p_runtime::warn!(service = %id, "a registered service is also in the configuration, which takes precedence");
+        } else if first.settings.upstream != upstream.settings.upstream {
+            p2p_runtime::warn!(service = %id, upstream = %upstream.settings.upstream, "another process provides this service already; give each its own instance");
+        }
+        return;
+    }
+    if wanted.len() >= MAX_SERVICES {
+        p2p_runtime::error!(service = %id, most = MAX_SERVICES, "too many upstream services; not starting this one");
+        return;
+    }
+    wanted.insert(id, upstream);
 }

@@ -50,12 +50,55 @@ pub struct Registered {
     pub warnings: Vec<String>,
 }
 
+impl Registered {
+    /// Notes that a registration with `settings` and `lease` has replaced `before`, and warns of the settings that it drops.
+    fn note_replaced(&mut self, before: &Hosted, settings: &Settings, lease: Option<Duration>) {
+        if before.upstream.settings != *settings || before.lease() != lease {
+            self.changed = true;
+        }
+        let flags = Flags::of(settings, lease);
+        for warning in Flags::of(&before.upstream.settings, before.lease()).dropped_by(&flags) {
+            if !self.warnings.contains(&warning) {
+                self.warnings.push(warning);
+            }
+        }
+        self.replaced.push(before.info());
+    }
+}
+
 /// An upstream that has passed all checks for its registration.
 struct Candidate {
     id: UpstreamId,
     channel: Channel,
     learned: Learned,
     health: Result<(), Failure>,
+}
+
+impl Candidate {
+    /// The warning for an upstream without a schema.
+    fn schema_warning(&self) -> Option<String> {
+        let name = &self.id.name;
+        let lack = match &self.learned.failure {
+            Some(problem) => format!("{name} lacks a schema, because {problem}"),
+            None if self.learned.services.is_empty() => {
+                format!("{name} has no schema, so its name could not be checked")
+            }
+            None => return None,
+        };
+        Some(format!(
+            "{lack}. Clients with their own stubs can call it; for JSON and reflection, register it with --proto FILE or \
+             --descriptors FILE"
+        ))
+    }
+}
+
+/// A registration whose upstreams have been examined.
+struct Registration {
+    candidates: Vec<Candidate>,
+    settings: Settings,
+    by: String,
+    lease: Option<Duration>,
+    warnings: Vec<String>,
 }
 
 /// Carries out the commands of admins.
@@ -69,88 +112,79 @@ impl Orders {
         Self { hosting }
     }
 
+    /// Registers the upstreams that `definition` stands for: all of them, or none if one is refused.
     pub(crate) async fn add(
         &self,
         definition: Definition,
         by: String,
         lease: Option<Duration>,
     ) -> Result<Registered, Fault> {
-        let mut registered = Registered::default();
+        let mut warnings = Vec::new();
         let mut candidates = Vec::new();
-        for id in self.ids_of(&definition, &mut registered.warnings).await? {
-            registered.warnings.extend(
-                self.hosting.registry.objection(id.name.as_str()).map(|why| format!("this node is {why}")),
-            );
+        for id in self.ids_of(&definition, &mut warnings).await? {
+            if let Some(why) = self.hosting.registry.objection(id.name.as_str()) {
+                warnings.push(format!("this node is {why}"));
+            }
             let examined = self.examine(&id, &definition.settings).await;
             let candidate =
                 examined.map_err(|problem| self.refusal(Some(&id), &definition.settings, &problem))?;
-            if let Some(problem) = &candidate.learned.failure {
-                registered.warnings.push(format!(
-                    "{} lacks a schema, because {problem}. Clients with their own stubs can call it; for JSON and reflection, \
-                     register it with --proto FILE or --descriptors FILE",
-                    id.name
-                ));
-            } else if candidate.learned.services.is_empty() {
-                registered.warnings.push(format!(
-                    "{} has no schema, so its name could not be checked. Clients with their own stubs can call it; for JSON and \
-                     reflection, register it with --proto FILE or --descriptors FILE",
-                    id.name
-                ));
-            }
+            warnings.extend(candidate.schema_warning());
             candidates.push(candidate);
         }
-        registered.warnings.extend(self.shared_with(&candidates));
+        warnings.extend(self.shared_with(&candidates));
 
-        let (this, settings) = (self.clone(), definition.settings);
-        let commit = tokio::spawn(async move {
-            let _change = this.hosting.store.lock().await;
-            // Checked again, since others may have registered in the meantime.
-            let ids: Vec<_> = candidates.iter().map(|candidate| candidate.id.clone()).collect();
-            ids.iter().try_for_each(|id| this.may_register(id, &settings))?;
-            this.has_room(&ids)?;
-            let offers: Vec<_> =
-                candidates.iter().map(|it| offer(&it.id, &settings, Some(&it.learned))).collect();
-            let clash = offers.iter().find_map(|offer| this.hosting.registry.possible_clash(offer));
-            clash
-                .map_or_else(
-                    || this.hosting.admission.fits(&this.hosting.services(), &offers),
-                    |why| Err(Problem::Conflict(why)),
-                )
-                .map_err(|problem| this.refusal(ids.first(), &settings, &problem))?;
-            let stored = StoredRegistration::new(&settings, by.clone(), lease);
-            this.hosting
-                .store
-                .save(move |kept| {
-                    for id in ids {
-                        kept.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
-                    }
-                })
-                .await?;
-            let states = this.hosting.store.stored().services;
-            for Candidate { id, channel, learned, health } in candidates {
-                p2p_runtime::info!(service = %id, upstream = %settings.target(), "service registered");
-                let asked =
-                    states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
-                registered.names.push(id.name.clone());
-                let upstream = this.hosting.upstream(id, settings.clone(), channel);
-                let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
-                let before = this.hosting.insert(hosted, Some((learned, health)));
-                registered.changed |=
-                    before.as_ref().is_none_or(|it| it.upstream.settings != settings || it.lease() != lease);
-                let flags = Flags::of(&settings, lease);
-                for warning in before
-                    .iter()
-                    .flat_map(|it| Flags::of(&it.upstream.settings, it.lease()).dropped_by(&flags))
-                {
-                    if !registered.warnings.contains(&warning) {
-                        registered.warnings.push(warning);
-                    }
-                }
-                registered.replaced.extend(before.map(|before| before.info()));
-            }
-            Ok(registered)
-        });
+        let registration = Registration { candidates, settings: definition.settings, by, lease, warnings };
+        let commit = tokio::spawn(self.clone().commit_registration(registration));
         commit.await.map_err(Fault::internal)?
+    }
+
+    /// Writes `registration` to disk, and then hosts its upstreams.
+    async fn commit_registration(self, registration: Registration) -> Result<Registered, Fault> {
+        let Registration { candidates, settings, by, lease, warnings } = registration;
+        let _change = self.hosting.store.lock().await;
+
+        // Checked again, since others may have registered in the meantime.
+        let ids: Vec<_> = candidates.iter().map(|candidate| candidate.id.clone()).collect();
+        for id in &ids {
+            self.may_register(id, &settings)?;
+        }
+        self.has_room(&ids)?;
+        self.may_offer(&candidates, &settings)
+            .map_err(|problem| self.refusal(ids.first(), &settings, &problem))?;
+
+        let stored = StoredRegistration::new(&settings, by.clone(), lease);
+        let add_to_file = move |kept: &mut Stored| {
+            for id in ids {
+                kept.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
+            }
+        };
+        self.hosting.store.save(add_to_file).await?;
+
+        let mut registered = Registered { warnings, ..Registered::default() };
+        let states = self.hosting.store.stored().services;
+        for Candidate { id, channel, learned, health } in candidates {
+            p2p_runtime::info!(service = %id, upstream = %settings.target(), "service registered");
+            let asked = states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
+            registered.names.push(id.name.clone());
+            let upstream = self.hosting.upstream(id, settings.clone(), channel);
+            let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
+            match self.hosting.insert(hosted, Some((learned, health))) {
+                Some(before) => registered.note_replaced(&before, &settings, lease),
+                None => registered.changed = true,
+            }
+        }
+        Ok(registered)
+    }
+
+    /// Checks that no name of the `candidates` clashes with a namespace, and that their offers fit beside those of this node.
+    fn may_offer(&self, candidates: &[Candidate], settings: &Settings) -> Result<(), Problem> {
+        let offers: Vec<_> = candidates.iter().map(|it| offer(&it.id, settings, Some(&it.learned))).collect();
+        for offer in &offers {
+            if let Some(why) = self.hosting.registry.possible_clash(offer) {
+                return Err(Problem::Conflict(why));
+            }
+        }
+        self.hosting.admission.fits(&self.hosting.services(), &offers)
     }
 
     /// The upstreams that `definition` stands for. Listed services that this node may not register become `warnings`.
