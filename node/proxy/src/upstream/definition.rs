@@ -114,36 +114,22 @@ impl Definition {
     ///
     /// If a file cannot be read, is too large or does not compile, or the CA certificates are unusable.
     pub fn load(config: &UpstreamConfig) -> Result<Self, LoadError> {
-        let service = || config.name.clone().unwrap_or_else(|| "unnamed".parse().expect("a valid name"));
-        let unusable = |problem| LoadError::Unusable { service: service(), problem };
-        let read = |path: &Path, limit| {
-            read_bounded(path, limit).map_err(|source| LoadError::Read {
-                service: service(),
-                path: path.to_owned(),
-                source,
-            })
+        let unusable = |problem| LoadError::Unusable { service: name_in_errors(config), problem };
+        check_hidden_files(config)?;
+        let descriptors = load_descriptors(config)?;
+        let ca_pem = match &config.tls_ca {
+            Some(path) => Some(read_file(config, path, MAX_CA_BYTES)?),
+            None => None,
         };
-        // The compiler and the reader of keys report only text, so they cannot name the unit's hardening.
-        let files =
-            config.proto.iter().chain(&config.import_paths).chain(&config.tls_cert).chain(&config.tls_key);
-        for path in files.filter(|path| hardening::under_systemd() && path.is_absolute() && !path.exists()) {
-            read(path, MAX_BYTES)?;
-        }
-        let descriptors = match &config.proto[..] {
-            [] => config.descriptors.as_deref().map(|path| read(path, MAX_BYTES)).transpose()?,
-            files => {
-                let compiled = compile(files, &config.import_paths);
-                Some(compiled.map_err(|error| unusable(Problem::Descriptors(error.to_string())))?.into())
-            }
-        };
-        let ca_pem = config.tls_ca.as_deref().map(|path| read(path, MAX_CA_BYTES)).transpose()?;
         let settings = Settings::new(
             config.clone(),
             descriptors,
             ca_pem.map(|pem| p2p_runtime::text::decode(&pem).into()),
         );
         Trust::of(&settings).map_err(unusable)?;
-        if let Some(Err(why)) = settings.client_certificate().as_ref().map(ClientCertificateFiles::read) {
+        if let Some(files) = settings.client_certificate()
+            && let Err(why) = files.read()
+        {
             return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), why }).into()));
         }
         if let Some(name) = &config.name {
@@ -156,6 +142,45 @@ impl Definition {
     pub(super) fn id(&self, name: &ServiceName) -> Option<UpstreamId> {
         Some(UpstreamId { name: self.settings.full_name(name).ok()?, instance: self.instance.clone() })
     }
+}
+
+fn name_in_errors(config: &UpstreamConfig) -> ServiceName {
+    config.name.clone().unwrap_or_else(|| "unnamed".parse().expect("a valid name"))
+}
+
+/// Reads a file that `config` names, of at most `limit` bytes.
+fn read_file(config: &UpstreamConfig, path: &Path, limit: usize) -> Result<Bytes, LoadError> {
+    read_bounded(path, limit).map_err(|source| LoadError::Read {
+        service: name_in_errors(config),
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// Fails with the system's error for a file that the hardening of a systemd unit may hide. The compiler and the reader of keys
+/// report only text, so their errors could not name that cause.
+fn check_hidden_files(config: &UpstreamConfig) -> Result<(), LoadError> {
+    let files =
+        config.proto.iter().chain(&config.import_paths).chain(&config.tls_cert).chain(&config.tls_key);
+    for path in files {
+        if hardening::under_systemd() && path.is_absolute() && !path.exists() {
+            read_file(config, path, MAX_BYTES)?;
+        }
+    }
+    Ok(())
+}
+
+/// The schema that `config` names: its `proto` files compiled, or else its file of `descriptors`.
+fn load_descriptors(config: &UpstreamConfig) -> Result<Option<Bytes>, LoadError> {
+    if !config.proto.is_empty() {
+        let compiled = compile(&config.proto, &config.import_paths).map_err(|error| LoadError::Unusable {
+            service: name_in_errors(config),
+            problem: Problem::Descriptors(error.to_string()),
+        })?;
+        return Ok(Some(compiled.into()));
+    }
+    let Some(path) = &config.descriptors else { return Ok(None) };
+    read_file(config, path, MAX_BYTES).map(Some)
 }
 
 impl Settings {

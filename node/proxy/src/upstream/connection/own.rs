@@ -32,22 +32,32 @@ impl OwnAddresses {
             ip @ (IpAddr::V4(_) | IpAddr::V6(_)) => ip,
         };
         let dialled = SocketAddr::new(ip, address.port());
-        let is_own = |own: &SocketAddr| match own.ip().to_canonical().is_unspecified() {
-            true => {
-                Listener::address_covers(*own, dialled) && !matches!(Interface::with_address(ip), Ok(None))
-            }
-            false => own.port() == address.port() && own.ip().to_canonical() == ip,
-        };
-        match self.listeners.load().iter().any(is_own) {
-            true => Err(io::Error::other("it is this node's own listener")),
-            false => Ok(()),
+        if self.listeners.load().iter().any(|listener| accepts(*listener, dialled)) {
+            return Err(io::Error::other("it is this node's own listener"));
         }
+        Ok(())
     }
 
     pub(crate) fn check_socket(&self, address: &UpstreamAddress) -> io::Result<()> {
-        match self.socket.load().as_deref().is_some_and(|own| address.is_socket(own)) {
-            true => Err(io::Error::other("it is this node's own listen_socket")),
-            false => Ok(()),
+        if let Some(own) = self.socket.load().as_deref()
+            && address.is_socket(own)
+        {
+            return Err(io::Error::other("it is this node's own listen_socket"));
         }
+        Ok(())
     }
+}
+
+/// Whether `listener` would accept a connection to `dialled`. One on the wildcard address does so at each address of this host.
+fn accepts(listener: SocketAddr, dialled: SocketAddr) -> bool {
+    let listener_ip = listener.ip().to_canonical();
+    if listener_ip.is_unspecified() {
+        return Listener::address_covers(listener, dialled) && may_be_of_this_host(dialled.ip());
+    }
+    listener.port() == dialled.port() && listener_ip == dialled.ip()
+}
+
+/// Whether an interface has `ip`, or the interfaces cannot be listed.
+fn may_be_of_this_host(ip: IpAddr) -> bool {
+    !matches!(Interface::with_address(ip), Ok(None))
 }
