@@ -42,6 +42,15 @@ impl Watcher {
             && record.duration_seconds >= *slower_than_seconds
             && (caller.is_empty() || *caller == record.caller || short_name == Some(caller))
     }
+
+    /// Queues `record`, or counts it as missed: no call waits for a slow reader.
+    fn send(&self, record: &CallRecord) {
+        if let Ok(place) = self.records.try_reserve() {
+            place.send(record.clone());
+        } else {
+            self.missed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// An open access log.
@@ -81,14 +90,19 @@ impl Records {
 
     /// Hands out the record of a call, which is made only if somebody may want it.
     pub(super) fn offer(&self, is_ok: bool, record: impl FnOnce() -> CallRecord) {
-        let (readers, record) = (self.readers.load(), LazyCell::new(record));
-        if let Some(log) = readers.log.as_ref().filter(|log| !(is_ok && log.errors_only)) {
-            log.writer.write(&(serde_json::to_string(&*record).expect("texts and numbers are JSON") + "\n"));
+        let readers = self.readers.load();
+        let record = LazyCell::new(record);
+        if let Some(log) = &readers.log {
+            let is_left_out = is_ok && log.errors_only;
+            if !is_left_out {
+                let line = serde_json::to_string(&*record).expect("texts and numbers are JSON") + "\n";
+                log.writer.write(&line);
+            }
         }
-        for tap in readers.taps.iter().filter(|tap| !(is_ok && tap.request.errors) && tap.wants(&record)) {
-            match tap.records.try_reserve() {
-                Ok(place) => place.send(record.clone()),
-                Err(_) => drop(tap.missed.fetch_add(1, Ordering::Relaxed)),
+        for tap in &readers.taps {
+            let is_left_out = is_ok && tap.request.errors;
+            if !is_left_out && tap.wants(&record) {
+                tap.send(&record);
             }
         }
     }

@@ -115,6 +115,25 @@ impl Known {
         matches!(self.code, None | Some(Code::Ok | Code::Cancelled | Code::Aborted)).then_some(status)
     }
 
+    /// Since when the call has waited in the queue, if it is still there.
+    fn in_queue_since(&self) -> Option<Instant> {
+        if self.node.is_some() { None } else { self.queued }
+    }
+
+    /// Whether this is a TCP connection that its client or server has ended, rather than a node or the network.
+    fn is_tcp_ended_by_a_program(&self) -> bool {
+        self.tcp && self.in_queue_since().is_none() && self.code.is_none_or(tcp::is_end_by_a_program)
+    }
+
+    /// The outcome of a call that ends with `code`.
+    fn outcome_of(&self, code: Code) -> CallOutcome {
+        // Before any attempt, these mean the caller's own limit, or its malformed request.
+        if self.attempts == 0 && matches!(code, Code::ResourceExhausted | Code::Internal) {
+            return CallOutcome::Denied;
+        }
+        self.outcome.unwrap_or(CallOutcome::of_status(code))
+    }
+
     fn name_instance(&mut self, name: Option<&HeaderValue>) {
         let name = name.and_then(|name| name.to_str().ok()?.parse::<InstanceName>().ok());
         self.instance =
@@ -135,7 +154,8 @@ impl Trail {
     /// Notes an attempt at `node`. Only its own node knows the `instance` yet.
     pub(crate) fn attempt(&self, node: &NodeId, instance: Option<&HeaderValue>) {
         let mut known = lock(&self.known);
-        (known.attempts, known.node) = (known.attempts + 1, Some(node.clone()));
+        known.attempts += 1;
+        known.node = Some(node.clone());
         known.name_instance(instance);
     }
 
@@ -208,30 +228,30 @@ impl Trail {
                 is_stream,
             };
         }
-        let queued = known.queued.filter(|_| known.node.is_none());
-        if known.tcp && queued.is_none() && known.code.is_none_or(tcp::is_end_by_a_program) {
+        if known.is_tcp_ended_by_a_program() {
             return End { code: Code::Ok, outcome: CallOutcome::Success, error: None, is_stream };
         }
-        let is_due = |deadline| now + EARLY + (now - self.began) / 50 >= deadline;
-        let cancelled =
-            || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
-        let code = known.code.unwrap_or_else(cancelled);
-        // The caller's own limit, or its malformed request.
-        let is_rejected = known.attempts == 0 && matches!(code, Code::ResourceExhausted | Code::Internal);
-        let outcome = if is_rejected {
-            CallOutcome::Denied
-        } else {
-            known.outcome.unwrap_or(CallOutcome::of_status(code))
+        let code = match known.code {
+            Some(code) => code,
+            None => self.code_of_cancellation(known.deadline, now),
         };
+        let outcome = known.outcome_of(code);
         let timeout = known.deadline.map(|deadline| deadline - self.began);
         // Clients open a stream again, so its end by a restart or a drain is no error of the service.
         let is_planned = (is_stream || known.is_resumed) && outcome == CallOutcome::Planned;
-        let error = (code != Code::Ok && !is_planned).then(|| code_word(code));
+        let error = if code == Code::Ok || is_planned { None } else { Some(code_word(code)) };
         let end = End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream };
-        match queued {
+        match known.in_queue_since() {
             Some(since) => end.in_queue(now - since),
             None => end,
         }
+    }
+
+    /// The status of a call that its client leaves at `now`. Shortly before the `deadline`, the client's own timer has fired.
+    fn code_of_cancellation(&self, deadline: Option<Instant>, now: Instant) -> Code {
+        let Some(deadline) = deadline else { return Code::Cancelled };
+        let tolerance = EARLY + (now - self.began) / 50;
+        if now + tolerance >= deadline { Code::DeadlineExceeded } else { Code::Cancelled }
     }
 
     fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
