@@ -63,19 +63,33 @@ impl Remembered {
         names(service).find_map(|name| self.services.get(&name))
     }
 
+    /// The names to keep at `now`, in Unix seconds: those that are published, and then those whose provider is only away.
     fn updated(&self, upkeep: &Upkeep, now: u64) -> Self {
-        let (view, mut services) = (&upkeep.inputs.view, BTreeMap::new());
-        let published = upkeep.first_publishers().map(|(name, node)| (name.as_str(), node, None));
-        let missing = self.services.iter().filter(|(_, last)| !last.is_authoritative(view));
-        let missing =
-            missing.map(|(name, last)| (name.as_str(), &last.node, last.missing_since.or(Some(now))));
-        for (name, node, missing_since) in published.chain(missing) {
-            let expired = missing_since.is_some_and(|since| now.saturating_sub(since) > RETENTION.as_secs());
-            if !expired && services.len() < SERVICES_MAX && !services.contains_key(name) {
-                services.insert(name.to_owned(), LastProvider { node: node.clone(), missing_since });
+        let view = &upkeep.inputs.view;
+        let mut next = Self { services: BTreeMap::new(), joining: self.is_still_joining(view) };
+        for (name, node) in upkeep.first_publishers() {
+            next.remember(name.as_str(), node, None);
+        }
+        for (name, last) in &self.services {
+            let missing_since = last.missing_since.unwrap_or(now);
+            let has_expired = now.saturating_sub(missing_since) > RETENTION.as_secs();
+            if !has_expired && !last.is_authoritative(view) {
+                next.remember(name, &last.node, Some(missing_since));
             }
         }
-        Self { services, joining: self.joining && view.members.len() < 2 }
+        next
+    }
+
+    /// Adds `name`, unless it is there already, or there is no room.
+    fn remember(&mut self, name: &str, node: &NodeId, missing_since: Option<u64>) {
+        if self.services.len() < SERVICES_MAX && !self.services.contains_key(name) {
+            self.services.insert(name.to_owned(), LastProvider { node: node.clone(), missing_since });
+        }
+    }
+
+    /// Whether this node has met no other since it began to join.
+    fn is_still_joining(&self, view: &View) -> bool {
+        self.joining && view.members.len() < 2
     }
 }
 
@@ -152,37 +166,55 @@ impl Registry {
     #[doc(hidden)]
     #[cold]
     pub fn absent(&self, path: &str) -> Option<Fault> {
-        let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
-        let (view, remembered) = (self.cluster(), self.remembered.load());
-        let providers = self.publishers(&view, path.service());
-        if providers.iter().all(|(node, ..)| self.is_ignored(node, path.service()))
-            && self
-                .policy
-                .load()
-                .as_ref()
-                .is_some_and(|policy| policy.providers_of(path.service()).is_some() && !policy.audit)
-            && !names(path.service()).all(|name| self.publishers(&view, &name).is_empty())
-        {
+        let path = path.parse::<MethodPath>().ok()?;
+        if path.is_reserved() {
+            return None;
+        }
+        let service = path.service();
+        let view = self.cluster();
+        let remembered = self.remembered.load();
+        let providers = self.publishers(&view, service);
+
+        // The service is published, by name or by a pattern, but the policy leaves it no provider.
+        let are_all_ignored = providers.iter().all(|(node, ..)| self.is_ignored(node, service));
+        if are_all_ignored && self.enforces_providers_of(service) && self.is_published(&view, service) {
             return Some(self.no_provider(&path));
         }
-        let describes = |record: &ServiceRecord| !record.methods.is_empty();
+
         // The table may have been replaced since the caller's lookup.
-        let has_method =
-            |record: &ServiceRecord| record.methods.iter().any(|method| method.name == path.method());
-        if providers.iter().any(|(_, _, record)| has_method(record)) {
+        let mut listed = providers.iter().flat_map(|(_, _, record)| &record.methods);
+        if listed.any(|method| method.name == path.method()) {
             return Some(self.no_provider(&path));
         }
+
+        // A schema that lacks the method is final. Without any schema, the method may exist.
         if !providers.is_empty() {
-            return providers
-                .iter()
-                .all(|(_, _, record)| !describes(record))
-                .then(|| self.no_provider(&path));
+            let has_schema = providers.iter().any(|(_, _, record)| !record.methods.is_empty());
+            return if has_schema { None } else { Some(self.no_provider(&path)) };
         }
-        match remembered.last_provider(path.service()).filter(|last| !last.is_authoritative(&view)) {
-            Some(last) => Some(unavailable(&path, &format!("{} is down or out of reach", last.node))),
-            None => (remembered.joining && view.members.len() < 2)
-                .then(|| unavailable(&path, "this node has not reached its cluster yet")),
+
+        // Nobody publishes the service, which is final only if this node would know of it.
+        if let Some(last) = remembered.last_provider(service)
+            && !last.is_authoritative(&view)
+        {
+            return Some(unavailable(&path, &format!("{} is down or out of reach", last.node)));
         }
+        if remembered.is_still_joining(&view) {
+            return Some(unavailable(&path, "this node has not reached its cluster yet"));
+        }
+        None
+    }
+
+    /// Whether the policy says who may provide `service`, and does not merely audit.
+    fn enforces_providers_of(&self, service: &str) -> bool {
+        let policy = self.policy.load();
+        let Some(policy) = policy.as_deref() else { return false };
+        policy.providers_of(service).is_some() && !policy.audit
+    }
+
+    /// Whether any node publishes `service`, or a pattern that covers it.
+    fn is_published(&self, view: &View, service: &str) -> bool {
+        names(service).any(|name| !self.publishers(view, &name).is_empty())
     }
 
     /// Whether other nodes have provided services, also before this node's start.
