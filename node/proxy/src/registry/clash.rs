@@ -20,41 +20,64 @@ fn covers(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix(".*").is_some_and(|package| packages(name).any(|it| it == package))
 }
 
+fn is_same_instance(one: &Offer, other: &Offer) -> bool {
+    one.name == other.name && one.instance == other.instance
+}
+
+/// Whether `record` and the `name` of `offer` may mean one service: they are equal, or a pattern without a schema covers the other.
+fn may_overlap(record: &ServiceRecord, offer: &Offer, name: &str) -> bool {
+    let record_covers_offer = record.coverage() == Coverage::All && covers(&record.name, name);
+    let offer_covers_record = offer.described.is_empty() && covers(name, &record.name);
+    record.name == name || record_covers_offer || offer_covers_record
+}
+
 impl Registry {
     /// Why this node cannot begin to publish `offer`.
     pub(crate) fn clash(&self, offer: &Offer) -> Option<String> {
         let local = self.local();
         let view = self.members();
-        offer.names().filter(|name| !self.publishes(name, offer.namespaced)).find_map(|name| {
-            // A reload may move an instance into a namespace, or out of it.
-            let mut own = local.get(name).into_iter().flat_map(|service| &service.processes);
-            let here = own.any(|it| it.offer.name != offer.name || it.offer.instance != offer.instance);
-            let elsewhere = view.members.iter().find(|(node, member)| {
-                let clashes =
-                    member.records.services.get(name).is_some_and(|it| it.namespaced != offer.namespaced);
-                clashes && **node != self.node && !member.evicted && self.is_permitted(node, name.as_str())
-            });
-            let node = here.then_some(&self.node).or(elsewhere.map(|(node, _)| node))?;
-            Some(refusal(node, name.as_str(), !offer.namespaced))
-        })
+        for name in offer.names() {
+            if self.publishes(name, offer.namespaced) {
+                continue;
+            }
+            // Any process here that has the name has it in the other way. A reload may move an instance into a namespace, or
+            // out of it, so the instance of `offer` itself does not count.
+            if let Some(service) = local.get(name)
+                && service.processes.iter().any(|process| !is_same_instance(&process.offer, offer))
+            {
+                return Some(refusal(&self.node, name.as_str(), !offer.namespaced));
+            }
+            for (node, member) in view.members.iter() {
+                if *node == self.node || member.evicted {
+                    continue;
+                }
+                let Some(record) = member.records.services.get(name) else { continue };
+                if record.namespaced != offer.namespaced && self.is_permitted(node, name.as_str()) {
+                    return Some(refusal(node, name.as_str(), record.namespaced));
+                }
+            }
+        }
+        None
     }
 
     /// Why `offer` cannot be registered. This is stricter: a pattern without a schema may have any name below it.
     pub(crate) fn possible_clash(&self, offer: &Offer) -> Option<String> {
         let own = self.records();
         let view = self.members();
-        offer.names().filter(|name| !self.publishes(name, offer.namespaced)).find_map(|name| {
-            let name = name.as_str();
-            let overlaps = |record: &ServiceRecord| {
-                record.name == name
-                    || (record.coverage() == Coverage::All && covers(&record.name, name))
-                    || (offer.described.is_empty() && covers(name, &record.name))
-            };
-            let (node, record) = published(&self.node, &own, &view).find(|(node, record)| {
-                record.namespaced != offer.namespaced && overlaps(record) && self.is_permitted(node, name)
-            })?;
-            Some(refusal(node, &record.name, record.namespaced))
-        })
+        for name in offer.names() {
+            if self.publishes(name, offer.namespaced) {
+                continue;
+            }
+            for (node, record) in published(&self.node, &own, &view) {
+                if record.namespaced != offer.namespaced
+                    && may_overlap(record, offer, name.as_str())
+                    && self.is_permitted(node, name.as_str())
+                {
+                    return Some(refusal(node, &record.name, record.namespaced));
+                }
+            }
+        }
+        None
     }
 
     /// Each name that clashes, with a provider that has it in a namespace, and one that has it in none.

@@ -143,7 +143,12 @@ impl Registry {
         if local.get(&service.name).is_some_and(|known| !known.upstream) {
             return Err(DuplicateService(service.name));
         }
-        let (name, schema, methods) = (service.name.clone(), service.schema.clone(), service.methods.clone());
+        let name = service.name.clone();
+        let described = Described {
+            name: name.clone(),
+            schema: service.schema.clone(),
+            methods: service.methods.clone(),
+        };
         let offer = Offer {
             name: name.clone(),
             instance: InstanceName::default(),
@@ -151,22 +156,22 @@ impl Registry {
             timeouts: Timeouts::default(),
             protocol: Protocol::Grpc,
             namespaced: false,
-            described: Arc::new([Described { name: name.clone(), schema, methods }]),
+            described: Arc::new([described]),
         };
         let endpoint = self.endpoint(&name, Transport::Handler(service.handler.clone()));
-        let (state, handler) = (service.state, service.handler.clone());
         let process = Process {
             offer,
-            state,
+            state: service.state,
             unresponsive: false,
             port_closed: false,
             not_serving: Default::default(),
             ejection: None,
             coverage: Coverage::Listed,
             endpoint,
-            handler,
+            handler: service.handler.clone(),
         };
-        (service.processes, service.coverage) = (vec![Arc::new(process)], Coverage::Listed);
+        service.processes = vec![Arc::new(process)];
+        service.coverage = Coverage::Listed;
         local.insert(name, service);
         self.replace_local(local, &mut upkeep);
         Ok(())
@@ -221,24 +226,28 @@ impl Registry {
     /// this node already hosts do not conflict. Otherwise a provider that took over while their process was restarting would
     /// keep them out.
     pub fn conflict(&self, methods: &[MethodInfo]) -> Option<String> {
-        let (table, local) = (self.table(), self.local());
-        let is_hosted = |ours: &MethodInfo| {
-            let same = |known: &MethodInfo| known.path == ours.path && known.streaming == ours.streaming;
-            local.get(ours.path.service()).is_some_and(|service| service.methods.iter().any(same))
-        };
-        methods.iter().find_map(|ours| {
-            let known = table.methods.get(ours.path.as_wire())?;
-            let other = known.providers.first()?;
-            (known.info.streaming != ours.streaming && !is_hosted(ours)).then(|| {
-                format!(
-                    "{} is {} here and {} at node {}; callers could not use both",
-                    ours.path,
-                    ours.streaming.word(),
-                    known.info.streaming.word(),
-                    other.node
-                )
-            })
-        })
+        let table = self.table();
+        let local = self.local();
+        for ours in methods {
+            let Some(known) = table.methods.get(ours.path.as_wire()) else { continue };
+            let Some(other) = known.providers.first() else { continue };
+            if known.info.streaming == ours.streaming {
+                continue;
+            }
+            if let Some(service) = local.get(ours.path.service())
+                && service.methods.iter().any(|it| it.path == ours.path && it.streaming == ours.streaming)
+            {
+                continue;
+            }
+            return Some(format!(
+                "{} is {} here and {} at node {}; callers could not use both",
+                ours.path,
+                ours.streaming.word(),
+                known.info.streaming.word(),
+                other.node
+            ));
+        }
+        None
     }
 
     /// The current methods and providers.

@@ -59,8 +59,28 @@ impl fmt::Display for Cause {
 impl Cause {
     /// Why `policy` objects to `node` as a provider of `service`, if it does.
     pub(crate) fn in_policy(policy: Option<&Policy>, node: &NodeId, service: &str) -> Option<Self> {
-        let (policy, line) = (policy?, policy?.excludes(node, service)?);
+        let policy = policy?;
+        let line = policy.excludes(node, service)?;
         Some(if policy.audit { Self::Audited(line) } else { Self::Ignored(line) })
+    }
+
+    /// Who outranks a provider of `service`, if that is none of its `winners`, and those have registered a narrower name.
+    fn outranked(
+        (node, record): Published<'_>,
+        winners: &[Published<'_>],
+        service: &str,
+        policy: Option<&Policy>,
+    ) -> Option<Self> {
+        if winners.iter().any(|(winner, _)| *winner == node) {
+            return None;
+        }
+        let &(winner, winning_record) = winners.first()?;
+        let name = registered_as(winning_record);
+        if specificity(name) <= specificity(registered_as(record)) {
+            return None;
+        }
+        let permitted = policy.is_some_and(|policy| policy.providers_of(service).is_some());
+        Some(Self::Outranked { by: winner.clone(), name: name.to_owned(), permitted })
     }
 }
 
@@ -69,36 +89,30 @@ impl Registry {
     #[doc(hidden)]
     #[cold]
     pub fn overruled(&self, service: Option<&str>) -> Vec<Overruled> {
-        let (view, own, policy) = (self.cluster(), self.records(), self.policy.load_full());
+        let view = self.cluster();
+        let own = self.records();
+        let policy = self.policy.load_full();
         let policy = policy.as_deref();
         let records = || published(&self.node, &own, &view);
         let precedence = Precedence::among(records(), policy);
-        let mut names: BTreeSet<String> = service.map(str::to_owned).into_iter().collect();
-        if service.is_none() {
+        let mut names = BTreeSet::new();
+        if let Some(service) = service {
+            names.insert(service.to_owned());
+        } else {
             names.extend(records().map(|(_, record)| record.name.clone()));
-            names.extend(policy.into_iter().flat_map(|policy| policy.providers.services()));
+            if let Some(policy) = policy {
+                names.extend(policy.providers.services());
+            }
         }
         let mut found = BTreeSet::new();
         for name in names {
             let winners = precedence.winners(&name);
             for (node, record) in precedence.candidates(&name) {
-                let outranked = || {
-                    let (by, winner) =
-                        winners.first().filter(|_| winners.iter().all(|(it, _)| *it != node))?;
-                    let permitted = policy.is_some_and(|policy| policy.providers_of(&name).is_some());
-                    let name = registered_as(winner).to_owned();
-                    (specificity(&name) > specificity(registered_as(record))).then(|| Cause::Outranked {
-                        by: (*by).clone(),
-                        name,
-                        permitted,
-                    })
-                };
-                let cause = Cause::in_policy(policy, node, &name).or_else(outranked);
-                found.extend(cause.map(|cause| Overruled {
-                    service: name.clone(),
-                    node: node.clone(),
-                    cause,
-                }));
+                let cause = Cause::in_policy(policy, node, &name)
+                    .or_else(|| Cause::outranked((node, record), winners, &name, policy));
+                if let Some(cause) = cause {
+                    found.insert(Overruled { service: name.clone(), node: node.clone(), cause });
+                }
             }
         }
         found.into_iter().collect()
