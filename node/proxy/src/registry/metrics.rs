@@ -231,12 +231,10 @@ impl MethodMetrics {
     /// The roles to report: those in which requests may arrive, and those in which some have.
     fn parts(&self) -> impl Iterator<Item = (&'static str, &OfPart)> {
         let provided = self.0.provided.load(Ordering::Relaxed);
-        let shown = move |part, of: &OfPart| part == Part::Entry || provided || of.was_called();
-        PARTS
-            .into_iter()
-            .zip(&self.0.of)
-            .filter(move |((part, _), of)| shown(*part, of))
-            .map(|((_, word), of)| (word, of))
+        PARTS.into_iter().zip(&self.0.of).filter_map(move |((part, word), of)| {
+            let may_arrive = part == Part::Entry || provided;
+            if may_arrive || of.was_called() { Some((word, of)) } else { None }
+        })
     }
 }
 

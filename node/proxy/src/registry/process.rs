@@ -156,51 +156,67 @@ pub(super) fn combine(processes: &[Arc<Process>]) -> LocalServices {
     by_name.into_iter().map(|(name, processes)| (name.clone(), service(name, processes))).collect()
 }
 
-/// `processes` is not empty.
-fn service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService {
-    // As between nodes, in `precedence`.
+/// Keeps the processes that get the calls of their name: those without a namespace, and of these the ones that were registered
+/// under the narrowest name. The same holds between nodes, in `precedence`.
+fn retain_winners(processes: &mut Vec<Arc<Process>>) {
     if processes.iter().any(|process| !process.offer.namespaced) {
         processes.retain(|process| !process.offer.namespaced);
     }
     let rank = |process: &Arc<Process>| specificity(process.offer.name.as_str());
     let best = processes.iter().map(rank).max();
     processes.retain(|process| Some(rank(process)) == best);
-    // The service is as healthy as its best instance.
-    let health = |process: &&Arc<Process>| {
-        (
-            !process.is_serving(),
-            process.unresponsive,
-            !process.takes_calls(),
-            process.state == ServiceState::Disabled,
-        )
-    };
-    let first = processes.iter().min_by_key(health).expect("a name has a process");
-    let active = || processes.iter().filter(|process| process.is_serving() == first.is_serving());
-    let described = || active().filter_map(|process| process.offer.service(name.as_str()));
+}
 
+/// Orders processes from the healthiest to the least healthy.
+fn health_rank(process: &Process) -> impl Ord + use<> {
+    (
+        !process.is_serving(),
+        process.unresponsive,
+        !process.takes_calls(),
+        process.state == ServiceState::Disabled,
+    )
+}
+
+/// Each of the `listed` methods once. If two instances disagree on the idempotency of one, it becomes unknown.
+fn merge_methods<'a>(listed: impl Iterator<Item = &'a MethodInfo>) -> Vec<MethodInfo> {
     let mut methods: Vec<MethodInfo> = Vec::new();
-    let mut positions = BTreeMap::new();
-    for method in described().flat_map(|service| &service.methods) {
-        let at = *positions.entry(&method.path).or_insert_with(|| {
+    let mut positions = BTreeMap::<_, usize>::new();
+    for method in listed {
+        let Some(&at) = positions.get(&method.path) else {
+            positions.insert(&method.path, methods.len());
             methods.push(method.clone());
-            methods.len() - 1
-        });
+            continue;
+        };
         if methods[at].idempotency != method.idempotency {
             methods[at].idempotency = Idempotency::Unknown;
         }
     }
+    methods
+}
+
+/// The service `name` as its `processes` provide it together. There is at least one.
+fn service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService {
+    retain_winners(&mut processes);
+    // The service is as healthy as its best instance.
+    let best = processes.iter().min_by_key(|process| health_rank(process)).expect("a name has a process");
+    // While any instance serves, those that do not have no say in the methods.
+    let active = || processes.iter().filter(|process| process.is_serving() == best.is_serving());
+    let described = || active().filter_map(|process| process.offer.service(name.as_str()));
+
+    let methods = merge_methods(described().flat_map(|service| &service.methods));
     // During an upgrade, the newer release tends to have more methods.
     let schema =
         described().max_by_key(|service| service.methods.len()).map(|service| service.schema.clone());
-    let mut labels = first.offer.labels.clone();
+    // The service has the labels on which all instances agree.
+    let mut labels = best.offer.labels.clone();
     labels.retain(|label, value| {
         processes.iter().all(|process| process.offer.labels.get(label) == Some(value))
     });
     let schema = schema.unwrap_or_else(|| Arc::new(Schema::built_in(&[])));
     let mut service =
-        LocalService::of_upstream(name.clone(), methods, schema, first.state, first.handler.clone());
+        LocalService::of_upstream(name.clone(), methods, schema, best.state, best.handler.clone());
     service.labels = labels;
-    service.unresponsive = first.unresponsive;
+    service.unresponsive = best.unresponsive;
     service.coverage = active().map(|process| process.coverage).max().unwrap_or(Coverage::Listed);
     service.processes = processes;
     service

@@ -408,19 +408,35 @@ impl Table {
         zone: Option<&str>,
         metrics: &RequestMetrics,
     ) {
-        let (member, known) = (member.filter(|member| member.may_serve()), self.nodes.remove(node));
-        let endpoint =
-            member.and_then(|member| Some(provider(known.as_ref(), node, None, member.address?, metrics)));
-        if endpoint.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
-            let everywhere = Arc::make_mut(&mut self.everywhere);
-            let at = everywhere.partition_point(|other| other.node < *node);
-            everywhere.splice(at..at + usize::from(known.is_some()), endpoint.clone());
-        }
+        let known = self.nodes.remove(node);
         self.near.remove(node);
-        if endpoint.is_some() && member.is_some_and(|member| zone == Some(&member.records.node.zone)) {
-            self.near.insert(node.clone());
+        if let Some(member) = member
+            && member.may_serve()
+            && let Some(address) = member.address
+        {
+            let endpoint = provider(known.as_ref(), node, None, address, metrics);
+            let is_unchanged = known.is_some_and(|known| Arc::ptr_eq(&known, &endpoint));
+            if !is_unchanged {
+                self.set_everywhere(node, Some(endpoint.clone()));
+            }
+            if zone == Some(&member.records.node.zone) {
+                self.near.insert(node.clone());
+            }
+            self.nodes.insert(node.clone(), endpoint);
+        } else if known.is_some() {
+            self.set_everywhere(node, None);
         }
-        self.nodes.extend(endpoint.map(|endpoint| (node.clone(), endpoint)));
+    }
+
+    /// Replaces, adds or removes the `endpoint` of `node` in `everywhere`, which stays sorted by node.
+    fn set_everywhere(&mut self, node: &NodeId, endpoint: Option<Arc<Endpoint>>) {
+        let everywhere = Arc::make_mut(&mut self.everywhere);
+        match (everywhere.binary_search_by(|other| other.node.cmp(node)), endpoint) {
+            (Ok(at), Some(endpoint)) => everywhere[at] = endpoint,
+            (Ok(at), None) => drop(everywhere.remove(at)),
+            (Err(at), Some(endpoint)) => everywhere.insert(at, endpoint),
+            (Err(_), None) => {}
+        }
     }
 
     /// Whether `other` has the same methods of `service`.
@@ -437,6 +453,8 @@ impl Table {
     /// A table without nodes, in which only the entries of the names in `basis` are complete.
     pub(super) fn build(basis: &Basis<'_>) -> Self {
         let Basis { here, inputs, before, .. } = *basis;
+
+        // Decide whose records count, by the policy and by the narrowest name.
         let own: Vec<_> =
             basis.local.iter().filter(|it| !it.name.is_reserved()).map(|it| it.record()).collect();
         let others = basis.published.iter().map(|it| (it.node, it.record));
@@ -454,6 +472,8 @@ impl Table {
             .filter(|service| !outranked.contains(service.name.as_str()))
             .collect();
         let remote = || basis.published.iter().filter(|it| counts(it.node, it.record));
+
+        // Add the methods of those that serve, this node first: the first definition of a method holds.
         let present = remote().filter(|it| it.address().is_some());
         let mut table = Self { kinds: agreed(present.map(|it| it.record), before), ..Self::default() };
         table.add_local(&local, before, basis.metrics);
@@ -470,11 +490,14 @@ impl Table {
         }
         table.add_closed_ports(&local, &others, basis);
         table.add_undescribed(&precedence, basis);
+
+        // Derive the rest from the methods and their providers.
         table.share_providers();
-        table.namespaced = precedence
-            .providers()
-            .filter_map(|(name, all)| Some((name.into(), all.first()?.1.namespaced)))
-            .collect();
+        for (name, providers) in precedence.providers() {
+            if let Some((_, record)) = providers.first() {
+                table.namespaced.insert(name.into(), record.namespaced);
+            }
+        }
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);
@@ -631,17 +654,16 @@ impl Table {
     ) {
         let path: Box<str> = info.path.as_wire().into();
         let digest: Option<[u8; 32]> = digest.try_into().ok();
-        if let Some(provider) = provider {
-            let known = self.methods.get(&path).map(|known| &known.info.streaming);
-            let agreed = || self.kinds.get(&path).map(|agreed| &agreed.now);
-            if known.or_else(agreed).is_some_and(|kind| *kind != info.streaming) {
-                self.conflicting.entry(info.path).or_insert_with(|| provider.node.clone());
-                return;
-            }
+        if let Some(provider) = provider
+            && let Some(kind) = self.settled_kind(&path)
+            && kind != info.streaming
+        {
+            self.conflicting.entry(info.path).or_insert_with(|| provider.node.clone());
+            return;
         }
         let entry = self.methods.entry(path).or_insert_with(|| {
-            let (access, metrics) =
-                (access(basis.before, &info.path), basis.metrics.of(&info).provided(false));
+            let access = access(basis.before, &info.path);
+            let metrics = basis.metrics.of(&info).provided(false);
             Arc::new(Method {
                 descriptor_digest: digest,
                 protocol,
@@ -649,14 +671,12 @@ impl Table {
             })
         });
         let Some(provider) = provider else { return };
-        // Every provider must agree that a call may be repeated.
-        if entry.info.idempotency != info.idempotency
-            && let Some(method) = Arc::get_mut(entry)
-        {
-            method.info.idempotency = Idempotency::Unknown;
-        }
         let disputed = entry.descriptor_digest != digest;
         if let Some(method) = Arc::get_mut(entry) {
+            // Every provider must agree that a call may be repeated.
+            if method.info.idempotency != info.idempotency {
+                method.info.idempotency = Idempotency::Unknown;
+            }
             let providers = Arc::make_mut(&mut method.providers);
             if basis.before.near.contains(&provider.node) {
                 providers.insert(method.near, provider.clone());
@@ -667,6 +687,14 @@ impl Table {
         }
         if disputed && let Ok(service) = info.path.service().parse() {
             self.disputed.insert(service);
+        }
+    }
+
+    /// The streaming kind that providers of `path` must have: that of the method in this table, or else that of most providers.
+    fn settled_kind(&self, path: &str) -> Option<StreamingKind> {
+        match self.methods.get(path) {
+            Some(known) => Some(known.info.streaming),
+            None => self.kinds.get(path).map(|agreed| agreed.now),
         }
     }
 

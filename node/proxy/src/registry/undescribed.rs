@@ -78,7 +78,7 @@ impl Undescribed {
 struct Providers<'a> {
     processes: Vec<&'a Arc<Process>>,
     /// The other nodes that are serving, and accept more than they list.
-    remote: Vec<(Coverage, Protocol, Arc<Endpoint>)>,
+    remote: Vec<RemoteProvider>,
     /// That of the methods that none lists.
     protocol: Protocol,
     /// The widest of all providers, serving or not.
@@ -86,31 +86,56 @@ struct Providers<'a> {
     timeouts: Timeouts,
 }
 
+/// Another node that accepts methods which it does not list.
+struct RemoteProvider {
+    coverage: Coverage,
+    protocol: Protocol,
+    endpoint: Arc<Endpoint>,
+}
+
+impl RemoteProvider {
+    /// Whether the node accepts `method` without listing it. Only one without any schema does so for a described method.
+    fn accepts(&self, method: &Method) -> bool {
+        can_carry(self.protocol, method.protocol)
+            && (!method.is_described() || self.coverage == Coverage::All)
+    }
+}
+
+/// Whether a `provider` of one protocol can take a `call` of another. HTTP requests and other calls never share a provider, even
+/// under one name.
+fn can_carry(provider: Protocol, call: Protocol) -> bool {
+    provider.rules().carries_http == call.rules().carries_http
+}
+
 impl Providers<'_> {
     /// Adds those that accept `method`, which may be a template.
     fn add_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
-        let described = method.is_described().then(|| method.info.clone());
         method.timeouts = self.timeouts;
-        // HTTP requests and other calls never share a provider, even under one name.
-        let is_http = method.protocol.rules().carries_http;
-        let fits = |protocol: Protocol| is_http == protocol.rules().carries_http;
+        self.add_processes_to(method);
+        self.add_remote_to(method, near);
+    }
+
+    fn add_processes_to(&self, method: &mut Method) {
+        let described = if method.is_described() { Some(method.info.clone()) } else { None };
+        let protocol = method.protocol;
+        let processes = self.processes.iter().copied();
         method.serve_by(
-            self.processes
-                .iter()
-                .copied()
-                .filter(|process| fits(process.offer.protocol) && process.accepts(described.as_ref())),
+            processes.filter(|it| can_carry(it.offer.protocol, protocol) && it.accepts(described.as_ref())),
         );
-        let accepting = self.remote.iter().filter(|(coverage, protocol, _)| {
-            fits(*protocol) && (described.is_none() || *coverage == Coverage::All)
-        });
-        let mut accepting = accepting.map(|(.., endpoint)| endpoint.clone()).peekable();
-        if accepting.peek().is_some() {
-            let providers = Arc::make_mut(&mut method.providers);
-            providers.extend(accepting);
-            providers.sort_by_cached_key(|provider| (!near.contains(&provider.node), provider.node.clone()));
-            providers.dedup_by(|one, other| one.node == other.node);
-            method.near = providers.partition_point(|provider| near.contains(&provider.node));
+    }
+
+    /// Keeps each node once among the providers of `method`, with those that are `near` first.
+    fn add_remote_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
+        let accepting: Vec<_> =
+            self.remote.iter().filter(|it| it.accepts(method)).map(|it| it.endpoint.clone()).collect();
+        if accepting.is_empty() {
+            return;
         }
+        let providers = Arc::make_mut(&mut method.providers);
+        providers.extend(accepting);
+        providers.sort_by_cached_key(|provider| (!near.contains(&provider.node), provider.node.clone()));
+        providers.dedup_by(|one, other| one.node == other.node);
+        method.near = providers.partition_point(|provider| near.contains(&provider.node));
     }
 }
 
@@ -146,22 +171,25 @@ impl Table {
         }
     }
 
+    /// Gathers the providers of one name from the records that are `published` for it.
     fn providers<'a>(&self, published: &[Published<'_>], basis: &Basis<'a>) -> Providers<'a> {
-        let (here, local) = (basis.here, &basis.inputs.local);
         let is_spoken = |protocol| published.iter().any(|(_, record)| Protocol::of(record) == Some(protocol));
         let mut providers = Providers { protocol: Protocol::of_unlisted(is_spoken), ..Providers::default() };
         for (node, record) in published {
             let Some(protocol) = Protocol::of(record) else { continue };
-            let (name, coverage) = (record.name.as_str(), record.coverage());
+            let name = record.name.as_str();
+            let coverage = record.coverage();
             providers.coverage = providers.coverage.max(coverage);
             providers.timeouts = providers.timeouts.or_longer(Timeouts::of(record));
-            if *node == here {
-                providers
-                    .processes
-                    .extend(local.get(name).into_iter().flat_map(|service| &service.processes));
-            } else if coverage != Coverage::Listed {
-                let endpoint = self.services.get(name).and_then(|nodes| nodes.get(*node));
-                providers.remote.extend(endpoint.map(|endpoint| (coverage, protocol, endpoint.clone())));
+            if *node == basis.here {
+                if let Some(service) = basis.inputs.local.get(name) {
+                    providers.processes.extend(&service.processes);
+                }
+            } else if coverage != Coverage::Listed
+                && let Some(nodes) = self.services.get(name)
+                && let Some(endpoint) = nodes.get(*node)
+            {
+                providers.remote.push(RemoteProvider { coverage, protocol, endpoint: endpoint.clone() });
             }
         }
         // A process with a schema is in each service that it describes, which comes first, and again in its pattern.

@@ -38,6 +38,14 @@ impl Inputs {
     fn zone(&self, node: &NodeId) -> Option<&str> {
         Some(self.view.members.get(node)?.records.node.zone.as_str()).filter(|zone| !zone.is_empty())
     }
+
+    /// The members that this node reaches in another way than `before`, or has ceased or begun to reach.
+    fn reached_differently<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a NodeId> {
+        let unreachable = before.unreachable.symmetric_difference(&self.unreachable);
+        let detoured = before.detoured.symmetric_difference(&self.detoured);
+        let on_lan = before.on_lan.symmetric_difference(&self.on_lan);
+        unreachable.chain(detoured).chain(on_lan)
+    }
 }
 
 /// What routing knows of a member, apart from its services.
@@ -112,8 +120,10 @@ impl Upkeep {
         self.publishers.keys().chain(self.inputs.local.keys()).cloned().chain(ruled)
     }
 
+    /// The entries that the changes since `before` concern. Updates `publishers` on the way.
     fn scope_since(&mut self, here: &NodeId, before: &Inputs) -> Scope {
-        let (now, mut scope) = (self.inputs.clone(), Scope::default());
+        let now = self.inputs.clone();
+        let mut scope = Scope::default();
         let mut is_local_changed = !Arc::ptr_eq(&before.local, &now.local);
         for change in now.view.changes(&before.view) {
             let are_facts_same = change.before.map(|it| facts(it)) == change.now.map(|it| facts(it));
@@ -123,11 +133,10 @@ impl Upkeep {
                 self.note(change.node, [change.before, change.now], are_facts_same, &mut scope);
             }
         }
-        let reached = before.unreachable.symmetric_difference(&now.unreachable);
-        let detoured = before.detoured.symmetric_difference(&now.detoured);
-        for node in reached.chain(detoured).chain(before.on_lan.symmetric_difference(&now.on_lan)) {
-            let member = now.view.members.get(node);
-            scope.names.extend(member.into_iter().flat_map(|member| member.records.services.keys().cloned()));
+        for node in now.reached_differently(before) {
+            if let Some(member) = now.view.members.get(node) {
+                scope.names.extend(member.records.services.keys().cloned());
+            }
         }
         if is_local_changed {
             scope.names.extend(before.local.keys().chain(now.local.keys()).cloned());
@@ -136,23 +145,27 @@ impl Upkeep {
         if has_moved {
             scope.nodes.extend(now.view.members.keys().filter(|node| *node != here).cloned());
         }
-        if has_moved || before.policy.as_ref().map(Arc::as_ptr) != now.policy.as_ref().map(Arc::as_ptr) {
+        let is_policy_changed =
+            before.policy.as_ref().map(Arc::as_ptr) != now.policy.as_ref().map(Arc::as_ptr);
+        if has_moved || is_policy_changed {
             scope.names.extend(self.all_names().chain(ruled(before.policy.as_deref())));
         }
-        // A pattern may serve, or outrank, all that is in its package.
+        self.add_names_below_patterns(&mut scope);
+        scope
+    }
+
+    /// Widens `scope` by all names in the packages of its patterns, since a pattern may serve, or outrank, each of them.
+    fn add_names_below_patterns(&self, scope: &mut Scope) {
         let patterns: Vec<_> =
             scope.names.iter().filter(|name| name.package_pattern().is_some()).cloned().collect();
         for pattern in &patterns {
             let start = pattern.as_str().trim_end_matches('*');
-            let published = self.publishers.range::<str, _>((Bound::Included(start), Bound::Unbounded));
-            let published =
-                published.map(|(name, _)| name).take_while(|name| name.as_str().starts_with(start));
-            let others = now.local.keys().cloned().chain(ruled(now.policy.as_deref()));
-            scope
-                .names
-                .extend(published.cloned().chain(others.filter(|name| name.as_str().starts_with(start))));
+            let is_below = |name: &ServiceName| name.as_str().starts_with(start);
+            let from_start = self.publishers.range::<str, _>((Bound::Included(start), Bound::Unbounded));
+            scope.names.extend(from_start.map(|(name, _)| name.clone()).take_while(is_below));
+            scope.names.extend(self.inputs.local.keys().filter(|name| is_below(name)).cloned());
+            scope.names.extend(ruled(self.inputs.policy.as_deref()).filter(is_below));
         }
-        scope
     }
 
     /// Updates `publishers` for a change of another member, and adds what that concerns to `scope`.
