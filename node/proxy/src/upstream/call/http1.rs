@@ -83,8 +83,8 @@ impl Upstream {
     /// Makes the request that `call` carries. An error means that nothing was sent. Once the server may have seen the request,
     /// failures are responses: the entry node decides about a retry.
     ///
-    /// A request `is_repetition` if a server may have processed an earlier attempt. If it `is_long_poll`, a caller that stops waiting for the
-    /// response is no sign that the server hangs.
+    /// A request `is_repetition` if a server may have processed an earlier attempt. If it `is_long_poll`, a caller that stops
+    /// waiting for the response is no sign that the server hangs.
     pub(crate) async fn send_http(
         self: &Arc<Self>,
         call: Box<Request<Body>>,
