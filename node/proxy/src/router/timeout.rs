@@ -80,7 +80,8 @@ impl Deadlines {
     }
 
     pub(super) fn own_timeout(&self) -> Duration {
-        Some(self.default_timeout()).filter(|timeout| !timeout.is_zero()).unwrap_or(OWN_TIMEOUT)
+        let timeout = self.default_timeout();
+        if timeout.is_zero() { OWN_TIMEOUT } else { timeout }
     }
 
     /// The deadline of a call of the kind `streaming` that arrives now, with its source.
@@ -92,42 +93,72 @@ impl Deadlines {
         headers: &HeaderMap,
         now: Instant,
     ) -> (Option<Instant>, DeadlineSource) {
-        let after = |timeout| now.checked_add(timeout);
+        // A TCP connection is a stream, however its call looks.
         let streaming = if method.protocol().carries_connections() { StreamingKind::Bidi } else { streaming };
-        let may_be_unary = matches!(streaming, StreamingKind::Unary | StreamingKind::Unspecified);
-        match (headers.get(GRPC_TIMEOUT).and_then(grpc_timeout), route.timeout.filter(|_| may_be_unary)) {
-            (own, Some(limit)) if own.is_none_or(|own| limit < own) => {
-                return (after(limit), DeadlineSource::Route);
-            }
-            (Some(own), _) => return (after(own), DeadlineSource::Caller),
-            (None, _) => {}
-        }
-        let (timeout, source) = match (streaming, method.timeouts.call) {
-            (StreamingKind::Unary | StreamingKind::Unspecified, Some(timeout)) => {
-                (timeout, DeadlineSource::Service)
-            }
-            (StreamingKind::Unary, None) if route.is_long_poll => return (None, DeadlineSource::Caller),
-            (StreamingKind::Unary, None) => (self.default_timeout(), DeadlineSource::Node),
-            // Without a schema, a call may be a watch, which a default must not cut off.
-            (
-                StreamingKind::Unspecified
-                | StreamingKind::Server
-                | StreamingKind::Client
-                | StreamingKind::Bidi,
-                _,
-            ) => {
-                return (None, DeadlineSource::Caller);
-            }
+        let Limit { timeout, source } = match explicit_limit(streaming, route, headers) {
+            Some(limit) => limit,
+            None => self.default_limit(streaming, method, route),
         };
-        (Some(timeout).filter(|timeout| !timeout.is_zero()).and_then(after), source)
+        let deadline = timeout.and_then(|timeout| now.checked_add(timeout));
+        (deadline, source)
     }
+
+    /// The limit of a call that neither its caller nor its route limits: the service's `timeout`, or else the node's.
+    fn default_limit(&self, streaming: StreamingKind, method: &Method, route: &RouteSettings) -> Limit {
+        if !may_be_unary(streaming) {
+            return Limit::NONE;
+        }
+        if let Some(timeout) = method.timeouts.call {
+            return Limit::unless_zero(timeout, DeadlineSource::Service);
+        }
+        // The node's default must cut off neither a long poll nor a call without a schema, which may be a watch.
+        if route.is_long_poll || streaming == StreamingKind::Unspecified {
+            return Limit::NONE;
+        }
+        Limit::unless_zero(self.default_timeout(), DeadlineSource::Node)
+    }
+}
+
+/// How long a call may take, and who chose that.
+struct Limit {
+    timeout: Option<Duration>,
+    source: DeadlineSource,
+}
+
+impl Limit {
+    const NONE: Self = Self { timeout: None, source: DeadlineSource::Caller };
+
+    /// The limit of a setting in which zero means none.
+    fn unless_zero(timeout: Duration, source: DeadlineSource) -> Self {
+        let timeout = if timeout.is_zero() { None } else { Some(timeout) };
+        Self { timeout, source }
+    }
+}
+
+/// The shorter of the caller's `grpc-timeout` and the route's `timeout`, which does not apply to streams.
+fn explicit_limit(streaming: StreamingKind, route: &RouteSettings, headers: &HeaderMap) -> Option<Limit> {
+    let of_caller = headers.get(GRPC_TIMEOUT).and_then(grpc_timeout);
+    if may_be_unary(streaming)
+        && let Some(of_route) = route.timeout
+        && of_caller.is_none_or(|of_caller| of_route < of_caller)
+    {
+        return Some(Limit { timeout: Some(of_route), source: DeadlineSource::Route });
+    }
+    of_caller.map(|timeout| Limit { timeout: Some(timeout), source: DeadlineSource::Caller })
+}
+
+fn may_be_unary(streaming: StreamingKind) -> bool {
+    matches!(streaming, StreamingKind::Unary | StreamingKind::Unspecified)
 }
 
 impl Method {
     /// The idle timeout of its streams and the name of that setting, given the node's own; `None` for no limit.
     #[doc(hidden)]
     pub fn idle_timeout(&self, of_node: Duration) -> Option<(Duration, &'static str)> {
-        let own = self.timeouts.stream_idle.map(|timeout| (timeout, "stream_idle_timeout of the service"));
-        own.or(Some((of_node, "rpc_stream_idle_timeout"))).filter(|(timeout, _)| !timeout.is_zero())
+        let (timeout, setting) = match self.timeouts.stream_idle {
+            Some(of_service) => (of_service, "stream_idle_timeout of the service"),
+            None => (of_node, "rpc_stream_idle_timeout"),
+        };
+        if timeout.is_zero() { None } else { Some((timeout, setting)) }
     }
 }
