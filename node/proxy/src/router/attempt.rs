@@ -27,6 +27,7 @@ use p2p_transport::{
     tcp,
 };
 use std::{
+    error::Error,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -38,7 +39,15 @@ const LASTING: Duration = Duration::from_secs(2);
 /// From this many bytes on, an HTTP body is kept off the connection for calls. At 10 Mbit/s, they take 100 ms.
 const LARGE_BODY: u64 = 128 * 1024;
 
-/// A call at a provider. It counts as in flight there until this is dropped.
+/// The body of a response, as any transport returns it.
+pub(super) trait ResponseBody:
+    http_body::Body<Data = Bytes, Error: Error + Send + Sync> + Send + 'static
+{
+}
+
+impl<B> ResponseBody for B where B: http_body::Body<Data = Bytes, Error: Error + Send + Sync> + Send + 'static {}
+
+/// A call at a provider, which counts as in flight there until this is dropped.
 #[derive(Debug)]
 pub(super) struct Attempt {
     provider: Arc<Endpoint>,
@@ -114,48 +123,63 @@ impl Attempt {
 
     /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
     pub(super) fn hold(&mut self, connection: PeerConnection) {
-        self.connection = (self.workload != CallKind::Unary).then(|| Box::new(connection));
+        if self.workload != CallKind::Unary {
+            self.connection = Some(Box::new(connection));
+        }
     }
 
     /// Lets an HTTP request on `connection` outlast a short outage, as it would on a direct connection.
     pub(super) fn guard(&mut self, connection: &Liveness) {
-        self.outage_guard = self.rules.carries_http.then(|| connection.guard());
+        if self.rules.carries_http {
+            self.outage_guard = Some(connection.guard());
+        }
     }
 
     /// Whether it is an HTTP request whose body or response may be large.
     pub(super) fn is_transfer(&self, request: &HeaderMap) -> bool {
-        self.rules.carries_http
-            && (http_call::upload_length(request).is_none_or(|length| length >= LARGE_BODY)
-                || self.method.has_large_responses(self.began))
+        if !self.rules.carries_http {
+            return false;
+        }
+        // A body of unknown length may be large.
+        let Some(length) = http_call::upload_length(request) else { return true };
+        length >= LARGE_BODY || self.method.has_large_responses(self.began)
     }
 
     /// Records what the transport returned. The attempt lasts as long as the body of a response.
-    pub(super) fn track<B>(mut self, mut sent: Result<Response<B>, Box<AttemptError>>) -> outcome::Outcome
-    where
-        B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
-    {
-        if let Err(AttemptError { result: Err(fault), .. }) = sent.as_mut().map_err(Box::as_mut) {
+    pub(super) fn track(
+        mut self,
+        sent: Result<Response<impl ResponseBody>, Box<AttemptError>>,
+    ) -> outcome::Outcome {
+        let response = match sent {
+            Ok(response) => response,
+            Err(error) => return self.fail(error),
+        };
+        self.head(&response);
+        Ok(response.map(|body| Body::new(Forwarded::new(body, self))))
+    }
+
+    /// Ends the attempt with the `error` of its transport, and returns that.
+    pub(super) fn fail(mut self, mut error: Box<AttemptError>) -> outcome::Outcome {
+        if let Err(fault) = &mut error.result {
             if self.provider.has_backlog() {
                 blame_backlog(fault);
             }
             self.code = fault.reason.row().code;
         }
-        let response = sent.inspect_err(|error| match error.reason {
-            RetryReason::NotSent if self.tries_closed_port => self.settle(CallOutcome::Planned),
-            RetryReason::NotSent => self.settle(CallOutcome::ConnectFailure),
-            RetryReason::Lost | RetryReason::Pushback(_) => self.settle(CallOutcome::Reset),
-            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => {
-                self.settle(CallOutcome::Planned)
-            }
-        })?;
-        self.head(&response);
-        Ok(response.map(|body| Body::new(Forwarded::new(body, self))))
+        let outcome = match error.reason {
+            RetryReason::NotSent if self.tries_closed_port => CallOutcome::Planned,
+            RetryReason::NotSent => CallOutcome::ConnectFailure,
+            RetryReason::Lost | RetryReason::Pushback(_) => CallOutcome::Reset,
+            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => CallOutcome::Planned,
+        };
+        self.settle(outcome);
+        Err(error)
     }
 
     /// Records the arrival of the response's headers.
     fn head<B>(&mut self, response: &Response<B>) {
         self.answered = Some(now());
-        self.note(response.headers());
+        self.note_code(response.headers());
         if let Some(outcome) = attempt_outcome(response.headers()) {
             self.settle_by(outcome, response.headers());
         } else if response.status() != http::StatusCode::OK {
@@ -164,13 +188,21 @@ impl Attempt {
         } else if self.rules.carries_http
             && let Some(status) = http_call::status(response.headers())
         {
-            self.response_bytes = (!status.is_informational()).then_some(0);
-            let outcome = CallOutcome::of_http(status.as_u16());
-            // Clients often leave the body of an error unread, and an upgraded connection may never end.
-            if outcome != CallOutcome::Success || status.is_informational() {
-                self.code = counted_code(Code::Ok, outcome);
-                self.settle(outcome);
-            }
+            self.http_head(status);
+        }
+    }
+
+    /// Records the `status` of a web server. An error or an upgrade settles the attempt at once: clients often leave the body of
+    /// an error unread, and an upgraded connection may never end.
+    fn http_head(&mut self, status: http::StatusCode) {
+        let is_upgrade = status.is_informational();
+        if !is_upgrade {
+            self.response_bytes = Some(0);
+        }
+        let outcome = CallOutcome::of_http(status.as_u16());
+        if outcome != CallOutcome::Success || is_upgrade {
+            self.code = counted_code(Code::Ok, outcome);
+            self.settle(outcome);
         }
     }
 
@@ -208,7 +240,7 @@ impl Attempt {
                 return self.settle(CallOutcome::Reset);
             }
         }
-        self.note(trailers);
+        self.note_code(trailers);
         self.settle_by(attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)), trailers);
     }
 
@@ -218,53 +250,78 @@ impl Attempt {
         self.settle(outcome);
     }
 
-    fn note(&mut self, headers: &HeaderMap) {
-        if let Some(status) = self.provider.upstream().and_then(|_| p2p_transport::status::code(headers)) {
-            let is_excused =
-                |outcome: CallOutcome| outcome != CallOutcome::Success && !outcome.class().failed;
-            if let Some(outcome) = attempt_outcome(headers).filter(|outcome| !is_excused(*outcome)) {
-                self.code = counted_code(Code::from_bytes(status.as_bytes()), outcome);
-            }
+    /// Keeps the status in `headers` for the metrics of a process behind this node, if it is a success or a failure.
+    fn note_code(&mut self, headers: &HeaderMap) {
+        if self.provider.upstream().is_none() {
+            return;
+        }
+        let Some(status) = p2p_transport::status::code(headers) else { return };
+        let Some(outcome) = attempt_outcome(headers) else { return };
+        if outcome == CallOutcome::Success || outcome.class().failed {
+            self.code = counted_code(Code::from_bytes(status.as_bytes()), outcome);
         }
     }
 
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
-    pub(super) fn broke(&mut self, error: &(dyn std::error::Error + 'static)) {
+    pub(super) fn broke(&mut self, error: &(dyn Error + 'static)) {
         self.code = Code::Unavailable;
         self.settle(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
-    /// Only the first outcome counts, and that a stream breaks later.
+    /// Reports `outcome` to the balancer. Only the first outcome counts, and that a stream breaks later.
     fn settle(&mut self, outcome: CallOutcome) {
-        if std::mem::replace(&mut self.settled, true) && outcome != CallOutcome::Reset {
+        if self.settled && outcome != CallOutcome::Reset {
             return;
         }
+        self.settled = true;
         let now = now();
-        let answered = self.answered.unwrap_or(now);
-        let has_lasted = self.workload != CallKind::Unary && now.since(answered) > LASTING;
-        let is_stream = has_lasted || self.workload == CallKind::Stream;
-        let is_unremarkable = has_lasted && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success);
-        let outcome = if is_unremarkable { CallOutcome::ClientError } else { outcome };
-        // A caller that gives up before a response is due says nothing about the endpoint.
-        let is_early = match self.is_long_poll {
-            true => matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout),
-            false => {
-                outcome == CallOutcome::Cancelled
-                    && self.answered.is_none()
-                    && self.method.is_early(now.since(self.began))
-            }
-        };
-        // Nor does a request that has failed elsewhere, too.
-        let outcome = if is_early || (self.is_cut_by_server && self.is_repetition) {
-            CallOutcome::Planned
-        } else if self.is_cut_by_server && self.rules.carries_http {
-            // Many web servers close the connection at an exception, where others respond with 500.
-            CallOutcome::ServerError("a closed connection")
-        } else {
-            outcome
-        };
-        let took = (!is_stream).then(|| answered.since(self.began));
-        self.provider.end(now, &self.method, &mut self.ticket, outcome, took);
+        let counted = self.counted_outcome(outcome, now);
+        let latency = self.latency(now);
+        self.provider.end(now, &self.method, &mut self.ticket, counted, latency);
+    }
+
+    /// What `outcome` says about the endpoint, as opposed to the caller or the request.
+    fn counted_outcome(&self, mut outcome: CallOutcome, now: Moment) -> CallOutcome {
+        // The status with which a lasting stream ends ejects nobody.
+        if self.has_lasted(now) && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success) {
+            outcome = CallOutcome::ClientError;
+        }
+        if self.is_given_up_early(outcome, now) {
+            return CallOutcome::Planned;
+        }
+        // A request that has failed elsewhere, too, may itself be the cause.
+        if self.is_cut_by_server && self.is_repetition {
+            return CallOutcome::Planned;
+        }
+        // Many web servers close the connection at an exception, where others respond with 500.
+        if self.is_cut_by_server && self.rules.carries_http {
+            return CallOutcome::ServerError("a closed connection");
+        }
+        outcome
+    }
+
+    /// Whether the caller gave up before a response was due. That of a long poll never is.
+    fn is_given_up_early(&self, outcome: CallOutcome, now: Moment) -> bool {
+        if self.is_long_poll {
+            return matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout);
+        }
+        outcome == CallOutcome::Cancelled
+            && self.answered.is_none()
+            && self.method.is_early(now.since(self.began))
+    }
+
+    /// Whether the call has proved to be a stream, by staying open for [`LASTING`] after its headers.
+    fn has_lasted(&self, now: Moment) -> bool {
+        let Some(answered) = self.answered else { return false };
+        self.workload != CallKind::Unary && now.since(answered) > LASTING
+    }
+
+    /// The time until the response's headers, or until `now` without any. A stream has no latency.
+    fn latency(&self, now: Moment) -> Option<Duration> {
+        if self.workload == CallKind::Stream || self.has_lasted(now) {
+            return None;
+        }
+        Some(self.answered.unwrap_or(now).since(self.began))
     }
 }
 
