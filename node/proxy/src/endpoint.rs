@@ -132,10 +132,14 @@ impl Endpoint {
         self.state.report(moment(Instant::now())).condition
     }
 
-    /// It `awaits_relay` if it may be out of reach only because a relay restarts, which is no cause for a warning.
+    /// Sets whether the endpoint responds, and logs a change. An endpoint that `awaits_relay` may be out of reach only because a
+    /// relay restarts, which is no cause for a warning.
     pub(crate) fn set_condition(&self, condition: Condition, awaits_relay: bool) {
         let before = self.state.set_condition(condition);
-        let Some(service) = self.service.as_ref().filter(|_| before != condition) else { return };
+        if before == condition {
+            return;
+        }
+        let Some(service) = &self.service else { return };
         if condition == Condition::Responsive {
             p2p_runtime::info!(peer.id = %self.node, %service, "provider responds again");
             if before == Condition::Unreachable {
@@ -224,16 +228,19 @@ impl Endpoint {
         self.report(self.state.reached());
     }
 
+    /// Logs and counts an ejection or its end, and has the health of a process checked soon.
     fn report(&self, change: Option<Change>) {
+        let Some(change) = change else { return };
         let service = self.service();
         match change {
-            None => return,
-            Some(Change::Ejected { again: true, .. }) => drop(self.ejections.inc()),
-            Some(Change::Ejected { why, pause, again: false }) => {
+            Change::Ejected { again: true, .. } => {
+                self.ejections.inc();
+            }
+            Change::Ejected { why, pause, again: false } => {
                 self.ejections.inc();
                 p2p_runtime::warn!(peer.id = %self.node, %service, upstream = self.upstream_name(), seconds = pause.as_secs(), %why, "provider ejected: its calls fail");
             }
-            Some(Change::Restored) => {
+            Change::Restored => {
                 p2p_runtime::info!(peer.id = %self.node, %service, upstream = self.upstream_name(), "provider restored: its calls succeed again");
             }
         }
