@@ -123,6 +123,11 @@ impl Endpoint {
         }
     }
 
+    /// Whether it is another node.
+    pub(crate) fn is_peer(&self) -> bool {
+        matches!(self.transport, Transport::Peer)
+    }
+
     pub(crate) fn is_relayed(&self) -> bool {
         self.relayed.load(Ordering::Relaxed)
     }

@@ -2,16 +2,16 @@
 
 use super::{
     RouteSettings, Router,
-    endpoints::Endpoints,
+    endpoints::{Endpoints, Side},
     late,
     queue::QUEUED,
-    retry::Call,
+    retry::{Call, UNBALANCED_KEY},
     steer::{Drawn, Plan},
     timed_out,
 };
 use crate::{
     insight::Trail,
-    registry::{LocalHandler, Method},
+    registry::{Handler, LocalHandler, Method},
 };
 use futures_util::{
     FutureExt as _,
@@ -28,6 +28,7 @@ use tonic::body::Body;
 /// A response with the node that gave it.
 pub(super) type Routed = Result<(Response<Body>, NodeId), Fault>;
 
+/// A call that is yet to be given its endpoints.
 #[derive(Clone, Copy)]
 pub(super) struct Dispatch<'a> {
     pub(super) router: &'a Router,
@@ -37,28 +38,6 @@ pub(super) struct Dispatch<'a> {
 }
 
 impl<'a> Dispatch<'a> {
-    /// Narrows the endpoints by the `split` and `hash_on` of the call's route.
-    fn plan(
-        self,
-        route: &RouteSettings,
-        has_target: bool,
-        headers: &mut HeaderMap,
-    ) -> Result<Option<Plan>, Fault> {
-        let Self { router, method, caller, .. } = self;
-        let is_forwarded = caller.forwarded_by.is_some();
-        let drawn = Drawn::take(headers).filter(|_| is_forwarded);
-        // A caller that names a node has overruled the route.
-        if !route.steers || has_target || is_forwarded != drawn.is_some() {
-            return Ok(None);
-        }
-        let entry_node = caller.forwarded_by.as_ref().unwrap_or(router.registry.node());
-        let policy = router.auth.cluster_policy();
-        let route = policy.route(method.access, method.info.path.as_str());
-        route
-            .map(|route| router.steering.plan(route, method, drawn.as_ref(), entry_node, headers))
-            .transpose()
-    }
-
     /// Sends `request` to a service inside this node, or into the retry loop. Only `target` may serve it, if that is set.
     pub(super) fn send(
         self,
@@ -66,60 +45,131 @@ impl<'a> Dispatch<'a> {
         target: Option<&NodeId>,
         mut request: Box<Request<Body>>,
     ) -> Result<Either<impl Future<Output = Routed> + Send + use<'a>, BoxFuture<'a, Routed>>, Fault> {
-        let Self { router, method, caller, deadline } = self;
-        let plan = self.plan(route, target.is_some(), request.headers_mut())?;
-        let here = router.registry.node();
-        let is_forwarded = caller.forwarded_by.is_some();
-        // A draining service still serves calls from nodes that do not know yet that it is draining.
-        let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| is_forwarded));
-        let local = local.filter(|_| target.is_none_or(|target| target == here));
-        // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.
-        if let Some(LocalHandler { handler, process: None }) = local
-            && plan.as_ref().is_none_or(|plan| plan.in_process)
-        {
-            router.introduce(caller, &mut request);
-            request.headers_mut().remove(QUEUED);
-            if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
-                trail.attempt(here, None);
-            }
-            return Ok(Either::Left(handler(request).map(move |response| {
-                let response = response.map_err(|refused| refused.fault)?;
-                if timed_out(response.headers(), deadline) {
-                    return Err(late());
-                }
-                router.metrics.served_here.inc();
-                Ok((router.served_here(response), here.clone()))
-            })));
+        let plan = self.plan(route, target, request.headers_mut())?;
+        if let Some(handler) = self.in_process_handler(target, plan.as_ref()) {
+            return Ok(Either::Left(self.serve_in_process(handler, request)));
         }
-        let processes = local.map_or(&[][..], |_| &method.instances);
-        let endpoints = match target {
-            _ if is_forwarded && processes.is_empty() => {
-                return Err(router.not_provided(method.info.path.as_str()));
-            }
-            // This node would ask in its own name, which is safe only for reads that it has authorized in full.
-            Some(_) if caller.has_writing_token() && method.access != Access::Member => {
-                let text = "a token that may write is never forwarded; ask a coordinator without naming a target node";
-                return Err(Fault::new(Reason::Denied, text));
-            }
-            Some(target) if processes.is_empty() => Endpoints::only(router.named(method, target)?),
-            Some(_) => Endpoints { local: processes, ..Endpoints::default() },
-            None => Endpoints::of(method, is_forwarded),
+        let key = match target {
+            Some(_) => Some(UNBALANCED_KEY),
+            None => plan.as_ref().and_then(|plan| plan.key),
         };
         let call = Call {
-            router,
-            method,
-            caller,
-            deadline,
-            endpoints,
-            idempotent: route.idempotent.unwrap_or(method.is_repeatable()),
+            router: self.router,
+            method: self.method,
+            caller: self.caller,
+            deadline: self.deadline,
+            endpoints: self.endpoints(target)?,
+            idempotent: route.idempotent.unwrap_or(self.method.is_repeatable()),
             is_long_poll: route.is_long_poll,
-            key: if target.is_some() { Some(0) } else { plan.as_ref().and_then(|plan| plan.key) },
+            key,
         };
-        Ok(Either::Right(match plan {
+        // The future owns the plan, from which the call borrows its endpoints.
+        let retry_loop = match plan {
             None => async move { call.run(request).await }.boxed(),
             Some(plan) => {
                 async move { Call { endpoints: plan.endpoints(), ..call }.run(request).await }.boxed()
             }
-        }))
+        };
+        Ok(Either::Right(retry_loop))
+    }
+
+    /// Narrows the endpoints by the `split` and `hash_on` of the call's route; `None` if no route has a say.
+    fn plan(
+        self,
+        settings: &RouteSettings,
+        target: Option<&NodeId>,
+        headers: &mut HeaderMap,
+    ) -> Result<Option<Plan>, Fault> {
+        let Self { router, method, caller, .. } = self;
+        // Taken from every call, so that neither a client's claim nor an entry node's choice travels on.
+        let claimed = Drawn::take(headers);
+        // A caller that names a node has overruled the route.
+        if !settings.steers || target.is_some() {
+            return Ok(None);
+        }
+        let drawn = match Side::of(caller) {
+            Side::Entry => None,
+            // A provider follows the route only if the entry node has.
+            Side::Provider if claimed.is_none() => return Ok(None),
+            Side::Provider => claimed,
+        };
+        let entry_node = caller.forwarded_by.as_ref().unwrap_or(router.registry.node());
+        let policy = router.auth.cluster_policy();
+        let Some(route) = policy.route(method.access, method.info.path.as_str()) else { return Ok(None) };
+        let plan = router.steering.plan(route, method, drawn.as_ref(), entry_node, headers)?;
+        Ok(Some(plan))
+    }
+
+    /// This node's service for the call, unless the caller has named another node.
+    fn local_service(self, target: Option<&NodeId>) -> Option<&'a LocalHandler> {
+        if let Some(target) = target
+            && target != self.router.registry.node()
+        {
+            return None;
+        }
+        match Side::of(self.caller) {
+            Side::Entry => self.method.local.as_ref(),
+            // A draining service still serves calls from nodes that do not know yet that it is draining.
+            Side::Provider => self.method.local.as_ref().or(self.method.draining.as_ref()),
+        }
+    }
+
+    /// The handler of a service inside this node, which takes the call unless the `plan` sends that elsewhere.
+    fn in_process_handler(self, target: Option<&NodeId>, plan: Option<&Plan>) -> Option<&'a Handler> {
+        let service = self.local_service(target)?;
+        if service.process.is_some() {
+            return None;
+        }
+        if let Some(plan) = plan
+            && !plan.in_process
+        {
+            return None;
+        }
+        Some(&service.handler)
+    }
+
+    /// Calls a service inside this node. That cannot fail apart from the node, so there is nothing to balance or to keep for a retry.
+    fn serve_in_process(
+        self,
+        handler: &Handler,
+        mut request: Box<Request<Body>>,
+    ) -> impl Future<Output = Routed> + Send + use<'a> {
+        let Self { router, caller, deadline, .. } = self;
+        let here = router.registry.node();
+        router.introduce(caller, &mut request);
+        request.headers_mut().remove(QUEUED);
+        if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
+            trail.attempt(here, None);
+        }
+        handler(request).map(move |response| {
+            let response = response.map_err(|refused| refused.fault)?;
+            if timed_out(response.headers(), deadline) {
+                return Err(late());
+            }
+            router.metrics.served_here.inc();
+            Ok((router.served_here(response), here.clone()))
+        })
+    }
+
+    /// The endpoints that may serve the call, before a route narrows them.
+    fn endpoints(self, target: Option<&NodeId>) -> Result<Endpoints<'a>, Fault> {
+        let Self { router, method, caller, .. } = self;
+        let side = Side::of(caller);
+        let has_process_here = self.local_service(target).is_some() && !method.instances.is_empty();
+        // A call is never forwarded twice.
+        if side == Side::Provider && !has_process_here {
+            return Err(router.not_provided(method.info.path.as_str()));
+        }
+        let Some(target) = target else { return Ok(Endpoints::of(method, side)) };
+        // This node would ask in its own name, which is safe only for reads that it has authorized in full.
+        if caller.has_writing_token() && method.access != Access::Member {
+            let text =
+                "a token that may write is never forwarded; ask a coordinator without naming a target node";
+            return Err(Fault::new(Reason::Denied, text));
+        }
+        if has_process_here {
+            return Ok(Endpoints { local: &method.instances, ..Endpoints::default() });
+        }
+        Ok(Endpoints::only(router.named(method, target)?))
     }
 }

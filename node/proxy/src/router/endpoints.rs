@@ -4,11 +4,50 @@ use crate::{
     endpoint::{Endpoint, moment},
     registry::Method,
 };
+use p2p_auth::auth::Caller;
 use p2p_core::balancer::{CallKind, Candidate, Gate, Picker, Rotation, Subchannel, Tiers};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+
+/// The part that this node plays in a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    /// The call entered the cluster here, and may go to any node.
+    Entry,
+    /// Another node has forwarded the call, which therefore stays here.
+    Provider,
+}
+
+impl Side {
+    pub(super) fn of(caller: &Caller) -> Self {
+        if caller.forwarded_by.is_some() { Self::Provider } else { Self::Entry }
+    }
+}
+
+/// One of the [`Endpoints`] of a call, by its position: this node's come first, then those of its zone, then the rest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct EndpointIndex(usize);
+
+impl EndpointIndex {
+    pub(super) fn new(position: usize) -> Self {
+        Self(position)
+    }
+
+    /// The plain number by which the balancer knows the endpoint.
+    pub(super) fn position(self) -> usize {
+        self.0
+    }
+}
+
+/// How far an endpoint is from this node, nearest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tier {
+    ThisNode,
+    ThisZone,
+    Elsewhere,
+}
 
 /// What a route says about an endpoint, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,6 +58,14 @@ pub(super) enum Rank {
     Eligible,
 }
 
+/// The standing of an endpoint under a route.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Steered {
+    pub(super) rank: Rank,
+    /// Its share of the calls, relative to the endpoint with the most instances.
+    pub(super) weight: f64,
+}
+
 /// The endpoints that may serve a call.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Endpoints<'a> {
@@ -27,9 +74,9 @@ pub(super) struct Endpoints<'a> {
     /// How many of `remote`, at its start, are in this node's zone.
     pub(super) near: usize,
     /// The rank and weight of each; empty without a route.
-    pub(super) steered: &'a [(Rank, f64)],
+    pub(super) steered: &'a [Steered],
     /// Those that a route means for the first attempt, sorted.
-    pub(super) preferred: Option<&'a [usize]>,
+    pub(super) preferred: Option<&'a [EndpointIndex]>,
     /// Whose turn it is among those.
     pub(super) rotation: Option<&'a Rotation>,
 }
@@ -43,40 +90,66 @@ impl<'a> Endpoints<'a> {
         Self { remote: std::slice::from_ref(remote), ..Self::default() }
     }
 
-    /// All that take a call of `method` that names no node. One that was `forwarded` stays here, even at a draining service.
-    pub(super) fn of(method: &'a Method, forwarded: bool) -> Self {
-        let is_here = method.local.is_some() || (forwarded && method.draining.is_some());
+    /// All that take a call of `method` that names no node.
+    pub(super) fn of(method: &'a Method, side: Side) -> Self {
+        // A draining service still serves calls from nodes that do not know yet that it is draining.
+        let is_here = method.local.is_some() || (side == Side::Provider && method.draining.is_some());
         let local = if is_here { &method.instances[..] } else { &[] };
-        match forwarded {
-            true => Self { local, ..Self::default() },
-            false => Self { local, remote: &method.providers, near: method.near, ..Self::default() },
+        match side {
+            Side::Entry => Self { local, remote: &method.providers, near: method.near, ..Self::default() },
+            Side::Provider => Self { local, ..Self::default() },
         }
+    }
+
+    pub(super) fn len(self) -> usize {
+        self.local.len() + self.remote.len()
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.len() == 0
+    }
+
+    pub(super) fn indices(self) -> impl Iterator<Item = EndpointIndex> + use<> {
+        (0..self.len()).map(EndpointIndex)
     }
 
     pub(super) fn tiers(self) -> Tiers {
         Tiers { local: self.local.len(), near: self.near, far: self.remote.len() - self.near }
     }
 
-    /// 0 at this node, 1 in its zone, 2 elsewhere.
-    pub(super) fn tier(self, index: usize) -> usize {
-        self.tiers().of(index)
+    pub(super) fn tier(self, index: EndpointIndex) -> Tier {
+        match self.tiers().of(index.position()) {
+            0 => Tier::ThisNode,
+            1 => Tier::ThisZone,
+            _ => Tier::Elsewhere,
+        }
     }
 
-    pub(super) fn get(self, index: usize) -> &'a Arc<Endpoint> {
-        self.local.get(index).unwrap_or_else(|| &self.remote[index - self.local.len()])
+    /// Whether the endpoint is a process behind this node, rather than another node.
+    pub(super) fn is_local(self, index: EndpointIndex) -> bool {
+        index.position() < self.local.len()
     }
 
-    pub(super) fn rank(self, index: usize) -> Rank {
-        self.steered.get(index).map_or(Rank::InSubset, |(rank, _)| *rank)
+    pub(super) fn get(self, index: EndpointIndex) -> &'a Arc<Endpoint> {
+        let position = index.position();
+        if self.is_local(index) { &self.local[position] } else { &self.remote[position - self.local.len()] }
     }
 
-    fn subchannel(self, index: usize) -> Subchannel<'a> {
+    /// Whether a route has chosen these endpoints.
+    pub(super) fn is_steered(self) -> bool {
+        !self.steered.is_empty()
+    }
+
+    pub(super) fn rank(self, index: EndpointIndex) -> Rank {
+        self.steered.get(index.position()).map_or(Rank::InSubset, |steered| steered.rank)
+    }
+
+    fn subchannel(self, index: EndpointIndex) -> Subchannel<'a> {
         let endpoint = self.get(index);
-        let weight = match self.steered.get(index) {
-            Some((_, weight)) => *weight,
-            None if index < self.local.len() => {
-                self.remote.first().map_or(1.0, |other| other.instance_weight())
-            }
+        let weight = match self.steered.get(index.position()) {
+            Some(steered) => steered.weight,
+            // A process here weighs as much as one instance at another node.
+            None if self.is_local(index) => self.remote.first().map_or(1.0, |other| other.instance_weight()),
             None => endpoint.weight(),
         };
         Subchannel { state: &endpoint.state, weight, relayed: endpoint.is_relayed() }
@@ -90,15 +163,11 @@ impl<'a> Endpoints<'a> {
         now: Instant,
         deadline: Option<Instant>,
         has_zone: impl FnOnce() -> bool,
-    ) -> Option<usize> {
-        let tiers = self.preferred.map_or(self.tiers(), |among| {
-            let local = among.partition_point(|index| self.tier(*index) < 1);
-            let zone = among.partition_point(|index| self.tier(*index) < 2);
-            Tiers { local, near: zone - local, far: among.len() - zone }
-        });
-        let is_ranked = tiers.local == 0 || method.protocol().rules().prefers_own_host;
-        let tiers = if is_ranked { tiers } else { tiers.without_host(has_zone()) };
-        let index = |nth: usize| self.preferred.map_or(nth, |among| among[nth]);
+    ) -> Option<EndpointIndex> {
+        let mut tiers = self.preferred_tiers();
+        if tiers.local > 0 && !method.protocol().rules().prefers_own_host {
+            tiers = tiers.without_host(has_zone());
+        }
         let state = method.balancer();
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };
         let picker = Picker {
@@ -108,26 +177,48 @@ impl<'a> Endpoints<'a> {
             tiers,
             rotation: self.rotation.unwrap_or(rotation),
         };
-        picker.pick(moment(now), |nth| self.subchannel(index(nth)), &mut rand::rng()).map(index)
+        let nth =
+            picker.pick(moment(now), |nth| self.subchannel(self.nth_preferred(nth)), &mut rand::rng())?;
+        Some(self.nth_preferred(nth))
     }
 
-    /// For further attempts, which stay in their subset while it has a healthy endpoint that was not `tried`.
+    /// How many of the preferred endpoints are in each tier. Without a route, all are preferred.
+    fn preferred_tiers(self) -> Tiers {
+        let Some(preferred) = self.preferred else { return self.tiers() };
+        let local = preferred.partition_point(|index| self.tier(*index) == Tier::ThisNode);
+        let within_zone = preferred.partition_point(|index| self.tier(*index) <= Tier::ThisZone);
+        Tiers { local, near: within_zone - local, far: preferred.len() - within_zone }
+    }
+
+    fn nth_preferred(self, nth: usize) -> EndpointIndex {
+        self.preferred.map_or(EndpointIndex(nth), |preferred| preferred[nth])
+    }
+
+    /// The state of the endpoint at each position, for further attempts. Those stay in their subset while it has a healthy
+    /// endpoint that was not `tried`.
     pub(super) fn next_candidates(
         self,
         method: &'a Method,
         tried: &[usize],
     ) -> impl Fn(usize) -> Candidate + use<'a> {
         let now = moment(Instant::now());
-        let look = move |index| {
-            self.get(index).state.candidate(now, method.balancer(), self.get(index).is_relayed())
+        let candidate_at = move |index| {
+            let endpoint = self.get(index);
+            endpoint.state.candidate(now, method.balancer(), endpoint.is_relayed())
         };
-        let is_left = |index: usize| self.rank(index) < Rank::Eligible && !tried.contains(&index);
-        let stays = (0..self.steered.len()).any(|index| is_left(index) && is_healthy(look(index)));
-        move |index| match look(index) {
-            candidate if stays && self.rank(index) == Rank::Eligible => {
-                Candidate { gate: Gate::Shut { left: Duration::MAX }, ..candidate }
+        let stays_in_subset = self.is_steered()
+            && self.indices().any(|index| {
+                self.rank(index) == Rank::InSubset
+                    && !tried.contains(&index.position())
+                    && is_healthy(candidate_at(index))
+            });
+        move |position| {
+            let index = EndpointIndex(position);
+            let mut candidate = candidate_at(index);
+            if stays_in_subset && self.rank(index) == Rank::Eligible {
+                candidate.gate = Gate::Shut { left: Duration::MAX };
             }
-            candidate => candidate,
+            candidate
         }
     }
 }

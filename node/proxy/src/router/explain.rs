@@ -1,34 +1,41 @@
 //! Where calls of a method would go, by the code that sends them.
 
 use super::{
-    endpoints::Endpoints,
-    steer::{Instances, Ranking},
+    endpoints::{EndpointIndex, Endpoints, Side, Tier},
+    steer::{Instances, Location, Ranking, Scope},
 };
-use crate::registry::{Cause, Method, Registry};
+use crate::registry::{Cause, Endpoint, Method, Registry};
 use p2p_core::{MethodPath, balancer::Condition, policy::Route};
 use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
+use std::time::Instant;
 
 /// How often the balancer is asked, since its choice is random among equals.
 const DRAWS: usize = 32;
-const PLACES: [&str; 4] = ["at this node", "in this zone", "at another node", "behind a relay"];
 
-/// An index into [`PLACES`].
-fn place(endpoints: Endpoints<'_>, at: usize) -> usize {
-    if endpoints.get(at).is_relayed() { 3 } else { endpoints.tier(at) }
+/// How far an instance is from this node, nearest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Distance {
+    Direct(Tier),
+    Relayed,
 }
 
-fn row(node: &str, instance: &str, chosen: bool, reason: String) -> ExplainedEndpoint {
-    ExplainedEndpoint { node_id: node.to_owned(), instance: instance.to_owned(), chosen, reason }
+impl Distance {
+    fn of(endpoints: Endpoints<'_>, index: EndpointIndex) -> Self {
+        if endpoints.get(index).is_relayed() { Self::Relayed } else { Self::Direct(endpoints.tier(index)) }
+    }
+
+    fn words(self) -> &'static str {
+        match self {
+            Self::Direct(Tier::ThisNode) => "at this node",
+            Self::Direct(Tier::ThisZone) => "in this zone",
+            Self::Direct(Tier::Elsewhere) => "at another node",
+            Self::Relayed => "behind a relay",
+        }
+    }
 }
 
-/// The places of the endpoints that the balancer chooses for first attempts now.
-fn draw(method: &Method, endpoints: Endpoints<'_>, has_zone: bool) -> Vec<usize> {
-    let once = |_| {
-        let at = endpoints.pick(method, method.workload(), std::time::Instant::now(), None, || has_zone)?;
-        // The trial of an ejected one says nothing about its neighbours.
-        endpoints.get(at).ejection().is_none().then(|| place(endpoints, at))
-    };
-    (0..DRAWS).filter_map(once).collect()
+fn unchosen(node: &str, instance: &str, reason: String) -> ExplainedEndpoint {
+    ExplainedEndpoint { node_id: node.to_owned(), instance: instance.to_owned(), chosen: false, reason }
 }
 
 /// Each instance that publishes the service of `path`, with why calls that enter here go there or not.
@@ -37,87 +44,196 @@ pub(super) fn explain(
     path: &MethodPath,
     route: Option<&Route>,
 ) -> Vec<ExplainedEndpoint> {
-    let method = registry.find(path.as_wire());
-    let mut rows = method
-        .map(|it| explain_choice(registry, &it, route.unwrap_or(&Route::default())))
-        .unwrap_or_default();
+    let mut rows = match registry.find(path.as_wire()) {
+        Some(method) => explain_choice(registry, &method, route.unwrap_or(&Route::default())),
+        None => Vec::new(),
+    };
+    add_overruled(registry, path, &mut rows);
+    let idle = explain_idle(registry, path, &rows);
+    rows.extend(idle);
+    rows
+}
+
+/// Adds a row for each node whose offer of the service is overruled. If that is only audited, the node keeps its rows, with a note.
+fn add_overruled(registry: &Registry, path: &MethodPath, rows: &mut Vec<ExplainedEndpoint>) {
     for overruled in registry.overruled(Some(path.service())) {
-        let (node, cause) = (overruled.node.as_str(), &overruled.cause);
-        let mut own = rows.iter_mut().filter(|row| row.node_id == node).peekable();
-        if matches!(cause, Cause::Audited(_)) && own.peek().is_some() {
-            own.for_each(|row| row.reason = format!("{}; {cause}", row.reason));
-        } else if own.peek().is_none() {
-            rows.push(row(node, "", false, cause.to_string()));
+        let node = overruled.node.as_str();
+        let cause = &overruled.cause;
+        let is_shown = rows.iter().any(|row| row.node_id == node);
+        if !is_shown {
+            rows.push(unchosen(node, "", cause.to_string()));
+        } else if matches!(cause, Cause::Audited(_)) {
+            for row in rows.iter_mut().filter(|row| row.node_id == node) {
+                row.reason = format!("{}; {cause}", row.reason);
+            }
         }
     }
-    let serving = rows.len();
+}
+
+/// The published instances of the service that are not `shown` yet, with why they take no calls.
+fn explain_idle(
+    registry: &Registry,
+    path: &MethodPath,
+    shown: &[ExplainedEndpoint],
+) -> Vec<ExplainedEndpoint> {
+    let mut rows = Vec::new();
     for (node, member) in &registry.members().members {
         let Some(record) = member.records.services.get(path.service()) else { continue };
-        let named = record.instances.iter().map(|instance| (instance.name.as_str(), instance.state()));
-        for (name, state) in named.chain(record.instances.is_empty().then(|| ("", record.state()))) {
-            let is_shown =
-                |it: &ExplainedEndpoint| it.node_id == node.as_str() && [name, ""].contains(&&*it.instance);
-            let reason = match state {
-                _ if rows[..serving].iter().any(is_shown) => continue,
-                _ if !member.may_serve() => "its node is down or has left",
-                ServiceState::Serving => "it does not provide this method",
-                ServiceState::Draining => "it is draining",
-                ServiceState::Disabled => "it is disabled",
-                ServiceState::NotServing | ServiceState::Unspecified => "it is not serving",
-            };
-            rows.push(row(node.as_str(), name, false, reason.to_owned()));
+        let mut add = |name: &str, state: ServiceState| {
+            if has_row(shown, node.as_str(), name) {
+                return;
+            }
+            let reason = if member.may_serve() { why_idle(state) } else { "its node is down or has left" };
+            rows.push(unchosen(node.as_str(), name, reason.to_owned()));
+        };
+        if record.instances.is_empty() {
+            add("", record.state());
+        }
+        for instance in &record.instances {
+            add(&instance.name, instance.state());
         }
     }
     rows
 }
 
+/// Whether `rows` cover an instance. A row without a name stands for all instances of its node.
+fn has_row(rows: &[ExplainedEndpoint], node: &str, instance: &str) -> bool {
+    rows.iter().any(|row| row.node_id == node && (row.instance == instance || row.instance.is_empty()))
+}
+
+/// Why an instance in `state` at a live node takes no calls of the method.
+fn why_idle(state: ServiceState) -> &'static str {
+    match state {
+        ServiceState::Serving => "it does not provide this method",
+        ServiceState::Draining => "it is draining",
+        ServiceState::Disabled => "it is disabled",
+        ServiceState::NotServing | ServiceState::Unspecified => "it is not serving",
+    }
+}
+
 /// The instances that take calls of `method`. One is chosen if the balancer now picks it, or an equally near one.
 fn explain_choice(registry: &Registry, method: &Method, route: &Route) -> Vec<ExplainedEndpoint> {
-    let (view, local) = (registry.members(), registry.local());
-    let endpoints = Endpoints::of(method, false);
-    let instances = Instances::of(registry.node(), method, endpoints, &view, &local);
-    let Instances { all, endpoint } = &instances;
-    let outside = || "in no subset that has a weight".to_owned();
-    let mut rows: Vec<_> = all.iter().map(|it| row(it.node, it.name, false, outside())).collect();
-    let (usable, subsets) = (route.usable(all), route.arrange(all));
-    let total: f64 = usable.iter().map(|at| f64::from(route.split[*at].weight)).sum();
-    for subset in usable.iter().copied().map(Some).chain(route.split.is_empty().then_some(None)) {
-        let Some(selection) = route.select(all, None, subset, &mut rand::rng()) else { continue };
-        let plan = Ranking::of(&subsets, selection.subset, endpoint, endpoints, false);
-        let drawn =
-            if plan.in_process { Vec::new() } else { draw(method, plan.endpoints(), registry.has_zone()) };
-        let any_healthy = selection.preferred.iter().any(|at| all[*at].healthy);
-        let share = subset.map(|at| &route.split[at]).map_or_else(String::new, |subset| {
-            format!(
-                "; {subset} gets {} % of the calls",
-                (f64::from(subset.weight) * 1000.0 / total).round() / 10.0
-            )
-        });
-        for at in selection.preferred.into_iter().filter(|at| !rows[*at].chosen).collect::<Vec<_>>() {
-            let distance = endpoint[at].map_or(0, |at| place(endpoints, at));
-            let is_near = endpoint[at].is_none() || route.hash_on.is_some() || drawn.contains(&distance);
-            let condition = endpoint[at].filter(|_| !all[at].healthy).map(|at| endpoints.get(at).condition());
-            let place = PLACES[distance];
-            (rows[at].chosen, rows[at].reason) = match condition {
-                Some(Condition::Responsive)
-                    if endpoint[at].is_some_and(|at| endpoints.get(at).state.is_stopping()) =>
-                {
-                    (!any_healthy, "its node is stopping; a last resort".to_owned())
+    let view = registry.members();
+    let local = registry.local();
+    let endpoints = Endpoints::of(method, Side::Entry);
+    let Instances { all, locations } = Instances::of(registry.node(), method, endpoints, &view, &local);
+    let subsets = route.arrange(&all);
+    let mut rows = Vec::new();
+    for instance in &all {
+        rows.push(unchosen(instance.node, instance.name, "in no subset that has a weight".to_owned()));
+    }
+    for Share { subset, note } in shares(route, &route.usable(&all)) {
+        let Some(selection) = route.select(&all, None, subset, &mut rand::rng()) else { continue };
+        let ranking = Ranking::of(&subsets, selection.subset, &locations, endpoints, Scope::AnySubset);
+        let picks = Picks::of(registry, method, &ranking);
+        let any_healthy = selection.preferred.iter().any(|instance| all[*instance].healthy);
+        for instance in selection.preferred {
+            let row = &mut rows[instance];
+            // An instance may be in several subsets. The first that chooses it gives the reason.
+            if row.chosen {
+                continue;
+            }
+            let distance = match locations[instance] {
+                Location::InProcess => Distance::Direct(Tier::ThisNode),
+                Location::Endpoint(index) if all[instance].healthy => Distance::of(endpoints, index),
+                Location::Endpoint(index) => {
+                    row.chosen = !any_healthy;
+                    row.reason = format!("{}; a last resort", why_unhealthy(endpoints.get(index)));
+                    continue;
                 }
-                Some(Condition::Responsive) => {
-                    (!any_healthy, "ejected because its calls fail; a last resort".to_owned())
-                }
-                Some(condition) => (!any_healthy, format!("{}; a last resort", condition.word())),
-                None if is_near => (true, format!("healthy, {place}{share}")),
-                None if drawn.iter().all(|place| *place > distance) && !plan.in_process => {
-                    (false, format!("{place}, but calls queue or fail there"))
-                }
-                None => (
-                    false,
-                    format!("{place}; a nearer one is healthy, and preferred until calls queue there"),
-                ),
+            };
+            // Keys spread over all healthy instances, however far they are.
+            row.chosen = locations[instance] == Location::InProcess
+                || route.hash_on.is_some()
+                || picks.reach(distance);
+            row.reason = if row.chosen {
+                format!("healthy, {}{note}", distance.words())
+            } else {
+                picks.why_not(distance)
             };
         }
     }
     rows
+}
+
+/// A part of the calls of a method.
+struct Share {
+    /// The subset that gets them; `None` without a split.
+    subset: Option<usize>,
+    /// What the row of a chosen instance says about that.
+    note: String,
+}
+
+/// How `route` divides the calls among its `usable` subsets.
+fn shares(route: &Route, usable: &[usize]) -> Vec<Share> {
+    if route.split.is_empty() {
+        return vec![Share { subset: None, note: String::new() }];
+    }
+    let total: f64 = usable.iter().map(|index| f64::from(route.split[*index].weight)).sum();
+    let mut shares = Vec::new();
+    for &index in usable {
+        let subset = &route.split[index];
+        let percent = (f64::from(subset.weight) * 1000.0 / total).round() / 10.0;
+        shares.push(Share { subset: Some(index), note: format!("; {subset} gets {percent} % of the calls") });
+    }
+    shares
+}
+
+fn why_unhealthy(endpoint: &Endpoint) -> &'static str {
+    let condition = endpoint.condition();
+    if condition != Condition::Responsive {
+        condition.word()
+    } else if endpoint.state.is_stopping() {
+        "its node is stopping"
+    } else {
+        "ejected because its calls fail"
+    }
+}
+
+/// Where the first attempts of a subset's calls go now.
+enum Picks {
+    /// To the service inside this node, without the balancer.
+    InProcess,
+    /// To endpoints at these distances.
+    Balanced(Vec<Distance>),
+}
+
+impl Picks {
+    fn of(registry: &Registry, method: &Method, ranking: &Ranking) -> Self {
+        if ranking.in_process {
+            return Self::InProcess;
+        }
+        let endpoints = ranking.endpoints();
+        let has_zone = registry.has_zone();
+        let mut distances = Vec::new();
+        for _ in 0..DRAWS {
+            let picked = endpoints.pick(method, method.workload(), Instant::now(), None, || has_zone);
+            // The trial of an ejected endpoint says nothing about its neighbours.
+            if let Some(index) = picked
+                && endpoints.get(index).ejection().is_none()
+            {
+                distances.push(Distance::of(endpoints, index));
+            }
+        }
+        Self::Balanced(distances)
+    }
+
+    /// Whether the balancer picks endpoints at `distance`.
+    fn reach(&self, distance: Distance) -> bool {
+        match self {
+            Self::InProcess => false,
+            Self::Balanced(picked) => picked.contains(&distance),
+        }
+    }
+
+    /// Why a healthy endpoint at `distance` is not picked.
+    fn why_not(&self, distance: Distance) -> String {
+        let place = distance.words();
+        if let Self::Balanced(picked) = self
+            && picked.iter().all(|picked| *picked > distance)
+        {
+            return format!("{place}, but calls queue or fail there");
+        }
+        format!("{place}; a nearer one is healthy, and preferred until calls queue there")
+    }
 }

@@ -1,69 +1,143 @@
 //! Hedging: a further attempt beside those that have stalled. [`Attempts::hedge`] decides; this says which have.
 
-use super::{outcome::Outcome, retry::Call, running::Running};
+use super::{
+    endpoints::EndpointIndex,
+    outcome::Outcome,
+    resend::Resendable,
+    retry::Call,
+    running::{Movable, Running},
+};
 use http::{HeaderMap, HeaderName};
 use p2p_core::balancer::{Attempts, Condition, Progress, RetryReason};
-use std::time::Duration;
+use p2p_transport::liveness::Liveness;
+use tokio::time::Instant;
 
 /// Tells a provider with several instances how often it may hedge. Nodes before 0.6.0 neither send nor read it.
 const HEDGES: HeaderName = HeaderName::from_static("p2p-hedges");
 
+/// What is known when the endpoint of an attempt does not respond.
+struct Silence {
+    /// Whether a process is silent, rather than a node. A node responds to probes itself; a process whose workers are all taken
+    /// does not, so it may just be busy.
+    is_of_process: bool,
+    /// Whether a new connection to the endpoint works.
+    is_replaced: bool,
+}
+
+/// How the running attempts of a call are doing.
+struct Survey {
+    /// The position of each attempt's endpoint, and its progress, as [`Attempts::hedge`] takes them.
+    pending: Vec<(usize, Progress)>,
+    /// Whether a connection has taken the request of any attempt.
+    is_sent: bool,
+    /// Whether an attempt has stalled at a process that may just be busy.
+    may_be_busy: bool,
+}
+
 impl Call<'_> {
+    /// Whether a call with this `request` is hedged once it is overdue at a silent process.
+    pub(super) fn hedges_silent_server(&self, request: &Resendable) -> bool {
+        self.movable(request) == Movable::Always && self.method.protocol().rules().hedges_silent_server
+    }
+
     /// Makes the limit on attempts hold for entry node and provider together. `headers` are those of an attempt at `endpoint`.
-    pub(super) fn share_hedges(&self, attempts: &mut Attempts, endpoint: usize, headers: &mut HeaderMap) {
-        if let Some(hedges) = headers.remove(HEDGES).and_then(|it| it.to_str().ok()?.parse().ok()) {
-            attempts.limit_hedges(hedges);
+    pub(super) fn share_hedges(
+        &self,
+        attempts: &mut Attempts,
+        endpoint: EndpointIndex,
+        headers: &mut HeaderMap,
+    ) {
+        // A provider keeps within what its entry node has lent.
+        if let Some(lent) = take_lent_hedges(headers) {
+            attempts.limit_hedges(lent);
         }
-        if let instances @ 2.. = self.endpoints.get(endpoint).instances() {
+        // An entry node lends hedges to a provider that has a further instance for them.
+        let instances = self.endpoints.get(endpoint).instances();
+        if instances > 1 {
             headers.insert(HEDGES, attempts.lend_hedges(instances).into());
         }
     }
 
-    /// A healthy endpoint, if most `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
+    /// Chooses a healthy endpoint if most `running` attempts have stalled, and enters it in `attempts`. Attempts that were sent
+    /// go on, so a false alarm fails no call. If none was sent, they are cancelled.
     pub(super) fn hedge<F: Future<Output = Outcome>>(
         &self,
         attempts: &mut Attempts,
         running: &mut Running<F>,
-        waited: Duration,
-    ) -> Option<usize> {
-        let (mut pending, mut reason, mut may_be_busy) = (Vec::new(), RetryReason::NotSent, false);
-        let overdue = self.method.protocol().rules().hedges_silent_server
-            && self.method.balancer().is_worth_hedging(waited);
-        for attempt in running.all() {
-            let endpoint = attempt.endpoint;
-            let connection = attempt.sent.get();
-            if connection.is_some() {
-                reason = RetryReason::Stalled;
-            }
-            let silent = connection.as_ref().filter(|connection| connection.is_silent());
-            let condition = self.endpoints.get(endpoint).condition();
-            // A node responds to probes itself; a process whose workers are all taken does not.
-            let is_process = match silent {
-                Some(_) => endpoint < self.endpoints.local.len(),
-                None => connection.is_some() && condition == Condition::Unresponsive,
-            };
-            let progress = match silent {
-                Some(silent) if silent.replaced.is_cancelled() && (overdue || !is_process) => {
-                    Progress::Replaced
-                }
-                None if condition == Condition::Responsive => Progress::Live,
-                Some(_) | None if is_process && !overdue => Progress::Live,
-                Some(_) | None => Progress::Stalled,
-            };
-            may_be_busy |= is_process && progress == Progress::Stalled;
-            pending.push((endpoint, progress));
-        }
-        let look = self.endpoints.next_candidates(self.method, attempts.tried());
-        let mut hedged = attempts.clone();
-        let next = hedged.hedge(&pending, reason, look, &mut rand::rng())?;
-        if may_be_busy && !self.router.budget().take(self.router.now()) {
+        request: &Resendable,
+        call_began: Instant,
+    ) -> Option<EndpointIndex> {
+        let survey = self.survey(running, request, call_began);
+        let reason = if survey.is_sent { RetryReason::Stalled } else { RetryReason::NotSent };
+        let candidates = self.endpoints.next_candidates(self.method, attempts.tried());
+        // On a copy, so that a hedge that the budget denies leaves no trace.
+        let mut with_hedge = attempts.clone();
+        let position = with_hedge.hedge(&survey.pending, reason, candidates, &mut rand::rng())?;
+        // Hedges would add to the load of a service that is only busy.
+        if survey.may_be_busy && !self.router.budget().take(self.router.now()) {
             return None;
         }
-        *attempts = hedged;
-        if reason == RetryReason::NotSent {
-            running.cancel().for_each(|number| attempts.reclaim_hedges(number));
+        *attempts = with_hedge;
+        if !survey.is_sent {
+            for number in running.cancel() {
+                attempts.reclaim_hedges(number);
+            }
         }
-        self.count_retry(next, reason);
-        Some(next)
+        let endpoint = EndpointIndex::new(position);
+        self.count_retry(endpoint, reason);
+        Some(endpoint)
     }
+
+    /// Judges each `running` attempt. One at a silent process counts as live until the call is overdue.
+    fn survey<F: Future<Output = Outcome>>(
+        &self,
+        running: &Running<F>,
+        request: &Resendable,
+        call_began: Instant,
+    ) -> Survey {
+        let is_overdue = self.hedges_silent_server(request)
+            && self.method.balancer().is_worth_hedging(call_began.elapsed());
+        let mut survey = Survey { pending: Vec::new(), is_sent: false, may_be_busy: false };
+        for attempt in running.all() {
+            let connection = attempt.sent.connection();
+            if connection.is_some() {
+                survey.is_sent = true;
+            }
+            let progress = match self.silence(attempt.endpoint, connection.as_deref()) {
+                None => Progress::Live,
+                Some(silence) if silence.is_of_process && !is_overdue => Progress::Live,
+                Some(silence) if silence.is_replaced => Progress::Replaced,
+                Some(silence) => {
+                    survey.may_be_busy |= silence.is_of_process;
+                    Progress::Stalled
+                }
+            };
+            survey.pending.push((attempt.endpoint.position(), progress));
+        }
+        survey
+    }
+
+    /// The silence that an attempt at `endpoint` meets, if any. `connection` has taken its request.
+    fn silence(&self, endpoint: EndpointIndex, connection: Option<&Liveness>) -> Option<Silence> {
+        if let Some(connection) = connection
+            && connection.is_silent()
+        {
+            return Some(Silence {
+                is_of_process: self.endpoints.is_local(endpoint),
+                is_replaced: connection.replaced.is_cancelled(),
+            });
+        }
+        let condition = self.endpoints.get(endpoint).condition();
+        if condition == Condition::Responsive {
+            return None;
+        }
+        // An attempt that was not sent has reached no process.
+        let is_of_process = connection.is_some() && condition == Condition::Unresponsive;
+        Some(Silence { is_of_process, is_replaced: false })
+    }
+}
+
+/// Removes [`HEDGES`] from `headers`, and returns its number.
+fn take_lent_hedges(headers: &mut HeaderMap) -> Option<u32> {
+    headers.remove(HEDGES)?.to_str().ok()?.parse().ok()
 }

@@ -80,6 +80,7 @@ use close_notices::CloseNotices;
 use deadline::timed_out;
 use descriptors::Descriptors;
 use dispatch::Dispatch;
+use endpoints::Side;
 use generic::Generic;
 use metrics::RouterMetrics;
 use p2p_transport::{
@@ -379,7 +380,8 @@ impl Router {
 
     /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.
     pub fn at_closed_ports(&self, method: &Method, is_forwarded: bool) -> Option<Arc<Method>> {
-        self.steering.at_closed_ports(method, is_forwarded)
+        let side = if is_forwarded { Side::Provider } else { Side::Entry };
+        self.steering.at_closed_ports(method, side)
     }
 
     /// Whether some calls can go to this node alone, and all of those are TCP connections.

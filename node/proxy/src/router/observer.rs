@@ -1,6 +1,6 @@
 //! What is recorded of a call beside its attempts: its trail, its client's connection, and the metrics of the hop.
 
-use super::{ClientConnection, retry::Call};
+use super::{ClientConnection, endpoints::EndpointIndex, retry::Call};
 use crate::{insight::Trail, registry::Endpoint, upstream::Upstream};
 use http::{HeaderMap, Request};
 use p2p_auth::auth::Caller;
@@ -22,11 +22,13 @@ impl Observer {
     /// Takes the extensions out of `request`, since no endpoint may see them.
     pub(super) fn take_from(call: &Call<'_>, request: &mut Request<Body>, now: Instant) -> Self {
         let trail: Option<Arc<Trail>> = request.extensions_mut().remove();
-        if let Some(trail) = trail.as_ref().filter(|_| call.is_long_poll) {
+        if call.is_long_poll
+            && let Some(trail) = &trail
+        {
             trail.note_long_poll();
         }
         let has_client = call.method.protocol().rules().carries_http && call.is_entry();
-        let client = has_client.then(|| ClientConnection::take_from(request)).flatten();
+        let client = if has_client { ClientConnection::take_from(request) } else { None };
         let is_from_caller = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
         Self { trail, client, overhead: is_from_caller.then(|| now - call.caller.arrived) }
     }
@@ -47,8 +49,8 @@ impl Observer {
     }
 
     /// Counts a call that the endpoint at `index` has served in time.
-    pub(super) fn served(&self, call: &Call<'_>, index: usize) {
-        if index < call.endpoints.local.len() {
+    pub(super) fn served(&self, call: &Call<'_>, index: EndpointIndex) {
+        if call.endpoints.is_local(index) {
             call.router.metrics.served_here.inc();
         } else {
             call.router.metrics.forwarded(self.overhead);

@@ -1,6 +1,11 @@
 //! Calls that resume a TCP connection. They bypass routes and the balancer, because only one endpoint has the server's socket.
 
-use super::{Router, attempt::Attempt, endpoints::Endpoints, retry::Call};
+use super::{
+    Router,
+    attempt::Attempt,
+    endpoints::Endpoints,
+    retry::{Call, UNBALANCED_KEY},
+};
 use crate::{
     endpoint::Transport,
     insight::{INSTANCE, Trail},
@@ -50,8 +55,9 @@ pub(super) fn here(
         trail.attempt(router.registry.node(), name);
     }
     let response = seat.resume(parked, request.into_body())?;
-    let tracked = Attempt::start(&endpoint, method, method.workload(), Some(0), std::time::Instant::now())
-        .track(Ok(response));
+    let tracked =
+        Attempt::start(&endpoint, method, method.workload(), Some(UNBALANCED_KEY), std::time::Instant::now())
+            .track(Ok(response));
     let mut response = router.served_here(tracked.or_else(|error| error.result)?);
     response.headers_mut().extend(name.map(|name| (INSTANCE, name.clone())));
     Ok(response)
@@ -78,7 +84,7 @@ pub(super) async fn at(
         endpoints,
         idempotent: false,
         is_long_poll: false,
-        key: Some(0),
+        key: Some(UNBALANCED_KEY),
     };
     Ok(call.run(request).await?.0)
 }

@@ -13,15 +13,16 @@
 
 use super::{
     Router,
-    endpoints::Endpoints,
+    endpoints::{EndpointIndex, Endpoints},
     late,
     observer::Observer,
+    outcome::Outcome,
     resend::Resendable,
-    running::{Event, Failed, HEDGE_INTERVAL, Responded, Running},
+    running::{Event, Failed, HEDGE_INTERVAL, Movable, Responded, Running},
     timed_out,
 };
 use crate::registry::Method;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
     NodeId,
@@ -42,6 +43,9 @@ use std::{
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 
+/// The [`Call::key`] of all calls that name their endpoint.
+pub(super) const UNBALANCED_KEY: u64 = 0;
+
 /// What all attempts of a call share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call<'a> {
@@ -50,11 +54,11 @@ pub(super) struct Call<'a> {
     pub(super) caller: &'a Arc<Caller>,
     pub(super) deadline: Option<Instant>,
     pub(super) endpoints: Endpoints<'a>,
-    /// Whether it may be repeated after it may have been processed.
+    /// Whether the call may be repeated after it may have been processed.
     pub(super) idempotent: bool,
-    /// Whether its server holds it on purpose.
+    /// Whether the server holds the call on purpose.
     pub(super) is_long_poll: bool,
-    /// What ties it to one endpoint, if it is not balanced.
+    /// What ties the call to one endpoint, if it is not balanced: the hash of its `hash_on` header, or [`UNBALANCED_KEY`].
     pub(super) key: Option<u64>,
 }
 
@@ -64,78 +68,67 @@ impl Call<'_> {
         &self,
         mut request: Box<Request<Body>>,
     ) -> Result<(Response<Body>, NodeId), Fault> {
-        let Self { router, method, endpoints, .. } = self;
-        if endpoints.local.is_empty() && endpoints.remote.is_empty() {
-            return Err(router.registry.no_provider(&method.info.path));
+        if self.endpoints.is_empty() {
+            return Err(self.no_provider());
         }
-        // The clock is read again after each wait.
+        // Reading the clock is costly, so `now` is passed on, and renewed only after a wait.
         let mut now = Instant::now();
         let observer = Observer::take_from(self, &mut request, now.into_std());
-        let carries_http = method.protocol().rules().carries_http;
-        if let Some(entry_node) = self.caller.forwarded_by.as_ref().filter(|_| carries_http) {
-            router.close_notices.read(entry_node, request.headers());
-        }
-        let ahead = match method.info.streaming {
-            StreamingKind::Unary | StreamingKind::Server => Ahead::ToItsEnd,
-            StreamingKind::Unspecified => Ahead::AsItIs,
-            StreamingKind::Client | StreamingKind::Bidi => Ahead::Not,
-        };
-        let mut request = Resendable::new(timed(&mut now, pin!(Outgoing::of(request, ahead))).await);
-        let began = now;
+        self.read_close_notices(request.headers());
+        let mut request =
+            Resendable::new(timed(&mut now, pin!(Outgoing::of(request, self.read_ahead()))).await);
         if self.is_entry() {
-            router.budget().called(router.moment(now));
+            // Each call earns a part of a retry.
+            self.router.budget().called(self.router.moment(now));
         }
-        let can_hedge = self.idempotent && request.is_complete();
 
-        let mut attempts = Attempts::new(endpoints.tiers(), self.idempotent);
+        let mut attempts = Attempts::new(self.endpoints.tiers(), self.idempotent);
         let mut running = Running::new();
-        let mut failure = Failure { began, reported: None };
-        let deadline = self.deadline.map(Instant::into_std);
-        let first =
-            endpoints.pick(method, self.workload(), now.into_std(), deadline, || router.registry.has_zone());
-        let mut next = first.map(|endpoint| attempts.first_at(endpoint));
-        let (response, endpoint) = loop {
+        let mut failures = Failures { call_began: now, reported: None };
+        let mut next = self.choose_first(&mut attempts, now);
+        let responded = loop {
             if let Some(endpoint) = next.take() {
-                observer.attempt(endpoints.get(endpoint));
+                observer.attempt(self.endpoints.get(endpoint));
                 let copy = self.request_for(endpoint, &mut request, &mut attempts);
-                running.start(attempts.tried().len() - 1, endpoint, |sent| {
-                    self.attempt(endpoint, copy, sent, now)
-                });
-            } else if running.all().is_empty() {
-                break self.give_up(failure.reported)?;
+                let number = attempts.tried().len() - 1;
+                running.start(number, endpoint, |sent| self.attempt(endpoint, copy, sent, now));
+            } else if running.is_empty() {
+                break self.give_up(failures.reported)?;
             }
-            match running.next(can_hedge).await {
+            match running.next(self.movable(&request)).await {
                 Event::Responded(responded) => break responded,
                 // A hedge goes on beside the slow attempts.
                 Event::Slow => {
-                    let waited = if can_hedge { began.elapsed() } else { Duration::ZERO };
-                    next = self.hedge(&mut attempts, &mut running, waited).filter(|_| request.rewind());
+                    if let Some(hedge) =
+                        self.hedge(&mut attempts, &mut running, &request, failures.call_began)
+                        && request.rewind()
+                    {
+                        next = Some(hedge);
+                    }
                 }
                 // A retry takes the place of the failed attempt.
                 Event::Failed(failed) => {
-                    let endpoint = failed.endpoint;
+                    let failed_at = failed.endpoint;
                     let reason = failed.error.reason;
-                    failure.record(failed, &mut attempts);
-                    next = request.rewind().then(|| self.retry(&mut attempts, endpoint, reason)).flatten();
-                    let Some(next) = next else { continue };
-                    // A pushback delays the retry, and a hedge may respond meanwhile.
+                    failures.record(failed, &mut attempts);
+                    if !request.rewind() {
+                        continue;
+                    }
+                    let Some(retry) = self.choose_retry(&mut attempts, failed_at, reason) else { continue };
                     if let RetryReason::Pushback(pause) = reason {
-                        let hedged = running.first_response(|failed| failure.record(failed, &mut attempts));
-                        if let Ok(responded) = Box::pin(timeout(pause, hedged)).await {
+                        let pushback =
+                            Box::pin(wait_out_pushback(pause, &mut running, &mut failures, &mut attempts));
+                        if let Some(responded) = pushback.await {
                             break responded;
                         }
                     }
-                    self.count_retry(next, reason);
+                    self.count_retry(retry, reason);
+                    next = Some(retry);
                 }
             }
             now = Instant::now();
         };
-        observer.responded(endpoints.get(endpoint), response.headers());
-        if timed_out(response.headers(), self.deadline) {
-            return Err(late());
-        }
-        observer.served(self, endpoint);
-        Ok((response, endpoints.get(endpoint).node.clone()))
+        self.finish(responded, &observer)
     }
 
     /// The kind of the call for the balancer, to which the duration of a long poll says nothing.
@@ -148,89 +141,175 @@ impl Call<'_> {
         self.caller.forwarded_by.is_none()
     }
 
+    /// Passes on which HTTP clients have closed their connections. Entry nodes say so in the `headers` of later requests.
+    fn read_close_notices(&self, headers: &HeaderMap) {
+        if self.method.protocol().rules().carries_http
+            && let Some(entry_node) = &self.caller.forwarded_by
+        {
+            self.router.close_notices.read(entry_node, headers);
+        }
+    }
+
+    /// How much of the request to read before the first attempt. A client that streams may wait for a response first.
+    fn read_ahead(&self) -> Ahead {
+        match self.method.info.streaming {
+            StreamingKind::Unary | StreamingKind::Server => Ahead::ToItsEnd,
+            StreamingKind::Unspecified => Ahead::AsItIs,
+            StreamingKind::Client | StreamingKind::Bidi => Ahead::Not,
+        }
+    }
+
+    /// A call can move after it was sent only if it is idempotent, and this node holds the whole of its `request`.
+    pub(super) fn movable(&self, request: &Resendable) -> Movable {
+        if self.idempotent && request.is_complete() { Movable::Always } else { Movable::UntilSent }
+    }
+
+    /// Asks the balancer for the endpoint of the first attempt, and enters that in `attempts`.
+    fn choose_first(&self, attempts: &mut Attempts, now: Instant) -> Option<EndpointIndex> {
+        let deadline = self.deadline.map(Instant::into_std);
+        let has_zone = || self.router.registry.has_zone();
+        let first = self.endpoints.pick(self.method, self.workload(), now.into_std(), deadline, has_zone)?;
+        attempts.first_at(first.position());
+        Some(first)
+    }
+
+    /// Chooses the endpoint of a retry after an attempt has failed for `reason`, and enters that in `attempts`. Returns `None`
+    /// if the deadline, the limits on attempts or the budget forbid a retry.
+    fn choose_retry(
+        &self,
+        attempts: &mut Attempts,
+        failed_at: EndpointIndex,
+        reason: RetryReason,
+    ) -> Option<EndpointIndex> {
+        if self.is_too_late_to_retry(reason) {
+            return None;
+        }
+        let is_repetition = reason.is_possibly_processed();
+        if is_repetition && !self.is_entry() {
+            return None;
+        }
+        let candidates = self.endpoints.next_candidates(self.method, attempts.tried());
+        let position = attempts.retry(failed_at.position(), reason, candidates, &mut rand::rng())?;
+        // Only a repetition adds to the load of a service, so only that takes from the budget.
+        if is_repetition && !self.router.budget().take(self.router.now()) {
+            self.router.metrics.denied.inc();
+            return None;
+        }
+        Some(EndpointIndex::new(position))
+    }
+
+    /// Whether the deadline passes before a retry could start, which a pushback delays.
+    fn is_too_late_to_retry(&self, reason: RetryReason) -> bool {
+        let Some(deadline) = self.deadline else { return false };
+        let pause = if let RetryReason::Pushback(pause) = reason { pause } else { Duration::ZERO };
+        Instant::now() + pause >= deadline
+    }
+
     /// The copy of `request` for an attempt at `endpoint`.
     fn request_for(
         &self,
-        endpoint: usize,
+        endpoint: EndpointIndex,
         request: &mut Resendable,
         attempts: &mut Attempts,
     ) -> OutboundRequest {
-        let rules = self.method.protocol().rules();
         let mut copy = request.take(attempts.processed());
-        if rules.carries_http && endpoint >= self.endpoints.local.len() {
-            self.router.close_notices.attach(&self.endpoints.get(endpoint).node, copy.headers_mut());
+        if self.method.protocol().rules().carries_http && !self.endpoints.is_local(endpoint) {
+            let provider = &self.endpoints.get(endpoint).node;
+            self.router.close_notices.attach(provider, copy.headers_mut());
         }
-        if self.idempotent && request.is_complete() && rules.hedges_silent_server {
+        if self.hedges_silent_server(request) {
             self.share_hedges(attempts, endpoint, copy.headers_mut());
         }
         copy
     }
 
-    /// What the caller gets when no attempt is left: the response or the fault of the `reported` one.
-    fn give_up(&self, reported: Option<Failed>) -> Result<Responded, Fault> {
-        // That a port is still closed is no news.
-        let is_no_news = |failed: &Failed| {
-            self.method.tries_closed_ports && self.is_entry() && !failed.error.reason.is_possibly_processed()
-        };
-        match reported.filter(|failed| !is_no_news(failed)) {
-            Some(Failed { error, endpoint, .. }) => Ok((error.result?, endpoint)),
-            None => Err(self.router.registry.no_provider(&self.method.info.path)),
-        }
-    }
-
-    /// The endpoint to try after an attempt at the endpoint `failed`, if the budget and the deadline allow it.
-    fn retry(&self, attempts: &mut Attempts, failed: usize, reason: RetryReason) -> Option<usize> {
-        let router = self.router;
-        let pause = if let RetryReason::Pushback(pause) = reason { pause } else { Duration::ZERO };
-        let late = self.deadline.is_some_and(|deadline| Instant::now() + pause >= deadline);
-        if late || (reason.is_possibly_processed() && !self.is_entry()) {
-            return None;
-        }
-        let look = self.endpoints.next_candidates(self.method, attempts.tried());
-        let next = attempts.retry(failed, reason, look, &mut rand::rng())?;
-        if reason.is_possibly_processed() && !router.budget().take(router.now()) {
-            router.metrics.denied.inc();
-            return None;
-        }
-        Some(next)
-    }
-
-    pub(super) fn count_retry(&self, next: usize, reason: RetryReason) {
-        let node = &self.endpoints.get(next).node;
+    /// Logs and counts a retry or hedge that goes to `endpoint`.
+    pub(super) fn count_retry(&self, endpoint: EndpointIndex, reason: RetryReason) {
+        let node = &self.endpoints.get(endpoint).node;
         p2p_runtime::debug!(peer.id = %node, method = %self.method.info.path, why = reason.word(), "retrying call");
         self.router.metrics.retried(reason);
     }
+
+    /// What the caller gets when no attempt is left: the response or the fault of the `reported` one.
+    fn give_up(&self, reported: Option<Failed>) -> Result<Responded, Fault> {
+        let Some(Failed { error, endpoint, .. }) = reported else { return Err(self.no_provider()) };
+        // A TCP connection without a provider tries the instances whose port was closed. If they are still closed, the lack of
+        // a provider remains the cause.
+        if self.method.tries_closed_ports && self.is_entry() && !error.reason.is_possibly_processed() {
+            return Err(self.no_provider());
+        }
+        let response = error.result?;
+        Ok(Responded { response, endpoint })
+    }
+
+    /// Records the final response, and returns it with its node. A failure at the deadline is reported as a timeout.
+    fn finish(&self, responded: Responded, observer: &Observer) -> Result<(Response<Body>, NodeId), Fault> {
+        let Responded { response, endpoint: index } = responded;
+        let endpoint = self.endpoints.get(index);
+        observer.responded(endpoint, response.headers());
+        if timed_out(response.headers(), self.deadline) {
+            return Err(late());
+        }
+        observer.served(self, index);
+        Ok((response, endpoint.node.clone()))
+    }
+
+    fn no_provider(&self) -> Fault {
+        self.router.registry.no_provider(&self.method.info.path)
+    }
 }
 
-/// Awaits `step`, and brings `now` up to date if that took a wait.
+/// Waits for the `pause` that a server has asked for. If a hedge that is still `running` responds meanwhile, returns its response.
+async fn wait_out_pushback<F: Future<Output = Outcome>>(
+    pause: Duration,
+    running: &mut Running<F>,
+    failures: &mut Failures,
+    attempts: &mut Attempts,
+) -> Option<Responded> {
+    let response = running.first_response(|failed| failures.record(failed, attempts));
+    timeout(pause, response).await.ok()
+}
+
+/// Awaits `step`, and brings `now` up to date if that took a wait. A step that is ready at once costs no reading of the clock.
 pub(super) fn timed<F: Future>(now: &mut Instant, mut step: Pin<&mut F>) -> impl Future<Output = F::Output> {
     let mut has_waited = false;
     poll_fn(move |context| {
         let polled = step.as_mut().poll(context);
-        if std::mem::replace(&mut has_waited, true) {
+        if has_waited {
             *now = Instant::now();
         }
+        // Any further poll follows a wait.
+        has_waited = true;
         polled
     })
 }
 
 /// The failed attempts of a call.
-struct Failure {
-    began: Instant,
+struct Failures {
+    call_began: Instant,
     /// The attempt whose error the caller gets if none succeeds.
     reported: Option<Failed>,
 }
 
-impl Failure {
+impl Failures {
+    /// Tells `attempts` what the `failed` one has used up, and keeps its error if the caller should get that.
     fn record(&mut self, failed: Failed, attempts: &mut Attempts) {
         if failed.error.is_cut_by_server() {
             attempts.count_cut();
         }
-        if !failed.error.reason.is_possibly_processed() || self.began.elapsed() < HEDGE_INTERVAL {
+        if !self.provider_may_have_hedged(&failed) {
             attempts.reclaim_hedges(failed.number);
         }
-        if self.reported.as_ref().is_none_or(|earlier| failed.error.supersedes(&earlier.error)) {
-            self.reported = Some(failed);
+        if let Some(earlier) = &self.reported
+            && !failed.error.supersedes(&earlier.error)
+        {
+            return;
         }
+        self.reported = Some(failed);
+    }
+
+    /// A provider hedges among its instances only if it has taken the request, and not before [`HEDGE_INTERVAL`].
+    fn provider_may_have_hedged(&self, failed: &Failed) -> bool {
+        failed.error.reason.is_possibly_processed() && self.call_began.elapsed() >= HEDGE_INTERVAL
     }
 }

@@ -1,6 +1,7 @@
 //! The attempts of a call that have no outcome yet. There are several only if the call is hedged.
 
 use super::{
+    endpoints::EndpointIndex,
     outcome::{AttemptError, Outcome},
     transport::SentOver,
 };
@@ -20,22 +21,34 @@ use tonic::body::Body;
 /// How often a waiting call that could move checks whether it should.
 pub(super) const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// When a call that waits could move to another endpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Movable {
+    /// Only while no connection has taken its request.
+    UntilSent,
+    /// At any time, since several attempts may send its request at once.
+    Always,
+}
+
 /// An attempt that has begun.
 pub(super) struct Started<F> {
     /// Its place among the attempts of the call, from 0.
     pub(super) number: usize,
-    pub(super) endpoint: usize,
+    pub(super) endpoint: EndpointIndex,
     pub(super) sent: Arc<SentOver>,
     outcome: Pin<Box<F>>,
 }
 
 /// A response, and the endpoint that gave it.
-pub(super) type Responded = (Response<Body>, usize);
+pub(super) struct Responded {
+    pub(super) response: Response<Body>,
+    pub(super) endpoint: EndpointIndex,
+}
 
 /// An attempt that has ended without a final response.
 pub(super) struct Failed {
     pub(super) number: usize,
-    pub(super) endpoint: usize,
+    pub(super) endpoint: EndpointIndex,
     pub(super) error: Box<AttemptError>,
 }
 
@@ -56,7 +69,12 @@ impl<F: Future<Output = Outcome>> Running<F> {
     }
 
     /// Starts `attempt`, which reports through its argument when the request is sent.
-    pub(super) fn start(&mut self, number: usize, endpoint: usize, attempt: impl FnOnce(Arc<SentOver>) -> F) {
+    pub(super) fn start(
+        &mut self,
+        number: usize,
+        endpoint: EndpointIndex,
+        attempt: impl FnOnce(Arc<SentOver>) -> F,
+    ) {
         let sent = Arc::<SentOver>::default();
         self.0.push(Started { number, endpoint, outcome: Box::pin(attempt(sent.clone())), sent });
     }
@@ -65,26 +83,35 @@ impl<F: Future<Output = Outcome>> Running<F> {
         &self.0
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether the latest attempt still waits for a connection.
+    fn is_connecting(&self) -> bool {
+        self.0.last().is_some_and(|attempt| attempt.sent.connection().is_none())
+    }
+
     /// Cancels all attempts, and returns their numbers.
     pub(super) fn cancel(&mut self) -> impl Iterator<Item = usize> {
         self.0.drain(..).map(|attempt| attempt.number)
     }
 
-    /// Waits for the next event. A call could move if it `can_hedge`, or while its request is not sent.
-    pub(super) fn next(&mut self, can_hedge: bool) -> impl Future<Output = Event> {
+    /// Waits for the next event.
+    pub(super) fn next(&mut self, movable: Movable) -> impl Future<Output = Event> {
         let mut timer = None;
         poll_fn(move |context| {
             for at in 0..self.0.len() {
                 if let Poll::Ready(outcome) = self.0[at].outcome.as_mut().poll(context) {
                     let Started { number, endpoint, .. } = self.0.remove(at);
                     return Poll::Ready(match outcome {
-                        Ok(response) => Event::Responded((response, endpoint)),
+                        Ok(response) => Event::Responded(Responded { response, endpoint }),
                         Err(error) => Event::Failed(Failed { number, endpoint, error }),
                     });
                 }
             }
             // Asked after the attempts were polled, by which most are sent and need no timer.
-            if !can_hedge && self.0.last().is_none_or(|attempt| attempt.sent.get().is_some()) {
+            if movable == Movable::UntilSent && !self.is_connecting() {
                 return Poll::Pending;
             }
             ready!(timer.get_or_insert_with(|| Box::pin(sleep(HEDGE_INTERVAL))).poll_unpin(context));
@@ -95,7 +122,7 @@ impl<F: Future<Output = Outcome>> Running<F> {
     /// Waits for the first response, and reports each attempt that has `failed`. Never resolves if all have.
     pub(super) async fn first_response(&mut self, mut failed: impl FnMut(Failed)) -> Responded {
         loop {
-            match self.next(false).await {
+            match self.next(Movable::UntilSent).await {
                 Event::Responded(responded) => return responded,
                 Event::Failed(attempt) => failed(attempt),
                 Event::Slow => {}

@@ -1,11 +1,17 @@
 //! One attempt at one endpoint, over whichever transport reaches it.
+//!
+//! | the endpoint | the function that sends to it |
+//! |---|---|
+//! | another node | `send_to_peer`: over the peer stream that small calls share, or else by `pass_through` |
+//! | a server behind this node | `send_to_tcp_server`, `send_to_http_server`, `send_to_grpc_server` |
+//! | a function in this process | `send_to_handler` |
 
 use super::{
     GRPC_TIMEOUT, ViaRelay,
-    attempt::Attempt,
+    attempt::{Attempt, ResponseBody},
     buffer::hold,
     deadline::header_of,
-    endpoints::Rank,
+    endpoints::{EndpointIndex, Rank},
     forwarded::request_cut_off,
     outcome::{AttemptError, Outcome, classify},
     queue::QUEUED,
@@ -16,12 +22,13 @@ use super::{
 use crate::{
     endpoint::{Endpoint, Transport},
     insight::INSTANCE,
+    registry::Handler,
     upstream::Upstream,
 };
 use http::{HeaderMap, HeaderValue, Response, header};
 use p2p_auth::auth::SERVED_BY;
 use p2p_core::{NodeId, Protocol, balancer::RetryReason, method::StreamingKind};
-use p2p_peer::{StreamUnanswered, Way};
+use p2p_peer::{DialError, PeerConnection, PeerStream, StreamUnanswered, Way};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::trace::Span,
@@ -30,112 +37,123 @@ use p2p_transport::{
     connection::OutboundRequest,
     error_chain, http_call,
     liveness::{Liveness, Waiting},
-    replay::is_refusal,
-    replay::is_reset_here,
+    lock,
+    replay::{is_refusal, is_reset_here},
     stream::Packed,
 };
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex},
+};
 use tokio::time::Instant;
-use tonic::body::Body;
 
 /// The connection that has taken an attempt's request. While there is none, the attempt can be cancelled without a trace.
 #[derive(Debug, Default)]
 pub(super) struct SentOver(Mutex<Option<Waiting>>);
 
 impl SentOver {
-    pub(super) fn get(&self) -> Option<Arc<Liveness>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|waiting| waiting.on().clone())
+    pub(super) fn connection(&self) -> Option<Arc<Liveness>> {
+        lock(&self.0).as_ref().map(|waiting| waiting.on().clone())
     }
 
-    fn set(&self, connection: Option<&Arc<Liveness>>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = connection.map(Liveness::wait);
+    fn set(&self, connection: &Arc<Liveness>) {
+        *lock(&self.0) = Some(connection.wait());
+    }
+
+    fn clear(&self) {
+        *lock(&self.0) = None;
     }
 }
 
+/// Stands in for the connection of a transport that is not probed, and so never counts as silent.
+fn unprobed_connection() -> Arc<Liveness> {
+    Arc::default()
+}
+
+/// The steps that all transports share.
 impl Call<'_> {
     /// Sends `request` to the endpoint at `index`, and waits for as much of the response as decides about a retry.
     pub(super) async fn attempt(
         &self,
-        index: usize,
+        index: EndpointIndex,
         mut request: OutboundRequest,
         sent: Arc<SentOver>,
-        mut now: Instant,
+        now: Instant,
     ) -> Outcome {
-        let sent = &*sent;
-        let (endpoint, unary) =
-            (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
-        let span = self.span(endpoint, request.headers_mut());
-        let is_repetition = self.idempotent && resend::is_repetition(request.headers_mut());
-        let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key, now.into_std());
-        (attempt.is_repetition, attempt.is_long_poll) = (is_repetition, self.is_long_poll);
-        if !self.endpoints.steered.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
-            request.headers_mut().remove(SUBSET);
-        } else if self.endpoints.rank(index) == Rank::Eligible {
-            request.headers_mut().insert(SUBSET, ANY_SUBSET);
-        }
-        if !matches!(endpoint.transport, Transport::Peer) && request.headers_mut().remove(QUEUED).is_some() {
-            attempt.count_as_backlog();
-        }
+        let endpoint = self.endpoints.get(index);
+        let span = self.start_span(endpoint, request.headers_mut());
+        let attempt = self.start_attempt(endpoint, request.headers_mut(), now);
+        self.adjust_subset_header(index, request.headers_mut());
         let outcome = match &endpoint.transport {
-            Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent, now).await,
-            Transport::Upstream(upstream) if upstream.protocol() == Protocol::Tcp => {
-                let response =
-                    Box::pin(upstream.connect_tcp(self.method.info.path.method())).await.map(|serve| {
-                        self.commit(request.headers_mut(), &Arc::default(), sent, Instant::now());
-                        serve(request.into_streaming().into_body())
-                    });
-                attempt.track(response).map(|response| self.router.served_here(response))
+            Transport::Peer => self.send_to_peer(endpoint, request, attempt, &sent, now).await,
+            Transport::Upstream(server) if server.protocol() == Protocol::Tcp => {
+                let response = self.send_to_tcp_server(server, request, &sent).await;
+                self.track_local(attempt, response)
             }
-            Transport::Upstream(upstream) if upstream.protocol() == Protocol::Http => {
-                self.caller.identify(request.headers_mut(), &self.router.entry_node);
-                // The pool dials and sends in one step, so the request may be on its way from here on.
-                sent.set(Some(&Arc::default()));
-                let response =
-                    Box::pin(upstream.send_http(request.into_streaming(), is_repetition, self.is_long_poll))
-                        .await;
-                attempt.track(response).map(|response| self.router.served_here(response))
+            Transport::Upstream(server) if server.protocol() == Protocol::Http => {
+                let response = self.send_to_http_server(server, request, &attempt, &sent).await;
+                self.track_local(attempt, response)
             }
-            Transport::Upstream(upstream) => {
-                self.caller.identify(request.headers_mut(), &self.router.entry_node);
-                let response = async {
-                    let is_streaming = matches!(request, OutboundRequest::Streaming(_));
-                    let permit = timed(&mut now, std::pin::pin!(upstream.connect(is_streaming))).await?;
-                    self.commit(request.headers_mut(), permit.liveness(), sent, now);
-                    if unary {
-                        let sent = upstream.unless_drained(now, std::pin::pin!(permit.send(request))).await;
-                        sent.unwrap_or_else(|fault| Ok(fault.to_status().into_http()))
-                    } else {
-                        Box::pin(permit.send_stream(request)).await
-                    }
-                };
-                attempt.track(response.await).map(|response| self.router.served_here(response))
+            Transport::Upstream(server) => {
+                let response = self.send_to_grpc_server(server, request, &sent, now).await;
+                self.track_local(attempt, response)
             }
             Transport::Handler(handler) => {
-                let mut request = request.into_streaming();
-                self.router.introduce(self.caller, &mut request);
-                self.commit(request.headers_mut(), &Arc::default(), sent, Instant::now());
-                let response = handler(request).await.map_err(|refused| {
-                    AttemptError::new(
-                        if refused.tried { RetryReason::Lost } else { RetryReason::Refused },
-                        refused.fault,
-                    )
-                });
-                attempt.track(response).map(|response| self.router.served_here(response))
+                let response = self.send_to_handler(handler, request, &sent).await;
+                self.track_local(attempt, response)
             }
         };
-        let mut response = traced(outcome, span)?;
+        let mut response = record_in_span(outcome, span)?;
         if let Some(instance) = endpoint.upstream().and_then(Upstream::instance) {
             response.headers_mut().insert(INSTANCE, instance.clone());
         }
-        let buffered = unary && self.idempotent && self.is_entry();
-        classify(if buffered { Box::pin(hold(response)).await } else { response })
+        if self.buffers_response() {
+            return classify(Box::pin(hold(response)).await);
+        }
+        classify(response)
     }
 
-    fn is_upgrade(&self, headers: &HeaderMap) -> bool {
-        self.method.protocol().rules().carries_http && http_call::is_upgrade(headers)
+    /// Starts the attempt's span, the parent of the endpoint's, if the call is traced.
+    fn start_span(&self, endpoint: &Endpoint, headers: &mut HeaderMap) -> Option<Box<Span>> {
+        let span = self.router.tracer.call(headers)?;
+        let span = span.of_call(self.method.protocol(), &self.method.info.path, headers);
+        let span = match &endpoint.transport {
+            Transport::Handler(_) => span,
+            Transport::Upstream(upstream) => upstream.describe(span),
+            Transport::Peer => span
+                .at(endpoint.address.ip().to_string(), endpoint.address.port())
+                .with("p2p.provider", endpoint.node.as_str()),
+        };
+        Some(Box::new(span))
     }
 
-    /// The last step before a request is sent over `connection`.
+    /// Starts the record from which the balancer learns how `endpoint` is doing.
+    fn start_attempt(&self, endpoint: &Arc<Endpoint>, headers: &mut HeaderMap, now: Instant) -> Attempt {
+        let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key, now.into_std());
+        attempt.is_repetition = self.idempotent && resend::is_repetition(headers);
+        attempt.is_long_poll = self.is_long_poll;
+        // The mark of a call that has waited in a queue travels to the last node, which counts the backlog of its processes.
+        if !endpoint.is_peer() && headers.remove(QUEUED).is_some() {
+            attempt.count_as_backlog();
+        }
+        attempt
+    }
+
+    /// Makes [`SUBSET`], which names the subset that the call's route has drawn, fit the endpoint at `index`.
+    fn adjust_subset_header(&self, index: EndpointIndex, headers: &mut HeaderMap) {
+        if !self.endpoints.is_steered() {
+            return;
+        }
+        if !self.endpoints.get(index).is_peer() {
+            // Only nodes read the header.
+            headers.remove(SUBSET);
+        } else if self.endpoints.rank(index) == Rank::Eligible {
+            // That node has no instance in the subset, and would refuse a call for it.
+            headers.insert(SUBSET, ANY_SUBSET);
+        }
+    }
+
+    /// The last step before a request is sent over `connection`: writes the time that is left, and marks the attempt as `sent`.
     fn commit(&self, headers: &mut HeaderMap, connection: &Arc<Liveness>, sent: &SentOver, now: Instant) {
         // A provider of 0.3.0 would apply the timeout of an upgrade to the WebSocket, too.
         if let Some(deadline) = self.deadline
@@ -143,9 +161,94 @@ impl Call<'_> {
         {
             headers.insert(GRPC_TIMEOUT, header_of(deadline.saturating_duration_since(now)));
         }
-        sent.set(Some(connection));
+        sent.set(connection);
     }
 
+    /// Whether the request asks an HTTP server to switch protocols, as for a WebSocket.
+    fn is_upgrade(&self, headers: &HeaderMap) -> bool {
+        self.method.protocol().rules().carries_http && http_call::is_upgrade(headers)
+    }
+
+    /// The entry node holds back the response to an idempotent unary call, so that it can retry if the response breaks off.
+    fn buffers_response(&self) -> bool {
+        self.method.info.streaming == StreamingKind::Unary && self.idempotent && self.is_entry()
+    }
+}
+
+/// The transports to endpoints at this node.
+impl Call<'_> {
+    /// Dials a TCP server, and joins the bodies of the request and the response to its socket.
+    async fn send_to_tcp_server(
+        &self,
+        server: &Arc<Upstream>,
+        mut request: OutboundRequest,
+        sent: &SentOver,
+    ) -> Outcome {
+        let join_socket = Box::pin(server.connect_tcp(self.method.info.path.method())).await?;
+        self.commit(request.headers_mut(), &unprobed_connection(), sent, Instant::now());
+        Ok(join_socket(request.into_streaming().into_body()))
+    }
+
+    /// Sends the HTTP request that the call wraps to a web server.
+    async fn send_to_http_server(
+        &self,
+        server: &Arc<Upstream>,
+        mut request: OutboundRequest,
+        attempt: &Attempt,
+        sent: &SentOver,
+    ) -> Outcome {
+        self.caller.identify(request.headers_mut(), &self.router.entry_node);
+        // The pool dials and sends in one step, so the request may be on its way from here on.
+        sent.set(&unprobed_connection());
+        Box::pin(server.send_http(request.into_streaming(), attempt.is_repetition, attempt.is_long_poll))
+            .await
+    }
+
+    /// Waits for a free HTTP/2 stream to a gRPC server, and sends the call over it.
+    async fn send_to_grpc_server(
+        &self,
+        server: &Arc<Upstream>,
+        mut request: OutboundRequest,
+        sent: &SentOver,
+        mut now: Instant,
+    ) -> Result<Response<impl ResponseBody + use<>>, Box<AttemptError>> {
+        self.caller.identify(request.headers_mut(), &self.router.entry_node);
+        let is_upload = matches!(request, OutboundRequest::Streaming(_));
+        let permit = timed(&mut now, pin!(server.connect(is_upload))).await?;
+        self.commit(request.headers_mut(), permit.liveness(), sent, now);
+        if self.method.info.streaming != StreamingKind::Unary {
+            return Box::pin(permit.send_stream(request)).await;
+        }
+        match server.unless_drained(now, pin!(permit.send(request))).await {
+            Ok(response) => response,
+            Err(ended_by_drain) => Ok(ended_by_drain.to_status().into_http()),
+        }
+    }
+
+    /// Calls a function in this process.
+    async fn send_to_handler(&self, handler: &Handler, request: OutboundRequest, sent: &SentOver) -> Outcome {
+        let mut request = request.into_streaming();
+        self.router.introduce(self.caller, &mut request);
+        self.commit(request.headers_mut(), &unprobed_connection(), sent, Instant::now());
+        handler(request).await.map_err(|refused| {
+            let reason = if refused.tried { RetryReason::Lost } else { RetryReason::Refused };
+            AttemptError::new(reason, refused.fault)
+        })
+    }
+
+    /// Records in `attempt` what an endpoint at this node has returned, and names this node in a response.
+    fn track_local(
+        &self,
+        attempt: Attempt,
+        response: Result<Response<impl ResponseBody>, Box<AttemptError>>,
+    ) -> Outcome {
+        let response = attempt.track(response)?;
+        Ok(self.router.served_here(response))
+    }
+}
+
+/// The transports to other nodes.
+impl Call<'_> {
     /// Sends over the peer stream if that takes the request, otherwise as an HTTP/2 stream of its own.
     async fn send_to_peer(
         &self,
@@ -155,46 +258,62 @@ impl Call<'_> {
         sent: &SentOver,
         now: Instant,
     ) -> Outcome {
-        let (pool, node) = (&self.router.pool, &endpoint.node);
-        let headers = request.headers_mut();
-        self.caller.pass_on(headers, &self.router.entry_node);
-        // HTTP/2 has no other headers that belong to the connection.
-        headers.remove(header::HOST);
-        let is_transfer = attempt.is_transfer(headers);
-        let stream = match (self.method.info.streaming, &request) {
-            _ if is_transfer => None,
-            (StreamingKind::Unary, _) => pool.stream_for_call(node, endpoint.address, now),
-            // Most such calls are unary, but any may be a watch.
-            (StreamingKind::Unspecified, OutboundRequest::Complete(_)) => pool
-                .stream_for_call(node, endpoint.address, now)
-                .filter(|stream| stream.0.takes_lasting_calls()),
-            _ => None,
-        };
-        let request = match (&stream, request) {
-            (Some(stream), OutboundRequest::Complete(mut request)) => {
-                self.commit(request.headers_mut(), stream.0.liveness(), sent, now);
-                attempt.guard(stream.0.liveness());
-                let packed = Packed::of(&request);
-                drop(request);
-                match stream.call_packed(&packed).await {
-                    Ok(response) => return attempt.track(Ok(name_server(response, node))),
-                    Err(StreamUnanswered::Lost(why)) => {
-                        return attempt.track::<Body>(Err(lost(endpoint, &why)));
+        self.caller.pass_on(request.headers_mut(), &self.router.entry_node);
+        // `Host` names this node. HTTP/2 has no other headers that belong to the connection.
+        request.headers_mut().remove(header::HOST);
+        let stream = self.peer_stream_for(endpoint, &mut request, &attempt, now);
+        if let Some(stream) = &stream {
+            match request {
+                // The peer stream carries only complete requests, and counts the others.
+                OutboundRequest::Streaming(_) => stream.oversized(),
+                OutboundRequest::Complete(mut complete) => {
+                    self.commit(complete.headers_mut(), stream.0.liveness(), sent, now);
+                    attempt.guard(stream.0.liveness());
+                    let packed = Packed::of(&complete);
+                    // Only the packed form, which is smaller, is kept during the wait.
+                    drop(complete);
+                    match stream.call_packed(&packed).await {
+                        Ok(response) => return attempt.track(Ok(name_server(response, &endpoint.node))),
+                        Err(StreamUnanswered::Lost(why)) => return attempt.fail(lost(endpoint, &why)),
+                        // Nothing was processed, so the same attempt goes on below.
+                        Err(StreamUnanswered::NotCarried(_)) => sent.clear(),
                     }
-                    Err(StreamUnanswered::NotCarried(_)) => sent.set(None),
+                    request = OutboundRequest::Complete(packed.unpack());
                 }
-                OutboundRequest::Complete(packed.unpack())
             }
-            (Some(stream), request) => {
-                stream.oversized();
-                request
-            }
-            (None, request) => request,
-        };
+        }
         // Boxed, so that the futures of calls that the stream takes stay small.
         Box::pin(self.pass_through(endpoint, request, attempt, sent)).await
     }
 
+    /// The peer stream to `endpoint`, if one is open and suits the call. Streams and large transfers would hold up its other calls.
+    fn peer_stream_for(
+        &self,
+        endpoint: &Endpoint,
+        request: &mut OutboundRequest,
+        attempt: &Attempt,
+        now: Instant,
+    ) -> Option<PeerStream> {
+        if attempt.is_transfer(request.headers_mut()) {
+            return None;
+        }
+        let pool = &self.router.pool;
+        let is_complete = matches!(request, OutboundRequest::Complete(_));
+        match self.method.info.streaming {
+            StreamingKind::Unary => pool.stream_for_call(&endpoint.node, endpoint.address, now),
+            // Most calls without a schema are unary, but any may be a watch.
+            StreamingKind::Unspecified if is_complete => {
+                let stream = pool.stream_for_call(&endpoint.node, endpoint.address, now)?;
+                if stream.0.takes_lasting_calls() { Some(stream) } else { None }
+            }
+            StreamingKind::Unspecified
+            | StreamingKind::Server
+            | StreamingKind::Client
+            | StreamingKind::Bidi => None,
+        }
+    }
+
+    /// Sends the call to another node as an HTTP/2 stream of its own.
     async fn pass_through(
         &self,
         endpoint: &Endpoint,
@@ -202,94 +321,95 @@ impl Call<'_> {
         mut attempt: Attempt,
         sent: &SentOver,
     ) -> Outcome {
-        let (pool, node) = (&self.router.pool, &endpoint.node);
-        let unprocessed =
-            |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
-        let is_connection =
-            self.method.protocol().carries_connections() || self.is_upgrade(request.headers_mut());
-        let connection = match is_connection {
-            false if attempt.is_transfer(request.headers_mut()) => {
-                pool.connection_for_transfer(node, endpoint.address).await
-            }
-            false => pool.connection_for_call(node, endpoint.address).await,
-            true => pool.connection_for_tcp(node, endpoint.address, self.method.info.path.service()).await,
-        };
-        let connection = match connection {
+        let pool = &self.router.pool;
+        let node = &endpoint.node;
+        let connection = match self.connect_to_peer(endpoint, request.headers_mut(), &attempt).await {
             Ok(connection) => connection,
             Err(error) => {
-                return attempt
-                    .track::<Body>(Err(unprocessed(RetryReason::NotSent, format!("node {node}: {error}"))));
+                return attempt.fail(unprocessed(RetryReason::NotSent, format!("node {node}: {error}")));
             }
         };
         pool.streams().sent(Way::Passthrough);
         self.commit(request.headers_mut(), connection.liveness(), sent, Instant::now());
         attempt.guard(connection.liveness());
-        let closed = |text| Err(unprocessed(RetryReason::Closed, text));
-        let response = match connection.as_ref().send(request) {
-            Err(_) => {
-                // It may have run out of stream ids, which nothing else would notice.
-                pool.discard(&connection);
-                closed(format!("the connection to node {node} closed before the call was sent"))
-            }
-            Ok(response) => match response.await {
-                Ok(mut response) => {
-                    if let Some(relay) =
-                        connection.via().filter(|_| self.method.protocol().carries_connections())
-                    {
-                        response.extensions_mut().insert(ViaRelay(relay.clone()));
-                    }
-                    Ok(name_server(response, node))
-                }
-                Err(error) if is_refusal(&error) => {
-                    closed(format!("node {node} is stopping and has not processed the call"))
-                }
-                Err(error) if is_reset_here(&error) => return Ok(request_cut_off().into_http()),
-                Err(error) => {
-                    attempt.broke(&error);
-                    return Err(lost(endpoint, &error));
-                }
-            },
+        let Ok(pending) = connection.as_ref().send(request) else {
+            // The connection may have run out of stream ids, which nothing else would notice.
+            pool.discard(&connection);
+            let text = format!("the connection to node {node} closed before the call was sent");
+            return attempt.fail(unprocessed(RetryReason::Closed, text));
         };
-        attempt.hold(connection);
-        attempt.track(response)
+        match pending.await {
+            Ok(mut response) => {
+                // A TCP connection that may be resumed has to know which relay it depends on.
+                if self.method.protocol().carries_connections()
+                    && let Some(relay) = connection.via()
+                {
+                    response.extensions_mut().insert(ViaRelay(relay.clone()));
+                }
+                attempt.hold(connection);
+                attempt.track(Ok(name_server(response, node)))
+            }
+            Err(error) if is_refusal(&error) => {
+                let text = format!("node {node} is stopping and has not processed the call");
+                attempt.fail(unprocessed(RetryReason::Closed, text))
+            }
+            // The caller's request broke off. That is no fault of the provider, and no retry can help.
+            Err(error) if is_reset_here(&error) => Ok(request_cut_off().into_http()),
+            Err(error) => {
+                attempt.broke(&error);
+                Err(lost(endpoint, &error))
+            }
+        }
     }
 
-    /// The attempt's span, the parent of the endpoint's, if the call is traced.
-    fn span(&self, endpoint: &Endpoint, headers: &mut HeaderMap) -> Option<Box<Span>> {
-        let span = self.router.tracer.call(headers)?.of_call(
-            self.method.protocol(),
-            &self.method.info.path,
-            headers,
-        );
-        Some(Box::new(match &endpoint.transport {
-            Transport::Handler(_) => span,
-            Transport::Upstream(upstream) => upstream.describe(span),
-            Transport::Peer => span
-                .at(endpoint.address.ip().to_string(), endpoint.address.port())
-                .with("p2p.provider", endpoint.node.as_str()),
-        }))
+    /// A connection to the node of `endpoint`. TCP connections, WebSockets and large transfers get other connections than
+    /// calls, which they would delay.
+    async fn connect_to_peer(
+        &self,
+        endpoint: &Endpoint,
+        headers: &HeaderMap,
+        attempt: &Attempt,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        let pool = &self.router.pool;
+        if self.method.protocol().carries_connections() || self.is_upgrade(headers) {
+            pool.connection_for_tcp(&endpoint.node, endpoint.address, self.method.info.path.service()).await
+        } else if attempt.is_transfer(headers) {
+            pool.connection_for_transfer(&endpoint.node, endpoint.address).await
+        } else {
+            pool.connection_for_call(&endpoint.node, endpoint.address).await
+        }
     }
 }
 
-fn traced(outcome: Outcome, span: Option<Box<Span>>) -> Outcome {
+/// Ends the `span` of a failed attempt. The span of any other lasts as long as its response.
+fn record_in_span(outcome: Outcome, span: Option<Box<Span>>) -> Outcome {
     let Some(mut span) = span else { return outcome };
-    if let Err(error) = &outcome
-        && let Err(fault) = &error.result
-    {
-        span.failed(fault.reason.row().word, &fault.message);
+    match outcome {
+        Ok(response) => Ok(span.follow(response)),
+        Err(error) => {
+            if let Err(fault) = &error.result {
+                span.failed(fault.reason.row().word, &fault.message);
+            }
+            Err(error)
+        }
     }
-    outcome.map(|response| span.follow(response))
 }
 
+/// The error of an attempt that the other node has provably not processed, so that any call may be retried.
+fn unprocessed(reason: RetryReason, text: String) -> Box<AttemptError> {
+    AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text))
+}
+
+/// The error of an attempt that broke after it was sent to another node, so that only an idempotent call may be retried.
 fn lost(endpoint: &Endpoint, error: &dyn std::error::Error) -> Box<AttemptError> {
     let node = &endpoint.node;
     let text =
         format!("the call to node {node} was cut off and may have been processed: {}", error_chain(error));
-    let fault = Fault::new(Reason::ProviderLost, text);
-    AttemptError::new(
-        RetryReason::Lost,
-        if endpoint.state.is_stopping() { fault.planned("shutdown") } else { fault },
-    )
+    let mut fault = Fault::new(Reason::ProviderLost, text);
+    if endpoint.state.is_stopping() {
+        fault = fault.planned("shutdown");
+    }
+    AttemptError::new(RetryReason::Lost, fault)
 }
 
 /// Corrects the node named in a response: this node knows which one responded, whatever the header claims.

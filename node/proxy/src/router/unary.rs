@@ -4,7 +4,7 @@ use super::{
     RouteSettings, Router,
     endpoints::Endpoints,
     messages::{Encoding, PREFIX, envelope},
-    retry::Call,
+    retry::{Call, UNBALANCED_KEY},
     within,
 };
 use crate::{
@@ -278,7 +278,7 @@ impl UnaryCall<'_> {
                     endpoints: Endpoints::only(provider),
                     idempotent: method.is_repeatable(),
                     is_long_poll: RouteSettings::of(router, method).is_long_poll,
-                    key: Some(0),
+                    key: Some(UNBALANCED_KEY),
                 };
                 within(deadline, Box::pin(call.run(request))).await??
             }
