@@ -77,6 +77,16 @@ struct WorkloadNames {
     header: Option<HeaderValue>,
 }
 
+impl WorkloadNames {
+    fn of(cluster: &ClusterId, workload: &NodeId) -> Self {
+        Self {
+            workload: workload.clone(),
+            subject: format!("workload:{workload}").parse().ok(),
+            header: workload_header(cluster, workload),
+        }
+    }
+}
+
 /// A user of this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalUser {
@@ -229,7 +239,8 @@ impl Connection {
         Self { page_header: self.page_header.or(had_rights.then_some(header)), ..self.anonymous() }
     }
 
-    /// Whether it comes from an address of this host other than loopback, and the kernel has named no user.
+    /// Whether Docker has hidden its user, which a refusal then explains. Beyond loopback, a listener for bridges admits only
+    /// containers and this host, so a client there that is neither a container nor a known user was masqueraded.
     pub(super) fn has_hidden_user(&self) -> bool {
         self.listener().is_some_and(|listener| listener.admits_bridges())
             && !self.address.is_loopback()
@@ -327,18 +338,17 @@ impl Caller {
         self.workload.as_ref()
     }
 
+    /// Makes the caller that `workload`. The connection keeps the names of its first workload, so most calls format none.
     pub(super) fn act_as(&mut self, cluster: &ClusterId, workload: &NodeId) {
         self.workload = Some(workload.clone());
-        let header = || workload_header(cluster, workload);
-        let names = || WorkloadNames {
-            workload: workload.clone(),
-            subject: self.name().parse().ok(),
-            header: header(),
+        self.connection.workload_names.get_or_init(|| Arc::new(WorkloadNames::of(cluster, workload)));
+        self.header = match self.workload_names() {
+            Some(names) => names.header.clone(),
+            None => workload_header(cluster, workload),
         };
-        self.connection.workload_names.get_or_init(|| Arc::new(names()));
-        self.header = self.workload_names().map_or_else(header, |names| names.header.clone());
     }
 
+    /// The names that the connection keeps, if they are those of the caller's workload.
     fn workload_names(&self) -> Option<&Arc<WorkloadNames>> {
         self.connection.workload_names.get().filter(|names| self.workload.as_ref() == Some(&names.workload))
     }
@@ -346,12 +356,17 @@ impl Caller {
     /// [`Self::name`], if it is a workload or has a token.
     #[doc(hidden)]
     pub fn subject(&self) -> Option<Subject> {
-        match (&self.workload, &self.principal) {
-            _ if let Some(names) = self.workload_names() => names.subject.clone(),
-            (None, Principal::Token(holder)) if !holder.subject.is_reserved() => Some(holder.subject.clone()),
-            (Some(_), _) | (None, Principal::Token(_)) => self.name().parse().ok(),
-            (None, Principal::Anonymous | Principal::Certificate(_)) => None,
+        // Two shortcuts spare most calls the formatting and parsing of the name.
+        if let Some(names) = self.workload_names() {
+            return names.subject.clone();
         }
+        if self.workload.is_none() {
+            let Principal::Token(holder) = &self.principal else { return None };
+            if !holder.subject.is_reserved() {
+                return Some(holder.subject.clone());
+            }
+        }
+        self.name().parse().ok()
     }
 
     /// Sets who services and other nodes are told that it is.
@@ -452,8 +467,8 @@ impl Caller {
         self.token().is_some_and(|token| token.scope.may_write())
     }
 
-    /// Tells the next node who calls: by the token, which it verifies itself, or else by name. For a token that may write, this
-    /// node calls in its own name.
+    /// Tells the next node who calls: by the token, which it verifies itself, or else by name. A token that may write never
+    /// leaves this node. A built-in method then sees this node as its caller, and a user service an anonymous one.
     pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
         let name = if self.shown.is_none() { self.header.as_ref() } else { None };
         self.identify_as(name, headers, here);
