@@ -182,7 +182,8 @@ impl Auth {
         Err(fault)
     }
 
-    /// What would admit a caller whom `decision` denies.
+    /// What would admit a caller whom `decision` denies. Workloads get their advice in the log of their listener. A user of
+    /// this host is told to become a workload, and not to be listed under the certificate of its node.
     fn advice(
         &self,
         caller: &Caller,
@@ -300,7 +301,8 @@ impl Auth {
     }
 
     /// Resolves when a new policy denies the call of `path`, a method of a user service. With `tcp`, as for TCP and HTTP, also
-    /// when a reload of `access` denies it.
+    /// when a reload of `access` denies it. An open gRPC call outlasts such a reload, and is checked again only while a policy
+    /// is in force.
     #[doc(hidden)]
     pub fn denied_later(self: &Arc<Self>, caller: &Arc<Caller>, path: &MethodPath, tcp: bool) -> Withdrawn {
         let auth = self.clone();

@@ -37,7 +37,8 @@ pub(super) const OPERATOR_ACTS: [&str; 2] = [REGISTER_UPSTREAM, "p2p.v1.Registry
 
 /// Checks whether `caller` may use the method `path` of the class `access`. A refusal calls it `what`.
 ///
-/// The newer methods of registering only add options to `RegisterService`, so rules for an older one cover them.
+/// `RegisterUpstream` and then `RegisterWithSettings` only add options to `RegisterService`, so rules for an older one cover
+/// the newer ones.
 pub(super) fn authorize(
     rules: &AccessRules,
     caller: &Caller,
@@ -45,11 +46,13 @@ pub(super) fn authorize(
     mut path: &str,
     what: &str,
 ) -> Result<(), Fault> {
+    // No setting is harmful, so this method is simply judged as the one before it.
     if path == REGISTER_WITH_SETTINGS && is_covered_by(rules, path, REGISTER_UPSTREAM) {
         path = REGISTER_UPSTREAM;
     }
     let decision = authorize_method(rules, caller, access, path, what);
-    // The one harmful option of `RegisterUpstream` has its own check: `authorize_upstream_key`.
+    // `RegisterUpstream` has its own callers, who may also name a key (`authorize_upstream_key`). Those of `RegisterService`
+    // are admitted in addition.
     if decision.is_err() && path == REGISTER_UPSTREAM && is_covered_by(rules, path, REGISTER_SERVICE) {
         return authorize_method(rules, caller, access, REGISTER_SERVICE, REGISTER_SERVICE);
     }

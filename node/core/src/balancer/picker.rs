@@ -119,6 +119,7 @@ impl<'a> Picker<'a> {
 
         let cost_to_beat = pick.cost_to_beat(&turn);
         let cheapest = pick.cheapest_eligible(&turn, cost_to_beat, rng);
+        // This claims the probe, also if an overload then sends the call elsewhere.
         let probes_owner = is_in_doubt(&turn.owner) && pick.try_probe(turn.index);
         if let Some(ejected) = turn.passed_ejected
             && pick.is_overloaded(cheapest.cost)
@@ -229,7 +230,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         let waited = self.owners_wait(turn);
         let overdue_after = self.stats.overdue(self.call.workload);
         if waited > overdue_after {
-            // A rival's late call is no reason to send more to an owner whose call is later still.
+            // The owner is late. Rivals may then be late, too, as long as they are less so.
             CostToBeat { cost: turn.owner.candidate.cost + PENALTY, rivals_wait_max: waited }
         } else {
             CostToBeat { cost: turn.owner.candidate.cost, rivals_wait_max: overdue_after }
@@ -280,7 +281,8 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         advantage
     }
 
-    /// Whether the owner costs no more than `cheapest`, once the nearer of the two has the discount of [`LOCALITY`].
+    /// Whether the owner costs no more than `cheapest`, once the nearer of the two has the discount of [`LOCALITY`]. The costs
+    /// themselves do not include it.
     fn owner_is_as_cheap(&self, turn: &Turn, to_beat: CostToBeat, cheapest: Choice) -> bool {
         let owners_distance = self.call.tiers.of(turn.index);
         let rivals_distance = self.call.tiers.of(cheapest.index);

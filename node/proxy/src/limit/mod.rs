@@ -339,7 +339,7 @@ impl<C: Clock + Clone> Limits<C> {
     }
 
     /// Charges a request of `class` for the method `path`, which is empty if it is unknown. Nodes of the cluster are exempt:
-    /// what they forward was charged where it entered.
+    /// what they forward was charged where it entered. [`RateLimit`] skips those calls, whose extensions have no caller.
     ///
     /// # Errors
     ///

@@ -141,7 +141,8 @@ impl Call<'_> {
         self.caller.forwarded_by.is_none()
     }
 
-    /// Passes on which HTTP clients have closed their connections. Entry nodes say so in the `headers` of later requests.
+    /// Closes this node's connections to HTTP servers whose clients have gone. Entry nodes name those clients in the `headers`
+    /// of later requests.
     fn read_close_notices(&self, headers: &HeaderMap) {
         if self.method.protocol().rules().carries_http
             && let Some(entry_node) = &self.caller.forwarded_by
@@ -205,7 +206,8 @@ impl Call<'_> {
         Instant::now() + pause >= deadline
     }
 
-    /// The copy of `request` for an attempt at `endpoint`.
+    /// The copy of `request` for an attempt at `endpoint`, with what its provider should know: which HTTP clients have gone,
+    /// and how many hedges it may make among its own instances. Those are taken from `attempts`.
     fn request_for(
         &self,
         endpoint: EndpointIndex,
@@ -233,8 +235,8 @@ impl Call<'_> {
     /// What the caller gets when no attempt is left: the response or the fault of the `reported` one.
     fn give_up(&self, reported: Option<Failed>) -> Result<Responded, Fault> {
         let Some(Failed { error, endpoint, .. }) = reported else { return Err(self.no_provider()) };
-        // A TCP connection without a provider tries the instances whose port was closed. If they are still closed, the lack of
-        // a provider remains the cause.
+        // No instance was serving, so this TCP connection has tried those whose port was closed at their last check. If the
+        // ports are still closed, the caller should hear that there is no provider.
         if self.method.tries_closed_ports && self.is_entry() && !error.reason.is_possibly_processed() {
             return Err(self.no_provider());
         }

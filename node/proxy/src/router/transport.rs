@@ -189,7 +189,8 @@ impl Call<'_> {
         Ok(join_socket(request.into_streaming().into_body()))
     }
 
-    /// Sends the HTTP request that the call wraps to a web server.
+    /// Sends the HTTP request that the call wraps to a web server. HTTP has no header for the time that is left, so there is
+    /// nothing to [`Self::commit`].
     async fn send_to_http_server(
         &self,
         server: &Arc<Upstream>,
@@ -331,6 +332,7 @@ impl Call<'_> {
         };
         pool.streams().sent(Way::Passthrough);
         self.commit(request.headers_mut(), connection.liveness(), sent, Instant::now());
+        // An HTTP request keeps the connection from being given up during a short outage.
         attempt.guard(connection.liveness());
         let Ok(pending) = connection.as_ref().send(request) else {
             // The connection may have run out of stream ids, which nothing else would notice.
@@ -346,6 +348,7 @@ impl Call<'_> {
                 {
                     response.extensions_mut().insert(ViaRelay(relay.clone()));
                 }
+                // A stream keeps the connection in the pool for as long as it lasts.
                 attempt.hold(connection);
                 attempt.track(Ok(name_server(response, node)))
             }
@@ -356,6 +359,7 @@ impl Call<'_> {
             // The caller's request broke off. That is no fault of the provider, and no retry can help.
             Err(error) if is_reset_here(&error) => Ok(request_cut_off().into_http()),
             Err(error) => {
+                // The connection broke after the call was sent, which counts against the provider as a broken response does.
                 attempt.broke(&error);
                 Err(lost(endpoint, &error))
             }

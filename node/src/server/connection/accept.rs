@@ -316,7 +316,9 @@ pub(in crate::server) async fn serve_tunnel(
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     let Security::Tls(identity) = &server.security else { return Err(Refusal::Garbage) };
+    // `closed` waits for the other end to close, so that the last bytes are not dropped with the tunnel.
     let (tunnel, closed) = tunnel.lingering();
+    // Only nodes connect here, so the listener's public certificate has no use.
     let handshake = Box::pin(TlsAcceptor::from(identity.current().server_config()).accept(tunnel.0));
     let tls = tokio::time::timeout(server.admission.limits().handshake, handshake)
         .await
@@ -326,6 +328,7 @@ pub(in crate::server) async fn serve_tunnel(
     let Some(peer) = connection.peer().cloned() else {
         return Err(Refusal::Certificate("only nodes may connect through a relay".to_owned()));
     };
+    // `ending` announces that the relay stops, and drains the connection before that.
     let ending = server.stack.gateway().pool().tunnel_ending(&peer, relay);
     let proven = register(server, identity, tls, connection, &ticket)?;
     let serve = |shutdown| Box::pin(speak_http_in_tunnel(server, proven, ticket, shutdown));
@@ -478,6 +481,8 @@ where
     // In HTTP/1 every head has a deadline, which begins between two calls; in HTTP/2 only the preface has one.
     let http1_calls = if http2 { None } else { Some(activity.clone()) };
     let (stream, heads) = limit_reads(server, stream, &live, &ticket, http1_calls);
+    // A full node closes connections without credentials to make room. It spares a client that it knows by its place, so
+    // admission need not follow that client's credentials.
     if !is_known_by_its_place(&connection) {
         ticket.rests_on(&live);
     }

@@ -51,9 +51,10 @@ pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
     let is_grpc = is_grpc(request);
     // Any web page can make a browser call a listener, so such a request loses the rights of the browser's user.
     if connection.listener().is_some() {
-        let may_be_of_page = web::may_come_from_a_page(request)
-            || (!is_grpc && host::lan_name(connection, request, &[]).is_some());
-        if may_be_of_page {
+        // A browser does not mark its requests to an address of the LAN, so any of those may come from a page.
+        let exempt_hosts: &[String] = &[];
+        let names_the_lan = !is_grpc && host::lan_name(connection, request, exempt_hosts).is_some();
+        if names_the_lan || web::may_come_from_a_page(request) {
             *connection = Arc::new(connection.for_page(web::page_header(request)));
         }
     }
@@ -151,7 +152,8 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     Ok(Authenticated { exchange, caller })
 }
 
-/// Verifies the request's credentials, within the budget of failed authentications that each client address has.
+/// Verifies the request's credentials. Failed authentications count against two limits of the client's address. Beyond its
+/// budget, a bad token is refused as rate-limited, and a good one still passes. In a flood, new tokens are not even verified.
 fn verify_credentials(exchange: &mut Exchange<'_>) -> Result<Arc<Caller>, Fault> {
     let Exchange { stack, connection, request, target, now, .. } = exchange;
     let auth = stack.auth();

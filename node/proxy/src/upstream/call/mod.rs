@@ -167,7 +167,9 @@ impl Upstream {
         self.settings.protocol()
     }
 
-    /// A single attempt as a function, for [`LocalHandler`](crate::registry::LocalHandler). The router does not use it.
+    /// A single attempt as a function, for programs that embed a node and call a
+    /// [`LocalHandler`](crate::registry::LocalHandler) themselves. Only a request that was not sent can be handed back as
+    /// [`Refused`], so every later failure becomes a response.
     pub(crate) fn handler(self: &Arc<Self>) -> Handler {
         let upstream = self.clone();
         Arc::new(move |request| {
