@@ -120,6 +120,8 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     let checks = |items: &[Value]| -> Vec<String> {
         items.iter().map(|item| format!("{} {}", item["subject"], item["check"]).replace('"', "")).collect()
     };
+    // Without its mark, the CA counts as one to keep.
+    std::fs::remove_file(dev.directory.path().join("dev/certs/ca_disposable")).expect("made by dev");
     assert_eq!(checks(&findings(&doctor())), ["coordinator-1 ca_backup"]);
 
     let info = dev.at_worker(true, &["rpc", "call", "p2p.v1.SystemService/GetInfo", "--node", "worker-2"]);
@@ -160,7 +162,11 @@ fn addresses_that_lead_to_no_coordinator_are_reported_with_those_that_do() {
             ["config", "set", "coordinator_addresses", list, "--reload", "--file", file.to_str().unwrap()];
         let output = dev.at_worker(true, &set);
         assert!(output.status.success(), "{}", text(&output.stderr));
-        let items = findings(&dev.at_worker(true, &["doctor", "-o", "json"]));
+        let doctor = dev.at_worker(true, &["doctor", "-o", "json"]);
+        if doctor.status.success() {
+            return None;
+        }
+        let items = findings(&doctor);
         let found = items.iter().find(|item| item["check"] == "coordinator_addresses")?;
         assert_eq!(found["subject"], "worker-1");
         Some(found["fix"].as_str().unwrap().split('\'').nth(1).unwrap().to_owned())
