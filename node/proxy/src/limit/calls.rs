@@ -289,7 +289,6 @@ impl Calls {
             );
             self.refuse("queue", Reason::NoProvider, why)
         })?;
-        self.queued.inc();
         Ok(Slot { calls: self.clone(), kind: Kind::Queued { is_tcp }, key })
     }
 
@@ -379,6 +378,24 @@ pub struct Slot {
     key: Key,
 }
 
+impl Slot {
+    /// Shows the call in `p2p_calls_queued` until the result is dropped. A call that is on its way to an instance keeps its
+    /// slot in the queue, but does not wait.
+    pub(crate) fn count_as_waiting(&self) -> Waiting<'_> {
+        self.calls.queued.inc();
+        Waiting(&self.calls.queued)
+    }
+}
+
+/// See [`Slot::count_as_waiting`].
+pub(crate) struct Waiting<'a>(&'a Gauge);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
 impl Drop for Slot {
     fn drop(&mut self) {
         let (calls, key) = (&self.calls, self.key);
@@ -401,10 +418,7 @@ impl Drop for Slot {
                 calls.tcp_open.dec();
                 calls.tcp.leave(key);
             }
-            Kind::Queued { is_tcp } => {
-                calls.queued.dec();
-                calls.queues[usize::from(is_tcp)].leave(key);
-            }
+            Kind::Queued { is_tcp } => calls.queues[usize::from(is_tcp)].leave(key),
         }
     }
 }
@@ -497,7 +511,9 @@ mod tests {
         };
         let slots = [(1, false), (2, false), (1, true)].map(|(uid, is_tcp)| fill(&Client::User(uid), is_tcp));
         assert_eq!(slots.each_ref().map(Vec::len), [4, 2, 16]);
+        let waiting: Vec<_> = slots.iter().flatten().map(Slot::count_as_waiting).collect();
         assert_eq!(calls.queued.get(), 22);
+        drop(waiting);
         drop(slots);
         assert_eq!(fill(&Client::at([192, 0, 2, 1].into()), false).len(), 3);
         assert!(calls.queues.iter().all(Count::is_empty) && calls.queued.get() == 0);

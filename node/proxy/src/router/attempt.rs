@@ -3,7 +3,7 @@
 use super::{
     forwarded::Forwarded,
     outcome::{self, AttemptError, CUT},
-    queue::blame_backlog,
+    queue::{Lines, blame_backlog},
 };
 use crate::{
     endpoint::moment,
@@ -65,6 +65,8 @@ pub(super) struct Attempt {
     pub(super) is_long_poll: bool,
     is_cut_by_server: bool,
     is_backlog: bool,
+    /// The lines of calls that may wait for its place at the instance; `None` if it is known to have taken none.
+    pub(super) lines: Option<Arc<Lines>>,
     /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
     tries_closed_port: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
@@ -103,6 +105,7 @@ impl Attempt {
             is_long_poll: false,
             is_cut_by_server: false,
             is_backlog: false,
+            lines: None,
             tries_closed_port: method.tries_closed_ports,
             code: Code::Cancelled,
             connection: None,
@@ -160,6 +163,7 @@ impl Attempt {
 
     /// Ends the attempt with the `error` of its transport, and returns that.
     pub(super) fn fail(mut self, mut error: Box<AttemptError>) -> outcome::Outcome {
+        self.lines = None;
         if let Err(fault) = &mut error.result {
             if self.provider.has_backlog() {
                 blame_backlog(fault);
@@ -181,6 +185,9 @@ impl Attempt {
         self.answered = Some(now());
         self.note_code(response.headers());
         if let Some(outcome) = attempt_outcome(response.headers()) {
+            if outcome == CallOutcome::Refused {
+                self.lines = None;
+            }
             self.settle_by(outcome, response.headers());
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
@@ -334,6 +341,11 @@ impl Drop for Attempt {
         }
         if let Some(upstream) = self.provider.upstream() {
             upstream.count(self.code);
+        }
+        if let Some(lines) = &self.lines
+            && let Some(name) = self.provider.published_as()
+        {
+            lines.note_end(name);
         }
     }
 }

@@ -61,6 +61,7 @@ impl<'a> Dispatch<'a> {
             endpoints: self.endpoints(target)?,
             idempotent: route.idempotent.unwrap_or(self.method.is_repeatable()),
             is_long_poll: route.is_long_poll,
+            queues: route.queues,
             key,
         };
         // The future owns the plan, from which the call borrows its endpoints.

@@ -84,6 +84,7 @@ pub(super) async fn at(
         endpoints,
         idempotent: false,
         is_long_poll: false,
+        queues: false,
         key: Some(UNBALANCED_KEY),
     };
     Ok(call.run(request).await?.0)

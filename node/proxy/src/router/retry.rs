@@ -58,6 +58,8 @@ pub(super) struct Call<'a> {
     pub(super) idempotent: bool,
     /// Whether the server holds the call on purpose.
     pub(super) is_long_poll: bool,
+    /// Whether its route has a `queue_timeout`, so that other calls may wait for its end.
+    pub(super) queues: bool,
     /// What ties the call to one endpoint, if it is not balanced: the hash of its `hash_on` header, or [`UNBALANCED_KEY`].
     pub(super) key: Option<u64>,
 }

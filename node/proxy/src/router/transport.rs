@@ -132,6 +132,9 @@ impl Call<'_> {
         let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key, now.into_std());
         attempt.is_repetition = self.idempotent && resend::is_repetition(headers);
         attempt.is_long_poll = self.is_long_poll;
+        if self.queues {
+            attempt.lines = Some(self.router.queue.lines().clone());
+        }
         // The mark of a call that has waited in a queue travels to the last node, which counts the backlog of its processes.
         if !endpoint.is_peer() && headers.remove(QUEUED).is_some() {
             attempt.count_as_backlog();

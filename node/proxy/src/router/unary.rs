@@ -278,6 +278,7 @@ impl UnaryCall<'_> {
                     endpoints: Endpoints::only(provider),
                     idempotent: method.is_repeatable(),
                     is_long_poll: RouteSettings::of(router, method).is_long_poll,
+                    queues: false,
                     key: Some(UNBALANCED_KEY),
                 };
                 within(deadline, Box::pin(call.run(request))).await??

@@ -4,13 +4,17 @@
 //! |---|---|---|
 //! | before its first attempt, if no instance is known to serve | [`Queue::await_instance`] | one serves |
 //! | after attempts that provably reached no server, since news of a stopped one takes a moment | [`Queue::send`] | the same |
-//! | for busy instances, if it has waited already or others wait ahead of it | [`Queue::send`] | `lines` releases it |
+//! | for a free place, if every instance is busy, or others wait ahead of it | [`Queue::send`] | `lines` releases it |
 //!
-//! `obstacle` tells these cases apart. Each wait runs in [`Queue::hold`], and ends with a new authorization.
+//! `obstacle` tells these cases apart. Each wait runs in [`Queue::hold`], and ends with a new authorization. A call
+//! keeps its [`Place`] among the waiting calls from its first wait until a server responds.
 
 mod lines;
 mod obstacle;
+#[cfg(test)]
+mod tests;
 
+pub(super) use lines::Lines;
 pub(super) use obstacle::{QUEUED, blame_backlog};
 
 use super::{
@@ -24,11 +28,10 @@ use crate::{
     registry::{Method, Registry},
 };
 use http::{Extensions, HeaderValue, Request};
-use http_body_util::BodyExt as _;
-use lines::{LineId, Lines, Served};
+use lines::LineId;
 use obstacle::Obstacle;
 use p2p_auth::auth::{Auth, Caller, access_of};
-use p2p_core::{MethodPath, NodeId, Protocol};
+use p2p_core::{MethodPath, NodeId, Protocol, ServiceName, backlog::Position};
 use p2p_runtime::error::{Fault, Reason};
 use p2p_transport::replay::Replay;
 use std::{
@@ -74,15 +77,33 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// A call's right to wait.
+/// A call's share of the room for waiting calls. As an extension of its request, it passes from one wait to the next.
+#[derive(Clone)]
+struct Place(Arc<Slot>);
+
+/// A call's right to wait once more.
 struct Permit {
     until: Instant,
-    _slot: Slot,
+    place: Place,
 }
 
-/// Extension of a request that has waited before its first attempt.
-#[derive(Clone, Copy)]
-struct HasWaited;
+/// A pass that has reached no server.
+struct Refusal {
+    obstacle: Obstacle,
+    /// What the caller gets if the call waits no longer.
+    result: Routed,
+}
+
+/// A call that waits between passes through the router.
+struct QueuedCall<'a> {
+    call: Dispatch<'a>,
+    line: LineId,
+    position: Position,
+    /// `None` before its first wait.
+    place: Option<Place>,
+    replay: Replay,
+    extensions: Extensions,
+}
 
 impl Queue {
     pub(super) fn new(registry: Arc<Registry>, auth: Arc<Auth>, steering: Steering) -> Self {
@@ -90,7 +111,7 @@ impl Queue {
             registry,
             auth,
             steering,
-            lines: Arc::default(),
+            lines: Lines::new(),
             limits: OnceLock::new(),
             closed: SetOnce::new(),
         }
@@ -104,15 +125,26 @@ impl Queue {
         self.closed.set(()).ok();
     }
 
+    /// The lines, which must hear of each call that ends under a route with `queue_timeout`.
+    pub(super) fn lines(&self) -> &Arc<Lines> {
+        &self.lines
+    }
+
+    /// Whether calls of the service or pattern `name` have waited too long for a free place at `node`.
+    pub(super) fn is_overloaded(&self, name: &ServiceName, node: &NodeId) -> bool {
+        self.lines.is_overloaded(name, node)
+    }
+
     /// Waits before the first attempt of `request`. Only a `queue_timeout` lets the call of an unlisted method wait.
     pub(super) async fn await_instance(&self, wanted: Wanted<'_>, request: &mut Request<Body>) -> Waited {
-        let Some(permit) = self.enter(wanted)? else {
+        let place = request.extensions_mut().remove::<Place>();
+        let Some(permit) = self.permit(wanted, place)? else {
             return if wanted.protocol.is_some() { self.find(wanted, None).await } else { Ok(None) };
         };
         let replay = Replay::of(request);
-        let found = self.hold(wanted, permit, &replay, request.extensions(), async {}).await?;
+        let found = self.hold(wanted, &permit, &replay, request.extensions(), async {}).await?;
         if found.is_some() {
-            request.extensions_mut().insert(HasWaited);
+            request.extensions_mut().insert(permit.place);
         }
         Ok(found)
     }
@@ -125,112 +157,133 @@ impl Queue {
         target: Option<NodeId>,
         mut request: Box<Request<Body>>,
     ) -> Routed {
+        let place = request.extensions_mut().remove::<Place>();
         let replay = Replay::for_queue(&mut request);
         let extensions = request.extensions().clone();
         let line = || self.line_of(call.method, target.as_ref());
-        let mut refused = None;
-        if extensions.get::<HasWaited>().is_none() && !self.lines.has_waiting(line) {
+        let mut refusal = None;
+        // Calls that have waited for an instance all wake at once, so they find their order in a line.
+        if place.is_none() && !self.lines.is_open(line) {
             let result = async { call.send(&route, target.as_ref(), request)?.await }.await;
-            // Without a backlog, a busy instance sheds its load.
-            let waits = |obstacle: &Obstacle| *obstacle != Obstacle::Busy || self.lines.has_waiting(line);
-            let Some(obstacle) = Obstacle::of(&result).filter(waits) else { return result };
-            refused = Some((obstacle, result));
+            let Some(obstacle) = Obstacle::of(&result, self.registry.node()) else { return result };
+            refusal = Some(Refusal { obstacle, result });
         }
+        let position = self.lines.position(Instant::from_std(call.caller.arrived));
+        let queued = QueuedCall { call, line: line(), position, place, replay, extensions };
         // Boxed, so that the future of a call that need not wait stays small.
-        Box::pin(self.send_in_turn(call, line(), replay, extensions, refused)).await
+        Box::pin(self.send_in_turn(queued, refusal)).await
     }
 
-    /// Waits before each further pass. `refused` is the result of the last one.
-    async fn send_in_turn(
-        &self,
-        call: Dispatch<'_>,
-        line: LineId,
-        replay: Replay,
-        extensions: Extensions,
-        mut refused: Option<(Obstacle, Routed)>,
-    ) -> Routed {
-        let wanted = Wanted::of(call.method, call.caller);
+    /// Waits before each further pass. `refusal` is the end of the last one, if there was one.
+    async fn send_in_turn(&self, mut queued: QueuedCall<'_>, mut refusal: Option<Refusal>) -> Routed {
         loop {
-            let obstacle = refused.as_ref().map(|(obstacle, _)| *obstacle);
-            let is_away = obstacle == Some(Obstacle::Away);
-            // A caller that names a node must learn that it is away.
-            let request = replay.again().filter(|_| !(is_away && line.target.is_some()));
-            let mut found = None;
-            if request.is_some()
-                && let Some(permit) = self.enter(wanted)?
+            let Some(request) = queued.replay.again() else {
+                return refusal.expect("a request is whole until it is sent").result;
+            };
+            let obstacle = refusal.as_ref().map(|refusal| refusal.obstacle.clone());
+            let found = self.await_next_pass(&mut queued, obstacle).await?;
+            if found.is_none()
+                && let Some(refusal) = refusal
             {
-                let turn = async {
-                    match is_away {
-                        true => sleep(RETRY_PAUSE).await,
-                        false => self.lines.await_turn(&line, call.caller.arrived, obstacle.is_some()).await,
-                    }
-                };
-                found = self.hold(wanted, permit, &replay, &extensions, turn).await?;
+                return refusal.result;
             }
-            if let Some((_, result)) = refused.filter(|_| found.is_none()) {
-                return result;
-            }
-            let mut request = request.expect("a request is whole until it is sent");
-            request.extensions_mut().clone_from(&extensions);
-            request.headers_mut().insert(QUEUED, HeaderValue::from_static("1"));
-            let current = found.or_else(|| self.registry.find(wanted.path.as_wire()));
-            let method =
-                current.as_deref().filter(|it| Some(it.protocol()) == wanted.protocol).unwrap_or(call.method);
-            let route = RouteSettings::of(call.router, method);
-            let pass = Dispatch { method, ..call };
-            let result = async { pass.send(&route, line.target.as_ref(), request)?.await }.await;
-            let Some(obstacle) = Obstacle::of(&result) else { return self.release_after(result, line) };
-            refused = Some((obstacle, result));
+            let result = self.pass(&queued, found, request).await;
+            let Some(obstacle) = Obstacle::of(&result, self.registry.node()) else { return result };
+            refusal = Some(Refusal { obstacle, result });
         }
     }
 
-    /// Lets the end of a call release the next one in its `line`.
-    fn release_after(&self, result: Routed, line: LineId) -> Routed {
-        let served = Served(self.lines.clone(), line);
-        let (response, node) = result?;
-        let hold = move |error: tonic::Status| {
-            let _held = &served;
-            error
+    /// Waits until a call that has met `obstacle`, or has had no pass yet, may be sent.
+    async fn await_next_pass(&self, queued: &mut QueuedCall<'_>, obstacle: Option<Obstacle>) -> Waited {
+        // A caller that names a node must learn that it is away.
+        if obstacle == Some(Obstacle::Away) && queued.line.target.is_some() {
+            return Ok(None);
+        }
+        let wanted = Wanted::of(queued.call.method, queued.call.caller);
+        let Some(permit) = self.permit(wanted, queued.place.take())? else { return Ok(None) };
+        queued.place = Some(permit.place.clone());
+        let turn = async {
+            match &obstacle {
+                Some(Obstacle::Away) => sleep(RETRY_PAUSE).await,
+                Some(Obstacle::Busy(node)) => {
+                    self.lines.await_turn(&queued.line, queued.position, Some(node)).await
+                }
+                None => self.lines.await_turn(&queued.line, queued.position, None).await,
+            }
         };
-        Ok((response.map(|body| Body::new(body.map_err(hold))), node))
+        self.hold(wanted, &permit, &queued.replay, &queued.extensions, turn).await
+    }
+
+    /// Sends a call that has waited to the instances that its method has now. `found` is that method, if the wait has found it.
+    async fn pass(
+        &self,
+        queued: &QueuedCall<'_>,
+        found: Option<Arc<Method>>,
+        mut request: Box<Request<Body>>,
+    ) -> Routed {
+        let call = queued.call;
+        request.extensions_mut().clone_from(&queued.extensions);
+        request.headers_mut().insert(QUEUED, HeaderValue::from_static("1"));
+        let current = found.or_else(|| self.registry.find(call.method.info.path.as_wire()));
+        let method = match &current {
+            // The call was admitted under its protocol, and must not reach a server of another.
+            Some(current) if current.protocol() == call.method.protocol() => current,
+            Some(_) | None => call.method,
+        };
+        let route = RouteSettings::of(call.router, method);
+        Dispatch { method, ..call }.send(&route, queued.line.target.as_ref(), request)?.await
     }
 
     fn line_of(&self, method: &Method, target: Option<&NodeId>) -> LineId {
         let policy = self.auth.cluster_policy();
-        let route = policy.route(method.access, method.info.path.as_str()).filter(|_| target.is_none());
-        let weighted = route.into_iter().flat_map(|route| &route.split).filter(|subset| subset.weight > 0);
-        LineId {
-            service: method.info.path.service().to_owned(),
-            subsets: weighted.map(|subset| subset.labels.clone()).collect(),
-            target: target.cloned(),
+        let mut subsets = Vec::new();
+        // A caller that names a node has overruled the split.
+        if target.is_none()
+            && let Some(route) = policy.route(method.access, method.info.path.as_str())
+        {
+            let weighted = route.split.iter().filter(|subset| subset.weight > 0);
+            subsets.extend(weighted.map(|subset| subset.labels.clone()));
         }
+        LineId { service: method.info.path.service().to_owned(), subsets, target: target.cloned() }
     }
 
-    /// Counts a call as waiting, if some of its `queue_timeout` is left.
-    fn enter(&self, Wanted { path, protocol, caller }: Wanted<'_>) -> Result<Option<Permit>, Fault> {
-        let policy = self.auth.cluster_policy();
-        let timeout =
-            policy.route(access_of(path.as_str()), path.as_str()).and_then(|route| route.queues_for());
-        let until = timeout.and_then(|timeout| Instant::from_std(caller.arrived).checked_add(timeout));
-        let Some((until, limits)) = until.filter(|until| Instant::now() < *until).zip(self.limits.get())
-        else {
+    /// Lets a call wait if some of its `queue_timeout` is left. Unless it has a `place` already, it takes one.
+    fn permit(&self, wanted: Wanted<'_>, place: Option<Place>) -> Result<Option<Permit>, Fault> {
+        let Some(limits) = self.limits.get() else { return Ok(None) };
+        let Some(until) = self.end_of_wait(wanted) else { return Ok(None) };
+        if until <= Instant::now() {
             return Ok(None);
-        };
-        let is_tcp = protocol.is_some_and(|protocol| protocol.carries_connections());
-        Ok(Some(Permit { until, _slot: limits.enter_queue(caller, is_tcp)? }))
+        }
+        if let Some(place) = place {
+            return Ok(Some(Permit { until, place }));
+        }
+        let is_tcp = wanted.protocol.is_some_and(|protocol| protocol.carries_connections());
+        let slot = limits.enter_queue(wanted.caller, is_tcp)?;
+        Ok(Some(Permit { until, place: Place(Arc::new(slot)) }))
+    }
+
+    /// When the call's `queue_timeout` ends under the policy in force; `None` if its route has none.
+    fn end_of_wait(&self, Wanted { path, caller, .. }: Wanted<'_>) -> Option<Instant> {
+        let policy = self.auth.cluster_policy();
+        let timeout = policy.route(access_of(path.as_str()), path.as_str())?.queues_for()?;
+        Instant::from_std(caller.arrived).checked_add(timeout)
     }
 
     /// Waits for `turn`, and then for an instance. The request is read meanwhile, or its client's close would go unnoticed.
     async fn hold(
         &self,
         wanted: Wanted<'_>,
-        permit: Permit,
+        permit: &Permit,
         replay: &Replay,
         extensions: &Extensions,
         turn: impl Future<Output = ()>,
     ) -> Waited {
+        let Place(slot) = &permit.place;
+        let _counted = slot.count_as_waiting();
         let trail = extensions.get::<Arc<Trail>>();
-        trail.inspect(|trail| trail.note_queued());
+        if let Some(trail) = trail {
+            trail.note_queued();
+        }
         let found = async {
             timeout_at(permit.until, turn).await.ok();
             self.find(wanted, Some(permit.until)).await
@@ -238,7 +291,9 @@ impl Queue {
         let why = tokio::select! {
             biased;
             () = replay.read_ahead() => {
-                trail.inspect(|trail| trail.note_abandoned());
+                if let Some(trail) = trail {
+                    trail.note_abandoned();
+                }
                 "the request was cut off"
             }
             found = found => return found,
