@@ -22,6 +22,7 @@ const FILES: [&str; 13] = [
 /// Requests that may gain fields, because callers cannot build them in full.
 const EXTENSIBLE: &[&str] = &[
     "AwaitPolicyRequest",
+    "CheckDrainRequest",
     "CheckJoinTokenRequest",
     "CheckPolicyRequest",
     "AwaitCallsRequest",
@@ -40,6 +41,7 @@ const EXTENSIBLE: &[&str] = &[
     "GetStatsRequest",
     "KeepBansRequest",
     "RegisterUpstreamRequest",
+    "RegisterWithOptionsRequest",
     "RegisterWithSettingsRequest",
     "ReleaseTunnelsRequest",
     "RevokeAdminRequest",
@@ -173,6 +175,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.hangs", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.standby_accepts", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.advice", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.health_timeout_ms", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.may_stand_by", "#[serde(skip)]")
+        .field_attribute(
+            "p2p.v1.UpstreamInfo.since",
+            "#[serde(with = \"crate::json::timestamp\", skip_serializing_if = \"Option::is_none\")]",
+        )
+        .field_attribute(
+            "p2p.v1.StatsRow.state_seconds",
+            "#[serde(skip_serializing_if = \"Option::is_none\")]",
+        )
         .field_attribute("p2p.v1.StatsRow.hangs", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.http", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_calls", "#[serde(skip)]")

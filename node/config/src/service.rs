@@ -8,10 +8,14 @@
 //! ```
 
 mod entry;
+mod options;
 
 pub use entry::UpstreamConfig;
 #[doc(hidden)]
-pub use entry::{SWITCHES, Switch};
+pub use {
+    entry::{SWITCHES, Switch},
+    options::{HEALTH_TIMEOUT, HealthHost, InvalidHealthHost},
+};
 
 use super::{
     address::{InvalidAddress, SeedAddress, SeedHost},
@@ -451,6 +455,7 @@ impl UpstreamConfig {
         protocol_conflict(self.protocol, self.name.as_ref(), uses_grpc, self.health_url.as_ref())
             .or_else(|| rules.into_iter().find_map(|(broken, why)| broken.then_some(why)))
             .or_else(|| self.misplaced_switch())
+            .or_else(|| self.misplaced_option())
     }
 }
 

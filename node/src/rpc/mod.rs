@@ -13,7 +13,7 @@
 //! | `p2p.v1.TunnelEndService` | nodes | `tunnel_end` |
 //! | `p2p.v1.UpstreamService` | nodes | `upstream` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
-//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, RegisterWithSettings, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` `permit` |
+//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, RegisterWithSettings, RegisterWithOptions, DeregisterService, SetServiceState, EndStreams, CheckDrain, ControlService; coordinators: ControlNodeService | `registry` `services` `permit` |
 //! | `p2p.v1.InsightService` | nodes, admins; admins: Tap; coordinators: TapNode | `insight` |
 //! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` |
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |

@@ -5,7 +5,9 @@
 
 use super::{caller, services};
 use p2p_auth::auth::rights;
-use p2p_proto::v1::{ControlServiceRequest, EndStreamsRequest, ServiceState, SetServiceStateRequest};
+use p2p_proto::v1::{
+    CheckDrainRequest, ControlServiceRequest, EndStreamsRequest, ServiceState, SetServiceStateRequest,
+};
 use tonic::{Request, Status};
 
 /// The request of a method whose row in [`rights::DEPLOY`] concerns one service.
@@ -54,6 +56,16 @@ impl DeployRequest for ControlServiceRequest {
 
     fn new_state(&self) -> ServiceState {
         self.state()
+    }
+}
+
+impl DeployRequest for CheckDrainRequest {
+    fn service(&self) -> &str {
+        &self.name
+    }
+
+    fn new_state(&self) -> ServiceState {
+        ServiceState::Unspecified
     }
 }
 

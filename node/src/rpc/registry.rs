@@ -12,10 +12,11 @@ use crate::{
 };
 use p2p_core::{NodeId, Role, suggest};
 use p2p_proto::v1::{
-    ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, DeregisterServiceResponse,
-    EndStreamsRequest, EndStreamsResponse, GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest,
-    ListMethodsResponse, ListServicesRequest, ListServicesResponse, RegisterServiceRequest,
-    RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithSettingsRequest, SetServiceStateRequest,
+    CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
+    DeregisterServiceRequest, DeregisterServiceResponse, EndStreamsRequest, EndStreamsResponse,
+    GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest, ListMethodsResponse,
+    ListServicesRequest, ListServicesResponse, RegisterServiceRequest, RegisterServiceResponse,
+    RegisterUpstreamRequest, RegisterWithOptionsRequest, RegisterWithSettingsRequest, SetServiceStateRequest,
     SetServiceStateResponse, registry_service_client::RegistryServiceClient,
     registry_service_server::RegistryService,
 };
@@ -101,7 +102,20 @@ impl RegistryService for Methods {
         &self,
         request: Request<RegisterWithSettingsRequest>,
     ) -> Result<Response<RegisterServiceResponse>, Status> {
-        let (_, extensions, RegisterWithSettingsRequest { upstream, switches, .. }) = request.into_parts();
+        let with_options = request.map(|registration| {
+            let mut request = RegisterWithOptionsRequest::default();
+            request.registration = Some(registration);
+            request
+        });
+        self.register_with_options(with_options).await
+    }
+
+    async fn register_with_options(
+        &self,
+        request: Request<RegisterWithOptionsRequest>,
+    ) -> Result<Response<RegisterServiceResponse>, Status> {
+        let (_, extensions, RegisterWithOptionsRequest { registration, options, .. }) = request.into_parts();
+        let RegisterWithSettingsRequest { upstream, switches, .. } = registration.unwrap_or_default();
         let request = upstream.unwrap_or_default();
         let caller = caller(&extensions)?;
         let by = caller.principal.to_string();
@@ -113,8 +127,9 @@ impl RegistryService for Methods {
             self.0.router.auth().authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
         }
         let address = request.service.as_ref().map(|service| service.upstream.clone()).unwrap_or_default();
-        let registered =
-            services::register(&self.0, request, switches, by).await.map_err(|fault| fault.to_status())?;
+        let registered = services::register(&self.0, request, switches, options, by)
+            .await
+            .map_err(|fault| fault.to_status())?;
         note_made(&extensions, &format!("upstream {address}"));
         Ok(Response::new(registered))
     }
@@ -125,9 +140,15 @@ impl RegistryService for Methods {
     ) -> Result<Response<DeregisterServiceResponse>, Status> {
         note(request.extensions(), || format!("service {}", request.get_ref().name));
         let deregistered = services::deregister(&self.0, &request.into_inner().name).await;
-        deregistered
-            .map(|in_flight| Response::new(DeregisterServiceResponse { in_flight }))
-            .map_err(|fault| fault.to_status())
+        deregistered.map(Response::new).map_err(|fault| fault.to_status())
+    }
+
+    async fn check_drain(
+        &self,
+        request: Request<CheckDrainRequest>,
+    ) -> Result<Response<CheckDrainResponse>, Status> {
+        let request = Permitted::check(request)?;
+        services::check_drain(&self.0, &request).map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn end_streams(

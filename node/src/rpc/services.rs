@@ -13,9 +13,10 @@ use crate::{
 };
 use p2p_core::{NodeId, Protocol, ServiceName, balancer};
 use p2p_proto::v1::{
-    CircuitState, ControlServiceRequest, ControlServiceResponse, EndStreamsRequest, RegisterServiceRequest,
-    RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, ServiceInstance, ServiceProvider,
-    ServiceRecord, ServiceState, SetServiceStateRequest,
+    CheckDrainRequest, CheckDrainResponse, CircuitState, ControlServiceRequest, ControlServiceResponse,
+    DeregisterServiceResponse, EndStreamsRequest, RegisterServiceRequest, RegisterServiceResponse,
+    RegisterUpstreamRequest, ServiceInfo, ServiceInstance, ServiceProvider, ServiceRecord, ServiceState,
+    SetServiceStateRequest,
 };
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -139,6 +140,7 @@ pub(super) async fn register(
     parts: &Parts,
     request: RegisterUpstreamRequest,
     switches: BTreeMap<String, bool>,
+    options: BTreeMap<String, String>,
     by: String,
 ) -> Result<RegisterServiceResponse, Fault> {
     let RegisterUpstreamRequest { service, tls_cert_file, tls_key_file, namespace, health_url, .. } = request;
@@ -150,6 +152,12 @@ pub(super) async fn register(
     settings.namespace = (!namespace.is_empty()).then(|| namespace.parse()).transpose().map_err(invalid)?;
     settings.health_url =
         (!health_url.is_empty()).then(|| health_url.parse()).transpose().map_err(invalid)?;
+    for (key, value) in &options {
+        settings.set_option(key, value).map_err(invalid)?;
+    }
+    if let Some(why) = settings.misplaced_option() {
+        return Err(invalid(why));
+    }
     let uses_grpc = settings.health == HealthCheck::Grpc || settings.descriptors.is_some();
     if let Some(why) = protocol_conflict(
         settings.protocol,
@@ -239,8 +247,23 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
 }
 
 /// Removes a registration.
-pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<u32, Fault> {
-    parts.upstreams.delete(selector(service)?).await
+pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<DeregisterServiceResponse, Fault> {
+    let selector = selector(service)?;
+    let in_flight = parts.upstreams.delete(selector.clone()).await?;
+    let configured = parts.upstreams.list().iter().any(|(_, upstream)| {
+        let is_instance = selector.instance.as_ref().is_none_or(|it| it.as_str() == upstream.instance);
+        upstream.configured && upstream.name == selector.name.as_str() && is_instance
+    });
+    Ok(DeregisterServiceResponse { in_flight, configured })
+}
+
+/// Says what would become of calls if some instances were drained.
+pub(super) fn check_drain(
+    parts: &Parts,
+    request: &Permitted<CheckDrainRequest>,
+) -> Result<CheckDrainResponse, Fault> {
+    let request = request.message();
+    Ok(parts.router.check_drain(&name(&request.name)?, &request.drained, &request.restored))
 }
 
 /// Ends the open streams of a service.

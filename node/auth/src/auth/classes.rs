@@ -123,6 +123,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/ForwardPolicy", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),
+    ("p2p.v1.RegistryService/CheckDrain", Access::Admin),
     // The handler takes coordinators only.
     ("p2p.v1.RegistryService/ControlNodeService", Access::Node),
     ("p2p.v1.RegistryService/ControlService", Access::Admin),
@@ -134,6 +135,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.RegistryService/ListServices", Access::Member),
     ("p2p.v1.RegistryService/RegisterService", Access::Admin),
     ("p2p.v1.RegistryService/RegisterUpstream", Access::Admin),
+    ("p2p.v1.RegistryService/RegisterWithOptions", Access::Admin),
     ("p2p.v1.RegistryService/RegisterWithSettings", Access::Admin),
     ("p2p.v1.RegistryService/SetServiceState", Access::Admin),
     ("p2p.v1.RelayService/*", Access::Node),

@@ -30,15 +30,17 @@ use p2p_runtime::error::Fault;
 const REGISTER_SERVICE: &str = "p2p.v1.RegistryService/RegisterService";
 const REGISTER_UPSTREAM: &str = "p2p.v1.RegistryService/RegisterUpstream";
 const REGISTER_WITH_SETTINGS: &str = "p2p.v1.RegistryService/RegisterWithSettings";
+const REGISTER_WITH_OPTIONS: &str = "p2p.v1.RegistryService/RegisterWithOptions";
 const GENERIC_CALL: &str = "p2p.v1.RpcService/Call";
 
 /// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
-pub(super) const OPERATOR_ACTS: [&str; 2] = [REGISTER_UPSTREAM, "p2p.v1.RegistryService/EndStreams"];
+pub(super) const OPERATOR_ACTS: [&str; 3] =
+    [REGISTER_UPSTREAM, "p2p.v1.RegistryService/CheckDrain", "p2p.v1.RegistryService/EndStreams"];
 
 /// Checks whether `caller` may use the method `path` of the class `access`. A refusal calls it `what`.
 ///
-/// `RegisterUpstream` and then `RegisterWithSettings` only add options to `RegisterService`, so rules for an older one cover
-/// the newer ones.
+/// `RegisterUpstream`, then `RegisterWithSettings` and then `RegisterWithOptions` only add options to `RegisterService`, so
+/// rules for an older one cover the newer ones.
 pub(super) fn authorize(
     rules: &AccessRules,
     caller: &Caller,
@@ -46,7 +48,10 @@ pub(super) fn authorize(
     mut path: &str,
     what: &str,
 ) -> Result<(), Fault> {
-    // No setting is harmful, so this method is simply judged as the one before it.
+    // Nothing that these two add is harmful, so each is simply judged as the one before it.
+    if path == REGISTER_WITH_OPTIONS && is_covered_by(rules, path, REGISTER_WITH_SETTINGS) {
+        path = REGISTER_WITH_SETTINGS;
+    }
     if path == REGISTER_WITH_SETTINGS && is_covered_by(rules, path, REGISTER_UPSTREAM) {
         path = REGISTER_UPSTREAM;
     }

@@ -43,6 +43,7 @@ pub enum Concern {
 pub const DEPLOY: &[(&str, Concern)] = &[
     ("p2p.v1.ClusterService/GetStatus", Concern::NoService),
     ("p2p.v1.ClusterService/ListNodes", Concern::NoService),
+    ("p2p.v1.RegistryService/CheckDrain", Concern::OneService),
     (CONTROL_SERVICE, Concern::OneService),
     ("p2p.v1.RegistryService/EndStreams", Concern::OneService),
     ("p2p.v1.RegistryService/ListServices", Concern::NoService),

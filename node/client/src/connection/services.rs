@@ -3,8 +3,9 @@
 use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
-    ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, EndStreamsRequest,
-    ListServicesRequest, RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest,
+    CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
+    DeregisterServiceRequest, DeregisterServiceResponse, EndStreamsRequest, ListServicesRequest,
+    RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithOptionsRequest,
     RegisterWithSettingsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
     registry_service_client::RegistryServiceClient,
 };
@@ -76,12 +77,36 @@ impl Connection {
         self.answer(response).await
     }
 
+    /// [`Self::register_with_settings`] with options by name, which nodes before 0.9.0 refuse.
+    #[doc(hidden)]
+    pub async fn register_with_options(
+        &self,
+        request: RegisterWithOptionsRequest,
+    ) -> Result<RegisterServiceResponse, CallError> {
+        let response =
+            RegistryServiceClient::new(self.channel()).register_with_options(self.request(request)).await;
+        self.answer(response).await
+    }
+
     /// Removes a registration from the connected node, and returns the number of calls still in flight.
     pub async fn deregister_service(&self, name: &str) -> Result<u32, CallError> {
+        Ok(self.deregister(name).await?.in_flight)
+    }
+
+    /// [`Self::deregister_service`] with the whole response.
+    #[doc(hidden)]
+    pub async fn deregister(&self, name: &str) -> Result<DeregisterServiceResponse, CallError> {
         let mut client = RegistryServiceClient::new(self.channel());
         let request = DeregisterServiceRequest { name: name.to_owned() };
-        let answer = client.deregister_service(self.request(request)).await;
-        self.answer(answer).await.map(|answer| answer.in_flight)
+        let response = client.deregister_service(self.request(request)).await;
+        self.answer(response).await
+    }
+
+    /// What would become of calls if some instances were drained. Nodes before 0.9.0 do not know the method.
+    #[doc(hidden)]
+    pub async fn check_drain(&self, request: CheckDrainRequest) -> Result<CheckDrainResponse, CallError> {
+        let response = RegistryServiceClient::new(self.channel()).check_drain(self.request(request)).await;
+        self.answer(response).await
     }
 
     /// Enables, drains or disables a service of the connected node's upstreams.

@@ -1,11 +1,12 @@
 //! The table of a service's settings. It yields the type of an entry of `services:`, its keys, defaults, reading and showing.
 //!
 //! A row under `switches` is all that a new on/off setting needs: `p2pctl services register`, its request and the stored
-//! registration carry those by name. The other rows have fields of their own there, which were released.
+//! registration carry those by name. `options.rs` does the same for the newer rows. The others have fields of their own there,
+//! which were released.
 
 use super::{
-    HEALTH_INTERVAL, HealthCheck, HealthUrl, InstanceName, UpstreamAddress, UpstreamTarget, known_fields,
-    parsed, show_protocol,
+    HEALTH_INTERVAL, HEALTH_TIMEOUT, HealthCheck, HealthHost, HealthUrl, InstanceName, UpstreamAddress,
+    UpstreamTarget, known_fields, parsed, show_protocol,
 };
 use crate::{
     name::Labels,
@@ -123,10 +124,19 @@ settings! {
     reflection: bool = true, Setting::read, show_if_off;
     /// How its health is checked.
     health: HealthCheck = HealthCheck::Auto, from_text, show_health;
-    /// Replaces the check that `health` names. If it fails, the process gets no call at all, and its gRPC and TCP streams end.
+    /// Replaces the check that `health` names. If it fails, a gRPC or TCP server gets no call, and its streams end; see `fence`.
     health_url: Option<HealthUrl> = None, some_text, show_text;
     /// The interval of the checks.
     health_interval: Duration = HEALTH_INTERVAL, Setting::read, Setting::show;
+    /// How long a check may take.
+    #[doc(hidden)]
+    health_timeout: Duration = HEALTH_TIMEOUT, Setting::read, show_health_timeout;
+    /// The `Host` in requests for `health_url`, in place of its address.
+    #[doc(hidden)]
+    health_host: Option<HealthHost> = None, some_text, show_text;
+    /// Whether `health_url` says which instance may serve at all. If not, it says whether this one is ready, as for HTTP.
+    #[doc(hidden)]
+    fence: bool = true, Setting::read, show_if_off;
     /// Maximum number of concurrent calls.
     max_concurrent: Option<NonZeroU32> = None, some, Setting::show;
     /// A file with the CA certificates that an https upstream is verified against.
@@ -243,6 +253,10 @@ fn show_paths(paths: &[PathBuf]) -> Value {
 
 fn show_if_off(is_on: &bool) -> Value {
     (!is_on).then_some(false).show()
+}
+
+fn show_health_timeout(timeout: &Duration) -> Value {
+    if *timeout == HEALTH_TIMEOUT { Value::Null } else { timeout.show() }
 }
 
 fn show_health(health: &HealthCheck) -> Value {

@@ -138,6 +138,7 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     }
     to.last_failure_ms = to.last_failure_ms.max(from.last_failure_ms);
     to.last_success_ms = to.last_success_ms.max(from.last_success_ms);
+    to.state_seconds = to.state_seconds.or(from.state_seconds);
     to.tcp |= from.tcp;
     to.http |= from.http;
     to.hangs |= from.hangs;

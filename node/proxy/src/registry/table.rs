@@ -351,14 +351,24 @@ impl Table {
         listed.filter(|endpoint| is_remote(endpoint)).chain(self.instances.values().flatten())
     }
 
-    /// The methods of user services that this node serves, with an example for each service without a schema.
-    pub(crate) fn served_here(&self) -> impl Iterator<Item = Arc<Method>> {
+    /// The methods of user services, with an example for each service without a schema.
+    fn user_methods(&self) -> impl Iterator<Item = Arc<Method>> {
         let examples = self
             .undescribed
             .examples()
             .filter(|it| self.paths.get(it.info.path.service()).is_none_or(|all| all.is_empty()));
         let all = self.methods.values().cloned().chain(examples);
-        all.filter(|method| method.local.is_some() && !method.info.path.is_reserved())
+        all.filter(|method| !method.info.path.is_reserved())
+    }
+
+    /// Those of [`Self::user_methods`] that this node serves.
+    pub(crate) fn served_here(&self) -> impl Iterator<Item = Arc<Method>> {
+        self.user_methods().filter(|method| method.local.is_some())
+    }
+
+    /// Those of [`Self::user_methods`] that the service or pattern `name` includes.
+    pub(crate) fn methods_under(&self, name: &ServiceName) -> impl Iterator<Item = Arc<Method>> {
+        self.user_methods().filter(|method| name.includes(method.info.path.service()))
     }
 
     /// Whether any provider takes calls of `service`; `None` if it is unknown.

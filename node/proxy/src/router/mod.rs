@@ -10,6 +10,7 @@
 //! | `route` `dispatch` | what the policy says about a call; one pass of planning and sending |
 //! | `endpoints` | the endpoints of a call, in their order for the balancer |
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
+//! | `drain` | what would become of calls if some instances were drained |
 //! | `queue` | calls that wait while no instance can take them |
 //! | `retry` `hedge` | the retry loop, which asks the balancer for each attempt's endpoint; attempts beside one that has stalled |
 //! | `running` `resend` | the attempts in progress; the request, kept for further attempts |
@@ -32,10 +33,11 @@ use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
 use p2p_core::{
-    MethodPath, Moment, NodeId, method::StreamingKind, policy::Route, retry::RetryBudget, suggest,
+    MethodPath, Moment, NodeId, ServiceName, method::StreamingKind, policy::Route, retry::RetryBudget,
+    suggest,
 };
 use p2p_peer::PeerPool;
-use p2p_proto::v1::ExplainedEndpoint;
+use p2p_proto::v1::{CheckDrainResponse, ExplainedEndpoint, InstanceId};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::{code_word, trace::Tracer},
@@ -55,6 +57,7 @@ mod close_notices;
 mod deadline;
 mod descriptors;
 mod dispatch;
+mod drain;
 mod endpoints;
 mod explain;
 mod forwarded;
@@ -388,6 +391,29 @@ impl Router {
     #[doc(hidden)]
     pub fn is_needed_only_for_tcp(&self) -> bool {
         self.steering.is_needed_only_for_tcp()
+    }
+
+    /// Whether a route lets calls of the service or pattern `name` wait for a free place.
+    #[doc(hidden)]
+    pub fn lets_calls_wait(&self, name: &ServiceName) -> bool {
+        self.registry.table().methods_under(name).any(|method| RouteSettings::of(self, &method).queues)
+    }
+
+    /// Whether calls of `name` that have entered here have waited for a minute for free places at `node`, without a break.
+    #[doc(hidden)]
+    pub fn is_overloaded(&self, name: &ServiceName, node: &NodeId) -> bool {
+        self.queue.is_overloaded(name, node)
+    }
+
+    /// What would become of the calls of `name` if the instances `drained` took none, and those `restored` served.
+    #[doc(hidden)]
+    pub fn check_drain(
+        &self,
+        name: &ServiceName,
+        drained: &[InstanceId],
+        restored: &[InstanceId],
+    ) -> CheckDrainResponse {
+        drain::check(&self.registry, &self.auth.cluster_policy(), name, drained, restored)
     }
 
     /// Each instance that publishes the service of `path`, with why calls that enter here go there or not.

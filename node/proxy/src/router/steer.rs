@@ -72,7 +72,7 @@ impl Drawn {
     }
 }
 
-static NO_LABELS: Labels = Labels::new();
+pub(super) static NO_LABELS: Labels = Labels::new();
 
 /// The maximum number of layouts of a method. Only a template, which stands for many methods, can have more than two routes.
 const LAYOUTS_MAX: usize = 8;

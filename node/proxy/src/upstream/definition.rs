@@ -215,7 +215,12 @@ impl Settings {
 
     /// Whether it must get no call unless its check passes.
     pub(super) fn is_fenced_by_check(&self) -> bool {
-        self.health_url.is_some() && (self.standby || self.protocol.rules().obeys_health_url)
+        self.health_url.is_some() && (self.standby || self.obeys_health_url())
+    }
+
+    /// Whether one failed check of a `health_url` stops its calls, and ends its streams. Otherwise the rules of HTTP hold.
+    pub(super) fn obeys_health_url(&self) -> bool {
+        self.fence && self.protocol.rules().obeys_health_url
     }
 
     /// Whether its schema comes from reflection.

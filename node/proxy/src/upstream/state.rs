@@ -22,7 +22,7 @@ use std::{
     collections::BTreeMap,
     num::NonZeroU32,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 /// The contents of the file.
@@ -58,12 +58,32 @@ pub(super) struct StoredService {
     /// `draining` or `disabled`; anything else means `serving`.
     #[serde(default)]
     pub(super) state: String,
+    /// When it got that state, in Unix seconds; `None` while it is serving, and from releases before 0.9.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) since: Option<u64>,
     /// The registration; `None` for a service that is only in the configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) registration: Option<StoredRegistration>,
     /// Fields of a newer release.
     #[serde(flatten)]
     pub(super) unknown: Map<String, Value>,
+}
+
+impl StoredService {
+    /// Sets the state that an admin has asked for `now`. Asking for the same state again keeps its time.
+    pub(super) fn set_state(&mut self, state: ServiceState, now: SystemTime) {
+        if state == ServiceState::Serving {
+            self.since = None;
+        } else if state != state_of(&self.state) || self.since.is_none() {
+            self.since = Some(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        }
+        self.state = state.word().to_owned();
+    }
+
+    /// When it was drained or disabled, if that is known.
+    pub(super) fn withdrawn_at(&self) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_secs(self.since?))
+    }
 }
 
 /// A registration by an admin.
@@ -101,6 +121,9 @@ pub(super) struct StoredRegistration {
     /// The switches that do not have their default.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     switches: BTreeMap<String, bool>,
+    /// The options that do not have their default. Releases before 0.9.0 ignore them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    options: BTreeMap<String, String>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -137,6 +160,7 @@ impl StoredRegistration {
                 .changed_switches()
                 .map(|switch| (switch.key.to_owned(), !switch.default))
                 .collect(),
+            options: spec.changed_options(),
             unknown: Map::new(),
         }
     }
@@ -166,6 +190,15 @@ impl StoredRegistration {
         (entry.tls_cert, entry.tls_key) = self.client_certificate.clone().map(|it| (it.cert, it.key)).unzip();
         entry.labels = Labels::try_from(self.labels.clone()).ok()?;
         entry.set_switches(&self.switches).ok()?;
+        for (key, value) in &self.options {
+            if let Err(problem) = entry.set_option(key, value) {
+                p2p_runtime::warn!(
+                    upstream = self.upstream,
+                    problem,
+                    "a setting of a registered service is ignored"
+                );
+            }
+        }
         Some(Settings::new(entry, bytes(&self.descriptors, MAX_BYTES)?, bytes(&self.ca_pem, MAX_CA_BYTES)?))
     }
 }
@@ -292,6 +325,8 @@ mod tests {
         (entry.timeout, entry.stream_idle_timeout) = (Some(Duration::ZERO), Some(Duration::from_millis(9)));
         (entry.health, entry.health_interval) = (HealthCheck::Tcp, Duration::from_millis(250));
         entry.max_concurrent = NonZeroU32::new(7);
+        entry.health_timeout = Duration::from_secs(5);
+        entry.health_host = "shop.example".parse().ok();
         (entry.tls_cert, entry.tls_key) = (Some("/c.pem".into()), Some("/k.pem".into()));
         entry.labels = Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())])).unwrap();
         Settings::new(entry, Some(Bytes::from_static(b"\x0a\x00")), Some(Bytes::from_static(b"pem")))

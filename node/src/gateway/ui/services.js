@@ -55,6 +55,16 @@ function allServices() {
   return [...found.values()].sort((a, b) => rank(a) - rank(b) || (rank(a) && byName(a.service, b.service)));
 }
 
+// Why an instance does not simply serve, and for how long. One without a problem in the statistics is a standby, or drained.
+function instanceState(row) {
+  const lasted = row.state_seconds === undefined ? "" : ` for ${span(row.state_seconds)}`;
+  if (row.problem) return problem(row, row.problem + lasted);
+  const text = row.state.replace("_", " ") + lasted;
+  if (!row.by) return state(row.state, text);
+  const isForgotten = row.state === "draining" && stats.findings.some((it) => it.check === "instance_drained" && it.subject === row.service);
+  return state(isForgotten ? "suspect" : "left", text);
+}
+
 function drawServices() {
   const services = allServices();
   const missing = Object.keys(stats?.missing ?? {});
@@ -65,8 +75,7 @@ function drawServices() {
     return put($("services"), el("caption", {}, "None yet. ", el("code", {}, how), " adds one."));
   }
   const isWell = (row) => row.state === "serving" && !row.problem;
-  // An instance without a problem in the statistics is a standby, or drained.
-  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : row.problem ? problem(row) : state(row.by ? "left" : row.state, row.state.replace("_", " ")));
+  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : instanceState(row));
   const serving = ({ service, instances, hasLostHost }) => {
     const well = instances.filter(isWell).length;
     const tone = { critical: "down", warning: "suspect" }[findingOf(service)?.severity] ?? (!well ? "down" : hasLostHost ? "suspect" : "alive");

@@ -8,7 +8,7 @@ use crate::rpc::{
 };
 use p2p_cluster::policy::PolicyKeeper;
 use p2p_core::{
-    NodeId,
+    NodeId, ServiceName,
     policy::V0_7_FEATURE,
     stats::{
         EJECTED, FAILING, OVERLOADED, Table,
@@ -62,16 +62,52 @@ fn members_as_routed(parts: &Parts) -> Vec<NodeInfo> {
     })
 }
 
+/// The upstream behind `provider`, if it is at this node.
+fn upstream_of<'a>(
+    parts: &Parts,
+    service: &'a ServiceInfo,
+    provider: &ServiceProvider,
+) -> Option<&'a UpstreamInfo> {
+    if provider.node_id != parts.facts.node.as_str() {
+        return None;
+    }
+    service.upstreams.iter().find(|upstream| upstream.instance == provider.instance)
+}
+
 /// The upstream behind `provider`, if it is at this node and meant to serve.
 fn own_upstream<'a>(
     parts: &Parts,
     service: &'a ServiceInfo,
     provider: &ServiceProvider,
 ) -> Option<&'a UpstreamInfo> {
-    let here = parts.facts.node.as_str();
-    let own =
-        service.upstreams.iter().find(|it| provider.node_id == here && it.instance == provider.instance);
-    own.filter(|upstream| upstream.state() == ServiceState::Serving)
+    upstream_of(parts, service, provider).filter(|upstream| upstream.state() == ServiceState::Serving)
+}
+
+/// For how long `provider` has been drained, disabled or failing, if it is at this node. Of the services of a pattern, only
+/// the pattern itself says so, since only that can be enabled.
+fn state_seconds(parts: &Parts, service: &ServiceInfo, provider: &ServiceProvider) -> Option<u64> {
+    let upstream = upstream_of(parts, service, provider)?;
+    if upstream.name != service.name {
+        return None;
+    }
+    let seconds = unix_seconds().saturating_sub(upstream.since?.seconds);
+    Some(u64::try_from(seconds).unwrap_or_default())
+}
+
+/// Whether `upstream` sheds calls for its `max_concurrent`. If they wait instead, every place may be taken by design, and their
+/// entry nodes say when that has lasted too long.
+fn sheds_calls(parts: &Parts, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
+    if upstream.max_concurrent == 0 || upstream.in_flight < upstream.max_concurrent {
+        return false;
+    }
+    !ServiceName::or_pattern(&service.name).is_ok_and(|name| parts.router.lets_calls_wait(&name))
+}
+
+/// Whether calls that have entered here have waited too long for a free place at `provider`.
+fn has_lasting_line(parts: &Parts, service: &ServiceInfo, provider: &ServiceProvider) -> bool {
+    let Ok(name) = ServiceName::or_pattern(&service.name) else { return false };
+    let Ok(node) = provider.node_id.parse::<NodeId>() else { return false };
+    provider.state() == ServiceState::Serving && parts.router.is_overloaded(&name, &node)
 }
 
 /// Whether `upstream` hangs. While a member is too old for `long_poll`, a health URL is the only way to excuse long polls.
@@ -96,16 +132,11 @@ fn problem(
         service.state() == ServiceState::Serving
             || findings::has_provider(&members_as_routed(parts), &service.name, unix_seconds())
     };
-    // A backlog fills every place by design. Calls that it delays for too long are a finding of their own.
-    let has_backlog = || {
-        parts.router.registry().instance(&service.name, &provider.instance).is_some_and(|it| it.has_backlog())
-    };
     match own {
         Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
-        Some(upstream) if upstream.declines && !upstream.standby => Some((
-            FAILING,
-            format!("{} (a standby needs `standby: true` in `services`, or --standby)", upstream.problem),
-        )),
+        Some(upstream) if !upstream.healthy && !upstream.advice.is_empty() => {
+            Some((FAILING, format!("{} ({})", upstream.problem, upstream.advice)))
+        }
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
         Some(upstream) if hangs(parts, upstream) => {
             Some((FAILING, "it responds to no request, and its callers give up".to_owned()))
@@ -116,8 +147,15 @@ fn problem(
         Some(_) if provider.condition == "unresponsive" => {
             Some((OVERLOADED, "its process does not respond".to_owned()))
         }
-        Some(upstream) if (1..=upstream.in_flight).contains(&upstream.max_concurrent) && !has_backlog() => {
+        Some(upstream) if sheds_calls(parts, service, upstream) => {
             Some((OVERLOADED, format!("it is at its limit of {} concurrent calls", upstream.max_concurrent)))
+        }
+        _ if has_lasting_line(parts, service, provider) => {
+            let here = &parts.facts.node;
+            Some((
+                OVERLOADED,
+                format!("for over a minute, calls have been waiting at {here} for its free places"),
+            ))
         }
         Some(_) | None => None,
     }
@@ -133,7 +171,7 @@ fn own_findings(parts: &Parts) -> Vec<Finding> {
     let mut found: Vec<_> = cluster::own_problems(parts, &view).into_iter().map(impaired).collect();
     found.extend(crate::examine::policy::findings(parts));
     let members = view.members.values().filter(|member| !member.evicted);
-    let known = members.flat_map(|member| member.records.services.keys()).map(p2p_core::ServiceName::as_str);
+    let known = members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
     let absent = parts.gossip.roll_call().absent();
     let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
     let listeners = parts.running.in_force().listeners;
@@ -155,9 +193,16 @@ pub(super) fn of_node(parts: &Parts) -> Stats {
     for service in &services::list(parts) {
         for provider in &service.providers {
             let (problem, why) = problem(parts, service, provider).unwrap_or_default();
-            if !problem.is_empty() {
+            let state_seconds = state_seconds(parts, service, provider);
+            if !problem.is_empty() || state_seconds.is_some() {
                 let hangs = own_upstream(parts, service, provider).is_some_and(|it| hangs(parts, it));
-                table.add(&StatsRow { problem: problem.to_owned(), why, hangs, ..row_of(service, provider) });
+                table.add(&StatsRow {
+                    problem: problem.to_owned(),
+                    why,
+                    hangs,
+                    state_seconds,
+                    ..row_of(service, provider)
+                });
             }
         }
     }
@@ -183,14 +228,16 @@ struct Gathered {
 impl Gathered {
     fn add(&mut self, node: &NodeId, stats: Stats) {
         let of_old_node = findings::admitted_in(&stats.rows).filter(|_| !stats.has_findings);
-        let names = stats
-            .admitted
-            .iter()
-            .chain(of_old_node)
-            .filter(|it| p2p_core::ServiceName::or_pattern(it).is_ok());
+        let names = stats.admitted.iter().chain(of_old_node).filter(|it| ServiceName::or_pattern(it).is_ok());
         self.admitted.extend(names.take(ADMITTED_MAX).cloned());
         self.reported.extend(findings::reported_by(node.as_str(), &stats.findings));
-        stats.rows.into_iter().for_each(|row| self.add_row(row));
+        for mut row in stats.rows {
+            // Only an instance's own node knows for how long it has had its state.
+            if row.name.split('/').next() != Some(node.as_str()) {
+                row.state_seconds = None;
+            }
+            self.add_row(row);
+        }
     }
 
     /// Leaves out the row's state, which only the signed records at the end of the round may set.

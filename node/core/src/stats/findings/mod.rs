@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `mod` | the kinds, their severity, and the list |
 //! | `calls` | what the statistics of calls show |
+//! | `drains` | instances that somebody has forgotten to enable |
 //! | `members` | members that are down or absent, and services and listeners without a provider |
 
 mod calls;
+mod drains;
 mod members;
 #[cfg(test)]
 mod tests;
@@ -67,6 +69,8 @@ pub enum Kind {
     Policy,
     /// A provider is refused or overruled.
     Provider,
+    /// An instance has been drained for long, while another serves.
+    InstanceDrained,
 }
 
 impl Kind {
@@ -90,6 +94,7 @@ impl Kind {
         Self::ListenerWithoutService,
         Self::Policy,
         Self::Provider,
+        Self::InstanceDrained,
     ];
 
     /// Its name in [`Finding::check`] and in metrics.
@@ -113,6 +118,7 @@ impl Kind {
             Self::ListenerWithoutService => "listener_without_service",
             Self::Policy => "policy",
             Self::Provider => "provider",
+            Self::InstanceDrained => "instance_drained",
         }
     }
 
@@ -218,6 +224,7 @@ pub fn of_cluster(
     findings.extend(members::without_provider(members, &findings, unix_seconds));
     let mut findings = one_per_cause(findings);
     findings.extend(calls::all_denied(rows, admitted));
+    findings.extend(drains::forgotten(rows));
     completed(findings, members, reported, unix_seconds)
 }
 

@@ -145,10 +145,9 @@ impl Configured {
             }
         }
         let has_failed = matches!(seen, Some((_, Err(_))));
-        self.hosting.insert(
-            Hosted::new(self.hosting.upstream(id.clone(), settings, channel), registered, asked),
-            seen,
-        );
+        let stored = self.hosting.store.stored().services;
+        let hosted = Hosted::new(self.hosting.upstream(id.clone(), settings, channel), registered, asked);
+        self.hosting.insert(hosted.with_time_from(stored.get(&id.to_string())), seen);
         // Its later checks log only changes.
         if has_failed && let Some(hosted) = self.hosting.services().get(&id) {
             log_problem(hosted, asked != ServiceState::Serving);

@@ -1,7 +1,10 @@
 //! The settings that a registration loses when another, which omits them, replaces it.
 
 use crate::upstream::Settings;
-use p2p_config::{HealthCheck, format_duration, service::HEALTH_INTERVAL};
+use p2p_config::{
+    HealthCheck, format_duration,
+    service::{HEALTH_INTERVAL, HEALTH_TIMEOUT},
+};
 use p2p_core::{Protocol, stats::findings::quoted};
 use std::time::Duration;
 
@@ -41,6 +44,16 @@ impl Flags {
         if settings.health_interval != HEALTH_INTERVAL {
             let interval = format_duration(settings.health_interval);
             flags.add("the health interval", format!("--health-interval {interval}"));
+        }
+        if settings.health_timeout != HEALTH_TIMEOUT {
+            let timeout = format_duration(settings.health_timeout);
+            flags.add("the health timeout", format!("--health-timeout {timeout}"));
+        }
+        if let Some(host) = &settings.health_host {
+            flags.add("the Host of the health check", format!("--health-host {}", quoted(&host.to_string())));
+        }
+        if !settings.fence {
+            flags.add("the setting `fence: false`", "--no-fence");
         }
         if let Some(limit) = settings.max_concurrent {
             flags.add("the limit of calls", format!("--max-concurrent {limit}"));

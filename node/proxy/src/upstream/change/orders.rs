@@ -14,14 +14,18 @@ use crate::{
         },
         problem::Problem,
         schema::learn::{Learned, learn, list},
-        state::{Stored, StoredRegistration, state_of},
+        state::{Stored, StoredRegistration, StoredService, state_of},
     },
 };
 use p2p_config::{HealthCheck, InstanceName, service::MAX_SERVICES};
 use p2p_core::{ServiceName, suggest};
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
 use p2p_runtime::error::{Fault, Reason};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
@@ -164,10 +168,11 @@ impl Orders {
         let states = self.hosting.store.stored().services;
         for Candidate { id, channel, learned, health } in candidates {
             p2p_runtime::info!(service = %id, upstream = %settings.target(), "service registered");
-            let asked = states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
+            let stored = states.get(&id.to_string());
+            let asked = stored.map_or(ServiceState::Serving, |it| state_of(&it.state));
             registered.names.push(id.name.clone());
             let upstream = self.hosting.upstream(id, settings.clone(), channel);
-            let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
+            let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked).with_time_from(stored);
             match self.hosting.insert(hosted, Some((learned, health))) {
                 Some(before) => registered.note_replaced(&before, &settings, lease),
                 None => registered.changed = true,
@@ -296,30 +301,38 @@ impl Orders {
     }
 
     pub(crate) async fn delete(&self, selector: Selector) -> Result<u32, Fault> {
-        let this = self.clone();
-        let commit = tokio::spawn(async move {
-            let _change = this.hosting.store.lock().await;
-            let mut ids = this.select(&selector)?;
-            let stored = this.hosting.store.stored().services;
-            let is_stored =
-                ids.iter().filter_map(|id| stored.get(&id.to_string())).any(|it| it.registration.is_some());
-            ids.retain(|id| {
-                this.hosting.services().get(id).is_some_and(|hosted| hosted.registered.is_some())
-            });
-            if ids.is_empty() {
-                let name = &selector.name;
-                let advice = if is_stored {
-                    "that entry hides an earlier registration, which returns without it. Disable the service, remove the \
-                     entry, reload, and deregister again"
-                } else {
-                    "remove it there, or disable it"
-                };
-                let why = format!("{name} is in the configuration of this node (services:); {advice}");
-                return Err(Fault::new(Reason::Precondition, why));
-            }
-            this.hosting.forget(&ids, Stored::remove).await
-        });
+        let commit = tokio::spawn(self.clone().commit_deletion(selector));
         commit.await.map_err(Fault::internal)?
+    }
+
+    /// Removes the registrations that `selector` names. Returns the number of their calls that are still in flight.
+    async fn commit_deletion(self, selector: Selector) -> Result<u32, Fault> {
+        let _change = self.hosting.store.lock().await;
+        let stored = self.hosting.store.stored().services;
+        let mut running = Vec::new();
+        // Registrations that an entry of the configuration hides. That entry goes on serving, in the state that it has.
+        let mut hidden = Vec::new();
+        for id in self.select(&selector)? {
+            let key = id.to_string();
+            if self.hosting.services().get(&id).is_some_and(|hosted| hosted.registered.is_some()) {
+                running.push(id);
+            } else if stored.get(&key).is_some_and(|service| service.registration.is_some()) {
+                hidden.push(key);
+            }
+        }
+        if running.is_empty() && hidden.is_empty() {
+            let name = &selector.name;
+            let why = format!(
+                "{name} is in the configuration of this node (services:); remove it there, or disable it"
+            );
+            return Err(Fault::new(Reason::Precondition, why));
+        }
+        for key in hidden {
+            let service = key.clone();
+            self.hosting.store.save(move |stored| stored.end_registration(&key)).await?;
+            p2p_runtime::info!(service, "hidden registration removed; the entry of the configuration stays");
+        }
+        self.hosting.forget(&running, Stored::remove).await
     }
 
     pub(crate) async fn change_state(&self, selector: Selector, state: ServiceState) -> Result<(), Fault> {
@@ -333,7 +346,7 @@ impl Orders {
                 .save(move |stored| {
                     for key in keys {
                         let service = stored.services.entry(key.clone()).or_default();
-                        service.state = state.word().to_owned();
+                        service.set_state(state, SystemTime::now());
                         // A configured service that is serving needs no entry, unless it overrides a registration.
                         if state == ServiceState::Serving && service.registration.is_none() {
                             stored.services.remove(&key);
@@ -341,6 +354,7 @@ impl Orders {
                     }
                 })
                 .await?;
+            let stored = this.hosting.store.stored().services;
             let mut services = this.hosting.services();
             for id in &ids {
                 let Some(hosted) = services.get_mut(id) else { continue };
@@ -353,6 +367,7 @@ impl Orders {
                     this.hosting.start_checks(hosted);
                 }
                 hosted.asked = state;
+                hosted.withdrawn_at = stored.get(&id.to_string()).and_then(StoredService::withdrawn_at);
                 this.hosting.show(&mut services, id);
                 p2p_runtime::info!(service = %id, state = state.word(), "service state changed");
             }
@@ -419,7 +434,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         registry::Registry,
-        upstream::{ServiceFile, Upstreams, call::Upstream, state::StoredService},
+        upstream::{ServiceFile, Upstreams, call::Upstream},
     };
     use p2p_config::UpstreamConfig;
     use p2p_core::Role;

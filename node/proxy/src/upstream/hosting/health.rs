@@ -8,7 +8,7 @@ use crate::upstream::{
     },
     problem::Problem,
 };
-use http::{Request, header};
+use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -25,8 +25,6 @@ use tokio::{
 };
 use tonic::{Code, codec::CompressionEncoding};
 
-/// Timeout of a health check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the body of a response is read, once its status has decided the check.
 const BODY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum size of an answer, in bytes.
@@ -42,6 +40,14 @@ pub(crate) struct Failure {
     /// Whether the server may have declined on purpose, as with NOT_SERVING, Patroni's 503 or Vault's 429. A 404 suggests a
     /// wrong URL, and a 500 a fault.
     pub(crate) has_declined: bool,
+    pub(crate) remedy: Option<Remedy>,
+}
+
+/// A setting that may cure a failed check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Remedy {
+    HealthTimeout,
+    HealthHost,
 }
 
 impl From<Problem> for Failure {
@@ -68,18 +74,28 @@ impl From<Problem> for Failure {
         } else {
             Check::NoResult
         };
-        Self { problem, silent, check, has_declined: false }
+        Self { problem, silent, check, has_declined: false, remedy: None }
     }
 }
 
 /// Performs a single health check of the configured kind.
 pub(crate) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
-    if let Some((url, dialler)) = &channel.connector().health_url {
-        let timeout = |_elapsed| Err(Problem::Timeout("its health_url").into());
-        return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler, &settings.upstream))
+    let mut result = match &channel.connector().health_url {
+        Some((url, dialler)) => tokio::time::timeout(settings.health_timeout, get(url, dialler, settings))
             .await
-            .unwrap_or_else(timeout);
+            .unwrap_or_else(|_elapsed| Err(Problem::Timeout("its health_url").into())),
+        None => check_process(name, settings, channel).await,
+    };
+    if let Err(failure) = &mut result
+        && matches!(failure.problem, Problem::Timeout(_))
+    {
+        failure.remedy = Some(Remedy::HealthTimeout);
     }
+    result
+}
+
+/// The check that `health` names.
+async fn check_process(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
     let name = &settings.own_name(name);
     let health = settings.health;
     let protocol = settings.protocol();
@@ -93,8 +109,10 @@ pub(crate) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
             HealthCheck::None => Ok(()),
             HealthCheck::Tcp => Ok(channel.connector().knock().await.map_err(Problem::from)?),
             HealthCheck::Auto if !protocol.is_grpc() => Ok(probe(channel, protocol).await?),
-            HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(failed(&status))),
-            HealthCheck::Auto => ask(name, channel).await.unwrap_or_else(|status| {
+            HealthCheck::Grpc => {
+                ask(name, settings, channel).await.unwrap_or_else(|status| Err(failed(&status)))
+            }
+            HealthCheck::Auto => ask(name, settings, channel).await.unwrap_or_else(|status| {
                 // The process has responded. It has no health service, no status in it, or shows that only to its own users.
                 let alive =
                     [Code::Unimplemented, Code::NotFound, Code::Unauthenticated, Code::PermissionDenied];
@@ -103,7 +121,7 @@ pub(crate) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
         }
     };
     let timeout = |_elapsed| Err(Problem::Timeout("the health check").into());
-    tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
+    tokio::time::timeout(settings.health_timeout, asked).await.unwrap_or_else(timeout)
 }
 
 /// Whether [`check`] only begins a connection.
@@ -127,11 +145,11 @@ pub(crate) async fn not_serving(
     if settings.health_url.is_some() || !matches!(settings.health, HealthCheck::Grpc | HealthCheck::Auto) {
         return found;
     }
-    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let deadline = Instant::now() + settings.health_timeout;
     // In turn, so that the checks take at most one worker.
     for name in services {
         let has_declined =
-            match timeout_at(deadline, ask_for(settings.own_name(name).as_str(), channel)).await {
+            match timeout_at(deadline, ask_for(settings.own_name(name).as_str(), settings, channel)).await {
                 Ok(Ok(Ok(()))) => false,
                 Ok(Ok(Err(failure))) if !failure.silent => failure.has_declined,
                 Ok(Err(status)) if status.code() == Code::Unimplemented => break,
@@ -149,15 +167,16 @@ pub(crate) fn reported(status: ServingStatus) -> Problem {
 }
 
 /// Any 2xx passes.
-async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> Result<(), Failure> {
+async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure {
         problem: Problem::Unhealthy(format!("nothing at {}: {}", url.redacted(), short(&error.to_string()))),
         silent: true,
         check: Check::NoResult,
         has_declined: false,
+        remedy: None,
     };
     let is_own_port = url.is_relative()
-        || matches!(process, UpstreamAddress::Tcp(own) if own.address == url.server.address);
+        || matches!(&settings.upstream, UpstreamAddress::Tcp(own) if own.address == url.server.address);
     let stream = dialler.dial_http().await.map_err(|error| {
         let is_stopping = is_own_port && matches!(error, DialError::Refused(_));
         Failure { check: if is_stopping { Check::Unavailable } else { Check::NoResult }, ..failed(&error) }
@@ -165,7 +184,10 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
     let (client, pipe) = tokio::io::duplex(ANSWER_MAX);
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(client)).await.map_err(|error| failed(&error))?;
-    let request = Request::get(&url.path).header(header::HOST, dialler.authority());
+    let request = match &settings.health_host {
+        Some(host) => Request::get(&url.path).header(header::HOST, host.to_string()),
+        None => Request::get(&url.path).header(header::HOST, dialler.authority()),
+    };
     let request =
         request.header(header::CONNECTION, "close").body(String::new()).map_err(|error| failed(&error))?;
     let broken = OnceLock::<std::io::Error>::new();
@@ -182,12 +204,7 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
         tokio::time::timeout(BODY_TIMEOUT, Limited::new(response.into_body(), ANSWER_MAX).collect())
             .await
             .ok();
-        if status.is_success() {
-            Ok(())
-        } else {
-            let problem = Problem::Unhealthy(format!("HTTP {} at {}", status.as_u16(), url.redacted()));
-            Err(Failure { has_declined: !matches!(status.as_u16(), 404 | 500), ..problem.into() })
-        }
+        if status.is_success() { Ok(()) } else { Err(failure_of_status(status, url)) }
     };
     let drive = async {
         // The request reports their errors.
@@ -196,6 +213,17 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
         pending().await
     };
     beside(drive, exchange).await
+}
+
+fn failure_of_status(status: StatusCode, url: &HealthUrl) -> Failure {
+    let mut failure =
+        Failure::from(Problem::Unhealthy(format!("HTTP {} at {}", status.as_u16(), url.redacted())));
+    failure.has_declined = !matches!(status, StatusCode::NOT_FOUND | StatusCode::INTERNAL_SERVER_ERROR);
+    // Django refuses an unknown `Host` with 400, and Rails with 403.
+    if matches!(status, StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN) {
+        failure.remedy = Some(Remedy::HealthHost);
+    }
+    failure
 }
 
 /// Passes on a request without a body, and only then the response. Scripts respond before they read, which hyper rejects.
@@ -210,14 +238,18 @@ async fn request_first(mut client: DuplexStream, mut server: Box<dyn Stream>) ->
 }
 
 /// Calls `Check` for the service, or for the whole process if the service has no separate state.
-async fn ask(name: &ServiceName, channel: &Channel) -> Result<Result<(), Failure>, tonic::Status> {
+async fn ask(
+    name: &ServiceName,
+    settings: &Settings,
+    channel: &Channel,
+) -> Result<Result<(), Failure>, tonic::Status> {
     if name.package_pattern().is_none() {
-        match ask_for(name.as_str(), channel).await {
+        match ask_for(name.as_str(), settings, channel).await {
             Err(status) if status.code() == Code::NotFound => {}
             asked => return asked,
         }
     }
-    ask_for("", channel).await
+    ask_for("", settings, channel).await
 }
 
 fn refused(status: &tonic::Status) -> Problem {
@@ -232,7 +264,11 @@ fn refused(status: &tonic::Status) -> Problem {
     Problem::Unhealthy(format!("{}: {}", crate::registry::code_word(code), short(status.message())))
 }
 
-async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Failure>, tonic::Status> {
+async fn ask_for(
+    service: &str,
+    settings: &Settings,
+    channel: &Channel,
+) -> Result<Result<(), Failure>, tonic::Status> {
     let connection = match channel.get(()).await {
         Ok(connection) => connection,
         Err(error) => return Ok(Err(Problem::from(error).into())),
@@ -242,7 +278,7 @@ async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Failure>
         .accept_compressed(CompressionEncoding::Deflate)
         .max_decoding_message_size(ANSWER_MAX);
     let mut request = tonic::Request::new(HealthCheckRequest { service: service.to_owned() });
-    request.set_timeout(CHECK_TIMEOUT);
+    request.set_timeout(settings.health_timeout);
     match client.check(request).await {
         Ok(answer) => {
             let status = answer.into_inner().status();

@@ -1,6 +1,6 @@
 //! One upstream of this node: what an admin has asked for, what its checks have found, and what follows from both.
 
-use super::health::{self, Failure};
+use super::health::{self, Failure, Remedy};
 use crate::{
     registry::{Offer, Process, Timeouts},
     upstream::{
@@ -9,8 +9,10 @@ use crate::{
         connection::{channel, dial::DialError},
         problem::Problem,
         schema::learn::{self, Learned},
+        state::StoredService,
     },
 };
+use p2p_config::format_duration;
 use p2p_core::{
     Protocol, ServiceName,
     instance::{Check, Health, Rules, State},
@@ -42,6 +44,8 @@ pub(crate) struct Hosted {
     pub(crate) registered: Option<(String, Option<Duration>)>,
     /// The state requested by an admin: serving, draining or disabled.
     pub(crate) asked: ServiceState,
+    /// When it was drained or disabled, if it is. The file has this time, too.
+    pub(crate) withdrawn_at: Option<SystemTime>,
     pub(crate) learned: Option<Learned>,
     health: Health,
     /// When it was enabled, until it passes a check.
@@ -52,7 +56,10 @@ pub(crate) struct Hosted {
     pub(crate) checked: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
     pub(crate) problem: Option<Problem>,
-    /// Whether that problem is a response which may be on purpose.
+    /// When the first of the checks that have failed in a row ended.
+    failing_since: Option<SystemTime>,
+    remedy: Option<Remedy>,
+    /// Whether its problem is a response which may be on purpose.
     has_declined: bool,
     /// The services of its pattern that say NOT_SERVING, while the process serves.
     pub(crate) not_serving: BTreeSet<ServiceName>,
@@ -100,7 +107,7 @@ pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
 
 /// Whether a declined check may be on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
 pub(crate) fn may_be_standby(settings: &Settings) -> bool {
-    settings.standby || settings.protocol() == Protocol::Tcp
+    settings.standby || (settings.protocol() == Protocol::Tcp && settings.fence)
 }
 
 impl Hosted {
@@ -113,6 +120,9 @@ impl Hosted {
             upstream,
             registered,
             asked,
+            withdrawn_at: None,
+            failing_since: None,
+            remedy: None,
             learned: None,
             health: Health::default(),
             starting_since: None,
@@ -126,6 +136,16 @@ impl Hosted {
             shown: None,
             task: None,
         }
+    }
+
+    /// Takes the time at which it was drained or disabled from its `stored` state. One that an older release has stored without
+    /// a time counts from now.
+    pub(crate) fn with_time_from(mut self, stored: Option<&StoredService>) -> Self {
+        if self.asked != ServiceState::Serving {
+            self.withdrawn_at =
+                Some(stored.and_then(StoredService::withdrawn_at).unwrap_or_else(SystemTime::now));
+        }
+        self
     }
 
     pub(crate) fn lease(&self) -> Option<Duration> {
@@ -165,7 +185,7 @@ impl Hosted {
         upstream.metrics.drained.set((self.asked != ServiceState::Serving).into());
         let fails_health_url = self.problem.is_some() && upstream.settings.health_url.is_some();
         upstream.traffic.barred.store(fails_health_url && !availability.unresponsive, Ordering::SeqCst);
-        let ends_streams = upstream.protocol().rules().obeys_health_url;
+        let ends_streams = upstream.settings.obeys_health_url();
         upstream.traffic.set_fenced(ends_streams && self.is_fenced());
     }
 
@@ -205,6 +225,8 @@ impl Hosted {
             Ok(()) | Err(_) => {
                 self.has_declined = false;
                 self.problem = None;
+                self.failing_since = None;
+                self.remedy = None;
             }
         }
         self.upstream.metrics.set_healthy(self.problem.is_none());
@@ -212,11 +234,13 @@ impl Hosted {
 
     /// Notes why the upstream is not healthy. A timeout does not replace a negative response, which still explains its state.
     fn note_problem(&mut self, failure: Failure) {
+        self.failing_since.get_or_insert_with(SystemTime::now);
         let is_timeout = matches!(failure.problem, Problem::Timeout(_));
         if is_timeout && matches!(self.problem, Some(Problem::Unhealthy(_))) {
             return;
         }
         self.has_declined = failure.has_declined;
+        self.remedy = failure.remedy;
         self.problem = Some(failure.problem);
     }
 
@@ -228,6 +252,8 @@ impl Hosted {
             && old.protocol() == new.protocol()
             && old.health == new.health
             && old.health_url == new.health_url
+            && old.health_host == new.health_host
+            && old.fence == new.fence
             && old.ca_pem == new.ca_pem
             && old.client_certificate() == new.client_certificate()
         {
@@ -236,6 +262,8 @@ impl Hosted {
             self.is_port_confirmed = before.is_port_confirmed;
             self.checked = before.checked;
             self.problem.clone_from(&before.problem);
+            self.failing_since = before.failing_since;
+            self.remedy = before.remedy;
             self.has_declined = before.has_declined;
             self.not_serving.clone_from(&before.not_serving);
         }
@@ -246,6 +274,8 @@ impl Hosted {
         self.health = Health::default();
         self.starting_since = Some(Instant::now());
         self.problem = Some(Problem::Starting);
+        self.failing_since = None;
+        self.remedy = None;
         self.has_declined = false;
         self.upstream.traffic.responses.reset();
         // The old process may still respond on these connections. Calls in flight finish.
@@ -261,8 +291,8 @@ impl Hosted {
             State::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
             State::Silent | State::Down => {
                 // NOT_SERVING is no accident, unlike an HTTP status.
-                let tolerates = !settings.protocol().rules().obeys_health_url
-                    || (settings.protocol().is_grpc() && !self.has_declined);
+                let tolerates =
+                    !settings.obeys_health_url() || (settings.protocol().is_grpc() && !self.has_declined);
                 tolerates
                     && self.health.may_be_transient()
                     && !settings.standby
@@ -297,6 +327,34 @@ impl Hosted {
         may_be_standby(&self.upstream.settings) && self.has_declined
     }
 
+    /// The setting that may cure its failing check, in a sentence; empty if there is none.
+    fn advice(&self) -> String {
+        let settings = &self.upstream.settings;
+        match self.remedy {
+            Some(Remedy::HealthTimeout) => format!(
+                "a check that takes longer than {} needs `health_timeout` in `services`, or --health-timeout",
+                format_duration(settings.health_timeout)
+            ),
+            Some(Remedy::HealthHost) => {
+                "a server that checks Host needs its name as `health_host` in `services`, or --health-host"
+                    .to_owned()
+            }
+            None if self.has_declined => self.advise_standby(),
+            None => String::new(),
+        }
+    }
+
+    /// The advice for an instance that declines its check, unless its settings say whether it may be a standby.
+    fn advise_standby(&self) -> String {
+        let settings = &self.upstream.settings;
+        if may_be_standby(settings) || !settings.fence {
+            return String::new();
+        }
+        "only if it declines on purpose, like a database's standby, set `standby: true` in `services`, or register it with \
+         --standby"
+            .to_owned()
+    }
+
     /// [`Self::info`] for one of the services that it provides.
     pub(crate) fn info_of(&self, service: &ServiceName) -> UpstreamInfo {
         let info = self.info();
@@ -307,6 +365,7 @@ impl Hosted {
         UpstreamInfo {
             healthy: false,
             problem,
+            advice: self.advise_standby(),
             declines: true,
             standby: self.upstream.settings.standby,
             standby_accepts: self.upstream.settings.standby,
@@ -342,6 +401,10 @@ impl Hosted {
             declines: self.has_declined,
             hangs: !self.is_refusing() && self.upstream.traffic.responses.have_ceased(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
+            since: self.withdrawn_at.or(self.failing_since).map(timestamp),
+            advice: self.advice(),
+            health_timeout_ms: u64::try_from(settings.health_timeout.as_millis()).unwrap_or(u64::MAX),
+            may_stand_by: settings.standby || (may_be_standby(settings) && settings.health_url.is_some()),
         }
     }
 }

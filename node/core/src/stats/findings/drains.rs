@@ -1,0 +1,94 @@
+//! Instances that somebody has forgotten to enable.
+
+use super::{Kind, quoted};
+use p2p_proto::v1::{Finding, ServiceState, StatsRow};
+use std::{collections::BTreeSet, time::Duration};
+
+/// A drain that lasts this long is no longer part of a deploy.
+const FORGOTTEN_AFTER: Duration = Duration::from_mins(30);
+
+/// The instances in `rows` that have been drained for [`FORGOTTEN_AFTER`] while another serves. Without another, failing calls
+/// are the finding.
+pub(super) fn forgotten(rows: &[StatsRow]) -> Vec<Finding> {
+    let serving = rows.iter().filter(|row| row.state == ServiceState::Serving.word());
+    let served: BTreeSet<&str> = serving.map(|row| row.service.as_str()).collect();
+    let mut findings = Vec::new();
+    for row in rows {
+        let Some(seconds) = row.state_seconds else { continue };
+        if row.state == ServiceState::Draining.word()
+            && seconds >= FORGOTTEN_AFTER.as_secs()
+            && served.contains(row.service.as_str())
+        {
+            findings.push(finding(row, seconds));
+        }
+    }
+    findings
+}
+
+fn finding(row: &StatsRow, seconds: u64) -> Finding {
+    let (node, instance) = row.name.split_once('/').unwrap_or((&row.name, "default"));
+    let selector =
+        format!("{} --node {} --instance {}", quoted(&row.service), quoted(node), quoted(instance));
+    Kind::InstanceDrained.of_service(
+        &row.service,
+        format!("the instance {} has been drained for {}", row.name, roughly(seconds)),
+        "the other instances take all calls, and it would not stand in for them",
+        format!(
+            "`p2pctl services enable {selector}`; for maintenance, an admin can `disable` it instead; to park a release, \
+             give it no weight in a route's `split`, and enable it"
+        ),
+    )
+}
+
+fn roughly(seconds: u64) -> String {
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    match hours {
+        0..2 => format!("{minutes} minutes"),
+        2..48 => format!("{hours} hours"),
+        _ => format!("{} days", hours / 24),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn instance(name: &str, state: ServiceState, minutes: Option<u64>) -> StatsRow {
+        StatsRow {
+            service: "shop-api".to_owned(),
+            by: "instance".to_owned(),
+            name: name.to_owned(),
+            state: state.word().to_owned(),
+            state_seconds: minutes.map(|minutes| minutes * 60),
+            ..StatsRow::default()
+        }
+    }
+
+    #[test]
+    fn a_drain_is_forgotten_after_half_an_hour_while_another_instance_serves() {
+        use ServiceState::{Disabled, Draining, NotServing, Serving};
+        for (state, minutes, other, is_found) in [
+            (Draining, Some(30), Serving, true),
+            (Draining, Some(29), Serving, false),
+            (Draining, None, Serving, false),
+            (Draining, Some(30), NotServing, false),
+            (Disabled, Some(30), Serving, false),
+        ] {
+            let found = forgotten(&[instance("a", state, minutes), instance("b", other, None)]);
+            assert_eq!(found.len(), usize::from(is_found), "{state:?} for {minutes:?} beside {other:?}");
+        }
+    }
+
+    #[test]
+    fn the_fix_of_a_forgotten_drain_enables_only_that_instance() {
+        let rows = [
+            instance("a/blue", ServiceState::Draining, Some(200)),
+            instance("b", ServiceState::Serving, None),
+        ];
+        let [found] = &forgotten(&rows)[..] else { panic!("one finding") };
+        assert_eq!(found.what, "the instance a/blue has been drained for 3 hours");
+        assert!(found.fix.starts_with("`p2pctl services enable shop-api --node a --instance blue`"));
+        assert_eq!(found.severity, "warning");
+    }
+}
