@@ -299,7 +299,7 @@ pub(crate) enum Command {
     /// Lists, describes and calls the methods that the cluster provides
     #[command(alias = "rpcs", subcommand, after_help = "Examples:\n  p2pctl rpc list")]
     Rpc(rpc::RpcCommand),
-    /// Lists, registers, drains and connects to services, and shows their statistics
+    /// Lists, registers, deploys and connects to services, and shows their statistics
     #[command(alias = "service", subcommand, after_help = "Examples:\n  p2pctl services list -o wide")]
     Services(services::ServicesCommand),
     /// Adds, lists and removes listeners: local ports that lead to services

@@ -23,6 +23,7 @@ mod output;
 #[cfg(test)]
 mod reference;
 mod session;
+mod signals;
 
 use output::{Format, Output};
 use std::process::ExitCode;

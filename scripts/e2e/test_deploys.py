@@ -325,14 +325,43 @@ def test_a_backlog_waits_for_a_busy_server_at_every_entry_node(pair, stack, pool
     assert sorted(first + web.received(9)) == sorted(sizes + [200_001] * 2)
 
 
-def test_a_busy_server_without_a_backlog_sheds_its_load(pair, stack, pool):
+def test_a_call_waits_for_a_busy_server_without_a_finding(pair, stack, pool):
     web = GatedServer(pair, stack)
+    requests = [pool.submit(post, web.port) for _ in range(2)]
+    web.received(2)
+    requests.append(pool.submit(post, web.port))
+    await_queued(pair.entry, 1)
+    assert "overloaded" not in str(stats(pair))
+    web.gate.release(3)
+    assert [it.result() for it in requests] == [204] * 3
+
+
+def test_a_busy_server_without_a_queue_timeout_sheds_its_load(pair, stack, pool):
+    web = GatedServer(pair, stack)
+    pair.route()
     requests = [pool.submit(post, web.port) for _ in range(2)]
     web.received(2)
     assert pool.submit(post, web.port).result(PATIENCE / 2) == 503
     assert "overloaded" in str(stats(pair))
     web.gate.release(2)
     assert [it.result() for it in requests] == [204] * 2
+
+
+@pytest.mark.release
+def test_a_line_that_does_not_empty_for_a_minute_is_a_finding(pair, stack, pool):
+    web = GatedServer(pair, stack)
+    requests = [pool.submit(post, web.port) for _ in range(6)]
+    # One call ends, and another comes, every five seconds.
+    began = time.monotonic()
+    while "overloaded" not in str(stats(pair)):
+        assert time.monotonic() - began < 90
+        requests.append(pool.submit(post, web.port))
+        web.gate.release()
+        time.sleep(5)
+    assert time.monotonic() - began >= 60 and "have been waiting at entry" in str(stats(pair))
+    web.gate.release(6)
+    assert {it.result() for it in requests} == {204}
+    assert "overloaded" not in str(stats(pair))
 
 
 def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair, stack):

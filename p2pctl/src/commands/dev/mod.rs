@@ -22,12 +22,12 @@ use crate::{
     context::{self, Context},
     error::{Exit, Failure, Outcome},
     output::{Output, progress::waiting},
+    signals::Stop,
 };
 use clap::Args;
 use plan::Plan;
 use process::Children;
 use std::{path::PathBuf, time::Instant};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Starts a local cluster: one coordinator and some workers, with certificates
 ///
@@ -114,33 +114,6 @@ async fn serve(
         ));
         if left == 0 {
             return Err(Failure::other("all nodes have exited"));
-        }
-    }
-}
-
-/// The signals to stop.
-struct Stop {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
-}
-
-impl Stop {
-    fn listen() -> Result<Self, Failure> {
-        let listen =
-            |kind| signal(kind).map_err(|error| Failure::other(format!("cannot handle signals: {error}")));
-        Ok(Self {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-            hangup: listen(SignalKind::hangup())?,
-        })
-    }
-
-    async fn asked(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
         }
     }
 }

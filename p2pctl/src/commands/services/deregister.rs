@@ -12,7 +12,8 @@ use serde::Serialize;
 /// Removes a registered process from the connected node
 ///
 /// Use it when the process is gone for good. Calls in flight finish; to avoid losing calls that are still on their way,
-/// drain the service first. Services from the node's configuration file must be removed there.
+/// drain the service first. Also use it after you have moved a registered service into the node's configuration and reloaded
+/// that: the entry then goes on serving. An entry of the configuration itself must be removed there.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,16 +32,31 @@ pub(crate) struct DeregisterArgs {
 struct Deregistered<'a> {
     name: &'a str,
     in_flight: u32,
+    /// Whether an entry of the configuration goes on providing the service.
+    configured: bool,
 }
 
 /// Runs the verb.
 pub(crate) async fn run(args: &DeregisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    confirm(&format!("Deregister {}? New calls will go to other nodes or fail.", args.target), args.yes)?;
+    let target = &args.target;
+    confirm(
+        &format!(
+            "Deregister {target}? Unless the configuration lists it, new calls will go to other nodes or fail."
+        ),
+        args.yes,
+    )?;
     let connection = session.connect().await?;
-    let in_flight = session.answer(connection.deregister_service(&args.target.to_string())).await?;
-    let body = Deregistered { name: args.target.name.as_str(), in_flight };
+    let response = session.answer(connection.deregister(&target.to_string())).await?;
+    let body = Deregistered {
+        name: target.name.as_str(),
+        in_flight: response.in_flight,
+        configured: response.configured,
+    };
     output.changed(true).object("Deregistration", &body, |_| {
-        format!("deregistered {}; {in_flight} calls still in flight\n", args.target)
+        if body.configured {
+            return format!("deregistered {target}; the node goes on providing it by its configuration\n");
+        }
+        format!("deregistered {target}; {} calls still in flight\n", body.in_flight)
     })?;
     Ok(Exit::Success)
 }

@@ -7,6 +7,7 @@ use crate::{
     output::{
         Detail, Output,
         table::{Cell, Table, Tone},
+        time,
     },
     session::Session,
 };
@@ -23,7 +24,8 @@ const METHODS_SHOWN: usize = 3;
 /// Lists the services of the cluster, with their states, providers and processes
 ///
 /// Use it to see which nodes provide a service and whether it takes calls. UPSTREAM, IN-FLIGHT and CIRCUIT are as seen by
-/// the connected node; choose another one with --endpoint. CIRCUIT shows whether that node sends calls to each provider:
+/// the connected node; choose another one with --endpoint. SINCE is when its process was drained or disabled, or began to
+/// fail. CIRCUIT shows whether that node sends calls to each provider:
 /// closed means yes, open 12s means not for another 12s because calls failed, and half-open means that it is trying a
 /// single call; PROBLEM says why. A provider that is unresponsive (its process), suspect or unreachable (its node) gets calls only if no other
 /// is healthy. The brackets hold the calls in flight there and their recent latency. With --watch, p2pctl switches to
@@ -113,7 +115,14 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
     };
     // The URL of an upstream does not tell HTTP from gRPC.
     let has_http = services.iter().any(|service| service.protocol == Protocol::Http.word());
-    let headings: Vec<_> = headings.iter().copied().chain(has_http.then_some("PROTOCOL")).collect();
+    let has_since = services.iter().flat_map(upstreams).any(|upstream| upstream.since.is_some());
+    let mut headings = headings.to_vec();
+    if has_http {
+        headings.push("PROTOCOL");
+    }
+    if has_since {
+        headings.push("SINCE");
+    }
     let mut table = Table::new(&headings).yielding(&["IN-FLIGHT", "UPSTREAM"]);
     // A row for each process of the connected node, or one for a service that has none there.
     let rows = services
@@ -148,6 +157,10 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
             let protocol =
                 if service.protocol.is_empty() { Protocol::Grpc.word() } else { &service.protocol };
             row.push(shared(protocol.to_owned()));
+        }
+        if has_since {
+            let since = upstream.and_then(|upstream| upstream.since.as_ref());
+            row.push(time::relative(since, time::unix_now()).into());
         }
         table.row(row);
     }

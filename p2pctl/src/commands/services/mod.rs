@@ -1,6 +1,7 @@
 //! `p2pctl services`: the services of the cluster, and the upstream processes of one node.
 
 mod connect;
+mod deploy;
 pub(crate) mod deregister;
 pub(crate) mod list;
 pub(crate) mod register;
@@ -21,6 +22,7 @@ pub(crate) enum ServicesCommand {
     Stats(stats::StatsArgs),
     Register(Box<register::RegisterArgs>),
     Deregister(deregister::DeregisterArgs),
+    Deploy(deploy::DeployArgs),
     Enable(state::EnableArgs),
     Disable(state::DisableArgs),
     Drain(state::DrainArgs),
@@ -34,6 +36,7 @@ pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output
         ServicesCommand::Stats(args) => stats::run(args, session, output).await,
         ServicesCommand::Register(args) => register::run(args, session, output).await,
         ServicesCommand::Deregister(args) => deregister::run(args, session, output).await,
+        ServicesCommand::Deploy(args) => deploy::run(args, session, output).await,
         ServicesCommand::Enable(args) => state::enable(args, session, output).await,
         ServicesCommand::Disable(args) => state::disable(args, session, output).await,
         ServicesCommand::Drain(args) => state::drain(args, session, output).await,
@@ -42,7 +45,7 @@ pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output
 }
 
 /// Upstreams of the connected node.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 struct Target {
     /// Full name of the service, or the pattern under which it was registered
     #[arg(value_parser = name)]

@@ -9,21 +9,23 @@ use crate::{
 };
 use anyhow::Context as _;
 use clap::Args;
-use p2p_client::Connection;
+use p2p_client::{CallError, Connection};
 use p2p_core::{Protocol, ServiceName, namespace::Namespace};
 use p2p_node::{
     config::{
-        HealthCheck, InstanceName, UpstreamAddress,
-        service::{HealthUrl, UpstreamTarget},
+        HealthCheck, InstanceName, UpstreamAddress, UpstreamConfig,
+        service::{HEALTH_TIMEOUT, HealthHost, HealthUrl, UpstreamTarget},
         text,
     },
     schema::compile::compile,
 };
 use p2p_proto::v1::{
-    Idempotency, MethodInfo, RegisterServiceRequest, RegisterUpstreamRequest, RegisterWithSettingsRequest,
-    ServiceInfo, ServiceState, StreamingKind, UpstreamInfo,
+    Idempotency, MethodInfo, RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest,
+    RegisterWithOptionsRequest, RegisterWithSettingsRequest, ServiceInfo, ServiceState, StreamingKind,
+    UpstreamInfo,
 };
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, IsTerminal as _, Read as _},
     num::NonZeroU32,
@@ -36,6 +38,9 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 const LOOPBACK_TRUST: &str = "The server sees all callers as local, so it must not trust loopback: \
     /usr/share/doc/p2p-node/docs/first-cluster.md#check-whom-the-server-trusts";
+
+const FENCE: &str = "The health URL fences this server, as it should a database's primary: one failed check resets all its \
+    connections, and a 503 counts as a standby's. If the URL only says that the server is ready, register it with --no-fence.";
 
 /// Registers a process with the connected node, as a provider of a service
 ///
@@ -95,13 +100,22 @@ pub(crate) struct RegisterArgs {
     #[arg(long, value_name = "HOW", default_value = "auto")]
     health: HealthCheck,
     /// An http:// or https:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end.
-    /// For an HTTP service it may be a path, and running requests finish
+    /// For an HTTP service it may be a path, and running requests finish, as they do with --no-fence
     #[arg(long, value_name = "URL", conflicts_with = "health")]
     health_url: Option<HealthUrl>,
     /// Time between health checks
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = p2p_node::config::parse_duration)]
     health_interval: Duration,
-    /// Maximum number of concurrent calls; further calls go to other providers or are refused
+    /// How long a health check may take, at most 20s
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = p2p_node::config::parse_duration)]
+    health_timeout: Duration,
+    /// The Host header of requests for the health URL, for a server that checks it
+    #[arg(long, value_name = "NAME", requires = "health_url")]
+    health_host: Option<HealthHost>,
+    /// The health URL says that the server is ready, not that it is the primary: a failed check ends no connection or stream
+    #[arg(long, requires = "health_url", conflicts_with = "standby")]
+    no_fence: bool,
+    /// Maximum number of concurrent calls; further calls go to other providers, wait for their queue_timeout, or are refused
     #[arg(long, value_name = "N")]
     max_concurrent: Option<NonZeroU32>,
     /// CA certificate (PEM) to verify an https upstream or health URL with. The node keeps a copy: register again when it changes
@@ -138,26 +152,18 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     extended.tls_key_file = args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default();
     extended.namespace = args.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
     extended.health_url = args.health_url.as_ref().map(ToString::to_string).unwrap_or_default();
-    // The oldest method that has all options, since older nodes refuse the newer ones.
-    let response = if !args.switches.0.is_empty() {
-        extended.service = Some(request);
-        let mut request = RegisterWithSettingsRequest::default();
-        (request.upstream, request.switches) = (Some(extended), args.switches.0.clone());
-        session.answer(connection.register_with_settings(request)).await
-    } else if extended == RegisterUpstreamRequest::default() {
-        session.answer(connection.register_services(request)).await
-    } else {
-        extended.service = Some(request);
-        session.answer(connection.register_upstream(extended)).await
-    };
+    let options = options(args);
+    let has_new_flags = !args.switches.0.is_empty() || !options.is_empty();
+    // The node checks the process before it responds.
+    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
+    let patient = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
+    let response = session.answer(send(&patient, request, extended, &args.switches, options)).await;
     // The address was parsed here, so a node that refuses its scheme does not know the protocol.
     let response = response.map_err(|failure| {
         if args.protocol == Some(Protocol::Http) && failure.message.starts_with("write http://") {
             Failure { message: "this node is too old for HTTP services; upgrade it".to_owned(), ..failure }
-        } else if !args.switches.0.is_empty() && failure.exit == Exit::NotFound {
-            let message =
-                "this node is too old for these flags; upgrade it, or list the service in its configuration";
-            Failure { message: message.to_owned(), ..failure }
+        } else if has_new_flags && failure.exit == Exit::NotFound {
+            Failure { message: too_old(args).to_owned(), ..failure }
         } else {
             failure
         }
@@ -184,12 +190,64 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     if args.upstream.tcp && args.upstream.address.is_local() {
         output.note(LOOPBACK_TRUST);
     }
+    if args.upstream.tcp
+        && args.health_url.is_some()
+        && !args.no_fence
+        && !args.switches.0.contains_key("standby")
+    {
+        output.note(FENCE);
+    }
     // Only the hint needs the methods.
     let methods = session.answer(connection.list_methods()).await.unwrap_or_default();
     let described = services.iter().find(|service| !service.methods.is_empty());
     output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
     output.note(&format!("Next, on each client's host: {}", next_command(args)));
     Ok(Exit::Success)
+}
+
+/// The options whose flags were given, by their keys.
+fn options(args: &RegisterArgs) -> BTreeMap<String, String> {
+    let mut entry = UpstreamConfig::at(args.upstream.address.clone(), Protocol::default());
+    entry.health_timeout = args.health_timeout;
+    entry.health_host.clone_from(&args.health_host);
+    entry.fence = !args.no_fence;
+    entry.changed_options()
+}
+
+/// Registers by the oldest method that has all that was given, since older nodes refuse the newer ones.
+async fn send(
+    connection: &Connection,
+    service: RegisterServiceRequest,
+    mut upstream: RegisterUpstreamRequest,
+    switches: &Switches,
+    options: BTreeMap<String, String>,
+) -> Result<RegisterServiceResponse, CallError> {
+    let has_settings = !switches.0.is_empty() || !options.is_empty();
+    if !has_settings && upstream == RegisterUpstreamRequest::default() {
+        return connection.register_services(service).await;
+    }
+    upstream.service = Some(service);
+    if !has_settings {
+        return connection.register_upstream(upstream).await;
+    }
+    let mut with_settings = RegisterWithSettingsRequest::default();
+    with_settings.upstream = Some(upstream);
+    with_settings.switches.clone_from(&switches.0);
+    if options.is_empty() {
+        return connection.register_with_settings(with_settings).await;
+    }
+    let mut with_options = RegisterWithOptionsRequest::default();
+    with_options.registration = Some(with_settings);
+    with_options.options = options;
+    connection.register_with_options(with_options).await
+}
+
+/// Why a node does not know the method that [`send`] has chosen.
+fn too_old(args: &RegisterArgs) -> &'static str {
+    if options(args).is_empty() {
+        return "this node is too old for these flags; upgrade it, or list the service in its configuration";
+    }
+    "this node is too old for --health-timeout, --health-host and --no-fence, which came with 0.9.0; upgrade it"
 }
 
 /// Asks before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients off a

@@ -1,6 +1,6 @@
 //! `p2pctl services enable`, `disable` and `drain`
 
-mod serving;
+pub(super) mod serving;
 
 use super::{Target, with_instance};
 use crate::{
@@ -16,9 +16,9 @@ use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, 
 use std::time::{Duration, Instant};
 
 /// The polling interval while a service drains or starts.
-const LOOK: Duration = Duration::from_millis(500);
+pub(super) const LOOK: Duration = Duration::from_millis(500);
 /// A service counts as drained after this time without calls in flight: nodes that have not heard of it yet may still call.
-const QUIET: Duration = Duration::from_secs(1);
+pub(super) const QUIET: Duration = Duration::from_secs(1);
 /// How long `enable` waits without --wait.
 const ENABLE_WAIT: Duration = Duration::from_secs(30);
 const WAITING: &str = "waiting for calls in flight";
@@ -38,7 +38,7 @@ impl At {
 }
 
 /// A service at one node, which is the connected one unless `node` names another.
-struct Controlled<'a> {
+pub(super) struct Controlled<'a> {
     target: &'a Target,
     node: Option<&'a NodeId>,
     connection: Connection,
@@ -47,6 +47,19 @@ struct Controlled<'a> {
 }
 
 impl<'a> Controlled<'a> {
+    /// `target` at the connected node, or through that at `node`.
+    pub(super) fn new(target: &'a Target, node: Option<&'a NodeId>, connection: Connection) -> Self {
+        Self { target, node, connection, changed: true }
+    }
+
+    /// Sets its state, and returns the service as its node lists it then.
+    pub(super) async fn set_state(&self, to: ServiceState) -> Result<ServiceInfo, CallError> {
+        match self.node {
+            Some(node) => Ok(self.control(node, to, false).await?.service.unwrap_or_default()),
+            None => self.connection.set_service_state(&self.target.to_string(), to).await,
+        }
+    }
+
     /// Sets its state. A long `wait` extends that for a rate limit. Further requests go to the same node.
     async fn set(
         (target, at): (&'a Target, &'a At),
@@ -56,7 +69,7 @@ impl<'a> Controlled<'a> {
         output: &Output,
     ) -> Result<(Self, ServiceInfo), Failure> {
         let node = at.node.as_ref();
-        let Some(member) = node else {
+        if node.is_none() {
             let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
             let this = Self::before(to, target, node, connection, output).await;
             // A caller who may not watch the drain must fail before it, or a script would stop with the service drained.
@@ -73,13 +86,13 @@ impl<'a> Controlled<'a> {
                 return Err(session
                     .call_failure(&act.err().filter(|it| it.kind() == ErrorKind::Denied).unwrap_or(error)));
             }
-            let service = session.answer(this.connection.set_service_state(&target.to_string(), to)).await?;
+            let service = session.answer(this.set_state(to)).await?;
             return Ok((this, service));
-        };
+        }
         let set = async |connection: &Connection| {
             let this = Self::before(to, target, node, connection.clone(), output).await;
-            let response = this.control(member, to, false).await?;
-            Ok((this, response.service.unwrap_or_default()))
+            let service = this.set_state(to).await?;
+            Ok((this, service))
         };
         session.at_coordinator(output, set).await
     }
@@ -92,7 +105,7 @@ impl<'a> Controlled<'a> {
         connection: Connection,
         output: &Output,
     ) -> Self {
-        let mut this = Self { target, node, connection, changed: true };
+        let mut this = Self::new(target, node, connection);
         if output.format().is_structured()
             && let Ok(service) = this.look().await
         {
@@ -113,7 +126,7 @@ impl<'a> Controlled<'a> {
         self.connection.control_service(request).await
     }
 
-    async fn end_streams(&self) -> Result<u32, CallError> {
+    pub(super) async fn end_streams(&self) -> Result<u32, CallError> {
         match self.node {
             Some(node) => Ok(self.control(node, ServiceState::Unspecified, true).await?.ended),
             None => self.connection.end_streams(&self.target.to_string()).await,
@@ -121,7 +134,7 @@ impl<'a> Controlled<'a> {
     }
 
     /// Its current state. The caller bounds the wait for a rate limit.
-    async fn look(&self) -> Result<ServiceInfo, CallError> {
+    pub(super) async fn look(&self) -> Result<ServiceInfo, CallError> {
         let found = match self.node {
             Some(node) => self.control(node, ServiceState::Unspecified, false).await?.service,
             None => self
@@ -179,7 +192,7 @@ pub(crate) struct DisableArgs {
 
 /// Drains a service on the connected node: new calls go elsewhere, and calls in flight can finish
 ///
-/// Use it before you stop or replace the process, so that no call fails. The service stays drained across restarts, until
+/// Use it before you stop the process, so that no call fails; `deploy` also restarts it. The service stays drained across restarts, until
 /// `enable`. Exit code 8 means that calls were still in flight after --wait; the service keeps draining.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -268,7 +281,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
 
 /// Waits until the service has had no calls in flight for [`QUIET`], for at most `wait`. Returns whether all calls have
 /// finished, and leaves the latest state in `service`.
-async fn settles(
+pub(super) async fn settles(
     wait: Duration,
     drained: &Controlled<'_>,
     session: &Session<'_>,
@@ -294,7 +307,7 @@ async fn settles(
     Ok(true)
 }
 
-fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
+pub(super) fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
     target.upstreams(service).map(|upstream| upstream.in_flight).sum()
 }
 

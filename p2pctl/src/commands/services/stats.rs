@@ -126,11 +126,23 @@ fn statuses(row: &StatsRow) -> String {
     shown.take(3).collect::<Vec<_>>().join(", ")
 }
 
+/// The state of an instance, with its duration unless it serves.
+fn state(row: &StatsRow) -> String {
+    match row.state_seconds {
+        Some(seconds) => format!("{} for {}", row.state, crate::output::time::short(seconds)),
+        None => row.state.clone(),
+    }
+}
+
 fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
     let has_tcp = rows.iter().any(|row| row.tcp);
     let mut titles = vec!["SERVICE"];
     titles.extend(part.into_iter().chain(["CALLS/S", "ERRORS", "P50", "P99", "IN-FLIGHT"]));
     titles.extend(has_tcp.then_some("BYTES").into_iter().chain(["PROBLEM", "STATUSES"]));
+    let has_states = rows.iter().any(|row| row.state_seconds.is_some());
+    if has_states {
+        titles.push("STATE");
+    }
     let mut table = Table::new(&titles).yielding(&["P50"]);
     for row in rows {
         let mut cells: Vec<Cell> = vec![row.service.as_str().into()];
@@ -148,6 +160,9 @@ fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
             has_tcp.then(|| if row.tcp { format!("{from} in, {to} out") } else { String::new() }.into()),
         );
         cells.extend([Cell::new(row.problem.as_str(), Tone::Bad), statuses(row).into()]);
+        if has_states {
+            cells.push(state(row).into());
+        }
         table.row(cells);
     }
     table

@@ -13,7 +13,14 @@ use crate::support::{Dev, p2pctl, text, upstream::descriptors};
 use p2p_core::Role;
 use p2p_node::identity::{Expected, GenerateRequest, IdentityFiles, NodeIdentity, UnixTime, generate};
 use sessions::{CLUSTER, FILES, HOSTS, Step, on_hosts, play};
-use std::{collections::BTreeSet, fs, net::TcpListener, os::unix::fs::symlink, path::Path, process::Command};
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::TcpListener,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    process::Command,
+};
 
 /// Examples that exit with 6: something was found.
 const FINDS: &[&str] = &[
@@ -21,7 +28,7 @@ const FINDS: &[&str] = &[
     // The default still admits them.
     "p2pctl policy disallow db.orders --workload shop",
     "p2pctl policy disallow db.orders --caller node --caller token --dry-run",
-    // The CA of `p2pctl dev` was never backed up.
+    // Earlier examples leave services without a server.
     "p2pctl doctor",
     "p2pctl doctor --expires-within 14d",
     "p2pctl doctor --expires-within 90d -o json | jq -r '.items[] | \"\\(.subject): \\(.fix)\"'",
@@ -54,6 +61,12 @@ fn furnish(dir: &Path, dev: &Dev) {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     fs::create_dir_all(dir.join("bin")).expect("made");
     symlink(env!("CARGO_BIN_EXE_p2pctl"), dir.join("bin/p2pctl")).expect("made");
+    // The examples of `services deploy` restart nothing.
+    for program in ["ssh", "systemctl"] {
+        let path = dir.join("bin").join(program);
+        fs::write(&path, "#!/bin/sh\n").expect("written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("ours");
+    }
     fs::create_dir(dir.join("config")).expect("made");
     for name in ["coordinator.yaml", "worker.yaml", "policy.yaml"] {
         fs::copy(repository.join("config").join(name), dir.join("config").join(name)).expect("copied");
@@ -116,6 +129,8 @@ fn every_example_runs_as_it_is_printed() {
     let upstream = format!("http://{}", process.local_addr().expect("an address"));
     let orders = ["services", "register", "shop.Orders", "--upstream", &upstream];
     let orders = [orders.as_slice(), &["--descriptors", "shop.bin", "--health", "tcp"]].concat();
+    let worker = format!("127.0.0.1:{}", dev.port + 1);
+    let at_worker = ["--endpoint", worker.as_str()];
     let mut wrong = Vec::new();
     for example in &all {
         if !seen.insert(example) {
@@ -128,12 +143,29 @@ fn every_example_runs_as_it_is_printed() {
         {
             works(&dev, dir.path(), &orders);
         }
+        // A deploy needs a second instance.
+        let is_deploy = example.starts_with("p2pctl services deploy ");
+        if is_deploy {
+            works(&dev, dir.path(), &[&orders, &at_worker[..]].concat());
+            works(
+                &dev,
+                dir.path(),
+                &["services", "enable", "shop.Orders", "--node", "worker-1", "--wait", "30s"],
+            );
+        }
         let mut shell = dev.environment("sh", dir.path());
         shell.env("PATH", &path).env("HOME", dir.path());
         let output = shell.args(["-c", &script(example)]).output().expect("a shell");
         let code = output.status.code();
         if code != Some(0) && !(code == Some(6) && FINDS.contains(&example.as_str())) {
             wrong.push(format!("$ {example}\n{}[{}]", text(&output.stderr), output.status));
+        }
+        if is_deploy {
+            works(
+                &dev,
+                dir.path(),
+                &[&["services", "deregister", "shop.Orders", "--yes"], &at_worker[..]].concat(),
+            );
         }
     }
     assert!(wrong.is_empty(), "{} of {} examples fail:\n{}", wrong.len(), seen.len(), wrong.join("\n"));

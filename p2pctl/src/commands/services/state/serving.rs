@@ -23,7 +23,7 @@ const SPREAD_POLL: Duration = Duration::from_millis(200);
 const STALE_HEALTH: Duration = HEALTH_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// Waits at most `wait` until the enabled instances get calls, and leaves their latest state in `service`.
-pub(super) async fn until_serving(
+pub(in crate::commands::services) async fn until_serving(
     enabled: &Controlled<'_>,
     service: &mut ServiceInfo,
     wait: Duration,
@@ -55,6 +55,30 @@ pub(super) async fn until_serving(
     })
 }
 
+/// Why `upstream` is not ready, once it has `waited` this long since it was enabled; `None` if it is.
+fn obstacle(upstream: &UpstreamInfo, service: &ServiceInfo, waited: Duration) -> Option<String> {
+    let problem = &upstream.problem;
+    if upstream.state() != ServiceState::Serving {
+        return Some(format!("it is {} again", upstream.state().word()));
+    }
+    if upstream.standby && upstream.checked {
+        let why = standby_obstacle(upstream, service)?;
+        return Some(format!("{problem}, and {why}"));
+    }
+    if !upstream.healthy {
+        return Some(if upstream.advice.is_empty() {
+            problem.clone()
+        } else {
+            format!("{problem} ({})", upstream.advice)
+        });
+    }
+    let check_time = STALE_HEALTH.saturating_add(Duration::from_millis(upstream.health_timeout_ms));
+    if !upstream.checked && waited < check_time {
+        return Some("its node has not checked it again yet".to_owned());
+    }
+    None
+}
+
 /// Why a standby that declines its check is not ready, if it is not.
 fn standby_obstacle(standby: &UpstreamInfo, service: &ServiceInfo) -> Option<&'static str> {
     if !standby.standby_accepts {
@@ -74,19 +98,9 @@ impl Progress<'_> {
     async fn until_healthy(&mut self) -> Result<(), CallError> {
         let started = Instant::now();
         loop {
-            let obstacle = self.enabled.target.upstreams(self.service).find_map(|upstream| {
-                if upstream.state() != ServiceState::Serving {
-                    Some(format!("it is {} again", upstream.state().word()))
-                } else if upstream.standby && upstream.checked {
-                    standby_obstacle(upstream, self.service)
-                        .map(|why| format!("{}, and {why}", upstream.problem))
-                } else if !upstream.healthy {
-                    Some(upstream.problem.clone())
-                } else {
-                    let is_stale = !upstream.checked && started.elapsed() < STALE_HEALTH;
-                    is_stale.then(|| "its node has not checked it again yet".to_owned())
-                }
-            });
+            let mut upstreams = self.enabled.target.upstreams(self.service);
+            let obstacle = upstreams.find_map(|upstream| obstacle(upstream, self.service, started.elapsed()));
+            drop(upstreams);
             let Some(obstacle) = obstacle else { return Ok(()) };
             self.obstacle = obstacle;
             sleep(LOOK).await;

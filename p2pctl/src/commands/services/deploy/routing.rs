@@ -1,0 +1,148 @@
+//! Whether calls have somewhere to go without a host. The connected node answers, because splits, `providers` and patterns
+//! count, and a deployer may not read the policy.
+
+use super::fleet::{Fleet, Host};
+use crate::{
+    commands::services::state::LOOK,
+    error::Failure,
+    output::{Output, printable},
+    session::Session,
+};
+use p2p_core::ServiceName;
+use p2p_proto::v1::CheckDrainRequest;
+use std::time::{Duration, Instant};
+
+/// How long the connected node may take to hear that the host before serves again.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many methods a refusal names.
+const NAMED_MAX: usize = 3;
+
+/// What becomes of new calls while a host is drained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NewCalls {
+    /// They go elsewhere, or fail by the user's leave.
+    DoNotWait,
+    /// Some wait. This is the shortest `queue_timeout` among them.
+    Wait(Duration),
+}
+
+/// The node's answer for all services of one host.
+struct Forecast {
+    failing_methods: Vec<String>,
+    new_calls: NewCalls,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Routing<'a> {
+    pub(super) fleet: &'a Fleet,
+    pub(super) allows_outage: bool,
+    pub(super) session: &'a Session<'a>,
+    pub(super) output: &'a Output,
+}
+
+impl Routing<'_> {
+    /// Checks every host before the first is touched, so that a primary does not stop the deploy halfway.
+    pub(super) async fn check_all(&self) -> Result<(), Failure> {
+        if self.allows_outage {
+            if !self.fleet.can_check {
+                self.output.note("warning: this node is too old to say which providers the policy excludes");
+            }
+            return Ok(());
+        }
+        if !self.fleet.can_check {
+            let text = "this node is too old to say whether calls have somewhere to go; that came with 0.9.0";
+            return Err(Failure::other(text).hint("Upgrade it, or accept failing calls with --allow-outage"));
+        }
+        for (index, host) in self.fleet.hosts.iter().enumerate() {
+            let forecast = self.forecast(host, &self.fleet.hosts[..index]).await?;
+            if !forecast.failing_methods.is_empty() {
+                return Err(refusal(host, &forecast));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks `host` just before its drain.
+    pub(super) async fn check_now(&self, host: &Host) -> Result<NewCalls, Failure> {
+        if !self.fleet.can_check {
+            return Ok(NewCalls::DoNotWait);
+        }
+        let began = Instant::now();
+        loop {
+            let forecast = self.forecast(host, &[]).await?;
+            if forecast.failing_methods.is_empty() || self.allows_outage {
+                return Ok(forecast.new_calls);
+            }
+            if began.elapsed() >= SPREAD_TIMEOUT {
+                return Err(refusal(host, &forecast));
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// Fails if one of the `restarted` hosts has stopped serving: its release may crash soon after it starts.
+    pub(super) async fn check_restarted(&self, restarted: &[Host]) -> Result<(), Failure> {
+        let began = Instant::now();
+        loop {
+            let services = self.session.answer(self.fleet.connection.list_services()).await?;
+            let Some(host) = restarted.iter().find(|host| !host.serves_in(&services)) else { return Ok(()) };
+            if began.elapsed() >= SPREAD_TIMEOUT {
+                let text = format!("{} was healthy after its restart, but serves no longer", host.node);
+                return Err(Failure::other(text).hint("`p2pctl doctor` says why"));
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// What a drain of `host` would do once the `earlier` hosts have been deployed.
+    async fn forecast(&self, host: &Host, earlier: &[Host]) -> Result<Forecast, Failure> {
+        let mut failing_methods = Vec::new();
+        let mut queue_timeouts = Vec::new();
+        for name in host.names() {
+            let request = request(name, host, earlier);
+            let response = self.session.answer(self.fleet.connection.check_drain(request)).await?;
+            failing_methods.extend(response.failing_methods);
+            if response.queue_timeout_ms > 0 {
+                queue_timeouts.push(Duration::from_millis(response.queue_timeout_ms));
+            }
+        }
+        let new_calls = queue_timeouts.into_iter().min().map_or(NewCalls::DoNotWait, NewCalls::Wait);
+        Ok(Forecast { failing_methods, new_calls })
+    }
+}
+
+fn request(name: &ServiceName, host: &Host, earlier: &[Host]) -> CheckDrainRequest {
+    let mut request = CheckDrainRequest::default();
+    request.name = name.to_string();
+    request.drained = host.instances_of(name).map(|instance| host.id_of(instance)).collect();
+    for other in earlier {
+        for instance in other.instances_of(name) {
+            if !instance.serves() && instance.will_serve() {
+                request.restored.push(other.id_of(instance));
+            }
+        }
+    }
+    request
+}
+
+fn refusal(host: &Host, forecast: &Forecast) -> Failure {
+    let methods = &forecast.failing_methods;
+    let mut named: Vec<String> = methods.iter().take(NAMED_MAX).map(|method| as_glob(method)).collect();
+    if methods.len() > NAMED_MAX {
+        named.push(format!("{} more", methods.len() - NAMED_MAX));
+    }
+    let text = format!("without {}, calls of {} would have no healthy instance", host.node, named.join(", "));
+    Failure::other(printable(&text))
+        .hint("Start another instance, give their route a queue_timeout, or accept failing calls with --allow-outage")
+}
+
+/// `shop.Stock/*` or `shop.*` for the example that stands for the methods without a schema.
+fn as_glob(method: &str) -> String {
+    if let Some(package) = method.strip_suffix(".unlisted/unlisted") {
+        return format!("{package}.*");
+    }
+    match method.strip_suffix("/unlisted") {
+        Some(service) => format!("{service}/*"),
+        None => method.to_owned(),
+    }
+}

@@ -1,0 +1,152 @@
+"""`health_timeout`, `health_host` and `fence: false`, and moving a registration into the configuration."""
+
+import json
+import signal
+import socket
+import threading
+import time
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+from urllib.request import urlopen
+
+import pytest
+
+from harness.process import PATIENCE, Trouble, wait_for
+
+from .support.web_server import serve
+
+
+class Web:
+    """A web server whose path /up the test controls."""
+
+    def __init__(self, stack):
+        self.status, self.delay, self.host = 200, 0, None
+        web = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self):
+                status = 200
+                if self.path == "/up":
+                    time.sleep(web.delay)
+                    status = web.status if web.host in (None, self.headers["host"]) else 400
+                with suppress(OSError):
+                    self.send_response_only(status)
+                    self.end_headers()
+
+        self.port = serve(stack, ThreadingHTTPServer, Handler)
+        self.url = f"--health-url=http://127.0.0.1:{self.port}/up"
+
+
+class Echo(BaseRequestHandler):
+    def handle(self):
+        with suppress(OSError):
+            while data := self.request.recv(1):
+                self.request.sendall(data)
+
+
+def echoes(client):
+    with suppress(ConnectionError):
+        client.sendall(b"x")
+        return client.recv(1) == b"x"
+    return False
+
+
+def await_finding(pair, text):
+    wait_for(lambda: text in pair.cluster.attempt("doctor", "-ojson").stdout, text, pause=0.5)
+
+
+def register(pair, name, port, *flags):
+    pair.services("register", name, f"--upstream=http://127.0.0.1:{port}", "--protocol=http", *flags)
+
+
+@pytest.mark.parametrize("fences", [True, False])
+def test_only_a_fence_resets_connections_for_a_failed_check(pair, stack, fences):
+    web = Web(stack)
+    flags = [web.url, "--health-interval=200ms", *([] if fences else ["--no-fence"])]
+    port = pair.offer("bus", serve(stack, ThreadingTCPServer, Echo), "tcp", *flags)
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
+    assert echoes(client)
+    web.status = 503
+    failures = ("p2p_upstream_check_failures_total", '{service="bus",reason="unhealthy"}')
+    wait_for(lambda: pair.provider.metric(*failures) >= 4, "four failed checks", pause=0.2)
+    assert echoes(client) != fences
+
+
+def test_without_a_fence_a_failing_instance_is_no_standby(pair, stack):
+    good, bad = Web(stack), Web(stack)
+    port = serve(stack, ThreadingTCPServer, Echo)
+    pair.offer("bus", port, "tcp", good.url, "--no-fence")
+    bad.status = 503
+    line = ["services", "register", "bus", "--instance=new", f"--upstream=tcp://127.0.0.1:{port}", bad.url]
+    assert "--no-fence" in pair.cluster.attempt(*line, at=pair.provider.address).stderr
+    pair.cluster.p2pctl(*line, "--no-fence", at=pair.provider.address)
+    await_finding(pair, "provider/new is failing")
+    assert "standby" not in pair.cluster.attempt("doctor").stdout
+    with pytest.raises(Trouble, match=r"exited with 8.*HTTP 503"):
+        pair.services("enable", "bus", "--instance=new", "--wait=2s")
+
+
+def test_a_slow_check_passes_with_the_timeout_that_its_finding_suggests(pair, stack):
+    web = Web(stack)
+    port = pair.offer("web", web.port, "http", "--health-url=/up", "--health-interval=200ms")
+    web.delay = 2.2
+    await_finding(pair, "--health-timeout")
+    register(pair, "web", web.port, "--health-url=/up", "--health-timeout=5s")
+    pair.provider = pair.restart(pair.provider, signal.SIGTERM)
+    pair.awaits("web", "serving")
+    assert urlopen(f"http://127.0.0.1:{port}/").status == 200
+
+
+def test_a_server_that_checks_host_passes_with_the_name_that_its_finding_suggests(pair, stack):
+    web = Web(stack)
+    web.host = "shop.example"
+    register(pair, "web", web.port, "--health-url=/up")
+    await_finding(pair, "--health-host")
+    assert "standby" not in pair.cluster.attempt("doctor").stdout
+    register(pair, "web", web.port, "--health-url=/up", "--health-host=shop.example")
+    pair.awaits("web", "serving")
+
+
+def test_the_latest_release_refuses_the_new_settings_but_starts_a_registration_that_has_them(
+    pair, stack, released_binaries
+):
+    web = Web(stack)
+    pair.offer("web", web.port, "http", "--health-url=/up", "--health-timeout=5s")
+    pair.provider.stop()
+    old = pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
+    pair.services("enable", "web", "--wait=20s")
+    assert "health_timeout" in Path("provider/service_state.json").read_text()
+    with pytest.raises(Trouble, match=r"too old for --health-timeout.*0\.9\.0"):
+        register(pair, "web", web.port, "--health-url=/up", "--health-timeout=5s")
+    assert "ERROR" not in Path(old.log).read_text()
+
+
+def test_a_service_moves_into_the_configuration_without_a_failed_call(pair, stack):
+    web = Web(stack)
+    port = pair.offer("web", web.port, "http")
+    done, statuses = threading.Event(), []
+
+    def call():
+        while not done.wait(0.01):
+            statuses.append(None)
+            statuses[-1] = urlopen(f"http://127.0.0.1:{port}/").status
+
+    caller = threading.Thread(target=call)
+    caller.start()
+    stack.callback(done.set)
+    entry = {"name": "web", "upstream": f"http://127.0.0.1:{web.port}", "protocol": "http"}
+    reload = ["--file=provider.yaml", "--reload"]
+    pair.cluster.p2pctl("config", "set", "services", json.dumps([entry]), *reload, at=pair.provider.address)
+    assert "goes on providing it" in pair.services("deregister", "web", "--yes")
+    count = len(statuses)
+    wait_for(lambda: len(statuses) > count + 20 or not caller.is_alive(), "further calls")
+    done.set()
+    caller.join()
+    assert set(statuses) == {200}
+
+    with pytest.raises(Trouble, match="is in the configuration"):
+        pair.services("deregister", "web", "--yes")
+    pair.cluster.p2pctl("config", "unset", "services", *reload, at=pair.provider.address)
+    pair.awaits("web", None)

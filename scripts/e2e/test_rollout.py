@@ -1,0 +1,272 @@
+"""`services deploy`, and drains that last."""
+
+import json
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from harness.process import PATIENCE, free_ports, wait_for
+
+from .support.web_server import serve
+
+POLICY = f"""\
+workloads: {{app: {{nodes: [c], user: {os.geteuid()}}}}}
+access: [{{methods: ["*"], allow: ["workload:app"]}}]
+"""
+
+
+class Fleet:
+    """The coordinator c with a listener for `api`, and a web server at each of the other hosts."""
+
+    def __init__(self, new_cluster, stack, hosts="ab", binary=None):
+        self.cluster = new_cluster("c", *hosts, rate_limit_enabled=False)
+        self.stack, self.restarted, self.is_broken = stack, [], False
+        # A server that restarts responds with 503 to everything.
+        self.back_at = dict.fromkeys(hosts, 0.0)
+        [self.port] = free_ports(1)
+        listeners = [{"listen": self.port, "service": "api", "protocol": "http"}]
+        self.nodes = {"c": self.cluster.start("c", binary, settings={"listeners": listeners}).await_ready()}
+        self.ports = {host: serve(stack, ThreadingHTTPServer, self.handler(host)) for host in hosts}
+        for host in hosts:
+            self.nodes[host] = self.cluster.start(host).await_ready()
+            self.register(host)
+        self.cluster.apply(POLICY)
+        self.awaits(",".join(hosts))
+        self.restart = ["curl", "-sS", f"http://127.0.0.1:{self.ports[hosts[0]]}/restart/{{node}}"]
+
+    def handler(self, host):
+        fleet = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self):
+                status = 200 if time.monotonic() > fleet.back_at[host] else 503
+                if self.path.startswith("/restart/"):
+                    fleet.restarted.append(self.path[-1])
+                    fleet.back_at[self.path[-1]] = time.monotonic() + (999 if fleet.is_broken else 0.3)
+                    status = 200
+                self.send_response_only(status)
+                self.send_header("content-length", "1000" if self.path == "/download" else "0")
+                self.end_headers()
+                if self.path == "/download":
+                    with suppress(OSError):
+                        self.rfile.read(1)
+
+        return Handler
+
+    def services(self, host, *arguments):
+        return self.cluster.p2pctl("services", *arguments, at=self.nodes[host].address)
+
+    def register(self, host, *flags):
+        upstream = f"--upstream=http://127.0.0.1:{self.ports[host]}"
+        self.services(host, "register", "api", upstream, "--protocol=http", "--health-url=/up", *flags)
+
+    def awaits(self, providers):
+        """Waits until the coordinator lists these providers, as `services list` prints them."""
+        wait_for(lambda: f" {providers} " in self.services("c", "list"), providers, pause=0.2)
+
+    def deploy(self, code, *flags, command=None, at="c"):
+        self.restarted.clear()
+        arguments = ["services", "deploy", *(flags or ["api", "--all"]), "--", *(command or self.restart)]
+        done = subprocess.run(
+            [*self.cluster.as_admin(self.nodes[at].address), *arguments], capture_output=True, text=True, timeout=90
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def load(self):
+        """Starts calling. The result stops that, and raises the first failure."""
+        done = threading.Event()
+
+        def call():
+            count = 0
+            while not done.wait(0.02):
+                urlopen(f"http://127.0.0.1:{self.port}/", timeout=PATIENCE).close()
+                count += 1
+            assert count
+
+        calls = self.stack.enter_context(ThreadPoolExecutor()).submit(call)
+        self.stack.callback(done.set)
+        return lambda: done.set() or calls.result()
+
+
+@pytest.fixture
+def fleet(new_cluster, stack):
+    return Fleet(new_cluster, stack)
+
+
+def test_no_call_fails_with_a_good_release_a_leftover_drain_or_a_broken_release(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack, "abd")
+    finish = fleet.load()
+    assert "restarted a, b, d" in fleet.deploy(0)
+    fleet.services("b", "drain", "api")
+    fleet.deploy(0)
+    assert fleet.restarted == ["b", "a", "d"]
+    fleet.is_broken = True
+    said = fleet.deploy(8, "api", "--all", "--wait=2s")
+    assert "HTTP 503" in said and "Restarted: a. Not restarted: b, d" in said
+    finish()
+
+
+def test_the_last_instance_is_drained_only_if_its_calls_wait_or_may_fail(fleet):
+    fleet.services("b", "drain", "api")
+    fleet.awaits("a,b(draining)")
+    said = fleet.deploy(1, "api", at="a")
+    assert "without a, calls of api/" in said and "--allow-outage" in said
+    assert not fleet.restarted and "a,b(draining)" in fleet.services("a", "list")
+    fleet.deploy(0, "api", "--allow-outage", at="a")
+
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 20s}]')
+    finish = fleet.load()
+    fleet.deploy(0, "api", "--node=a")
+    finish()
+    fleet.awaits("a,b(draining)")
+
+
+def test_an_instance_without_weight_is_no_substitute(fleet):
+    fleet.register("a", "--label=release=blue")
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], split: [{labels: {release: blue}, weight: 1}]}]')
+    wait_for(lambda: "release=blue" in fleet.services("c", "list", "-owide"), "the label")
+    assert "without a," in fleet.deploy(1)
+    assert not fleet.restarted
+    fleet.deploy(0, "api", "--node=b")
+
+
+def test_a_primary_stops_a_deploy_before_its_standby_is_touched(fleet):
+    fleet.back_at["b"] += time.monotonic() + 999
+    for host in "ab":
+        fleet.register(host, "--standby", "--health-interval=200ms")
+    fleet.awaits("a,b(not_serving)")
+    assert "without a," in fleet.deploy(1)
+    assert not fleet.restarted
+
+
+def test_all_names_the_hosts_that_it_leaves_out(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack, "abdef")
+    fleet.register("a", "--instance=old")
+    fleet.services("a", "disable", "api", "--instance=old", "--yes")
+    fleet.services("d", "disable", "api", "--yes")
+    fleet.cluster.apply(POLICY + "providers: [{services: [api], nodes: [a, b, d, f]}]")
+    report = json.loads(fleet.deploy(0, "api", "--all", "-ojson", command=["echo", "{node}"]).partition("\n}")[0] + "}")
+    assert report["restarted"] == ["a", "b", "f"]
+    assert {it["node_id"]: it["reason"] for it in report["left_out"]} == {"d": "disabled", "e": "excluded"}
+    assert "a/old(disabled)" in fleet.services("a", "list")
+
+    fleet.nodes["f"].stop()
+    wait_for(lambda: fleet.nodes["c"].states()["f"] == "left", "f has left")
+    assert "f is left out: it is down" in fleet.deploy(6)
+    assert fleet.restarted == ["a", "b"]
+
+
+def test_the_services_of_one_process_are_drained_together(fleet):
+    for host in "ab":
+        fleet.services(host, "register", "raw", f"--upstream=tcp://127.0.0.1:{fleet.ports[host]}")
+    wait_for(lambda: fleet.services("c", "list").count(" a,b ") == 2, "both services")
+    listing = [*fleet.cluster.as_admin(fleet.nodes["a"].address), "services", "list"]
+    assert fleet.deploy(0, "api", "raw", "--node=a", command=listing).count("a(draining),b") == 2
+    assert "no node provides typo" in fleet.deploy(3, "api", "typo", "--all")
+
+
+def test_a_command_for_several_hosts_must_name_each(fleet):
+    assert "has no {node}" in fleet.deploy(2, command=["true"])
+    fleet.deploy(0, "api", "--node=a", command=["true"])
+
+
+def test_a_release_that_crashes_after_its_first_check_stops_the_deploy(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack, "abd")
+    fleet.register("a", "--health-interval=200ms")
+    listing = shlex.join([*map(str, fleet.cluster.as_admin()), "services", "list"])
+    crash = f"curl -sS http://127.0.0.1:{fleet.ports['a']}/restart/a"
+    crash_at_b = f"test {{node}} != b || {{ {crash}; until {listing} | grep not_serving; do sleep 0.2; done; }}"
+    fleet.is_broken = True
+    said = fleet.deploy(1, command=["sh", "-c", crash_at_b])
+    assert "a was healthy after its restart, but serves no longer" in said and "Not restarted: d" in said
+
+
+def test_a_restart_that_outlasts_the_queue_timeout_gets_a_warning(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack, "a")
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 1s}]')
+    assert "may have failed at their queue_timeout of 1s" in fleet.deploy(0, command=["sleep", "1"])
+
+
+@pytest.mark.parametrize("command", ["false", "no-such-program"])
+def test_a_command_that_fails_leaves_its_host_enabled(fleet, command):
+    assert "a is enabled again" in fleet.deploy(1, command=[command, "{node}"])
+    fleet.awaits("a,b")
+
+
+@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_ends_the_command_and_enables_its_host(fleet, how):
+    command = ["services", "deploy", "api", "--all", "--", "sh", "-c", "echo $$ >pid; exec sleep 600", "{node}"]
+    deploy = subprocess.Popen([*fleet.cluster.as_admin(), *command], stderr=subprocess.PIPE, text=True)
+    pid = wait_for(lambda: Path("pid").exists() and Path("pid").read_text().strip(), "the command runs")
+    deploy.send_signal(how)
+    assert "a is enabled again" in deploy.communicate(timeout=PATIENCE)[1] and deploy.returncode == 1
+    assert not Path("/proc", pid).exists()
+    fleet.awaits("a,b")
+
+
+def test_a_deploy_says_what_it_could_not_enable(fleet):
+    deregister = [*fleet.cluster.as_admin(fleet.nodes["a"].address), "services", "deregister", "api", "--yes"]
+    said = fleet.deploy(1, command=["env", "HOST={node}", *deregister])
+    assert "api on a could not be enabled" in said and "Restarted: a. Not restarted: b" in said
+
+
+def test_a_deployer_needs_only_its_token_which_its_command_never_sees(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack)
+    token = fleet.cluster.p2pctl("token", "issue", "--subject=ci", "--deploy=api")
+    line = ["p2pctl", f"--endpoint={fleet.nodes['c'].address}", "--ca=certs/ca_cert.pem", "services", "deploy", "api"]
+    command = ["--all", "--", sys.executable, "-c", "import os; print(os.environ)", "{node}"]
+    shown = subprocess.check_output([*line, *command], env=os.environ | {"P2PCTL_TOKEN": token}, text=True)
+    assert shown.count("PATH") >= 2 and token not in shown and "restarted a, b" in shown
+
+
+def test_a_slow_download_is_named_and_does_not_stop_a_deploy(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack, "a")
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 20s}]')
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", fleet.port), PATIENCE))
+    client.sendall(b"GET /download HTTP/1.1\r\nhost: localhost\r\n\r\n")
+    assert client.recv(12) == b"HTTP/1.1 200"
+    assert "api still has 1 call in flight" in fleet.deploy(0, "api", "--all", "--drain-wait=1s")
+    fleet.awaits("a")
+
+
+def test_the_latest_release_cannot_say_where_calls_would_go(new_cluster, stack, released_binaries):
+    fleet = Fleet(new_cluster, stack, binary=released_binaries / "p2p-node")
+    assert "too old" in fleet.deploy(1) and not fleet.restarted
+    assert "restarted a, b" in fleet.deploy(0, "api", "--all", "--allow-outage")
+
+
+def test_a_drain_of_half_an_hour_is_a_warning_also_after_a_restart(fleet):
+    def findings():
+        items = json.loads(fleet.cluster.attempt("doctor", "-ojson").stdout)["items"]
+        return [it for it in items if it["check"] == "instance_drained"]
+
+    fleet.services("b", "drain", "api")
+    assert not findings() and fleet.cluster.attempt("cluster", "status").returncode == 0
+    fleet.nodes["b"].stop()
+    path = Path("b/service_state.json")
+    stored = json.loads(path.read_text())
+    stored["services"]["api"]["since"] -= 31 * 60
+    path.write_text(json.dumps(stored))
+    fleet.nodes["b"] = fleet.cluster.start("b", port=fleet.nodes["b"].port).await_ready()
+    fleet.services("b", "drain", "api", "--wait=0")
+
+    [finding] = wait_for(findings, "the finding", pause=0.5)
+    assert (finding["what"], finding["severity"]) == ("the instance b has been drained for 31 minutes", "warning")
+    assert fleet.cluster.attempt("cluster", "status").returncode == 6
+    assert "31m ago" in fleet.services("b", "list")
+    assert "draining for 31m" in fleet.services("c", "stats", "--by=instance")
+    fleet.cluster.p2pctl(*finding["fix"].split("`")[1].split()[1:])
+    assert not findings()
