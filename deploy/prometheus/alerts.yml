@@ -89,6 +89,15 @@ groups:
           action: Run `p2pctl doctor` to see which.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceslow
 
+      # The finding itself takes 30 minutes.
+      - alert: P2pInstanceDrained
+        expr: max by (cluster_id, service) (p2p_findings{kind="instance_drained"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: An instance of {{ $labels.service }} in {{ $labels.cluster_id }} has been drained for over 30 minutes
+          action: Run `p2pctl doctor` to see which. Enable it, or disable it for maintenance.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pinstancedrained
+
       - alert: P2pListenerWithoutService
         expr: max by (cluster_id, service) (p2p_findings{kind="listener_without_service"}) > 0
         for: 15m

@@ -162,6 +162,7 @@ tests:
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="all_denied",service="db.orders"}', values: "1x20 stale" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="instance_failing",service="db.orders"}', values: "1x20 stale" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="instance_slow",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="instance_drained",service="db.orders"}', values: "1x20 stale" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="listener_without_service",service="db.orders"}', values: "1x20 stale" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="policy",service=""}', values: "1x20 0" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="node_impaired",service=""}', values: "1x20 0" }
@@ -209,6 +210,14 @@ tests:
               summary: "An instance or caller of db.orders in shop is much slower than the others"
               action: "Run `p2pctl doctor` to see which."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceslow
+      - eval_time: 1m
+        alertname: P2pInstanceDrained
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: warning }
+            exp_annotations:
+              summary: "An instance of db.orders in shop has been drained for over 30 minutes"
+              action: "Run `p2pctl doctor` to see which. Enable it, or disable it for maintenance."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pinstancedrained
       - eval_time: 15m
         alertname: P2pListenerWithoutService
         exp_alerts:

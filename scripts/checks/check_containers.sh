@@ -122,9 +122,8 @@ on c-1 sh -ec "
 on c-1 python3 /src/scripts/samples/redis_load.py 16379 >"$work/load" &
 load=$!
 for _ in $(seq 10); do
-    on web-1 p2pctl services drain cache --wait 30s --end-streams >/dev/null 2>&1
-    project cache up --detach --wait --force-recreate
-    on web-1 p2pctl services enable cache --wait 2m >/dev/null
+    on web-1 p2pctl services deploy cache --drain-wait 30s -- \
+        docker compose --progress quiet --project-directory /root/cache up --detach --wait --force-recreate >/dev/null
 done
 on c-1 touch stop
 wait $load

@@ -27,6 +27,7 @@ FINDINGS = {
     "instance_overloaded": ("An instance is overloaded", "orange"),
     "instance_ejected": ("Nodes avoid an instance whose calls have failed", "orange"),
     "instance_slow": ("An instance is far slower than another", "orange"),
+    "instance_drained": ("An instance has been drained for over 30 minutes", "orange"),
     "caller_slow": ("A caller is served far more slowly than another", "orange"),
     "node_absent": ("A node has stopped, and has not returned; p2pctl doctor names it", "orange"),
     "node_suspect": ("A node misses probes; p2pctl doctor names it", "orange"),

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
 
 from company import (
@@ -28,7 +28,7 @@ from ledger import STREAMS, Request, Window
 # tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
-ENDED_BY_DRAIN = "drain --end-streams ends streams (services.md)"
+ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (production.md)"
 PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operating.md)"
 LASTING = (*STREAMS, "poll")
 # databases.md promises that TCP connections survive it.
@@ -134,14 +134,24 @@ def refused_reload(company: Company, random: Random) -> None:
     host.run("p2pctl config reload")
 
 
+@contextmanager
+def deploying(company: Company, host: Host, service: str) -> Iterator[None]:
+    """Runs `services deploy` as CI does. Its command lasts as long as the block, which restarts the server."""
+    command = "sh -c 'until rm restarted 2>/dev/null; do sleep 0.1; done'"
+    line = company.as_ci("deploy", f"{service} --drain-wait 3s --wait 30s -- {command}")
+    deploy = host.start("deploy", line, "root", ready=f"{host.name}: running")
+    yield
+    (host.folder / "restarted").touch()
+    expect(deploy.child.wait(60), 0, f"the exit code of the deploy; see {deploy.log}")
+    host.stop("deploy")
+
+
 def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
-    with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind == "watch" and it.provider == host.name):
-        # Exit code 8 says to run it again, as while a hung call waits for its deadline.
-        drain = "shop.Orders --wait 3s --end-streams"
-        wait_for(lambda: host.attempt(company.as_ci("drain", drain)).returncode == 0, f"{host.name} drains")
-    host.stop("orders")
-    host.start("orders", f"orders_server.py {host.name} {seconds_to_start} {fault}", "shop")
-    host.run(company.as_ci("enable", "shop.Orders --wait 30s"))
+    with ExitStack() as stack:
+        with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind == "watch" and it.provider == host.name):
+            stack.enter_context(deploying(company, host, "shop.Orders"))
+        host.stop("orders")
+        host.start("orders", f"orders_server.py {host.name} {seconds_to_start} {fault}", "shop")
 
 
 @operation
@@ -158,12 +168,12 @@ def rolling_deploy_of_api(company: Company, random: Random) -> None:
     company.start_clients(busy, "shop", ["post:steady", "post:busy", "post:busy"])
     company.settle()
     for host in hosts:
-        with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind in ("websocket", "poll")):
-            host.run(company.as_ci("drain", "shop-api --wait 3s --end-streams"))
-        # Killed, so that only the drain protects running requests.
-        host.stop("api", signal.SIGKILL)
-        host.start("api", f"api_server.py {host.name} {random.uniform(0, 3)}", "shop")
-        host.run(company.as_ci("enable", "shop-api --wait 30s"))
+        with ExitStack() as stack:
+            with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind in ("websocket", "poll")):
+                stack.enter_context(deploying(company, host, "shop-api"))
+            # Killed, so that only the drain protects running requests.
+            host.stop("api", signal.SIGKILL)
+            host.start("api", f"api_server.py {host.name} {random.uniform(0, 3)}", "shop")
     company.settle()
     company.stop_clients(busy, "shop")
 
