@@ -318,9 +318,9 @@ impl Engine {
             self.anti_entropy.reschedule(now + self.interval.current());
             let waited = self.roster.awaits_life_for(now);
             if let Some(peer) = self.anti_entropy.exchange(cx, now, &self.neighbours, waited) {
-                // Also without any: whoever has missed the first revocation would never ask.
+                // Also without any: whoever has missed the first revocation or policy would never ask.
                 self.revocations.send_positions(cx, &peer, true);
-                self.policy.offer(cx, &peer);
+                self.policy.send_stamp(cx, &peer);
             }
         }
         self.discovery.tick(cx, now);

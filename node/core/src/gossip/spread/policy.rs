@@ -79,7 +79,7 @@ impl Replica {
         (held.current, held.refusal) = (Some(new), None);
         self.sent.clear();
         for peer in neighbours.audience(cx) {
-            self.offer(cx, &peer.node);
+            self.send_stamp(cx, &peer.node);
         }
     }
 
@@ -87,15 +87,8 @@ impl Replica {
         self.held.current.as_ref().map(|held| held.stamp.clone()).unwrap_or_default()
     }
 
-    /// Tells `peer` which version this node holds, if any.
-    pub(crate) fn offer(&self, cx: &mut Context, peer: &NodeId) {
-        if self.held.current.is_some() {
-            self.send_stamp(cx, peer);
-        }
-    }
-
-    /// A peer with a newer version responds with that.
-    fn send_stamp(&self, cx: &mut Context, peer: &NodeId) {
+    /// Tells `peer` which version this node holds, or that it holds none. A peer with a newer version responds with that.
+    pub(crate) fn send_stamp(&self, cx: &mut Context, peer: &NodeId) {
         cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(self.stamp()), policy: None }));
     }
 

@@ -142,3 +142,17 @@ fn the_loser_is_kept_if_the_winning_versions_arrive_one_by_one() {
     apply(&mut net, 0, "merged");
     assert!(net.processes[0].engine.policy().discarded.is_none());
 }
+
+#[test]
+fn a_node_that_has_missed_the_first_policy_asks_at_its_next_exchange() {
+    for seed in 0..20 {
+        let mut net = Net::joined(12, seed);
+        net.processes[11].island = 1;
+        apply(&mut net, 0, "first");
+        net.run(secs(1) / 10);
+        assert_eq!(document(&net, 11), None);
+        net.processes[11].island = 0;
+        let interval = net.interval;
+        net.until(interval + secs(1) / 2, "the first version", |net| all_hold(net, "first"));
+    }
+}
