@@ -81,18 +81,25 @@ impl EvidenceLog {
                 continue;
             }
             let age = u64::try_from(now.since(finding.at).as_millis()).unwrap_or(u64::MAX);
-            let has_left = view.members.get(&finding.node).is_some_and(|m| m.state == MemberState::Left);
+            let shown = view.members.get(&finding.node).map(|member| member.state);
+            let has_left = shown == Some(MemberState::Left);
             let state = |liveness| match liveness {
                 Liveness::Alive => MemberState::Alive,
                 Liveness::Suspect => MemberState::Suspect,
                 Liveness::Down if has_left => MemberState::Left,
                 Liveness::Down => MemberState::Down,
             };
+            let from = match finding.from {
+                Some(liveness) => Some(state(liveness)),
+                // Failure detection forgets a dead member long before the view does.
+                None if has_left || shown == Some(MemberState::Down) => shown,
+                None => None,
+            };
             self.report(
                 cx,
                 Evidence {
                     unix_ms: unix_ms.saturating_sub(age),
-                    from: finding.from.map(state),
+                    from,
                     to: state(finding.to),
                     node: finding.node,
                     reason: finding.reason,

@@ -103,3 +103,16 @@ fn a_return_and_a_departure_are_told() {
         "there is no other evidence about itself: {itself:?}"
     );
 }
+
+#[test]
+fn a_member_returns_from_down_even_at_a_node_that_had_lost_everybody() {
+    let mut net = Net::joined(2, 3);
+    net.run(secs(10));
+    net.crash(1);
+    net.until(secs(30), "failure", |net| net.all_see(&node("n1"), Down));
+    net.start(life("n1", 1, 2000));
+    net.until(secs(10), "the return", Net::all_alive);
+    let evidence = net.processes[0].engine.evidence(&node("n1"));
+    let last = evidence.last().expect("evidence");
+    assert_eq!((last.from, last.to), (Some(Down), Alive));
+}
