@@ -2,6 +2,7 @@
 
 use crate::{Class, DIAL_TIMEOUT, DialError, Key, Paths, PeerConnection, PeerPool, dial};
 use p2p_core::{NodeId, relay::OUTBOUND_ONLY};
+use p2p_transport::tcp::HandshakeGuard;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -57,7 +58,11 @@ impl PeerPool {
         }
         let dial = async {
             let tcp = timeout(DIAL_TIMEOUT, dial::connect(address)).await;
-            self.handshake(address, &Class::Calls, tcp.map_err(|_| DialError::Timeout { address })??).await
+            let tcp = tcp.map_err(|_| DialError::Timeout { address })??;
+            // Nobody dials this address again until the handshake ends, even if its host has rebooted meanwhile.
+            let _guard = HandshakeGuard::new(&tcp, DIAL_TIMEOUT)
+                .map_err(|error| DialError::Network { address, error })?;
+            self.handshake(address, &Class::Calls, tcp).await
         };
         Ok(self.adopt(self.checked_within(CONNECTED_TIMEOUT, address, dial).await?))
     }

@@ -16,13 +16,14 @@
 //! | `parked` | a socket between two calls |
 //! | `messages` | bytes to messages, and back |
 //! | `socket` | a socket that is reset unless it ends cleanly |
-//! | `keepalive` | detects a vanished host |
+//! | `keepalive` `handshake_guard` | detects a vanished host; the same during a handshake |
 //! | `quick_ack` | sends the ACK that a program waits for |
 //! | `diag` | asks the kernel about a socket |
 //! | `owner` | the Unix user at the other end of a loopback connection |
 
 mod caller;
 mod diag;
+mod handshake_guard;
 mod keepalive;
 pub(crate) mod messages;
 mod owner;
@@ -33,6 +34,8 @@ pub(crate) mod quick_ack;
 mod socket;
 
 pub use caller::{CallerEnd, call, check_accepted, forward};
+#[doc(hidden)]
+pub use handshake_guard::HandshakeGuard;
 pub use keepalive::{Keepalive, is_acknowledged};
 pub use messages::fuzz_decoder;
 pub use owner::owner;
