@@ -100,9 +100,12 @@ class Process:
         wait_for(lambda: self.alive() and is_open(port), f"{self.name} listens")
         return self
 
+    def output(self) -> str:
+        """Returns what this process has written, without what earlier ones wrote to the same log."""
+        return Path(self.log).read_bytes()[self.log_start :].decode(errors="replace")
+
     def await_output(self, text: str, times: int = 1, patience: float = PATIENCE) -> Self:
-        log = Path(self.log)
-        wait_for(lambda: self.alive() and log.read_text().count(text) >= times, f"{text!r} in {log}", patience)
+        wait_for(lambda: self.alive() and self.output().count(text) >= times, f"{text!r} in {self.log}", patience)
         return self
 
     def stop(self, how: signal.Signals = signal.SIGTERM, patience: float = 30) -> None:
