@@ -2,6 +2,7 @@
 
 use super::{
     authority, certificate,
+    constraints::Anchor,
     grant::{self, grant_oid, held_since_oid, token_signing_oid, vouchers_oid},
     instant,
     issuer_name::with_issuer,
@@ -89,9 +90,20 @@ pub enum CaError {
     /// The public key is not one that certificates are issued for.
     #[error("the public key is malformed or of an unsupported kind")]
     PublicKey,
-    /// rcgen or its randomness failed.
-    #[error("the certificate could not be created: {0}")]
+    /// rcgen or its randomness failed, or nodes would refuse the result.
+    #[error("the certificate could not be created: {}", cause(.0))]
     Make(#[from] rcgen::Error),
+}
+
+impl CaError {
+    /// Nodes would refuse the certificate. It has no variant of its own, because callers may match on all of them.
+    pub(super) fn unacceptable(why: String) -> Self {
+        Self::Make(rcgen::Error::X509(why))
+    }
+}
+
+fn cause(error: &rcgen::Error) -> String {
+    if let rcgen::Error::X509(why) = error { why.clone() } else { error.to_string() }
 }
 
 /// The validity period of a certificate, both ends inclusive.
@@ -182,6 +194,7 @@ pub struct Ca {
     cluster: Option<ClusterId>,
     not_after: UnixTime,
     issuer: Issuer<'static, KeyPair>,
+    anchor: Anchor,
     /// The certificates to append to each one that it issues: none for a root, otherwise its own and those above it
     /// without the root.
     chain: Vec<CertificateDer<'static>>,
@@ -212,10 +225,16 @@ impl Ca {
     pub fn load(cert_path: &Path, key_path: &Path) -> Result<Self, CaError> {
         let text = |path: &Path| pem::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let own = authority::issuer_cert_path(key_path);
-        match own.exists() {
-            true => Self::from_issuer_pem(&text(&own)?, &text(key_path)?),
-            false => Self::from_pem(&text(cert_path)?, &text(key_path)?),
+        if !own.exists() {
+            return Self::from_pem(&text(cert_path)?, &text(key_path)?);
         }
+        let mut ca = Self::from_issuer_pem(&text(&own)?, &text(key_path)?)?;
+        // Without its roots the CA can still issue; their absence is reported where they are needed.
+        let roots = pem::read_certificates(cert_path).unwrap_or_default();
+        if let Some(highest) = ca.chain.last() {
+            ca.anchor.inherit_constraints(highest, &roots);
+        }
+        Ok(ca)
     }
 
     /// Reads a coordinator's own CA from its key and chain: its certificate, then those above it without the root.
@@ -255,6 +274,7 @@ impl Ca {
             path_len: certificate::path_len(&x509),
             coordinator: certificate::coordinator(&x509)?,
             chain: Vec::new(),
+            anchor: Anchor::of(&der)?,
             issuer: Issuer::from_ca_cert_der(&der, key)?,
         })
     }
@@ -317,7 +337,8 @@ impl Ca {
     }
 
     /// Generates an ECDSA P-256 key and issues a certificate for it. Refuses ids of other clusters, and returns
-    /// [`CaError::Expired`] if the CA expires before the requested validity begins.
+    /// [`CaError::Expired`] if the CA expires before the requested validity begins. Names that the CA's constraints forbid are
+    /// left out, since nodes would refuse the whole certificate.
     pub fn issue(&self, request: &LeafRequest) -> Result<Issued, CaError> {
         let key = KeyPair::generate()?;
         let (certificate, not_after) = self.sign(request, None, &key)?;
@@ -350,7 +371,39 @@ impl Ca {
         Ok(self.sign(request, held_since, &key)?.0)
     }
 
+    /// The names of `request` that the CA's constraints forbid. Each is tried in a certificate that is thrown away, so that
+    /// the nodes' own verifier decides.
+    pub(super) fn forbidden_names(&self, request: &LeafRequest) -> Result<Vec<San>, CaError> {
+        let mut forbidden = Vec::new();
+        if !self.anchor.has_constraints() {
+            return Ok(forbidden);
+        }
+        let key = KeyPair::generate()?;
+        self.sign_and_verify(&LeafRequest { sans: Vec::new(), ..request.clone() }, None, &key)?;
+        for name in &request.sans {
+            let trial = LeafRequest { sans: vec![name.clone()], ..request.clone() };
+            if self.sign_and_verify(&trial, None, &key).is_err() {
+                forbidden.push(name.clone());
+            }
+        }
+        Ok(forbidden)
+    }
+
     fn sign(
+        &self,
+        request: &LeafRequest,
+        held_since: Option<UnixTime>,
+        key: &impl PublicKeyData,
+    ) -> Result<(CertificateDer<'static>, UnixTime), CaError> {
+        let mut permitted = request.clone();
+        for name in self.forbidden_names(request)? {
+            p2p_runtime::info!(holder = %request.spiffe, %name, "the CA does not permit a name; it is left out");
+            permitted.sans.retain(|other| *other != name);
+        }
+        self.sign_and_verify(&permitted, held_since, key)
+    }
+
+    fn sign_and_verify(
         &self,
         request: &LeafRequest,
         held_since: Option<UnixTime>,
@@ -363,6 +416,10 @@ impl Ca {
         }
         let not_after = request.validity.not_after.min(self.not_after);
         let mut params = leaf_params(request, Validity { not_after, ..request.validity })?;
+        if self.anchor.has_constraints() {
+            // OpenSSL holds a common name with a dot to the constraints on DNS names, unless the certificate has such a name.
+            params.distinguished_name = common_name(&name.as_str().replace('.', "_"));
+        }
         // Backdating would put a replacement before the revocation of its predecessor.
         let issued = Duration::from_secs(request.validity.not_before.as_secs()) + BACKDATE;
         let issued = (*role == Role::Admin).then(|| UnixTime::since_unix_epoch(issued).min(UnixTime::now()));
@@ -370,7 +427,18 @@ impl Ca {
             let value = since.as_secs().to_der_vec().map_err(|_| CaError::Validity)?;
             params.custom_extensions.push(CustomExtension::from_oid_content(&held_since_oid(), value));
         }
-        Ok((self.sign_params(&params, key)?, not_after))
+        let certificate = self.sign_params(&params, key)?;
+        match self.anchor.verify(&certificate, *role, request.validity.not_before) {
+            Ok(()) => Ok((certificate, not_after)),
+            Err(webpki::Error::NameConstraintViolation) => Err(CaError::unacceptable(format!(
+                "the name constraints of {:?} exclude {}; nodes accept only constraints on DNS names and IP addresses",
+                self.subject, request.spiffe
+            ))),
+            Err(why) => Err(CaError::unacceptable(format!(
+                "nodes would refuse the certificates of {:?}: {why:?}",
+                self.subject
+            ))),
+        }
     }
 }
 

@@ -123,8 +123,11 @@ pub fn generate(request: &GenerateRequest, now: UnixTime) -> Result<Vec<PathBuf>
             replaced(&request.out, node).map(|old| (old.names, old.grant)).unwrap_or_default();
         let sans = node_sans(node, &[request.sans.as_slice(), names.as_slice()].concat());
         let spiffe = SpiffeId::new(cluster.clone(), *role, node.clone());
-        let issued = issue(&LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity })?;
-        push_pair(&mut files, &request.out, node.as_str(), issued, request.force);
+        let leaf = LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity };
+        if let Some(ca) = &ca {
+            check_permitted(ca, &LeafRequest { sans: request.sans.clone(), ..leaf.clone() })?;
+        }
+        push_pair(&mut files, &request.out, node.as_str(), issue(&leaf)?, request.force);
     }
     if keeps_admin(request) {
         return Ok(write_all(files)?);
@@ -135,6 +138,16 @@ pub fn generate(request: &GenerateRequest, now: UnixTime) -> Result<Vec<PathBuf>
         issue(&LeafRequest { spiffe, sans: Vec::new(), grant: None, vouchers: Vec::new(), validity })?;
     push_pair(&mut files, &request.out, "admin", issued, request.force);
     Ok(write_all(files)?)
+}
+
+/// Fails if the CA forbids a name that the user has `asked` for. Default names are merely left out.
+fn check_permitted(ca: &Ca, asked: &LeafRequest) -> Result<(), CaError> {
+    let forbidden: Vec<String> = ca.forbidden_names(asked)?.iter().map(San::to_string).collect();
+    if forbidden.is_empty() {
+        return Ok(());
+    }
+    let why = format!("the name constraints of {:?} do not permit {}", ca.subject(), forbidden.join(", "));
+    Err(CaError::unacceptable(why))
 }
 
 /// A request for an admin's certificate and key.

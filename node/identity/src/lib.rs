@@ -5,7 +5,7 @@
 //! | [`certificate`] | parsing a certificate: SPIFFE id, names, validity, service grant |
 //! | [`grant`] | the X.509 extension with the services that a certificate may provide |
 //! | [`key`] [`pem`] `instant` | private keys, PEM files with limits, formatting of times |
-//! | [`ca`] `san` | issuing: the CA of a cluster and the leaves below it |
+//! | [`ca`] `san` `constraints` | issuing: the CA of a cluster, the leaves below it, and what nodes will accept from it |
 //! | [`bundle`] [`anchors`] | the signed trust bundle; the one in force |
 //! | [`rotation`] | the files of a root rotation |
 //! | [`authority`] | CAs of coordinators, below the root |
@@ -43,6 +43,7 @@ pub mod bundle;
 pub mod ca;
 pub mod certificate;
 pub mod configured;
+mod constraints;
 pub mod csr;
 pub mod enrolled;
 mod error;

@@ -43,7 +43,7 @@ impl Usage {
         }
     }
 
-    fn key_usage(self) -> KeyUsage {
+    pub(super) fn key_usage(self) -> KeyUsage {
         match self {
             Self::Client | Self::Manifest => KeyUsage::client_auth(),
             Self::Server => KeyUsage::server_auth(),

@@ -2,6 +2,7 @@
 
 mod authority;
 mod bundle;
+mod constraints;
 mod enrolled;
 mod files;
 mod handshake;

@@ -122,6 +122,7 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
     }
     written(&files, output)?;
     early_expiry(&files, request.days).inspect(|note| output.note(note));
+    note_missing_names(&request, output);
     let is_new = files.iter().any(|file| file.ends_with("ca_key.pem"));
     if is_new {
         let key = request.out.join("ca_key.pem");
@@ -155,6 +156,24 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
         }
     }
     Ok(Exit::Success)
+}
+
+/// Says which default names the new certificates lack, because the CA's name constraints forbid them.
+fn note_missing_names(request: &GenerateRequest, output: &Output) {
+    for (node, _role) in &request.nodes {
+        let Ok(pem) = fs::read(request.out.join(format!("{node}_cert.pem"))) else { continue };
+        let Ok(chain) = identity::pem::certificates(&pem) else { continue };
+        let Ok(certificate) = identity::PeerCertificate::parse_chain(&chain) else { continue };
+        let mut missing = identity::files::node_sans(node, &[]);
+        missing.retain(|name| !certificate.names.contains(name));
+        if !missing.is_empty() {
+            let missing: Vec<String> = missing.iter().map(San::to_string).collect();
+            output.note(&format!(
+                "The certificate of {node} lacks names that the CA does not permit, so clients must use another: {}",
+                missing.join(", ")
+            ));
+        }
+    }
 }
 
 /// The directory of this host's CA, if `out` is the default and has none.
