@@ -153,20 +153,23 @@ impl Setting for PathBuf {
         match text(value)? {
             "" => Err(Wrong::kind(value)),
             path if path.contains('\0') => Err(Wrong::because(value, "a path has no NUL characters")),
-            // Earlier releases took `~` literally, and may have stored state there.
-            path => match path.strip_prefix("~/").filter(|_| !Path::new(path).exists()) {
-                None => Ok(path.into()),
-                Some(rest) => {
-                    let home =
-                        std::env::home_dir().ok_or_else(|| Wrong::because(value, "HOME is not set"))?;
-                    Ok(home.join(rest.trim_start_matches('/')))
-                }
-            },
+            path => expand_home(Path::new(path)).ok_or_else(|| Wrong::because(value, "HOME is not set")),
         }
     }
     fn show(&self) -> Value {
         Value::from(self.to_string_lossy())
     }
+}
+
+/// `path` with the user's home directory in place of a leading `~/`; `None` if that is needed, but unknown.
+pub fn expand_home(path: &Path) -> Option<PathBuf> {
+    // Earlier releases took `~` literally, and may have stored state there.
+    if let Some(rest) = path.to_str().and_then(|text| text.strip_prefix("~/"))
+        && !path.exists()
+    {
+        return Some(std::env::home_dir()?.join(rest.trim_start_matches('/')));
+    }
+    Some(path.to_owned())
 }
 
 impl Setting for AuditTarget {

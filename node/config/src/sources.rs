@@ -350,13 +350,25 @@ fn exceeds_budget(error: &Error) -> bool {
         || matches!(error, Error::AliasError { error, .. } if exceeds_budget(error))
 }
 
+fn too_complex() -> String {
+    format!(
+        "it is too complex; a file may have {ALIASES_MAX} aliases, {VALUES_MAX} values with those that aliases repeat, and \
+         {DEPTH_MAX} levels"
+    )
+}
+
+/// The message for a `text` that exceeds the limits on nesting and aliases.
+pub(super) fn exceeded_limits(text: &str) -> Option<String> {
+    let error = serde_saphyr::from_str_with_options::<Entries>(text, options()).err()?;
+    if exceeds_budget(error.without_snippet()) { Some(too_complex()) } else { None }
+}
+
 /// Parses one YAML document. An error comes with its line, or 0 if that is unknown.
 pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64, Problem)> {
     serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
         let line = error.location().map_or(0, |location| location.line());
         if exceeds_budget(error.without_snippet()) {
-            let limits = format!("{ALIASES_MAX} aliases, {VALUES_MAX} values with those that aliases repeat, and {DEPTH_MAX} levels");
-            return (line, Problem::Syntax(format!("it is too complex; a file may have {limits}")));
+            return (line, Problem::Syntax(too_complex()));
         }
         let message = UserMessageFormatter.format_message(error.without_snippet());
         let at = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));

@@ -3,6 +3,7 @@
 use super::{Context, DEV};
 use crate::{error::Failure, files, output::Output};
 use p2p_core::suggest::nearest;
+use p2p_node::config::raw;
 use serde::{Deserialize, Serialize};
 use serde_yaml::Value;
 use std::{
@@ -57,8 +58,23 @@ fn is_nowhere(path: &Path, error: &io::Error) -> bool {
 }
 
 impl Contexts {
-    /// Reads the user's contexts; a missing file has none.
+    /// Reads the user's contexts for use, with `~/` expanded; a missing file has none.
     pub(crate) fn load() -> Result<Self, Failure> {
+        let mut loaded = Self::as_written()?;
+        for context in &mut loaded.contexts {
+            for file in [&mut context.ca, &mut context.cert, &mut context.key, &mut context.token] {
+                if let Some(file) = file
+                    && let Some(expanded) = raw::expand_home(file)
+                {
+                    *file = expanded;
+                }
+            }
+        }
+        Ok(loaded)
+    }
+
+    /// Reads the user's contexts for a change, which must keep `~/`.
+    fn as_written() -> Result<Self, Failure> {
         path().map_or_else(|| Ok(Self::default()), Self::read)
     }
 
@@ -68,11 +84,14 @@ impl Contexts {
             Err(error) => return Err(Failure::usage(format!("cannot read {}: {error}", path.display()))),
             Ok(text) => text,
         };
-        // A file with nothing but comments is null.
-        let read = serde_yaml::from_slice::<Option<Self>>(&text).map_err(|error| {
-            Failure::usage(format!("{} holds no contexts: {error}", path.display()))
+        let unusable = |why: String| {
+            Failure::usage(format!("{} holds no contexts: {why}", path.display()))
                 .hint("Fix the file, or delete it to start over")
-        })?;
+        };
+        raw::check_limits(&String::from_utf8_lossy(&text)).map_err(unusable)?;
+        // A file with nothing but comments is null.
+        let read =
+            serde_yaml::from_slice::<Option<Self>>(&text).map_err(|error| unusable(error.to_string()))?;
         let contexts = Self { path, ..read.unwrap_or_default() };
         // Messages and lists print the path, so it must not be the secret itself.
         let is_token = |file: &PathBuf| {
@@ -137,7 +156,7 @@ impl Contexts {
     /// Makes the context of that name the current one, and returns it.
     pub(crate) fn choose(name: &str) -> Result<Context, Failure> {
         let _lock = path().map(|path| files::lock(&path));
-        let mut contexts = Self::load()?;
+        let mut contexts = Self::as_written()?;
         let context = contexts.find(name)?.clone();
         if contexts.current.as_deref() != Some(name) {
             contexts.current = Some(name.to_owned());
@@ -302,6 +321,21 @@ mod tests {
         give(0o700);
         assert_eq!(read.is_err(), seen, "{read:?}");
         Contexts::read(config).expect_err("what is ours has to be right");
+    }
+
+    #[test]
+    fn the_limits_of_a_configuration_hold_for_contexts() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("config.yaml");
+        let mut laughs = "a0: &a0 [x, x]\n".to_owned();
+        for level in 1..30 {
+            laughs += &format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1);
+        }
+        for text in [laughs, format!("deep: {}{}", "[".repeat(100), "]".repeat(100))] {
+            fs::write(&path, text).expect("ours");
+            let failure = Contexts::read(path.clone()).expect_err("beyond the limits");
+            assert!(failure.message.contains("too complex"), "{failure:?}");
+        }
     }
 
     #[test]
