@@ -3,15 +3,15 @@
 use crate::{
     cli::GlobalOptions,
     context::Context,
-    error::Failure,
-    output::{Output, progress::waiting},
+    error::{Exit, Failure},
+    output::{Output, progress::waiting, time::unix_now},
 };
 use p2p_client::{
     CallError, ConnectError, ConnectOptions, Connection, CredentialFiles, ErrorKind, Identity, Token,
 };
 use p2p_core::{Role, rights::Right};
 use std::{
-    cell::OnceCell,
+    cell::{Cell, OnceCell},
     io,
     path::{Path, PathBuf},
     time::Duration,
@@ -27,11 +27,21 @@ pub(crate) use token::TokenSource;
 const ADMIN_ADVICE: &str = "Pass --cert FILE --key FILE of an admin (or set P2PCTL_CERT and P2PCTL_KEY); \
      `p2pctl certs issue --admin NAME` creates them on the host with the CA's key";
 
+/// Advice for callers that have shown nothing. A pipeline whose secret is missing must not be sent for an admin's key.
+const TOKEN_ADVICE: &str =
+    "Pass an access token with --token @FILE or P2PCTL_TOKEN, which is empty or not set";
+
+/// Advice for changing a service while no coordinator can do it.
+const LOCAL_ADVICE: &str = "While the first coordinator is down, root or a user that `access` lists can drain, enable and deploy \
+     on the server's own host: at its socket, without a token, --node or --all";
+
 /// One run of p2pctl with one node.
 pub(crate) struct Session<'a> {
     global: &'a GlobalOptions,
     /// Cached, because standard input can be read only once.
     token: OnceCell<Option<Token>>,
+    /// Where to warn that the token ends soon.
+    warnings: Option<&'a Output>,
 }
 
 /// Why an older node refuses a token with rights.
@@ -55,7 +65,12 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, Conn
 impl<'a> Session<'a> {
     /// A session with the node that the flags name. It does not connect yet.
     pub(crate) fn new(global: &'a GlobalOptions) -> Self {
-        Self { global, token: OnceCell::new() }
+        Self { global, token: OnceCell::new(), warnings: None }
+    }
+
+    /// The same session, which warns at `output` if it uses a token that ends soon.
+    pub(crate) fn warning_at(self, output: &'a Output) -> Self {
+        Self { warnings: Some(output), ..self }
     }
 
     /// The flags of this run.
@@ -133,6 +148,26 @@ impl<'a> Session<'a> {
         act: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
         self.at_coordinator_as(proven(self.connect_options()?), output, act).await
+    }
+
+    /// Like [`Self::at_coordinator`], for a change of a service at another member, which only the first coordinator makes.
+    pub(crate) async fn at_first_coordinator<T>(
+        &self,
+        output: &Output,
+        act: impl AsyncFn(&Connection) -> Result<T, CallError>,
+    ) -> Result<T, Failure> {
+        let has_answered = Cell::new(false);
+        let watched = async |connection: &Connection| {
+            let result = act(connection).await;
+            let is_referral = result.as_ref().is_err_and(|error| error.detail("coordinators").is_some());
+            has_answered.set(!is_referral);
+            result
+        };
+        let result = self.at_coordinator(output, watched).await;
+        result.map_err(|failure| {
+            let is_local_mistake = matches!(failure.exit, Exit::Usage | Exit::Denied);
+            if has_answered.get() || is_local_mistake { failure } else { failure.hint(LOCAL_ADVICE) }
+        })
     }
 
     /// Like [`Self::at_coordinator`], with the certificate alone: for actions that require one, and verbs that act on the token.
@@ -227,14 +262,24 @@ impl<'a> Session<'a> {
         is_refused_for_age(self.token.get().and_then(Option::as_ref), refusal)
     }
 
+    /// The token that authenticates the caller.
+    pub(crate) fn token(&self) -> Result<Option<Token>, Failure> {
+        if let Some(known) = self.token.get() {
+            return Ok(known.clone());
+        }
+        let token = self.global.token.as_ref().map(TokenSource::token).transpose()?;
+        if let Some(output) = self.warnings
+            && let Some(lifetime) = token.as_ref().and_then(Token::lifetime)
+            && let Some(warning) = token::expiry_warning(&lifetime, unix_now())
+        {
+            output.note(&warning);
+        }
+        Ok(self.token.get_or_init(|| token).clone())
+    }
+
     /// The connection options, with all files read.
     pub(crate) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
-        if self.token.get().is_none() {
-            let token = self.global.token.as_ref().map(TokenSource::token).transpose()?;
-            // It is still empty, unless another reader has stored the same token.
-            self.token.get_or_init(|| token);
-        }
-        let token = self.token.get().cloned().flatten();
+        let token = self.token()?;
         let options = guarded(self.options_without_token()?, token.as_ref())?;
         Ok(ConnectOptions { token, ..options })
     }
@@ -377,6 +422,11 @@ impl<'a> Session<'a> {
                 true => Failure::denied(TOO_OLD_FOR_RIGHTS).hint("Upgrade it, or pass another --endpoint"),
                 false => Failure::denied(message),
             },
+            ErrorKind::Unauthenticated if self.global.cert.is_none() && self.token.get().is_some() => {
+                Failure::unauthenticated(message)
+                    .hint(TOKEN_ADVICE)
+                    .hint("An admin passes --cert FILE --key FILE instead")
+            }
             ErrorKind::Unauthenticated | ErrorKind::Tls => {
                 Failure::unauthenticated(message).hint(ADMIN_ADVICE)
             }
@@ -454,6 +504,7 @@ fn not_sent(options: &ConnectOptions) -> Failure {
         options.endpoint
     ))
     .hint("Pass a coordinator's --endpoint HOST:PORT. From there, `services drain` and `enable` reach other nodes with --node")
+    .hint(LOCAL_ADVICE)
 }
 
 #[cfg(test)]

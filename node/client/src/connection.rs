@@ -30,7 +30,7 @@ use p2p_proto::v1::{
 };
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming, metadata::AsciiMetadataValue};
 
 /// Maximum size of a decoded response, in bytes. The member list of 10,000 nodes takes about 5 MB.
 pub const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
@@ -132,9 +132,26 @@ impl Token {
     /// The scope that it claims, without any verification.
     #[doc(hidden)]
     pub fn scope(&self) -> Option<p2p_core::Scope> {
+        self.claims()?["scope"].as_str()?.parse().ok()
+    }
+
+    /// From when until when it claims to be valid, in Unix seconds, without any verification.
+    #[doc(hidden)]
+    pub fn lifetime(&self) -> Option<std::ops::Range<i64>> {
+        let claims = self.claims()?;
+        Some(claims["iat"].as_i64()?..claims["exp"].as_i64()?)
+    }
+
+    /// The id that it claims, without any verification.
+    #[doc(hidden)]
+    pub fn id(&self) -> Option<String> {
+        Some(self.claims()?["jti"].as_str()?.to_owned())
+    }
+
+    fn claims(&self) -> Option<serde_json::Value> {
         use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
         let claims = URL_SAFE_NO_PAD.decode(self.0.to_str().ok()?.split('.').nth(1)?).ok()?;
-        serde_json::from_slice::<serde_json::Value>(&claims).ok()?["scope"].as_str()?.parse().ok()
+        serde_json::from_slice(&claims).ok()
     }
 
     /// Whether it may change the cluster, so that no worker may see it.
@@ -158,13 +175,20 @@ pub struct Connection {
     channel: Channel,
     options: Arc<ConnectOptions>,
     rate_limit_wait: Duration,
+    /// The member to which the connected node forwards each request.
+    target: Option<AsciiMetadataValue>,
 }
 
 impl Connection {
     /// Connects to the first node that answers, and completes the TLS handshake.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let channel = Channel::connect(options).await?;
-        Ok(Self { channel, options: Arc::new(options.clone()), rate_limit_wait: Duration::ZERO })
+        Ok(Self {
+            channel,
+            options: Arc::new(options.clone()),
+            rate_limit_wait: Duration::ZERO,
+            target: None,
+        })
     }
 
     /// The same connection, with another timeout for each attempt of a request.
@@ -172,6 +196,13 @@ impl Connection {
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         let options = ConnectOptions { timeout, ..ConnectOptions::clone(&self.options) };
         Self { options: Arc::new(options), ..self.clone() }
+    }
+
+    /// The same connection, whose requests the connected node forwards to the member `node`.
+    #[doc(hidden)]
+    pub fn forwarding_to(&self, node: &str) -> Result<Self, CallError> {
+        let target = node.parse().map_err(|_| Status::invalid_argument("that is not a node id"))?;
+        Ok(Self { target: Some(target), ..self.clone() })
     }
 
     /// The same connection, whose requests wait for a node's rate limit for up to `max_wait`. Calls over [`Self::channel`] do not.
@@ -356,6 +387,9 @@ impl Connection {
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.options.timeout);
+        if let Some(target) = &self.target {
+            request.metadata_mut().insert("p2p-target-node", target.clone());
+        }
         request
             .extensions_mut()
             .insert(Pacing { timeout: self.options.timeout, max_wait: self.rate_limit_wait });

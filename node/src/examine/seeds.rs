@@ -44,7 +44,11 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     if advertised.any(|address| listed.contains(&address)) {
         return None;
     }
-    let alive = coordinators().filter(|it| it.state == MemberState::Alive).filter_map(|it| it.address);
+    // The list may name an absent coordinator by an address that it does not advertise, and must then keep it.
+    if coordinators().any(|it| it.state != MemberState::Alive) {
+        return None;
+    }
+    let alive = coordinators().filter_map(|it| it.address);
     let alive = alive.filter(|it| *it != p2p_core::relay::OUTBOUND_ONLY).take(ADVISED_MAX).collect();
     let (found, advised) = tokio::join!(with_coordinator(listed, gossip), with_coordinator(alive, gossip));
     let seeds: Vec<_> = seeds.iter().map(ToString::to_string).collect();

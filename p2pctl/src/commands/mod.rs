@@ -43,7 +43,7 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
     {
         return output.failure(&failure);
     }
-    let session = Session::new(&cli.global);
+    let session = Session::new(&cli.global).warning_at(output);
     let outcome = match cli.command {
         Command::Dev(args) => block_on(dev::run(&args, output)),
         Command::Init(args) => block_on(host::init::run(&args, output)),

@@ -1,13 +1,19 @@
-//! The source of an access token: the command line, a file, or standard input.
+//! The caller's access token: its source, which is the command line, a file or standard input, and its end.
 
-use crate::error::Failure;
+use crate::{error::Failure, output::time::short};
 use anyhow::Context as _;
 use p2p_client::Token;
 use p2p_node::config::text;
-use std::{convert::Infallible, fmt, fs::File, io::Read, path::PathBuf, str::FromStr};
+use std::{convert::Infallible, fmt, fs::File, io::Read, ops::Range, path::PathBuf, str::FromStr};
 
 /// The most bytes read as a token; nodes accept up to 8 KiB.
 const MAX_BYTES: u64 = 64 * 1024;
+
+const DAY_SECONDS: i64 = 86_400;
+/// A token that was issued for longer than this is one that somebody must remember to renew.
+const LONG_LIFE_SECONDS: i64 = 7 * DAY_SECONDS;
+/// For how long before its end such a token causes a warning; it covers a weekend.
+const NOTICE_SECONDS: i64 = 3 * DAY_SECONDS;
 
 /// `TOKEN`, `@FILE` or `-`.
 #[derive(Clone, PartialEq, Eq)]
@@ -68,6 +74,19 @@ impl TokenSource {
     }
 }
 
+/// The warning for a token with this `lifetime`, if it ends soon. All times are Unix seconds.
+pub(super) fn expiry_warning(lifetime: &Range<i64>, now: i64) -> Option<String> {
+    let is_long_lived = lifetime.end.saturating_sub(lifetime.start) > LONG_LIFE_SECONDS;
+    let left = lifetime.end.saturating_sub(now);
+    if !is_long_lived || !(1..=NOTICE_SECONDS).contains(&left) {
+        return None;
+    }
+    let left = short(left.unsigned_abs());
+    Some(format!(
+        "warning: your token expires in {left}; an admin can issue a new one with `p2pctl token issue`"
+    ))
+}
+
 /// A token may be copied from a header.
 fn without_scheme(text: &str) -> &str {
     let split = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -84,6 +103,16 @@ fn bounded(from: impl Read) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_token_for_more_than_a_week_warns_in_its_last_three_days() {
+        for (days, days_left, warns) in
+            [(30, 4, false), (30, 3, true), (8, 1, true), (7, 1, false), (30, 0, false)]
+        {
+            let warning = expiry_warning(&(0..days * DAY_SECONDS), (days - days_left) * DAY_SECONDS);
+            assert_eq!(warning.is_some(), warns, "{days_left} of {days} days left");
+        }
+    }
 
     #[test]
     fn a_token_comes_from_the_line_or_a_file_and_is_not_shown() {

@@ -131,11 +131,11 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     kill_process(id, Signal::STOP).expect("a process of ours");
     let items = findings(&doctor());
     kill_process(id, Signal::CONT).expect("a process of ours");
-    let leg = items.iter().find(|item| item["check"] == "unreachable_leg").expect("a broken leg");
-    assert_eq!(leg["subject"], "worker-2");
-    let what = leg["what"].as_str().expect("text");
+    let about_it: Vec<_> = items.iter().filter(|item| item["subject"] == "worker-2").collect();
+    let [finding] = about_it[..] else { panic!("a silent node is listed once: {about_it:?}") };
+    let what = finding["what"].as_str().expect("text");
     assert!(
-        what.starts_with("none of the examined nodes (coordinator-1, worker-1) can reach it at 127.0.0.1:"),
+        what.contains("none of the examined nodes (coordinator-1, worker-1) can reach it at 127.0.0.1:"),
         "{what}"
     );
 

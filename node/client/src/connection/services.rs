@@ -9,27 +9,19 @@ use p2p_proto::v1::{
     RegisterWithSettingsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
     registry_service_client::RegistryServiceClient,
 };
-use tonic::{Request, Status};
 
 impl Connection {
     /// All services that the cluster provides, sorted by name, and the state of the connected node's upstreams.
     pub async fn list_services(&self) -> Result<Vec<ServiceInfo>, CallError> {
-        self.services(self.request(ListServicesRequest {})).await
+        let mut client =
+            RegistryServiceClient::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
+        let answer = client.list_services(self.request(ListServicesRequest {})).await;
+        self.answer(answer).await.map(|list| list.services)
     }
 
     /// [`Self::list_services`] as the member `node` responds, with the state of its upstreams.
     pub async fn list_services_at(&self, node: &str) -> Result<Vec<ServiceInfo>, CallError> {
-        let node = node.parse().map_err(|_| Status::invalid_argument("that is not a node id"))?;
-        let mut request = self.request(ListServicesRequest {});
-        request.metadata_mut().insert("p2p-target-node", node);
-        self.services(request).await
-    }
-
-    async fn services(&self, request: Request<ListServicesRequest>) -> Result<Vec<ServiceInfo>, CallError> {
-        let mut client =
-            RegistryServiceClient::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
-        let answer = client.list_services(request).await;
-        self.answer(answer).await.map(|list| list.services)
+        self.forwarding_to(node)?.list_services().await
     }
 
     /// Changes a service at another member, through the connected coordinator.

@@ -13,8 +13,8 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use p2p_client::{CallError, Connection};
-use p2p_proto::v1::{ClusterStatus, Finding};
+use p2p_client::{CallError, Connection, ErrorKind};
+use p2p_proto::v1::{ClusterStatus, Finding, Stats};
 use serde::Serialize;
 
 /// The `kind` of the structured output.
@@ -23,7 +23,7 @@ const KIND: &str = "ClusterStatus";
 /// Summarizes the cluster: members by state, coordinators, services and problems
 ///
 /// Use it in cron jobs and dashboards: exit code 0 means healthy, and 6 degraded, with the problems and findings that are
-/// listed. With --watch, p2pctl continues with another node if the answering one stops.
+/// listed. Without the right to see statistics, it judges only the members, and says so. With --watch, p2pctl continues with another node if the answering one stops.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,6 +43,10 @@ struct Report {
     degraded: bool,
     /// The number of members whose statistics the findings lack.
     missing_members: usize,
+    /// Whether the findings cover services. If not, `degraded` is only about members.
+    services_examined: bool,
+    /// Why services were not examined.
+    not_examined: Option<String>,
 }
 
 /// Runs the verb.
@@ -58,14 +62,21 @@ pub(crate) async fn run(args: &StatusArgs, session: &Session<'_>, output: &Outpu
 
 impl Watched for Report {
     async fn ask(connection: &Connection) -> Result<Self, CallError> {
-        // The node may be too old for statistics, or the caller's token may not cover them.
-        let stats = connection.stats("").await.unwrap_or_default();
+        let (stats, not_examined) = match connection.stats("").await {
+            Ok(stats) => (stats, None),
+            Err(error) if error.kind() == ErrorKind::Denied => {
+                (Stats::default(), Some("that takes a token with --view, or an admin".to_owned()))
+            }
+            Err(error) => (Stats::default(), Some(error.to_string())),
+        };
         // Second, because members may change while the statistics wait for a silent one.
         let status = connection.cluster_status().await?;
         Ok(Self {
             degraded: stats::is_degraded(&status, Some(&stats)),
             findings: stats::findings(&stats),
             missing_members: stats.missing.len(),
+            services_examined: not_examined.is_none(),
+            not_examined,
             status,
         })
     }
@@ -85,9 +96,10 @@ impl Watched for Report {
     }
 }
 
-fn table(Report { status, findings, degraded, missing_members }: &Report) -> Table {
+fn table(report: &Report) -> Table {
+    let Report { status, findings, degraded, missing_members, services_examined, not_examined } = report;
     let mut lines = Table::lines("");
-    let (word, tone) = stats::verdict(*degraded);
+    let (word, tone) = stats::verdict(*degraded, *services_examined);
     let ClusterStatus { alive, suspect, down, left, .. } = status;
     lines.row(vec!["cluster".into(), status.cluster_id.as_str().into()]);
     lines.row(vec!["status".into(), Cell::new(word, tone)]);
@@ -109,6 +121,9 @@ fn table(Report { status, findings, degraded, missing_members }: &Report) -> Tab
     }
     if let Some(gap) = stats::gap(*missing_members) {
         lines.row(vec!["missing".into(), gap.into()]);
+    }
+    if let Some(why) = not_examined {
+        lines.row(vec!["missing".into(), format!("services were not examined: {why}").into()]);
     }
     lines
 }
@@ -135,8 +150,15 @@ mod tests {
         let findings = ["shop.Stock has no provider", "worker-2 is down"]
             .map(|summary| Finding { summary: summary.into(), ..Finding::default() });
         assert_eq!(
-            table(&Report { status, findings: findings.into(), degraded: true, missing_members: 1 })
-                .render(false),
+            table(&Report {
+                status,
+                findings: findings.into(),
+                degraded: true,
+                missing_members: 1,
+                services_examined: true,
+                not_examined: None
+            })
+            .render(false),
             "\
 cluster       p2p-dev
 status        degraded

@@ -1,7 +1,8 @@
-//! Certificates that expire soon.
+//! Certificates and tokens that expire soon.
 
 use super::Finding;
 use crate::{error::Failure, output::time::relative, session::Session};
+use p2p_client::Token;
 use p2p_node::identity::{self, CertificateInfo, UnixTime};
 use p2p_proto::{
     Timestamp,
@@ -87,6 +88,22 @@ pub(super) fn of_files(
         findings.extend(found.iter().filter_map(|info| of_file(path, info, within, now)));
     }
     Ok(findings)
+}
+
+/// Reports the caller's `token` if it expires within the given time.
+pub(super) fn of_token(token: &Token, within: Duration, now: i64) -> Option<Finding> {
+    let end = Timestamp { seconds: token.lifetime()?.end, nanos: 0 };
+    if !soon(&end, within, now) {
+        return None;
+    }
+    Some(Finding {
+        check: "token_expiry".into(),
+        subject: "your token".to_owned(),
+        what: ends("it", &end, now),
+        why: "nodes reject an expired token, and it cannot renew itself".into(),
+        fix: "let an admin issue a new one with `p2pctl token issue`; if a job renews it, find out why that has stopped"
+            .to_owned(),
+    })
 }
 
 fn of_file(path: &Path, info: &CertificateInfo, within: Option<Duration>, now: i64) -> Option<Finding> {

@@ -2,7 +2,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `expiry` | certificates that expire soon: those of the nodes, and the given local files |
+//! | `expiry` | what expires soon: the certificates of the nodes, the given local files, and the caller's token |
 //! | `leases` | registrations that will end because their process does not respond |
 //! | `local` | files of the caller |
 //! | `rules` | rules of the policy that are wider than they look |
@@ -49,7 +49,8 @@ use std::{borrow::Cow, time::Duration};
 /// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
 /// permissions, the limit of open files, another holder of its id, a CA without a backup, addresses that lead to no
 /// coordinator. If connected over the socket of this
-/// host, it asks as the admin of `p2pctl init` or of a context, if it can read those files.
+/// host, it asks as the admin of `p2pctl init` or of a context, if it can read those files. Only a --view token reaches
+/// outbound-only nodes from afar; nodes that it could not ask are named.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -58,8 +59,8 @@ Examples:
   p2pctl doctor --expires-within 90d -o json | jq -r \\
       '.items[] | \"\\(.subject): \\(.fix)\"'")]
 pub(crate) struct DoctorArgs {
-    /// Report certificates that expire within this time, as in 14d or 12h. By default, files are reported in the last third of
-    /// their lifetime (at most 30d), and nodes only if their renewal is late
+    /// Report certificates, and your token, if they expire within this time, as in 14d or 12h. By default, files are reported in
+    /// the last third of their lifetime (at most 30d), nodes only if their renewal is late, and the token never
     #[arg(long, value_name = "TIME", value_parser = within)]
     expires_within: Option<Duration>,
 }
@@ -97,6 +98,31 @@ struct Rated<'a> {
     severity: &'static str,
 }
 
+/// The structured output.
+#[derive(Serialize)]
+struct Report<'a> {
+    items: Vec<Rated<'a>>,
+    not_examined: &'a [String],
+}
+
+/// What was found in the cluster, and where.
+#[derive(Default)]
+struct Examination {
+    findings: Vec<Finding>,
+    examined: Vec<String>,
+    /// The other nodes that should be running.
+    not_examined: Vec<String>,
+}
+
+impl Examination {
+    fn new(findings: Vec<Finding>, examined: Vec<String>, nodes: &[NodeInfo]) -> Self {
+        let others =
+            nodes.iter().filter(|node| survey::should_run(node) && !examined.contains(&node.node_id));
+        let not_examined = others.map(|node| node.node_id.clone()).collect();
+        Self { findings, examined, not_examined }
+    }
+}
+
 impl From<&p2p_proto::v1::Finding> for Finding {
     fn from(found: &p2p_proto::v1::Finding) -> Self {
         Self {
@@ -113,32 +139,37 @@ impl From<&p2p_proto::v1::Finding> for Finding {
 pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let now = unix_now();
     let mut findings = expiry::of_files(session, args.expires_within, now)?;
+    if let Some(within) = args.expires_within
+        && let Some(token) = session.token()?
+    {
+        findings.extend(expiry::of_token(&token, within, now));
+    }
     findings.extend(session.global().key.as_deref().and_then(local::readable_key));
-    let (found, examined) = match of_cluster(args, session, output, now).await {
-        Ok(found) => found,
+    let cluster = match of_cluster(args, session, output, now).await {
+        Ok(cluster) => cluster,
         // An expired file may be the reason why no node answers.
         Err(failure) if !findings.is_empty() => {
             output.note(&format!("No node was examined: {}", failure.message));
-            (Vec::new(), Vec::new())
+            Examination::default()
         }
         Err(failure) => return Err(failure),
     };
     // An older node does not look for it.
-    if !found.iter().any(|it| it.check == "installation") {
+    if !cluster.findings.iter().any(|it| it.check == "installation") {
         let hidden = p2p_node::examine::hidden_package();
         findings.extend(hidden.map(|it| Finding { subject: "this host".to_owned(), ..Finding::from(&it) }));
     }
-    findings.extend(found);
-    print(&findings, &examined, output)
+    findings.extend(cluster.findings);
+    print(&Examination { findings, ..cluster }, output)
 }
 
-/// The findings about all nodes, and the ids of the nodes that were examined.
+/// Examines the cluster and each of its nodes.
 async fn of_cluster(
     args: &DoctorArgs,
     session: &Session<'_>,
     output: &Output,
     now: i64,
-) -> Result<(Vec<Finding>, Vec<String>), Failure> {
+) -> Result<Examination, Failure> {
     let entry = session.connect().await?;
     let nodes: Vec<NodeInfo> = session.answer(entry.list_nodes()).await?;
     let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
@@ -164,13 +195,17 @@ async fn of_cluster(
     if let Some(evicted) =
         survey.findings.iter().find(|it| it.check == "evicted" && it.subject == survey.entry)
     {
-        return Ok((vec![evicted.clone()], vec![survey.entry]));
+        return Ok(Examination::new(vec![evicted.clone()], vec![survey.entry], &nodes));
     }
     // So is what a node believes that is cut off.
     let own = survey.answers.iter().find(|answer| answer.node == survey.entry);
     if let Some(cut_off) = own.and_then(|answer| legs::cut_off(&answer.examined)) {
         let own = survey.findings.into_iter().filter(|it| it.subject == survey.entry);
-        return Ok((std::iter::once(cut_off).chain(own).collect(), vec![survey.entry.clone()]));
+        return Ok(Examination::new(
+            std::iter::once(cut_off).chain(own).collect(),
+            vec![survey.entry.clone()],
+            &nodes,
+        ));
     }
     if !survey.closed.is_empty() {
         output.note(&format!(
@@ -184,6 +219,12 @@ async fn of_cluster(
             survey.too_old.join(", ")
         ));
     }
+    if !survey.behind_nat.is_empty() {
+        output.note(&format!(
+            "Not examined, because they are outbound-only: {}. Use a --view token, or run `p2pctl doctor` on their hosts.",
+            survey.behind_nat.join(", ")
+        ));
+    }
     findings.extend(clocks::apart(&survey.clocks()));
     let coordinators = nodes.iter().filter(|node| node.role == p2p_core::Role::Coordinator.as_str());
     let coordinators: Vec<_> = coordinators.map(|node| node.node_id.as_str()).collect();
@@ -194,10 +235,37 @@ async fn of_cluster(
             findings.push(finding);
         }
     }
+    let mut unreported = survey.down;
+    unreported.retain(|node| findings.iter().all(|finding| finding.subject != *node));
+    if !unreported.is_empty() {
+        output.note(&format!("Not examined, because they are down: {}", unreported.join(", ")));
+    }
     if survey.answers.is_empty() {
         findings.push(nobody_examined());
     }
-    Ok((findings, survey.answers.into_iter().map(|answer| answer.node).collect()))
+    let examined: Vec<String> = survey.answers.into_iter().map(|answer| answer.node).collect();
+    Ok(Examination::new(one_per_silent_node(findings, &examined), examined, &nodes))
+}
+
+/// Several checks notice a node that does not respond. The first finding stays, and gains what other nodes see of its port.
+fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Finding> {
+    let is_about_silence = |finding: &Finding| {
+        ["node_down", "unreachable_leg", "not_examined"].contains(&finding.check.as_ref())
+            && !examined.contains(&finding.subject)
+    };
+    let mut kept: Vec<Finding> = Vec::new();
+    for finding in findings {
+        let first = kept.iter_mut().find(|first| first.subject == finding.subject && is_about_silence(first));
+        match first {
+            Some(first) if is_about_silence(&finding) => {
+                if finding.check == "unreachable_leg" {
+                    first.what = format!("{}; {}", first.what, finding.what);
+                }
+            }
+            Some(_) | None => kept.push(finding),
+        }
+    }
+    kept
 }
 
 /// The finding if no node was examined: the absence of others then proves nothing.
@@ -216,10 +284,11 @@ fn exit(findings: &[Finding]) -> Exit {
     if findings.is_empty() { Exit::Success } else { Exit::Degraded }
 }
 
-fn print(findings: &[Finding], examined: &[String], output: &Output) -> Outcome {
+fn print(examination: &Examination, output: &Output) -> Outcome {
+    let Examination { findings, examined, not_examined } = examination;
     if output.format().is_structured() {
         let rated = findings.iter().map(|finding| Rated { finding, severity: severity(&finding.check) });
-        output.list("Findings", &rated.collect::<Vec<_>>(), |_| Table::default())?;
+        output.object("Findings", &Report { items: rated.collect(), not_examined }, |_| String::new())?;
     } else {
         output.data(&text(findings, examined, output))?;
     }

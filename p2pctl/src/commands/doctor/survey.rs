@@ -1,4 +1,4 @@
-//! Asks each node directly for its clock and its own findings.
+//! Asks each node for its clock and its own findings.
 
 use super::{Finding, legs::Seen};
 use crate::{
@@ -51,6 +51,8 @@ pub(super) enum Unasked {
     Failed(String),
     /// Another node answers at its address.
     Other(String),
+    /// It is outbound-only, and the caller has no token that the entry node could pass on.
+    BehindNat,
 }
 
 /// The result of asking all nodes.
@@ -64,9 +66,14 @@ pub(super) struct Survey {
     pub(super) closed: Vec<String>,
     /// Nodes that do not know the right to view.
     pub(super) too_old: Vec<String>,
+    /// Outbound-only nodes that could not be asked through the entry node.
+    pub(super) behind_nat: Vec<String>,
+    /// Nodes that are down, which is for other checks to report.
+    pub(super) down: Vec<String>,
 }
 
-/// Asks every node that should be running: the one behind `entry` over that connection, and the others at their addresses.
+/// Asks every node that should be running: the one behind `entry` and outbound-only ones over that connection, and the others at
+/// their addresses.
 pub(super) async fn survey(
     session: &Session<'_>,
     entry: &Connection,
@@ -74,13 +81,13 @@ pub(super) async fn survey(
 ) -> Result<Survey, Failure> {
     let status = entry.cluster_status().await.map_err(|error| session.call_failure(&error))?;
     let (options, own) = (session.options_for_others(&status.cluster_id)?, status.node_id);
-    let asked = nodes.iter().filter(|node| node.state() != MemberState::Left && !node.evicted);
-    // An admin's requests are never relayed. The others tell whether they reach such a node.
-    let asked = asked.filter(|node| !node.outbound_only || node.node_id == own).map(|node| {
+    let asked = nodes.iter().filter(|node| should_run(node)).map(|node| {
         let (options, own) = (&options, &own);
         async move {
             let result = if node.node_id == *own {
                 ask(entry, options, node).await
+            } else if node.outbound_only {
+                ask_through(entry, options, node).await
             } else {
                 dial(options, node).await
             };
@@ -96,10 +103,14 @@ pub(super) async fn survey(
                 survey.findings.extend(answer.examined.findings.iter().map(Finding::from));
                 survey.answers.push(answer);
             }
+            Err(Unasked::Failed(_) | Unasked::BehindNat | Unasked::NoAdmin)
+                if node.state() == MemberState::Down =>
+            {
+                survey.down.push(node.node_id.clone());
+            }
             Err(Unasked::NoAdmin) => survey.closed.push(node.node_id.clone()),
             Err(Unasked::TooOld) => survey.too_old.push(node.node_id.clone()),
-            // The other nodes report it.
-            Err(Unasked::Failed(_)) if node.state() == MemberState::Down => {}
+            Err(Unasked::BehindNat) => survey.behind_nat.push(node.node_id.clone()),
             Err(why) => survey.findings.push(unasked(node, &why)),
         }
     }
@@ -122,8 +133,26 @@ impl Survey {
     }
 }
 
+pub(super) fn should_run(node: &NodeInfo) -> bool {
+    node.state() != MemberState::Left && !node.evicted
+}
+
 fn address(node: &NodeInfo) -> &str {
     node.addresses.first().map_or("", String::as_str)
+}
+
+/// Asks an outbound-only node by way of the entry node.
+async fn ask_through(
+    entry: &Connection,
+    options: &ConnectOptions,
+    node: &NodeInfo,
+) -> Result<Answer, Unasked> {
+    // The node could verify only a token: an admin's request is never forwarded.
+    if options.token.is_none() {
+        return Err(Unasked::BehindNat);
+    }
+    let forwarded = entry.forwarding_to(&node.node_id).map_err(|error| Unasked::Failed(error.to_string()))?;
+    ask(&forwarded, options, node).await
 }
 
 async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
@@ -142,6 +171,10 @@ async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) 
         Ok(connection) => ask(&connection, &options, node).await,
         // The entry was reached over its socket, without files; other nodes require some.
         Err(ConnectError::NoCa) => Err(Unasked::NoAdmin),
+        // A token that may write is shown only to coordinators.
+        Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
+            Err(Unasked::NoAdmin)
+        }
         Err(error) => Err(Unasked::Failed(error.to_string())),
     }
 }
@@ -182,7 +215,8 @@ fn clock(sent: SystemTime, now: Timestamp, got: SystemTime) -> Clock {
 }
 
 fn unasked(node: &NodeInfo, why: &Unasked) -> Finding {
-    let (id, address) = (&node.node_id, address(node));
+    let id = &node.node_id;
+    let address = if node.outbound_only { "" } else { address(node) };
     match why {
         Unasked::Other(found) => Finding {
             check: "duplicate_id".into(),
@@ -197,16 +231,21 @@ fn unasked(node: &NodeInfo, why: &Unasked) -> Finding {
         Unasked::Failed(reason) => not_examined(id, address, reason),
         Unasked::TooOld => not_examined(id, address, TOO_OLD_FOR_RIGHTS),
         Unasked::NoAdmin => not_examined(id, address, "it requires an admin"),
+        Unasked::BehindNat => not_examined(id, address, "it is outbound-only"),
     }
 }
 
 fn not_examined(id: &str, address: &str, reason: &str) -> Finding {
+    let mut fix = "run `p2pctl doctor` on its host".to_owned();
+    if !address.is_empty() {
+        fix.push_str(&format!(", or where it can be reached at {address}"));
+    }
     Finding {
         check: "not_examined".into(),
         subject: id.to_owned(),
         what: format!("it could not be examined from here: {reason}"),
         why: "what only the node itself knows, such as its files and its limits, was not checked".into(),
-        fix: format!("run `p2pctl doctor` on its host, or where it can be reached at {address}"),
+        fix,
     }
 }
 

@@ -44,7 +44,9 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
             let stats = async { session.connect().await.ok()?.stats("").await.ok() };
             draft.warnings.extend(match stats.await {
                 Some(stats) => locked_out(draft.policy(), &stats),
-                None => vec!["no cluster was reached, so it is unknown whom this locks out".to_owned()],
+                None => {
+                    vec!["no node has given its statistics, so it is unknown whom this locks out".to_owned()]
+                }
             });
         }
         if draft.policy().audit {

@@ -94,7 +94,7 @@ impl<'a> Controlled<'a> {
             let service = this.set_state(to).await?;
             Ok((this, service))
         };
-        session.at_coordinator(output, set).await
+        session.at_first_coordinator(output, set).await
     }
 
     /// Only structured output says whether the state changes, so only that costs a request.

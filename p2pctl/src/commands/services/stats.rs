@@ -101,9 +101,15 @@ pub(crate) fn is_degraded(status: &p2p_proto::v1::ClusterStatus, stats: Option<&
         || stats.is_some_and(|it| it.degraded.unwrap_or_else(|| !findings(it).is_empty()))
 }
 
-/// That verdict as it is printed.
-pub(crate) fn verdict(is_degraded: bool) -> (&'static str, Tone) {
-    if is_degraded { ("degraded", Tone::Warn) } else { ("healthy", Tone::Good) }
+/// That verdict as it is printed. Without statistics, it vouches only for the members.
+pub(crate) fn verdict(is_degraded: bool, has_stats: bool) -> (&'static str, Tone) {
+    if is_degraded {
+        ("degraded", Tone::Warn)
+    } else if has_stats {
+        ("healthy", Tone::Good)
+    } else {
+        ("members are healthy", Tone::Plain)
+    }
 }
 
 /// The share of the calls whose status is not OK.

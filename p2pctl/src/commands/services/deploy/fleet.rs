@@ -80,7 +80,7 @@ impl Fleet {
     ) -> Result<Self, Failure> {
         if args.all || args.node.is_some() {
             return session
-                .at_coordinator(output, async |connection| Self::survey(args, connection).await)
+                .at_first_coordinator(output, async |connection| Self::survey(args, connection).await)
                 .await;
         }
         let connection = session.connect().await?;

@@ -31,7 +31,8 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, setting: &Set
 fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
     let (status, paint, clock) = (&model.status, setting.paint, clock(setting.now));
     put(buffer, row, &clock, true, paint.style(Tone::Dim));
-    let (health, tone) = stats::verdict(stats::is_degraded(status, model.stats.as_ref()));
+    let (health, tone) =
+        stats::verdict(stats::is_degraded(status, model.stats.as_ref()), model.stats.is_some());
     let mut words = vec![
         (status.cluster_id.clone(), Style::new().add_modifier(Modifier::BOLD)),
         (health.to_owned(), paint.style(tone)),
