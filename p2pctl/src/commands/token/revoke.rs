@@ -9,7 +9,7 @@ use crate::{
     session::{Session, TokenSource},
 };
 use clap::Args;
-use p2p_client::Connection;
+use p2p_client::{Connection, Endpoint, Token};
 use p2p_core::Subject;
 use p2p_proto::{
     Timestamp,
@@ -97,13 +97,22 @@ fn what(args: &RevokeArgs, session: &Session<'_>) -> Result<What, Failure> {
     let token = args.token.as_ref().filter(|_| session.global().token_is_flag());
     match (&args.jti, token, &args.subject) {
         (Some(jti), None, None) => Ok(What::Jti(jti.clone())),
-        (None, Some(token), None) => Ok(What::Token(token.read()?)),
+        (None, Some(token), None) => by_token(token.read()?, &session.global().endpoint),
         (None, None, Some(subject)) => {
             let before = u64::try_from(args.before.unwrap_or(0)).unwrap_or(0);
             Ok(What::Subject(RevokeSubject { subject: subject.to_string(), before }))
         }
         _ => Err(Failure::usage("pass exactly one of --jti ID, --token TOKEN and --subject NAME")),
     }
+}
+
+/// Names the token `text`. Without TLS, the node may be a worker, which must not see a token that may write; it gets the id.
+fn by_token(text: String, endpoint: &Endpoint) -> Result<What, Failure> {
+    let Ok(token) = text.parse::<Token>() else { return Ok(What::Token(text)) };
+    if !token.may_write() || !endpoint.is_plain() {
+        return Ok(What::Token(text));
+    }
+    token.id().map(What::Jti).ok_or_else(|| Failure::usage("--token: nothing to revoke, since it has no id"))
 }
 
 fn sentence(info: &RevocationInfo, now: i64) -> String {
@@ -129,6 +138,7 @@ pub(super) fn rfc3339(unix_s: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use p2p_core::rights::Right;
 
     #[test]
     fn a_time_is_a_date_or_a_distance() {
@@ -138,6 +148,19 @@ mod tests {
         for bad in ["", "yesterday", "2026-12-24", "-1h", "2020-01-01T00:00:00Z"] {
             assert!(before(bad).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn a_socket_gets_only_the_id_of_a_token_that_may_write() {
+        use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+        let token = |scope: &str| {
+            format!("a.{}.c", URL_SAFE_NO_PAD.encode(format!(r#"{{"jti":"1f","scope":"{scope}"}}"#)))
+        };
+        let sent = |text: &str, at: &str| by_token(text.to_owned(), &at.parse().expect(at)).expect("a token");
+        let (writer, caller) = (token(&Right::Policy.glob()), token("shop.Stock/*"));
+        assert_eq!(sent(&writer, "unix:/run/p2p/node.sock"), What::Jti("1f".to_owned()));
+        assert_eq!(sent(&writer, "c-1:8001"), What::Token(writer));
+        assert_eq!(sent(&caller, "unix:/run/p2p/node.sock"), What::Token(caller));
     }
 
     #[test]
