@@ -2,7 +2,7 @@
 
 use super::check::{Reviewed, review};
 use crate::{
-    error::{Exit, Outcome},
+    error::{Exit, Failure, Outcome},
     output::{Output, printable},
     session::Session,
 };
@@ -16,7 +16,8 @@ use std::path::PathBuf;
 ///
 /// Use it to change who may call which service, or to move calls between releases. It prints the diff, and how many nodes
 /// enforce the new version. Mistakes, a failing test, a stale base version, or members that are too old refuse the change.
-/// A file that is already in force makes no new version. Only coordinators apply policies; if necessary, p2pctl finds one.
+/// It warns if it replaces a version that somebody else has made, unless --base-version names that. A file that is already in
+/// force makes no new version. Only coordinators apply policies; if necessary, p2pctl finds one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -67,8 +68,24 @@ struct Applied<'a> {
 
 /// Runs `apply`.
 pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let Reviewed { document, warnings } = review(&args.file, session, output).await?;
-    change(Some(document), &warnings, &args.base, session, output).await
+    let Reviewed { document, mut warnings } = review(&args.file, session, output).await?;
+    let Change { before, after } = change(Some(document), &args.base, session, output).await?;
+    // Whoever names the version in force has seen it.
+    if args.base.base_version.is_none() && replaces_anothers(&before, &after) {
+        let warning = printable(&format!(
+            "this replaces version {}, which {} has made. A change of theirs that is not in {} is undone; check the diff",
+            before.version,
+            before.applied_by,
+            args.file.display()
+        ));
+        output.note(&format!("warning: {warning}"));
+        warnings.push(warning);
+    }
+    report(&before, &after, &warnings, output)
+}
+
+fn replaces_anothers(before: &PolicyInfo, after: &PolicyInfo) -> bool {
+    before.version != 0 && before.version != after.version && before.applied_by != after.applied_by
 }
 
 /// Runs `rollback`.
@@ -77,16 +94,22 @@ pub(super) async fn roll_back(args: &RollbackArgs, session: &Session<'_>, output
         Some(version) => Some(super::history::version(version, session, output).await?.document),
         None => None,
     };
-    change(document, &[], &args.base, session, output).await
+    let Change { before, after } = change(document, &args.base, session, output).await?;
+    report(&before, &after, &[], output)
 }
 
+struct Change {
+    before: PolicyInfo,
+    after: PolicyInfo,
+}
+
+/// Applies `document`, or without one the version before the present.
 async fn change(
     document: Option<String>,
-    warnings: &[String],
     base: &Base,
     session: &Session<'_>,
     output: &Output,
-) -> Outcome {
+) -> Result<Change, Failure> {
     let apply = async |connection: &Connection| {
         let before = connection.policy(GetPolicyRequest::default()).await?;
         let request = ApplyPolicyRequest {
@@ -94,10 +117,9 @@ async fn change(
             document: document.clone().unwrap_or_default(),
             rollback: document.is_none(),
         };
-        Ok((connection.apply_policy(request).await?, before))
+        Ok(Change { before, after: connection.apply_policy(request).await? })
     };
-    let (after, before) = session.at_coordinator(output, apply).await?;
-    report(&before, &after, warnings, output)
+    session.at_coordinator(output, apply).await
 }
 
 /// Prints an applied change, and the nodes that lack it.
