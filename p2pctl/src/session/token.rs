@@ -9,11 +9,12 @@ use std::{convert::Infallible, fmt, fs::File, io::Read, ops::Range, path::PathBu
 /// The most bytes read as a token; nodes accept up to 8 KiB.
 const MAX_BYTES: u64 = 64 * 1024;
 
-const DAY_SECONDS: i64 = 86_400;
+/// In seconds.
+const DAY: i64 = 86_400;
 /// A token that was issued for longer than this is one that somebody must remember to renew.
-const LONG_LIFE_SECONDS: i64 = 7 * DAY_SECONDS;
+const LONG_LIFE_SECONDS: i64 = 7 * DAY;
 /// For how long before its end such a token causes a warning; it covers a weekend.
-const NOTICE_SECONDS: i64 = 3 * DAY_SECONDS;
+const NOTICE_SECONDS: i64 = 3 * DAY;
 
 /// `TOKEN`, `@FILE` or `-`.
 #[derive(Clone, PartialEq, Eq)]
@@ -109,7 +110,7 @@ mod tests {
         for (days, days_left, warns) in
             [(30, 4, false), (30, 3, true), (8, 1, true), (7, 1, false), (30, 0, false)]
         {
-            let warning = expiry_warning(&(0..days * DAY_SECONDS), (days - days_left) * DAY_SECONDS);
+            let warning = expiry_warning(&(0..days * DAY), (days - days_left) * DAY);
             assert_eq!(warning.is_some(), warns, "{days_left} of {days} days left");
         }
     }
