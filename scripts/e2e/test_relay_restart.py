@@ -120,5 +120,6 @@ def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, ca
     site.restart("entry")
     assert_reset(client)
     wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", pause=1)
-    site.nodes["entry"].await_output(cause, patience=0)
+    # Either process may be the one that logs it.
+    assert cause in Path(site.nodes["entry"].log).read_text()
     assert len([line for line in site.complaints() if "resets TCP" in line or "connection has failed" in line]) == 1
