@@ -198,7 +198,7 @@ impl Connection {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// The same connection, whose requests the connected node forwards to the member `node`.
+    /// A copy of this connection whose requests the connected node forwards to the member `node`.
     #[doc(hidden)]
     pub fn forwarding_to(&self, node: &str) -> Result<Self, CallError> {
         let target = node.parse().map_err(|_| Status::invalid_argument("that is not a node id"))?;

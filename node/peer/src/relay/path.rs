@@ -73,9 +73,9 @@ pub enum DetourCause {
 /// Which relays a dial tries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayChoice {
-    /// All that may reach the member.
+    /// All relays that may reach the member.
     Any,
-    /// The same, but preferably those to which a connection is open, so that they need no dial themselves.
+    /// Relays as for `Any`, but preferably those to which a connection is open, so that they need no dial themselves.
     Connected,
     /// Only the first of `Connected`.
     One,

@@ -361,12 +361,12 @@ impl Table {
         all.filter(|method| !method.info.path.is_reserved())
     }
 
-    /// Those of [`Self::user_methods`] that this node serves.
+    /// The methods of user services that this node serves.
     pub(crate) fn served_here(&self) -> impl Iterator<Item = Arc<Method>> {
         self.user_methods().filter(|method| method.local.is_some())
     }
 
-    /// Those of [`Self::user_methods`] that the service or pattern `name` includes.
+    /// The methods of user services that the service or pattern `name` includes.
     pub(crate) fn methods_under(&self, name: &ServiceName) -> impl Iterator<Item = Arc<Method>> {
         self.user_methods().filter(|method| name.includes(method.info.path.service()))
     }

@@ -51,7 +51,7 @@ pub(super) enum Unasked {
     Failed(String),
     /// Another node answers at its address.
     Other(String),
-    /// It is outbound-only, and the caller has no token that the entry node could pass on.
+    /// The node is outbound-only, and the caller has no token that the entry node could pass on.
     BehindNat,
 }
 
