@@ -57,7 +57,11 @@ pub(super) fn write(plan: &Plan, output: &Output) -> Result<(), Failure> {
 /// after a change of --base-port.
 fn configure(node: &PlannedNode, plan: &Plan, output: &Output) -> Result<(), Failure> {
     let path = plan.config(&node.id);
-    let yaml = serde_yaml::to_string(&Config::of(node, plan)).context("cannot write YAML")?;
+    let mut wanted = Config::of(node, plan);
+    if let Some(listeners) = &mut wanted.listeners {
+        listeners.extend(added_listeners(&path));
+    }
+    let yaml = serde_yaml::to_string(&wanted).context("cannot write YAML")?;
     if !path.exists() {
         let written = files::create(&path, &yaml);
         return Ok(written.with_context(|| format!("cannot write {}", path.display()))?);
@@ -70,6 +74,22 @@ fn configure(node: &PlannedNode, plan: &Plan, output: &Output) -> Result<(), Fai
         output.note(&format!("Updated {} in {}.", changed.join(", "), path.display()));
     }
     Ok(())
+}
+
+/// The listeners that the user has added to the configuration at `path`. The one of `dev` itself has nothing but a port.
+fn added_listeners(path: &Path) -> Vec<serde_json::Value> {
+    // A file that cannot be read is reported when it is updated.
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let entries = raw::entries(&text, "").unwrap_or_default();
+    let Some((_, listeners)) = entries.into_iter().find(|(key, _)| key == "listeners") else {
+        return Vec::new();
+    };
+    let mut listeners: Vec<serde_json::Value> = serde_yaml::from_value(listeners).unwrap_or_default();
+    let has_only_a_port = |it: &serde_json::Value| it.as_object().is_some_and(|fields| fields.len() == 1);
+    if let Some(own) = listeners.iter().position(has_only_a_port) {
+        listeners.remove(own);
+    }
+    listeners
 }
 
 fn certificates(plan: &Plan) -> Result<(), Failure> {
@@ -125,7 +145,7 @@ struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     listen_socket: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    listeners: Option<serde_json::Value>,
+    listeners: Option<Vec<serde_json::Value>>,
 }
 
 impl Config {
@@ -146,7 +166,7 @@ impl Config {
             ssl_ca_cert_file: plan.certificate("ca"),
             ssl_ca_key_file: is_coordinator.then(|| plan.key("ca")),
             state_directory: plan.state(&node.id),
-            listeners: is_coordinator.then(|| serde_json::json!([{"listen": plan.listener}])),
+            listeners: is_coordinator.then(|| vec![serde_json::json!({"listen": plan.listener})]),
             listen_socket: Some(plan.config(&node.id).with_file_name("node.sock"))
                 .filter(|path| path.as_os_str().len() <= SOCKET_PATH_MAX),
         }
@@ -194,6 +214,21 @@ mod tests {
         let config = fs::read_to_string(larger.config(&larger.last_worker().id)).expect("written");
         assert!(config.contains("port: 9003") && config.contains("coordinator_mode: false"), "{config}");
         assert!(config.contains("127.0.0.1:9001") && !config.contains("ca_key"), "{config}");
+    }
+
+    #[test]
+    fn an_added_listener_outlives_a_restart() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let plan = Plan::new(dir.path(), 1, 9001).expect("a plan");
+        write(&plan).expect("written");
+        let path = plan.config(&plan.coordinator().id);
+        let added = serde_json::json!({"listen": 8081, "service": "web"});
+        let listeners = serde_yaml::to_value([&serde_json::json!({"listen": 1}), &added]).expect("YAML");
+        config::update(&path, &[("listeners".to_owned(), listeners)]).expect("ours");
+        for _restart in 0..2 {
+            write(&plan).expect("written");
+            assert_eq!(added_listeners(&path), std::slice::from_ref(&added));
+        }
     }
 
     #[test]
