@@ -154,7 +154,7 @@ impl Enrolment {
                 }
             }
         });
-        tokio::spawn(save_sightings(Arc::downgrade(self), self.view.clone()));
+        tokio::spawn(watch_workers(Arc::downgrade(self), self.view.clone()));
     }
 
     /// Sets the lifetime of the CAs that this node issues to other coordinators. Only the first call counts.
@@ -269,7 +269,20 @@ impl Enrolment {
     }
 }
 
-/// Saves what workers publish, until gossip ends.
+/// Notes and saves what workers publish, until gossip ends.
+async fn watch_workers(enrolment: Weak<Enrolment>, view: watch::Receiver<Arc<View>>) {
+    tokio::join!(note_sightings(enrolment.clone(), view.clone()), save_sightings(enrolment, view));
+}
+
+/// Reads every view, also while a save waits for the disk: the next one may no longer have a worker's newest certificate.
+async fn note_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
+    while view.changed().await.is_ok() {
+        let Some(this) = enrolment.upgrade() else { return };
+        this.workers.note_published();
+    }
+}
+
+/// Saves the sightings when they have changed, at most once in [`SAVE_PAUSE`].
 async fn save_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
     while view.changed().await.is_ok() {
         let Some(this) = enrolment.upgrade() else { return };

@@ -65,6 +65,11 @@ impl Workers {
         observed
     }
 
+    /// Notes the certificates that workers publish in the present view.
+    pub(super) fn note_published(&self) {
+        drop(self.observed());
+    }
+
     /// The sightings, if they have changed since the last call, without those that expired before `forget_before`.
     pub(super) fn take_unsaved(&self, forget_before: u64) -> Option<Sightings> {
         let mut observed = self.observed();

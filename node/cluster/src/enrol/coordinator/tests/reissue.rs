@@ -421,11 +421,18 @@ impl Rig {
 
     /// Shows `host` as a live member that cannot be dialled.
     fn publish(&self, host: &Joined) {
+        self.show_at(host, &[]);
+        self.enrolment.workers.note_published();
+    }
+
+    /// Shows `host` as a live member with these addresses.
+    fn show_at(&self, host: &Joined, addresses: &[&str]) {
         let mut member = seen(Role::Worker, MemberState::Alive, 0);
-        Arc::make_mut(&mut member.records).node.certificate_chain = vec![host.chain[0].clone().into()];
-        let node = &host.certificate.spiffe.name;
-        self.view.send_replace(Arc::new(View::from_iter([(node.clone(), member)])));
-        self.enrolment.workers.sighting(node);
+        let record = &mut Arc::make_mut(&mut member.records).node;
+        record.certificate_chain = vec![host.chain[0].clone().into()];
+        record.addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
+        let node = host.certificate.spiffe.name.clone();
+        self.view.send_replace(Arc::new(View::from_iter([(node, member)])));
     }
 
     async fn renewal_of(&self, host: &Joined) -> Result<Joined, &'static str> {
@@ -433,6 +440,21 @@ impl Rig {
         let renewed = self.enrolment.renew(host.renewal(&new)).await.map_err(|refusal| refusal.word())?;
         Ok(Joined::with(new, renewed.chain))
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_certificate_that_is_published_only_between_two_saves_keeps_its_address() {
+    let rig = rig().await;
+    let (snapshot, renewed) = rig.renewed_worker();
+    tokio::spawn(watch_workers(Arc::downgrade(&rig.enrolment), rig.view.subscribe()));
+    for host in [&snapshot, &renewed, &snapshot] {
+        rig.show_at(host, &["192.0.2.1:8001"]);
+        // The paused clock advances only once the task has nothing left to do.
+        tokio::time::sleep(SAVE_PAUSE / 10).await;
+    }
+    let newest = rig.enrolment.workers.sighting(&"new".parse().unwrap()).unwrap();
+    assert_eq!(newest.key_sha256, hash(&renewed.certificate.public_key));
+    assert_eq!(newest.addresses, ["192.0.2.1:8001".parse().unwrap()]);
 }
 
 #[tokio::test(start_paused = true)]
