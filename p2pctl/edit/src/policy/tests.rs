@@ -246,3 +246,17 @@ fn thousands_of_rules_with_aliases_stay_as_they_are() {
     let kept: String = edited.split_inclusive('\n').filter(|line| !line.contains("shop")).collect();
     assert_eq!(kept, format!("{text}workloads:\n"));
 }
+
+#[test]
+fn a_workload_with_rights_gets_another_interface_only_on_request() {
+    let mut draft = Draft::new("workloads:\n  shop: {nodes: [web-1], interface: br-old}\n").unwrap();
+    let mut given =
+        Declaration { name: "shop".parse().unwrap(), user: None, nodes: Vec::new(), replace: false };
+    let interface = "br-new".parse().unwrap();
+    let glob = methods("a.B/*").glob;
+    let refusal = draft.declare_behind(&given, Some(&interface), &glob).unwrap_err().to_string();
+    assert!(refusal.contains("is declared with the interface br-old"), "{refusal}");
+    given.replace = true;
+    draft.declare_behind(&given, Some(&interface), &glob).unwrap();
+    assert!(draft.text.contains("br-new"), "{}", draft.text);
+}

@@ -361,3 +361,27 @@ fn an_edit_is_refused_if_it_would_lose_the_comment_behind_its_key() {
         );
     }
 }
+
+#[test]
+fn only_the_comments_of_a_removed_part_may_go() {
+    let list = "access: # key\n- a # one\n# above\n- b # two\n";
+    let mappings = "access:\n- k: a # one\n  m: b # two\n";
+    for (text, new, expected) in [
+        (list, "[a]", vec!["# above", "# two"]),
+        (list, "[b, c]", vec!["# one"]),
+        (list, "[a, b, c]", vec![]),
+        (mappings, "[{k: a}]", vec!["# two"]),
+        (mappings, "[{k: a}, c]", vec!["# one", "# two"]),
+    ] {
+        let layout = super::Layout::of(text).unwrap();
+        let (_, entry) = layout.entry("access").unwrap();
+        let (_, old) = super::entries(text).unwrap().remove(0);
+        let removed = super::comments::removed(text, entry, &old, &value(new));
+        let may_go: Vec<&str> = text
+            .match_indices('#')
+            .filter(|(at, _)| removed.iter().any(|range| range.contains(at)))
+            .map(|(at, _)| text[at..].lines().next().unwrap())
+            .collect();
+        assert_eq!(may_go, expected, "{text} => {new}");
+    }
+}

@@ -266,3 +266,67 @@ fn next_command(args: &AddArgs, workload: Option<&NodeId>, node: &str) -> String
         .map_or(if is_loopback { "NAME --user USER" } else { "NAME --interface BRIDGE" }, NodeId::as_str);
     format!("p2pctl policy allow {} --workload {caller} --nodes {node}", quoted(&service))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: AddArgs,
+    }
+
+    fn args(flags: &str) -> AddArgs {
+        Line::try_parse_from(format!("add api --listen 8080 {flags}").split_whitespace()).unwrap().args
+    }
+
+    fn listener() -> Listener {
+        let yaml = "node_id: a\nlisteners:\n- {listen: '127.0.0.1:8080', service: api, protocol: http, hosts: [old.example], workload: shop}\n";
+        let config = p2p_node::config::Config::from_yaml(yaml, "test").unwrap();
+        config.listeners.iter().last().unwrap().clone()
+    }
+
+    #[test]
+    fn only_fields_that_differ_are_written() {
+        let listener = listener();
+        for (flags, protocol, existing, expected) in [
+            ("", Protocol::Tcp, None, vec!["listen", "service"]),
+            (
+                "--namespace n --workload shop",
+                Protocol::Http,
+                None,
+                vec!["listen", "namespace", "service", "protocol", "workload"],
+            ),
+            ("", Protocol::Http, Some(&listener), vec![]),
+            ("--workload shop --host old.example", Protocol::Http, Some(&listener), vec![]),
+            (
+                "--workload cron --host new.example",
+                Protocol::Tcp,
+                Some(&listener),
+                vec!["protocol", "workload", "hosts"],
+            ),
+        ] {
+            let args = args(flags);
+            let fields = changed_fields(&args, args.name.as_ref(), protocol, existing);
+            assert_eq!(fields.iter().map(|(name, _)| *name).collect::<Vec<_>>(), expected, "{flags}");
+        }
+    }
+
+    #[test]
+    fn a_listener_loses_only_what_a_flag_replaces() {
+        assert!(replaced(&args(""), Protocol::Http, &listener()).is_empty());
+        assert!(
+            replaced(&args("--host OLD.example --workload shop"), Protocol::Http, &listener()).is_empty()
+        );
+        assert_eq!(
+            replaced(&args("--host new.example --workload cron"), Protocol::Tcp, &listener()),
+            [
+                "the name old.example; to keep it, add --host old.example",
+                "the workload shop",
+                "the protocol http"
+            ]
+        );
+    }
+}

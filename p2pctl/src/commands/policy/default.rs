@@ -96,3 +96,28 @@ fn locked_out(policy: &Policy, stats: &Stats) -> Vec<String> {
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(by: &str, service: &str, name: &str, calls: u64) -> StatsRow {
+        StatsRow { by: by.into(), service: service.into(), name: name.into(), calls, ..StatsRow::default() }
+    }
+
+    #[test]
+    fn a_caller_is_locked_out_only_of_methods_in_use() {
+        let rows = vec![
+            row("caller", "a.B", "ci", 1),
+            row("caller", "a.B", "idle", 0),
+            row("method", "a.B", "Get", 1),
+            row("method", "a.B", "Put", 0),
+            row("method", "a.C", "List", 1),
+        ];
+        let draft = Draft::new("default: deny\n").unwrap();
+        assert_eq!(
+            locked_out(draft.policy(), &Stats { rows, ..Stats::default() }),
+            ["ci has called a.B within the last minute, and is locked out of a.B/Get"]
+        );
+    }
+}

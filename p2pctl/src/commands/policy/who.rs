@@ -157,3 +157,46 @@ fn origin(policy: &Policy, admission: &Admission<'_>) -> String {
     }
     if entries.iter().any(|node| node == "*") { "any node".to_owned() } else { listed(entries) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::policy::Rule;
+
+    #[test]
+    fn a_workload_calls_from_where_it_is_declared() {
+        let draft = Draft::new(
+            "workloads:\n  bare: {nodes: [a]}\n  shop: {nodes: [b], user: shop}\n  box: {nodes: [c], interface: br0}\n  \
+             both: {nodes: [d], user: www, interface: br1}\n",
+        )
+        .unwrap();
+        for (name, at_listener, expected) in [
+            ("bare", true, "its listeners on a"),
+            ("bare", false, "its listeners on a, by gRPC only"),
+            ("shop", true, "user shop on b: listeners, socket"),
+            ("shop", false, "user shop on b: socket, no TCP or HTTP listener"),
+            ("box", false, "interface br0 on c, by gRPC only"),
+            ("both", true, "user www on d: listeners, socket; interface br1 on d"),
+        ] {
+            let caller = format!("workload:{name}").parse().unwrap();
+            let admission = Admission { caller, rule: None, is_audited: false, at_listener };
+            assert_eq!(origin(draft.policy(), &admission), expected);
+        }
+    }
+
+    #[test]
+    fn a_certificate_counts_only_through_nodes_that_may_forward_it() {
+        for (caller, also, via, expected) in [
+            (Allow::Admin, Allow::Token, None, listed(["the provider", "coordinators"])),
+            (Allow::Node, Allow::Token, Some("edge"), listed(["the provider", "its own node", "edge"])),
+            (Allow::Node, Allow::Token, Some("*"), "any node".to_owned()),
+            (Allow::Node, Allow::Anonymous, None, "any node".to_owned()),
+            (Allow::Token, Allow::Admin, None, "any node".to_owned()),
+        ] {
+            let via = via.map(|glob| vec![glob.parse().unwrap()]);
+            let rule = Rule { line: 1, allow: vec![caller.clone(), also], via };
+            let admission = Admission { caller, rule: Some(&rule), is_audited: false, at_listener: true };
+            assert_eq!(origin(&Policy::default(), &admission), expected);
+        }
+    }
+}

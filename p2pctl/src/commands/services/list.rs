@@ -347,4 +347,47 @@ shop.Stock   not_serving  -                      http://127.0.0.1:50052  0
                 "circuit_open_seconds": 12, "in_flight": 3, "latency_ms": 1.25, "labels": {}})
         );
     }
+
+    #[test]
+    fn what_the_processes_of_a_service_share_stands_in_its_first_row() {
+        let process = |instance: &str, healthy: bool| UpstreamInfo {
+            instance: instance.into(),
+            url: format!("unix:/{instance}"),
+            state: ServiceState::Serving.into(),
+            healthy,
+            health: "tcp".into(),
+            max_concurrent: if healthy { 8 } else { 0 },
+            problem: "slow".into(),
+            ..UpstreamInfo::default()
+        };
+        let provider = ServiceProvider {
+            node_id: "w1".into(),
+            state: ServiceState::Serving.into(),
+            ejection: "errors".into(),
+            ..ServiceProvider::default()
+        };
+        let api = ServiceInfo {
+            name: "api".into(),
+            protocol: Protocol::Http.word().into(),
+            state: ServiceState::Serving.into(),
+            providers: vec![provider],
+            methods: vec!["GET".into()],
+            upstreams: vec![process("blue", true), process("green", false)],
+            ..ServiceInfo::default()
+        };
+        let remote =
+            ServiceInfo { name: "a.B".into(), state: ServiceState::Serving.into(), ..ServiceInfo::default() };
+        let text = table(&[api, remote], Detail::Wide).render(false);
+        let lines: Vec<String> =
+            text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(
+            lines,
+            [
+                "SERVICE STATE PROVIDERS UPSTREAM IN-FLIGHT LIMIT HEALTH CIRCUIT LABELS METHODS PROBLEM PROTOCOL",
+                "api@blue serving w1 unix:/blue 0 8 tcp - - GET slow; w1 is ejected: errors http",
+                "api@green not_serving - unix:/green 0 - tcp - - - slow -",
+                "a.B serving - - - - - - - - - grpc",
+            ]
+        );
+    }
 }
