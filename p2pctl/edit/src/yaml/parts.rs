@@ -12,103 +12,163 @@ use std::ops::Range;
 /// The most pairs of old and new parts to compare; in larger values, parts are matched by position.
 const PAIRS_MAX: usize = 1_000_000;
 
-/// A part of a value: its key, if in a mapping, and its value.
-type Part<'a> = (Option<&'a Value>, &'a Value);
-
-/// One splice for each part that differs, in order.
-pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Splice>> {
-    let layout = Layout::of_value(text, entry).ok()?;
-    let same_kind = old.is_sequence() == new.is_sequence();
-    let old = parts(old)?;
-    let new = in_written_order(&old, parts(new)?);
-    if !same_kind || new.is_empty() || old.len() != layout.entries.len() {
-        return None;
-    }
-    let mut splices = Vec::new();
-    let (mut next_old, mut next_new) = (0, 0);
-    let end = (old.len(), new.len());
-    for (at, with) in kept(&old, &new).into_iter().chain([end]) {
-        let (mut gone, mut come) = (next_old..at, next_new..with);
-        // A new item replaces an old one in place. Fields are known by name, so a new field never replaces another.
-        let in_place = |part: &usize| old[*part].0.is_none();
-        while let (Some(from), Some(to)) = (gone.clone().next().filter(in_place), come.clone().next()) {
-            splices.extend(changed(text, &layout, from, (old[from].1, new[to].1)));
-            (gone.start, come.start) = (from + 1, to + 1);
-        }
-        for index in gone {
-            splices.push(remove(text, &layout, index, &layout.entries[index])?);
-        }
-        if !come.is_empty() {
-            splices.push(insert(text, &layout, at, &new[come])?);
-        }
-        if at < old.len() {
-            splices.extend(changed(text, &layout, at, (old[at].1, new[with].1)));
-        }
-        (next_old, next_new) = (at + 1, with + 1);
-    }
-    // In a flow collection, neighbours may both take the comma between them.
-    splices.is_sorted_by(|one, next| one.range.end <= next.range.start).then_some(splices)
+/// An item of a list, or a field of a mapping.
+#[derive(Clone, Copy)]
+pub(super) struct Part<'a> {
+    /// The name of a field; an item has none.
+    pub(super) name: Option<&'a Value>,
+    pub(super) value: &'a Value,
 }
 
+impl Part<'_> {
+    /// A field is known by its name, and an item by its value.
+    pub(super) fn is_same_as(self, other: Part<'_>) -> bool {
+        match self.name {
+            Some(name) => other.name == Some(name),
+            None => self.value == other.value,
+        }
+    }
+}
+
+/// The indices of a part that both the old and the new value have.
+#[derive(Clone, Copy)]
+struct Kept {
+    old: usize,
+    new: usize,
+}
+
+/// One splice for each part that differs, in order. `None` if the value can only be replaced as a whole.
+pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Splice>> {
+    let layout = Layout::of_value(text, entry).ok()?;
+    let is_list = old.is_sequence();
+    if is_list != new.is_sequence() {
+        return None;
+    }
+    let old = parts(old)?;
+    let new = in_written_order(&old, parts(new)?);
+    if new.is_empty() || old.len() != layout.entries.len() {
+        return None;
+    }
+
+    let mut splices = Vec::new();
+    let mut next_old = 0;
+    let mut next_new = 0;
+    // Each round edits the parts before a kept one, and then that one. The last round edits those after all kept ones.
+    let end = Kept { old: old.len(), new: new.len() };
+    for kept in kept(&old, &new).into_iter().chain([end]) {
+        // A new item replaces an old one in place. Fields are known by name, so a new field never replaces another.
+        while is_list && next_old < kept.old && next_new < kept.new {
+            splices.extend(changed(text, &layout, next_old, old[next_old].value, new[next_new].value));
+            next_old += 1;
+            next_new += 1;
+        }
+        for index in next_old..kept.old {
+            splices.push(remove(text, &layout, index, &layout.entries[index])?);
+        }
+        if next_new < kept.new {
+            splices.push(insert(text, &layout, kept.old, &new[next_new..kept.new])?);
+        }
+        if kept.old < old.len() {
+            splices.extend(changed(text, &layout, kept.old, old[kept.old].value, new[kept.new].value));
+        }
+        next_old = kept.old + 1;
+        next_new = kept.new + 1;
+    }
+
+    // In a flow collection, neighbours may both take the comma between them.
+    if !splices.is_sorted_by(|one, next| one.range.end <= next.range.start) {
+        return None;
+    }
+    Some(splices)
+}
+
+/// The items of a list or the fields of a mapping; `None` for any other value.
 pub(super) fn parts(value: &Value) -> Option<Vec<Part<'_>>> {
-    let items = value.as_sequence().map(|items| items.iter().map(|item| (None, item)).collect());
-    items.or_else(|| Some(value.as_mapping()?.iter().map(|(name, value)| (Some(name), value)).collect()))
+    if let Some(items) = value.as_sequence() {
+        return Some(items.iter().map(|value| Part { name: None, value }).collect());
+    }
+    let fields = value.as_mapping()?;
+    Some(fields.iter().map(|(name, value)| Part { name: Some(name), value }).collect())
 }
 
 /// Puts the `new` fields that exist already into their `old` order, which means nothing to a reader of YAML.
-fn in_written_order<'a>(old: &[Part<'_>], new: Vec<Part<'a>>) -> Vec<Part<'a>> {
-    let position = |part: &Part<'_>| part.0.and_then(|_| old.iter().position(|it| it.0 == part.0));
-    let mut existing: Vec<_> = new.iter().copied().filter(|part| position(part).is_some()).collect();
-    existing.sort_by_cached_key(position);
-    let mut existing = existing.into_iter();
-    new.into_iter().map(|part| position(&part).and_then(|_| existing.next()).unwrap_or(part)).collect()
-}
-
-/// Matches old parts to new ones: their longest common subsequence. Fields are equal if their names are, items if their values
-/// are.
-fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<(usize, usize)> {
-    let is_same = |(one, other): &(&Part<'_>, &Part<'_>)| same(**one, **other);
-    let head = old.iter().zip(new).take_while(is_same).count();
-    let tail = old[head..].iter().rev().zip(new[head..].iter().rev()).take_while(is_same).count();
-    let middle = common(&old[head..old.len() - tail], &new[head..new.len() - tail]).unwrap_or_default();
-    let middle = middle.into_iter().map(|(i, j)| (head + i, head + j));
-    (0..head).zip(0..).chain(middle).chain((old.len() - tail..old.len()).zip(new.len() - tail..)).collect()
-}
-
-pub(super) fn same(one: Part<'_>, other: Part<'_>) -> bool {
-    one.0.map_or_else(|| one.1 == other.1, |name| Some(name) == other.0)
-}
-
-fn common(old: &[Part<'_>], new: &[Part<'_>]) -> Option<Vec<(usize, usize)>> {
-    if old.len().saturating_mul(new.len()) > PAIRS_MAX {
-        return None;
+fn in_written_order<'a>(old: &[Part<'_>], mut new: Vec<Part<'a>>) -> Vec<Part<'a>> {
+    let mut slots = Vec::new();
+    let mut existing = Vec::new();
+    for (slot, part) in new.iter().enumerate() {
+        if part.name.is_some()
+            && let Some(old_index) = old.iter().position(|it| it.name == part.name)
+        {
+            slots.push(slot);
+            existing.push((old_index, *part));
+        }
     }
-    // The length of the longest common subsequence from each pair on.
-    let mut most = vec![vec![0_u32; new.len() + 1]; old.len() + 1];
+    existing.sort_by_key(|(old_index, _)| *old_index);
+    for (slot, (_, part)) in slots.into_iter().zip(existing) {
+        new[slot] = part;
+    }
+    new
+}
+
+/// Matches old parts to new ones, in order: the common head, the longest common subsequence of the middle, and the common tail.
+fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<Kept> {
+    let shorter = old.len().min(new.len());
+    let mut head = 0;
+    while head < shorter && old[head].is_same_as(new[head]) {
+        head += 1;
+    }
+    let mut old_end = old.len();
+    let mut new_end = new.len();
+    while old_end > head && new_end > head && old[old_end - 1].is_same_as(new[new_end - 1]) {
+        old_end -= 1;
+        new_end -= 1;
+    }
+
+    let mut kept: Vec<Kept> = (0..head).map(|index| Kept { old: index, new: index }).collect();
+    for middle in longest_common_subsequence(&old[head..old_end], &new[head..new_end]) {
+        kept.push(Kept { old: head + middle.old, new: head + middle.new });
+    }
+    for offset in 0..old.len() - old_end {
+        kept.push(Kept { old: old_end + offset, new: new_end + offset });
+    }
+    kept
+}
+
+/// The result is empty if there are more than [`PAIRS_MAX`] pairs to compare.
+fn longest_common_subsequence(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<Kept> {
+    if old.len().saturating_mul(new.len()) > PAIRS_MAX {
+        return Vec::new();
+    }
+    // `length[i][j]` is that of the longest common subsequence of `old[i..]` and `new[j..]`.
+    let mut length = vec![vec![0_u32; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {
-            most[i][j] = match same(old[i], new[j]) {
-                true => most[i + 1][j + 1] + 1,
-                false => most[i + 1][j].max(most[i][j + 1]),
+            length[i][j] = if old[i].is_same_as(new[j]) {
+                length[i + 1][j + 1] + 1
+            } else {
+                length[i + 1][j].max(length[i][j + 1])
             };
         }
     }
-    let (mut i, mut j, mut kept) = (0, 0, Vec::new());
+    let mut kept = Vec::new();
+    let mut i = 0;
+    let mut j = 0;
     while i < old.len() && j < new.len() {
-        if same(old[i], new[j]) {
-            kept.push((i, j));
-            (i, j) = (i + 1, j + 1);
-        } else if most[i + 1][j] >= most[i][j + 1] {
+        if old[i].is_same_as(new[j]) {
+            kept.push(Kept { old: i, new: j });
+            i += 1;
+            j += 1;
+        } else if length[i + 1][j] >= length[i][j + 1] {
             i += 1;
         } else {
             j += 1;
         }
     }
-    Some(kept)
+    kept
 }
 
-/// The splices that change the value of a part.
-fn changed(text: &str, layout: &Layout, index: usize, (old, new): (&Value, &Value)) -> Vec<Splice> {
+/// The splices that change the value of the part at `index`.
+fn changed(text: &str, layout: &Layout, index: usize, old: &Value, new: &Value) -> Vec<Splice> {
     let entry = &layout.entries[index];
     if old == new {
         return Vec::new();
@@ -118,36 +178,40 @@ fn changed(text: &str, layout: &Layout, index: usize, (old, new): (&Value, &Valu
 
 /// Inserts new parts before the one at `index`.
 fn insert(text: &str, layout: &Layout, index: usize, new: &[Part<'_>]) -> Option<Splice> {
-    let before = index.checked_sub(1).map(|before| &layout.entries[before]);
-    let line = |(name, value): &Part<'_>| {
-        let value = render::line(value, Quotes::Needed);
-        let mark = match (name, layout.root) {
-            (Some(name), _) => render::line(name, Quotes::Needed) + ": ",
-            (None, Root::Block) => "- ".to_owned(),
-            (None, Root::Flow(_) | Root::Empty) => String::new(),
-        };
-        mark + &value
-    };
-    let lines: Vec<String> = new.iter().map(line).collect();
+    let first = layout.entries.first()?.key_span.start;
+    let previous = layout.entries[..index].last();
+    let written: Vec<String> = new.iter().map(|part| written(*part, layout.root)).collect();
     if layout.root != Root::Block {
-        return Some(match before {
-            Some(before) => Splice::insert(before.value.end, format!(", {}", lines.join(", "))),
-            None => Splice::insert(layout.entries.first()?.key_span.start, format!("{}, ", lines.join(", "))),
+        let list = written.join(", ");
+        return Some(match previous {
+            Some(previous) => Splice::insert(previous.value.end, format!(", {list}")),
+            None => Splice::insert(first, format!("{list}, ")),
         });
     }
-    let first = layout.entries.first()?.key_span.start;
-    let (end, indent) = (line_end(text), " ".repeat(first - line_start(text, first)));
-    let lines = |before: &str, after: &str| -> String {
-        lines.iter().map(|line| format!("{before}{indent}{line}{after}")).collect()
+
+    let newline = line_end(text);
+    let first_line = line_start(text, first);
+    let indent = " ".repeat(first - first_line);
+    let lines: Vec<String> = written.iter().map(|part| format!("{indent}{part}")).collect();
+    let lines = lines.join(newline);
+    let Some(previous) = previous else {
+        return Some(Splice::insert(above_comments(text, first_line), lines + newline));
     };
-    let Some(before) = before else {
-        return Some(Splice::insert(above_comments(text, line_start(text, first)), lines("", end)));
-    };
-    let last = before.value.end.max(before.after_colon);
-    Some(match text[last..].find('\n') {
-        Some(newline) => Splice::insert(last + newline + 1, lines("", end)),
-        None => Splice::insert(text.len(), lines(end, "")),
+    let previous_end = previous.value.end.max(previous.after_colon);
+    Some(match text[previous_end..].find('\n') {
+        Some(rest_of_line) => Splice::insert(previous_end + rest_of_line + 1, lines + newline),
+        None => Splice::insert(text.len(), format!("{newline}{lines}")),
     })
+}
+
+/// A part as one line of a collection in the notation `root`.
+fn written(part: Part<'_>, root: Root) -> String {
+    let value = render::line(part.value, Quotes::Needed);
+    match (part.name, root) {
+        (Some(name), _) => format!("{}: {value}", render::line(name, Quotes::Needed)),
+        (None, Root::Block) => format!("- {value}"),
+        (None, Root::Flow(_) | Root::Empty) => value,
+    }
 }
 
 /// The start of the comment lines directly above `line`, which belong to what is there.
