@@ -7,6 +7,9 @@ use super::{
 use serde_yaml::Value;
 use std::ops::Range;
 
+/// The white space within a line.
+const BLANKS: [char; 2] = [' ', '\t'];
+
 /// A range of a text, and its replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Splice {
@@ -41,21 +44,21 @@ pub(super) fn replace(text: &str, root: Root, entry: &Entry, value: &Value) -> S
                 Form::BlockMapping(_) => value.is_mapping(),
                 Form::Scalar(_) | Form::Flow | Form::Missing => false,
             };
-            if let Some(lines) = render::block(value).filter(|_| same_kind) {
+            if same_kind && let Some(lines) = render::block(value) {
                 let indent = " ".repeat(column(text, first));
                 let text = lines.join(&format!("{}{indent}", line_end(text)));
                 return Splice { range: first..old.end, text };
             }
             let line = render::line(value, Quotes::Needed);
             let commented = text[gap].contains('#') || old.start < first;
-            match (commented, root) {
-                // A value below a comment stays on its own line, indented deeper than the key.
-                (true, Root::Block) if column(text, old.start) <= column(text, entry.key_span.start) => {
-                    Splice { range: old, text: format!("  {line}") }
-                }
-                (true, _) => Splice { range: old, text: line },
-                (false, _) => Splice { range: entry.after_colon..old.end, text: format!(" {line}") },
+            if !commented {
+                return Splice { range: entry.after_colon..old.end, text: format!(" {line}") };
             }
+            // A value below a comment stays on its own line, indented deeper than the key.
+            if root == Root::Block && column(text, old.start) <= column(text, entry.key_span.start) {
+                return Splice { range: old, text: format!("  {line}") };
+            }
+            Splice { range: old, text: line }
         }
     }
 }
@@ -82,56 +85,79 @@ pub(super) fn insert(text: &str, layout: &Layout, key: &str, value: &Value) -> V
 
 /// The start of the line below a commented-out `# key: ...`, the natural place for the key.
 fn below_comment(text: &str, key: &str) -> Option<usize> {
-    let is_the_key = |line: &str| {
-        let rest = line.strip_prefix('#').map(|rest| rest.strip_prefix(' ').unwrap_or(rest));
-        rest.and_then(|rest| rest.strip_prefix(key)).is_some_and(|rest| rest.starts_with(':'))
-    };
-    // The continuation lines of a commented-out value.
-    let goes_on = |line: &str| line.starts_with("#  ") || line.starts_with("# -");
     let mut at = 0;
     let mut found = false;
     for line in text.split_inclusive('\n') {
-        if found && !goes_on(line) {
+        let continues_value = line.starts_with("#  ") || line.starts_with("# -");
+        if found && !continues_value {
             break;
         }
-        found |= is_the_key(line);
+        found |= is_commented_out(line, key);
         at += line.len();
     }
-    (found && text[..at].ends_with('\n')).then_some(at)
+    if found && text[..at].ends_with('\n') { Some(at) } else { None }
+}
+
+/// Whether `line` starts with `# key:` or `#key:`.
+fn is_commented_out(line: &str, key: &str) -> bool {
+    let Some(comment) = line.strip_prefix('#') else { return false };
+    let comment = comment.strip_prefix(' ').unwrap_or(comment);
+    comment.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'))
 }
 
 /// Removes an entry: its lines, or its part of a flow collection.
 pub(super) fn remove(text: &str, layout: &Layout, index: usize, entry: &Entry) -> Option<Splice> {
-    let start = entry.key_span.start;
-    let end = entry.value.end.max(entry.after_colon);
-    if layout.root == Root::Block {
-        let bom = if text.starts_with(BOM) { BOM.len_utf8() } else { 0 };
-        let line = line_start(text, start).max(bom);
-        // A key that shares its line with an anchor or `---` cannot be removed.
-        let alone = text[line..start].chars().all(|c| c == ' ');
-        let next = text[end..].find('\n').map_or(text.len(), |at| end + at + 1);
-        return alone.then_some(Splice { range: line..next, text: String::new() });
-    }
-    let spaces = |c: char| c == ' ' || c == '\t';
-    let behind = text[end..].trim_start_matches(spaces);
-    let line = line_start(text, start);
-    // An entry that has its lines and its comma to itself takes them along.
-    if let Some((rest, below)) = behind.strip_prefix(',').and_then(|rest| rest.split_once('\n'))
-        && text[line..start].chars().all(spaces)
-        && rest.trim_start().chars().next().is_none_or(|next| next == '#')
+    let span = entry.key_span.start..entry.value.end.max(entry.after_colon);
+    let range = if layout.root == Root::Block {
+        lines_in_block(text, &span)?
+    } else if let Some(lines) = own_lines_in_flow(text, &span) {
+        lines
+    } else if index + 1 < layout.entries.len()
+        && let Some(range) = with_comma_behind(text, &span)
     {
-        return Some(Splice { range: line..text.len() - below.len(), text: String::new() });
-    }
-    let range = match behind.strip_prefix(',') {
-        Some(rest) if index + 1 < layout.entries.len() => {
-            start..text.len() - rest.trim_start_matches(spaces).len()
-        }
-        Some(_) | None => {
-            let before = text[..start].trim_end();
-            before.strip_suffix(',').map_or(start, str::len)..end
-        }
+        range
+    } else {
+        with_comma_before(text, &span)
     };
     Some(Splice { range, text: String::new() })
+}
+
+/// The lines of the entry at `span`. A key that shares its line with an anchor or `---` cannot be removed.
+fn lines_in_block(text: &str, span: &Range<usize>) -> Option<Range<usize>> {
+    let bom = if text.starts_with(BOM) { BOM.len_utf8() } else { 0 };
+    let line = line_start(text, span.start).max(bom);
+    if text[line..span.start].chars().any(|c| c != ' ') {
+        return None;
+    }
+    match text[span.end..].find('\n') {
+        Some(rest_of_line) => Some(line..span.end + rest_of_line + 1),
+        None => Some(line..text.len()),
+    }
+}
+
+/// The lines of the entry at `span`, if they hold nothing else but its comma and a comment.
+fn own_lines_in_flow(text: &str, span: &Range<usize>) -> Option<Range<usize>> {
+    let after_comma = text[span.end..].trim_start_matches(BLANKS).strip_prefix(',')?;
+    let (rest_of_line, below) = after_comma.split_once('\n')?;
+    let rest_of_line = rest_of_line.trim_start();
+    let line = line_start(text, span.start);
+    let starts_line = text[line..span.start].trim_start_matches(BLANKS).is_empty();
+    let ends_line = rest_of_line.is_empty() || rest_of_line.starts_with('#');
+    if starts_line && ends_line { Some(line..text.len() - below.len()) } else { None }
+}
+
+/// `span` with the comma that follows it on its line, and the blanks after that.
+fn with_comma_behind(text: &str, span: &Range<usize>) -> Option<Range<usize>> {
+    let after_comma = text[span.end..].trim_start_matches(BLANKS).strip_prefix(',')?;
+    Some(span.start..text.len() - after_comma.trim_start_matches(BLANKS).len())
+}
+
+/// `span` with the comma before it, if there is one.
+fn with_comma_before(text: &str, span: &Range<usize>) -> Range<usize> {
+    match text[..span.start].trim_end().strip_suffix(',') {
+        Some(before_comma) => before_comma.len()..span.end,
+        None => span.clone(),
+    }
 }
 
 pub(super) fn line_start(text: &str, at: usize) -> usize {
