@@ -69,36 +69,53 @@ pub fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splic
     }
     let layout = Layout::of(text)?;
     let found = layout.entry(key);
-    let line = |at: usize| text[..at].matches('\n').count() + 1;
     if let Some((_, entry)) = found
         && let Some(alias) = layout.needed_by(entry)
     {
-        return Err(EditError::Anchored { line: line(alias) });
+        return Err(EditError::Anchored { line: line_number(text, alias) });
     }
-    let masked = layout.mask_aliases(text);
-    let removed = found
-        .zip(current.zip(value))
-        .map(|((_, entry), (old, new))| comments::removed(&masked, entry, old, new));
-    let ways = match (found, value) {
-        (Some((_, entry)), Some(value)) => {
-            let within = current
-                .and_then(|current| parts::joined(text, parts::splices(&masked, entry, current, value)?));
-            within.into_iter().chain([replace(text, layout.root, entry, value)]).collect()
+
+    // The possible edits, the best one first.
+    let mut ways = Vec::new();
+    // The ranges whose comments may go. Only a change of a value is checked for lost comments.
+    let mut removed = None;
+    match (found, value) {
+        (Some((_, entry)), Some(new)) => {
+            if let Some(old) = current {
+                let masked = layout.mask_aliases(text);
+                removed = Some(comments::removed(&masked, entry, old, new));
+                if let Some(by_parts) = parts::splices(&masked, entry, old, new) {
+                    ways.extend(parts::joined(text, by_parts));
+                }
+            }
+            ways.push(replace(text, layout.root, entry, new));
         }
-        (Some((index, entry)), None) => remove(text, &layout, index, entry).into_iter().collect(),
-        (None, Some(value)) => insert(text, &layout, key, value),
+        (Some((index, entry)), None) => ways.extend(remove(text, &layout, index, entry)),
+        (None, Some(new)) => ways.extend(insert(text, &layout, key, new)),
         (None, None) => return Err(EditError::Form),
-    };
-    let intended = intended(before, key, value);
-    let holds = |way: &Splice| entries(&way.apply(text)).is_ok_and(|after| sorted(after) == intended);
-    let way = ways.into_iter().find(holds).ok_or(EditError::Form)?;
-    match removed.and_then(|removed| comments::first_lost(text, &removed, &way.apply(text))) {
-        Some(at) => Err(EditError::Unreadable(format!(
-            "{key} cannot be changed like this without losing the comment on line {}; change it by hand. Nothing was written",
-            line(at)
-        ))),
-        None => Ok(Some(way)),
     }
+
+    let intended = intended(before, key, value);
+    let way = ways.into_iter().find(|way| has_entries(&way.apply(text), &intended)).ok_or(EditError::Form)?;
+    if let Some(removed) = removed
+        && let Some(lost) = comments::first_lost(text, &removed, &way.apply(text))
+    {
+        return Err(EditError::Unreadable(format!(
+            "{key} cannot be changed like this without losing the comment on line {}; change it by hand. Nothing was written",
+            line_number(text, lost)
+        )));
+    }
+    Ok(Some(way))
+}
+
+/// The line of the byte `at`, starting at 1.
+fn line_number(text: &str, at: usize) -> usize {
+    text[..at].matches('\n').count() + 1
+}
+
+/// Whether the node reads exactly the `intended` entries from `text`, in any order.
+fn has_entries(text: &str, intended: &Entries) -> bool {
+    entries(text).is_ok_and(|read| sorted(read) == *intended)
 }
 
 type Entries = Vec<(String, Value)>;
@@ -120,11 +137,13 @@ fn sorted(mut entries: Entries) -> Entries {
 
 /// Moves the only entry of the collection `value` at `key` to its own line, so that later entries get one each.
 pub fn as_block(text: &str, key: &str, value: &Value) -> Option<String> {
-    let length = value.as_sequence().map(Vec::len).or_else(|| Some(value.as_mapping()?.len()));
+    if parts::parts(value)?.len() != 1 {
+        return None;
+    }
     let flow = render::line(value, Quotes::Needed);
-    let entry = flow.get(1..flow.len() - 1).filter(|_| length == Some(1))?;
+    let entry = flow.get(1..flow.len() - 1)?;
     let dash = if value.is_sequence() { "- " } else { "" };
     let block = format!("{key}:{}  {dash}{entry}", line_end(text));
     let moved = text.replacen(&format!("{key}: {flow}"), &block, 1);
-    (mapping(&moved).ok()? == mapping(text).ok()?).then_some(moved)
+    if mapping(&moved).ok()? == mapping(text).ok()? { Some(moved) } else { None }
 }
