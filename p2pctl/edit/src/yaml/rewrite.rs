@@ -41,38 +41,52 @@ pub(crate) fn rewrite(text: &str, key: &str, value: Value) -> Result<String, Edi
 /// The texts that may have `new` at `key`, the best one first.
 fn ways(text: &str, key: &str, old: Option<&Value>, new: &Value) -> Result<Vec<String>, EditError> {
     let layout = Layout::of(text)?;
-    let Some(((_, entry), old)) = layout.entry(key).zip(old) else {
+    let (Some((_, entry)), Some(old)) = (layout.entry(key), old) else {
         // At the end, since a commented-out key may stand within another value.
         return Ok(insert(text, &layout, key, new).iter().rev().map(|splice| splice.apply(text)).collect());
     };
-    let by_parts = parts::splices(&layout.mask_aliases(text), entry, old, new);
-    let ways = by_parts.into_iter().chain([vec![replace(text, layout.root, entry, new)]]);
-    let apply = |splices: Vec<Splice>| {
-        let mut all: Vec<_> = splices.iter().filter_map(|splice| keep_comments(text, splice)).collect();
-        all.extend(splices.into_iter().map(|splice| keep_anchor(text, splice)));
-        all.sort_by_key(|splice| (splice.range.start, splice.range.end));
-        Some(parts::joined(text, all)?.apply(text))
-    };
-    Ok(ways.filter_map(apply).collect())
+    let mut ways = Vec::new();
+    if let Some(by_parts) = parts::splices(&layout.mask_aliases(text), entry, old, new) {
+        ways.extend(apply_without_loss(text, by_parts));
+    }
+    ways.extend(apply_without_loss(text, vec![replace(text, layout.root, entry, new)]));
+    Ok(ways)
+}
+
+/// `text` after `splices`, with the comments and anchors that those would remove. `None` if they overlap.
+fn apply_without_loss(text: &str, splices: Vec<Splice>) -> Option<String> {
+    let mut all: Vec<_> = splices.iter().filter_map(|splice| keep_comments(text, splice)).collect();
+    all.extend(splices.into_iter().map(|splice| keep_anchor(text, splice)));
+    all.sort_by_key(|splice| (splice.range.start, splice.range.end));
+    Some(parts::joined(text, all)?.apply(text))
 }
 
 /// Moves the comments that `splice` would remove to lines above it.
 fn keep_comments(text: &str, splice: &Splice) -> Option<Splice> {
     let line = text[line_start(text, splice.range.start)..].trim_start_matches(BOM);
     let indent = &line[..line.len() - line.trim_start_matches(' ').len()];
-    let comment = |line: &str| {
-        let (at, _) =
-            line.match_indices('#').find(|(at, _)| *at == 0 || line[..*at].ends_with([' ', '\t']))?;
-        Some(format!("{indent}{}{}", &line[at..], line_end(text)))
-    };
-    let comments: String = text[splice.range.clone()].lines().filter_map(comment).collect();
-    (!comments.is_empty()).then(|| Splice::insert(text.len() - line.len(), comments))
+    let mut comments = String::new();
+    for comment in text[splice.range.clone()].lines().filter_map(comment_in) {
+        comments.push_str(&format!("{indent}{comment}{}", line_end(text)));
+    }
+    if comments.is_empty() {
+        return None;
+    }
+    Some(Splice::insert(text.len() - line.len(), comments))
+}
+
+/// The comment of a line begins at a `#` that stands first or after a blank.
+fn comment_in(line: &str) -> Option<&str> {
+    let (at, _) = line.match_indices('#').find(|(at, _)| *at == 0 || line[..*at].ends_with([' ', '\t']))?;
+    Some(&line[at..])
 }
 
 /// Gives the new value the anchor of the one that it replaces, without which the aliases would not parse.
 fn keep_anchor(text: &str, mut splice: Splice) -> Splice {
-    let anchor = text[splice.range.clone()].split_whitespace().next().filter(|word| word.starts_with('&'));
-    if let Some(anchor) = anchor.filter(|_| !splice.text.is_empty()) {
+    if !splice.text.is_empty()
+        && let Some(anchor) = text[splice.range.clone()].split_whitespace().next()
+        && anchor.starts_with('&')
+    {
         splice.text.insert_str(splice.text.len() - splice.text.trim_start().len(), &format!("{anchor} "));
     }
     splice
