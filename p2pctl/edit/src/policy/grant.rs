@@ -1,6 +1,6 @@
 //! The rules that let one caller use some methods.
 
-use super::{Draft, Methods, argument, rules::new_rule, workload_entry};
+use super::{Draft, Methods, admitted::decide, argument, rules::new_rule, workload_entry};
 use anyhow::{Result, ensure};
 use p2p_core::{
     NodeId, Protocol,
@@ -40,6 +40,16 @@ fn is_open(narrower: &[Allow], service: &[Allow]) -> bool {
             .any(|who| narrower.contains(who))
 }
 
+/// Whether `glob` is what the command names, in either of its spellings.
+fn is_named(glob: &MethodGlob, methods: &Methods) -> bool {
+    *glob == methods.glob || glob.to_string() == methods.path()
+}
+
+/// Whether the rule that covers `glob` does not list `caller`.
+fn has_rule_without(policy: &Policy, glob: &MethodGlob, caller: &Allow) -> bool {
+    policy.access.covering(glob).is_some_and(|rule| !rule.allow.contains(caller))
+}
+
 impl Draft {
     /// Adds `grant`. Methods that a narrower rule reserves stay closed, and are named in warnings.
     pub fn allow(&mut self, grant: &Grant) -> Result<()> {
@@ -50,48 +60,58 @@ impl Draft {
     pub fn allow_caller(&mut self, methods: &Methods, caller: &Allow, others: Others) -> Result<()> {
         let before = self.policy.clone();
         let named = &methods.glob;
-        let flag = match caller.workload() {
-            Some(workload) => format!("--workload {workload}"),
-            None => format!("--caller {}", quoted(&caller.to_string())),
-        };
         let service = before.access.covering(named).map_or(&[][..], |rule| &rule.allow);
-        let is_named = |glob: &&MethodGlob| *glob == named || glob.to_string() == methods.path();
         self.update_rules(named, |allow, decided| {
-            if !allow.contains(caller) && (decided.iter().any(is_named) || is_open(allow, service)) {
+            if allow.contains(caller) {
+                return;
+            }
+            if decided.iter().any(|glob| is_named(glob, methods)) || is_open(allow, service) {
                 allow.push(caller.clone());
             }
         })?;
         if self.rule_of(named).is_none() {
             self.add_rule(methods, caller, others)?;
         }
-        for part in self.parts_of(methods) {
-            if self.policy.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(caller)) {
+        self.warn_of_narrower_rules(&before, methods, caller);
+        self.warn_of_missing_via(named, caller);
+        self.verify(&before, methods, caller)
+    }
+
+    /// Names each narrower rule that stays closed to `caller`, and each that the edit has opened without being asked to.
+    fn warn_of_narrower_rules(&mut self, before: &Policy, methods: &Methods, caller: &Allow) {
+        let flag = match caller.workload() {
+            Some(workload) => format!("--workload {workload}"),
+            None => format!("--caller {}", quoted(&caller.to_string())),
+        };
+        for Methods { glob, .. } in self.parts_of(methods) {
+            if has_rule_without(&self.policy, &glob, caller) {
                 self.warnings.push(format!(
-                    "{} keeps its stricter rule; to open it, too: p2pctl policy allow {} {flag}",
-                    part.glob,
-                    argument(&part.glob)
+                    "{glob} keeps its stricter rule; to open it, too: p2pctl policy allow {} {flag}",
+                    argument(&glob)
                 ));
-            } else if !is_named(&&part.glob)
-                && before.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(caller))
-            {
+            } else if !is_named(&glob, methods) && has_rule_without(before, &glob, caller) {
                 self.warnings.push(format!(
-                    "this also opens {}, which has a rule of its own; to close it: p2pctl policy disallow {} {flag}",
-                    part.glob, argument(&part.glob)
+                    "this also opens {glob}, which has a rule of its own; to close it: p2pctl policy disallow {} {flag}",
+                    argument(&glob)
                 ));
             }
         }
+    }
+
+    /// Warns that a rule without `via` does not trust workers to forward a caller's certificate.
+    fn warn_of_missing_via(&mut self, named: &MethodGlob, caller: &Allow) {
         let has_certificate =
             matches!(caller, Allow::Admin | Allow::Node | Allow::Authenticated | Allow::Certificate(_));
         if has_certificate
             && caller.workload().is_none()
-            && self.policy.access.covering(named).is_some_and(|rule| rule.via.is_none())
+            && let Some(rule) = self.policy.access.covering(named)
+            && rule.via.is_none()
         {
             self.warnings.push(format!(
                 "a client whose certificate matches {caller} is refused for {named} through any worker but the provider, \
                  whatever the default; to trust other nodes to forward it, list them in the rule's `via`"
             ));
         }
-        self.verify(&before, methods, caller)
     }
 
     fn add_rule(&mut self, methods: &Methods, caller: &Allow, others: Others) -> Result<()> {
@@ -132,13 +152,16 @@ impl Draft {
         let similar = similar.filter(|path| path.to_ascii_lowercase().starts_with(service));
         for path in similar.chain([methods.path()]) {
             for who in self.candidates(&path) {
-                let [was_admitted, is_admitted] =
-                    [before, &self.policy].map(|it| super::admitted::decide(it, &who, &path).allowed);
-                let is_right = match who == *caller {
-                    true => is_admitted || !(was_admitted || path == methods.path()),
-                    // An entry such as `token` stands for many callers.
-                    false if as_caller(&who, &cluster, |it| it.is(caller)) => is_admitted || !was_admitted,
-                    false => is_admitted == was_admitted,
+                let was_admitted = decide(before, &who, &path).allowed;
+                let is_admitted = decide(&self.policy, &who, &path).allowed;
+                let is_right = if who == *caller {
+                    let must_be_admitted = was_admitted || path == methods.path();
+                    is_admitted || !must_be_admitted
+                } else if as_caller(&who, &cluster, |it| it.is(caller)) {
+                    // An entry such as `token` stands for many callers, who may gain but not lose.
+                    is_admitted || !was_admitted
+                } else {
+                    is_admitted == was_admitted
                 };
                 ensure!(
                     is_right,
