@@ -58,30 +58,14 @@ impl Draft {
                     .push(format!("this also applies to workload {name} on {node}; --replace removes that"));
             }
         }
-        if known.as_ref().is_some_and(|known| {
-            known.user == workload.user
-                && known.interface == workload.interface
-                && known.nodes == workload.nodes
-        }) {
+        if let Some(known) = &known
+            && known.user == workload.user
+            && known.interface == workload.interface
+            && known.nodes == workload.nodes
+        {
             return Ok(());
         }
-        if let Some(other) = self.neighbours(&workload).find(|other| other.user == workload.user) {
-            bail!(
-                "user {} on {} is already a workload; use --workload {}",
-                other.user,
-                listed(&other.nodes),
-                other.name
-            );
-        }
-        let mut others = self.policy.workloads.values().filter(|other| other.name != *name);
-        if let Some(other) = others.find(|other| other.shares_bridge_with(&workload)) {
-            bail!(
-                "interface {} on {} is already a workload; use --workload {}",
-                listed(&other.interface),
-                listed(&other.nodes),
-                other.name
-            );
-        }
+        self.check_distinct(&workload)?;
         self.warn_of_new_callers(&workload, methods);
         let mut workloads = self.get("workloads")?;
         // YAML reads a name such as 7 as a number.
@@ -96,6 +80,28 @@ impl Draft {
             entry["user"] = Value::from(workload.user);
         }
         self.set("workloads", workloads)
+    }
+
+    /// On each node, a user or a bridge belongs to one workload at most.
+    fn check_distinct(&self, workload: &Workload) -> Result<()> {
+        if let Some(other) = self.neighbours(workload).find(|other| other.user == workload.user) {
+            bail!(
+                "user {} on {} is already a workload; use --workload {}",
+                other.user,
+                listed(&other.nodes),
+                other.name
+            );
+        }
+        let mut others = self.policy.workloads.values().filter(|other| other.name != workload.name);
+        if let Some(other) = others.find(|other| other.shares_bridge_with(workload)) {
+            bail!(
+                "interface {} on {} is already a workload; use --workload {}",
+                listed(&other.interface),
+                listed(&other.nodes),
+                other.name
+            );
+        }
+        Ok(())
     }
 
     /// The workloads that may have the same user as the workload `name`: one gives a name and the other a uid.
@@ -117,6 +123,8 @@ impl Draft {
         })
     }
 
+    /// The `known` workload with what the command gives. Once it has rights, it loses no user, interface or node without
+    /// `--replace`.
     fn updated(
         &self,
         known: &Workload,
@@ -133,16 +141,19 @@ impl Draft {
             if known.user.is_empty() { "no user".to_owned() } else { format!("the user {}", known.user) }
         );
         let interface = interface.or(known.interface.as_ref()).cloned();
-        if let Some(earlier) = known.interface.as_ref().filter(|_| !replaces && interface != known.interface)
+        if !replaces
+            && interface != known.interface
+            && let Some(earlier) = &known.interface
         {
             bail!(
                 "workload {} is declared with the interface {earlier}; add --replace to correct that, or choose another --workload",
                 known.name
             );
         }
-        let nodes = match replaces && !given.nodes.is_empty() {
-            true => given.nodes.clone(),
-            false => known.nodes.iter().chain(uncovered(&given.nodes, &known.nodes)).cloned().collect(),
+        let nodes = if replaces && !given.nodes.is_empty() {
+            given.nodes.clone()
+        } else {
+            known.nodes.iter().chain(uncovered(&given.nodes, &known.nodes)).cloned().collect()
         };
         Ok(Workload { name: known.name.clone(), nodes, user, interface })
     }
@@ -160,9 +171,11 @@ impl Draft {
     fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
         let name = &workload.name;
         let others = self.granted(name).into_iter().filter(|glob| !methods.covers(glob));
-        let by_default =
-            (!self.policy.default_deny).then(|| "all that `default: allow` leaves open".to_owned());
-        let gains = listed(others.map(ToString::to_string).chain(by_default));
+        let mut gains: Vec<String> = others.map(ToString::to_string).collect();
+        if !self.policy.default_deny {
+            gains.push("all that `default: allow` leaves open".to_owned());
+        }
+        let gains = listed(gains);
         if !gains.is_empty() {
             self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
         }
