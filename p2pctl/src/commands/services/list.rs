@@ -96,75 +96,160 @@ pub(crate) fn tone(state: ServiceState) -> Tone {
     }
 }
 
+/// A row for each process of the connected node, or one for a service that has none there.
 pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
-    let headings: &[&str] = match detail {
-        Detail::Normal => &["SERVICE", "STATE", "PROVIDERS", "UPSTREAM", "IN-FLIGHT"],
-        Detail::Wide => &[
-            "SERVICE",
-            "STATE",
-            "PROVIDERS",
-            "UPSTREAM",
-            "IN-FLIGHT",
-            "LIMIT",
-            "HEALTH",
-            "CIRCUIT",
-            "LABELS",
-            "METHODS",
-            "PROBLEM",
-        ],
-    };
-    // The URL of an upstream does not tell HTTP from gRPC.
-    let has_http = services.iter().any(|service| service.protocol == Protocol::Http.word());
-    let has_since = services.iter().flat_map(upstreams).any(|upstream| upstream.since.is_some());
-    let mut headings = headings.to_vec();
-    if has_http {
-        headings.push("PROTOCOL");
-    }
-    if has_since {
-        headings.push("SINCE");
-    }
+    let columns = columns(services, detail);
+    let headings: Vec<_> = columns.iter().map(|column| column.heading()).collect();
     let mut table = Table::new(&headings).yielding(&["IN-FLIGHT", "UPSTREAM"]);
-    // A row for each process of the connected node, or one for a service that has none there.
-    let rows = services
-        .iter()
-        .flat_map(|service| (0..upstreams(service).len().max(1)).map(move |nth| (service, nth)));
-    for (service, nth) in rows {
-        let upstream = upstreams(service).get(nth);
-        let name = with_instance(&service.name, upstream.map_or("", |upstream| &upstream.instance));
-        let state = upstream.filter(|_| upstreams(service).len() > 1).map_or(service.state(), state_of);
-        // What all rows of a service share stands in the first.
-        let shared = |text: String| Cell::from(if nth == 0 { text } else { String::new() });
-        let text = |value: Option<String>| Cell::from(value.unwrap_or_default());
-        let mut row = vec![
-            name.into(),
-            Cell::new(state.word(), tone(state)),
-            shared(providers(service)),
-            text(upstream.map(|upstream| upstream.url.clone())),
-            text(upstream.map(|upstream| upstream.in_flight.to_string())),
-        ];
-        if detail == Detail::Wide {
-            let limit = upstream.map(|upstream| upstream.max_concurrent).filter(|most| *most > 0);
-            row.push(text(limit.map(|most| most.to_string())));
-            row.push(text(upstream.map(|upstream| upstream.health.clone())));
-            row.push(shared(circuits(service)));
-            row.push(shared(labels(service)));
-            row.push(shared(methods(service)));
-            let own = upstream.map(|upstream| upstream.problem.clone()).filter(|problem| !problem.is_empty());
-            let problems = own.into_iter().chain(ejections(service).filter(|_| nth == 0));
-            row.push(problems.collect::<Vec<_>>().join("; ").into());
-        }
-        if has_http {
-            let protocol =
-                if service.protocol.is_empty() { Protocol::Grpc.word() } else { &service.protocol };
-            row.push(shared(protocol.to_owned()));
-        }
-        if has_since {
-            let since = upstream.and_then(|upstream| upstream.since.as_ref());
-            row.push(time::relative(since, time::unix_now()).into());
-        }
-        table.row(row);
+    for row in services.iter().flat_map(rows) {
+        table.row(columns.iter().map(|column| row.cell(*column)).collect());
     }
     table
+}
+
+#[derive(Clone, Copy)]
+enum Column {
+    Service,
+    State,
+    Providers,
+    Upstream,
+    InFlight,
+    Limit,
+    Health,
+    Circuit,
+    Labels,
+    Methods,
+    Problem,
+    Protocol,
+    Since,
+}
+
+impl Column {
+    fn heading(self) -> &'static str {
+        match self {
+            Self::Service => "SERVICE",
+            Self::State => "STATE",
+            Self::Providers => "PROVIDERS",
+            Self::Upstream => "UPSTREAM",
+            Self::InFlight => "IN-FLIGHT",
+            Self::Limit => "LIMIT",
+            Self::Health => "HEALTH",
+            Self::Circuit => "CIRCUIT",
+            Self::Labels => "LABELS",
+            Self::Methods => "METHODS",
+            Self::Problem => "PROBLEM",
+            Self::Protocol => "PROTOCOL",
+            Self::Since => "SINCE",
+        }
+    }
+}
+
+/// The columns to show, in order.
+fn columns(services: &[ServiceInfo], detail: Detail) -> Vec<Column> {
+    let mut columns =
+        vec![Column::Service, Column::State, Column::Providers, Column::Upstream, Column::InFlight];
+    if detail == Detail::Wide {
+        columns.extend([
+            Column::Limit,
+            Column::Health,
+            Column::Circuit,
+            Column::Labels,
+            Column::Methods,
+            Column::Problem,
+        ]);
+    }
+    // The URL of an upstream does not tell HTTP from gRPC.
+    if services.iter().any(|service| service.protocol == Protocol::Http.word()) {
+        columns.push(Column::Protocol);
+    }
+    if services.iter().flat_map(upstreams).any(|upstream| upstream.since.is_some()) {
+        columns.push(Column::Since);
+    }
+    columns
+}
+
+struct Row<'a> {
+    service: &'a ServiceInfo,
+    /// A process of the service at the connected node.
+    upstream: Option<&'a UpstreamInfo>,
+    /// Whether this is the first row of its service.
+    is_first: bool,
+}
+
+fn rows(service: &ServiceInfo) -> Vec<Row<'_>> {
+    let mut rows = Vec::new();
+    for upstream in upstreams(service) {
+        let is_first = rows.is_empty();
+        rows.push(Row { service, upstream: Some(upstream), is_first });
+    }
+    if rows.is_empty() {
+        rows.push(Row { service, upstream: None, is_first: true });
+    }
+    rows
+}
+
+impl Row<'_> {
+    fn cell(&self, column: Column) -> Cell {
+        match column {
+            Column::Service => {
+                let instance = self.upstream.map_or("", |upstream| &upstream.instance);
+                with_instance(&self.service.name, instance).into()
+            }
+            Column::State => Cell::new(self.state().word(), tone(self.state())),
+            Column::Providers => self.of_service(providers),
+            Column::Upstream => self.of_upstream(|upstream| upstream.url.clone()),
+            Column::InFlight => self.of_upstream(|upstream| upstream.in_flight.to_string()),
+            Column::Limit => self.of_upstream(limit),
+            Column::Health => self.of_upstream(|upstream| upstream.health.clone()),
+            Column::Circuit => self.of_service(circuits),
+            Column::Labels => self.of_service(labels),
+            Column::Methods => self.of_service(methods),
+            Column::Problem => self.problems().join("; ").into(),
+            Column::Protocol => self.of_service(protocol),
+            Column::Since => {
+                let since = self.upstream.and_then(|upstream| upstream.since.as_ref());
+                time::relative(since, time::unix_now()).into()
+            }
+        }
+    }
+
+    /// What all rows of a service share stands in the first.
+    fn of_service(&self, text: fn(&ServiceInfo) -> String) -> Cell {
+        if self.is_first { text(self.service).into() } else { "".into() }
+    }
+
+    fn of_upstream(&self, text: fn(&UpstreamInfo) -> String) -> Cell {
+        self.upstream.map(text).unwrap_or_default().into()
+    }
+
+    /// One of several processes shows its own state; any other row shows that of the service.
+    fn state(&self) -> ServiceState {
+        match self.upstream {
+            Some(upstream) if upstreams(self.service).len() > 1 => state_of(upstream),
+            Some(_) | None => self.service.state(),
+        }
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(upstream) = self.upstream
+            && !upstream.problem.is_empty()
+        {
+            problems.push(upstream.problem.clone());
+        }
+        if self.is_first {
+            problems.extend(ejections(self.service));
+        }
+        problems
+    }
+}
+
+fn limit(upstream: &UpstreamInfo) -> String {
+    if upstream.max_concurrent == 0 { String::new() } else { upstream.max_concurrent.to_string() }
+}
+
+fn protocol(service: &ServiceInfo) -> String {
+    if service.protocol.is_empty() { Protocol::Grpc.word().to_owned() } else { service.protocol.clone() }
 }
 
 fn state_of(upstream: &UpstreamInfo) -> ServiceState {
