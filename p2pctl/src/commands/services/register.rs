@@ -147,62 +147,97 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     if args.health_url.is_none() && !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
         confirm_dropped_health_urls(args, &connection, session).await?;
     }
-    let mut extended = RegisterUpstreamRequest::default();
-    extended.tls_cert_file = args.tls_cert.as_deref().map(absolute).transpose()?.unwrap_or_default();
-    extended.tls_key_file = args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default();
-    extended.namespace = args.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
-    extended.health_url = args.health_url.as_ref().map(ToString::to_string).unwrap_or_default();
-    let options = options(args);
-    let has_new_flags = !args.switches.0.is_empty() || !options.is_empty();
-    // The node checks the process before it responds.
-    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
-    let patient = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
-    let response = session.answer(send(&patient, request, extended, &args.switches, options)).await;
-    // The address was parsed here, so a node that refuses its scheme does not know the protocol.
-    let response = response.map_err(|failure| {
-        if args.protocol == Some(Protocol::Http) && failure.message.starts_with("write http://") {
-            Failure { message: "this node is too old for HTTP services; upgrade it".to_owned(), ..failure }
-        } else if has_new_flags && failure.exit == Exit::NotFound {
-            Failure { message: too_old(args).to_owned(), ..failure }
-        } else {
-            failure
-        }
-    })?;
+    let response = register(args, request, &connection, session).await?;
+
     let output = &output.changed(!response.unchanged);
-    let service = response.service.unwrap_or_default();
-    let is_older = response.services.is_empty();
-    let services = if is_older { vec![service.clone()] } else { response.services };
-    match args.name {
-        Some(_) => {
-            output.object("Service", &service, |_| list::table(&services, Detail::Normal).render(false))?
-        }
-        None => output.list(list::KIND, &services, |detail| list::table(&services, detail))?,
+    let service = response.service.clone().unwrap_or_default();
+    let services =
+        if is_from_older_node(&response) { std::slice::from_ref(&service) } else { &response.services[..] };
+    if args.name.is_some() {
+        output.object("Service", &service, |_| list::table(services, Detail::Normal).render(false))?;
+    } else {
+        output.list(list::KIND, services, |detail| list::table(services, detail))?;
     }
-    for UpstreamInfo { name, instance, url, .. } in &response.replaced {
-        output.note(&format!("Replaced {} at {url}.", with_instance(name, instance)));
+    for note in notes(args, &response) {
+        output.note(&note);
     }
-    for warning in &response.warnings {
-        output.note(&format!("warning: {warning}"));
-    }
-    if is_older && (args.call_timeout.is_some() || args.stream_idle_timeout.is_some()) {
-        output.note("warning: this node is too old for timeouts per service, and has ignored them");
-    }
-    if args.upstream.tcp && args.upstream.address.is_local() {
-        output.note(LOOPBACK_TRUST);
-    }
-    if args.upstream.tcp
-        && args.health_url.is_some()
-        && !args.no_fence
-        && !args.switches.0.contains_key("standby")
-    {
-        output.note(FENCE);
-    }
+
     // Only the hint needs the methods.
     let methods = session.answer(connection.list_methods()).await.unwrap_or_default();
     let described = services.iter().find(|service| !service.methods.is_empty());
     output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
     output.note(&format!("Next, on each client's host: {}", next_command(args)));
     Ok(Exit::Success)
+}
+
+/// Sends `request`, together with the flags that it has no fields for.
+async fn register(
+    args: &RegisterArgs,
+    request: RegisterServiceRequest,
+    connection: &Connection,
+    session: &Session<'_>,
+) -> Result<RegisterServiceResponse, Failure> {
+    let mut extended = RegisterUpstreamRequest::default();
+    if let Some(file) = &args.tls_cert {
+        extended.tls_cert_file = absolute(file)?;
+    }
+    if let Some(file) = &args.tls_key {
+        extended.tls_key_file = absolute(file)?;
+    }
+    if let Some(namespace) = &args.namespace {
+        extended.namespace = namespace.to_string();
+    }
+    if let Some(url) = &args.health_url {
+        extended.health_url = url.to_string();
+    }
+    // The node checks the process before it responds.
+    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
+    let patient = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
+    let response = session.answer(send(&patient, request, extended, &args.switches, options(args))).await;
+    response.map_err(|failure| explain_old_node(args, failure))
+}
+
+/// Rewords a failure whose cause is that the node is too old for what was asked.
+fn explain_old_node(args: &RegisterArgs, failure: Failure) -> Failure {
+    // The address was parsed here, so a node that refuses its scheme does not know the protocol.
+    let message = if args.protocol == Some(Protocol::Http) && failure.message.starts_with("write http://") {
+        "this node is too old for HTTP services; upgrade it"
+    } else if failure.exit == Exit::NotFound && !options(args).is_empty() {
+        "this node is too old for --health-timeout, --health-host and --no-fence, which came with 0.9.0; upgrade it"
+    } else if failure.exit == Exit::NotFound && !args.switches.given.is_empty() {
+        "this node is too old for these flags; upgrade it, or list the service in its configuration"
+    } else {
+        return failure;
+    };
+    Failure { message: message.to_owned(), ..failure }
+}
+
+/// An older node responds with `service` alone.
+fn is_from_older_node(response: &RegisterServiceResponse) -> bool {
+    response.services.is_empty()
+}
+
+/// What the registration has replaced, and what to beware of.
+fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String> {
+    let mut notes = Vec::new();
+    for UpstreamInfo { name, instance, url, .. } in &response.replaced {
+        notes.push(format!("Replaced {} at {url}.", with_instance(name, instance)));
+    }
+    for warning in &response.warnings {
+        notes.push(format!("warning: {warning}"));
+    }
+    let has_timeouts = args.call_timeout.is_some() || args.stream_idle_timeout.is_some();
+    if has_timeouts && is_from_older_node(response) {
+        notes.push("warning: this node is too old for timeouts per service, and has ignored them".to_owned());
+    }
+    if args.upstream.tcp && args.upstream.address.is_local() {
+        notes.push(LOOPBACK_TRUST.to_owned());
+    }
+    let is_fenced = args.health_url.is_some() && !args.no_fence;
+    if args.upstream.tcp && is_fenced && !args.switches.given.contains_key("standby") {
+        notes.push(FENCE.to_owned());
+    }
+    notes
 }
 
 /// The options whose flags were given, by their keys.
@@ -222,7 +257,7 @@ async fn send(
     switches: &Switches,
     options: BTreeMap<String, String>,
 ) -> Result<RegisterServiceResponse, CallError> {
-    let has_settings = !switches.0.is_empty() || !options.is_empty();
+    let has_settings = !switches.given.is_empty() || !options.is_empty();
     if !has_settings && upstream == RegisterUpstreamRequest::default() {
         return connection.register_services(service).await;
     }
@@ -232,7 +267,7 @@ async fn send(
     }
     let mut with_settings = RegisterWithSettingsRequest::default();
     with_settings.upstream = Some(upstream);
-    with_settings.switches.clone_from(&switches.0);
+    with_settings.switches.clone_from(&switches.given);
     if options.is_empty() {
         return connection.register_with_settings(with_settings).await;
     }
@@ -240,14 +275,6 @@ async fn send(
     with_options.registration = Some(with_settings);
     with_options.options = options;
     connection.register_with_options(with_options).await
-}
-
-/// Why a node does not know the method that [`send`] has chosen.
-fn too_old(args: &RegisterArgs) -> &'static str {
-    if options(args).is_empty() {
-        return "this node is too old for these flags; upgrade it, or list the service in its configuration";
-    }
-    "this node is too old for --health-timeout, --health-host and --no-fence, which came with 0.9.0; upgrade it"
 }
 
 /// Asks before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients off a
@@ -285,12 +312,10 @@ async fn confirm_dropped_health_urls(
 fn next_command(args: &RegisterArgs) -> String {
     // A listener for gRPC reaches all services, which a name would hide.
     let has_own_port = args.upstream.protocol(args.protocol).is_ok_and(|it| !it.is_grpc());
-    let name = args
-        .name
-        .as_ref()
-        .filter(|_| has_own_port)
-        .map(|name| format!(" {}", quoted(name.as_str())))
-        .unwrap_or_default();
+    let name = match &args.name {
+        Some(name) if has_own_port => format!(" {}", quoted(name.as_str())),
+        Some(_) | None => String::new(),
+    };
     let namespace = args.namespace.as_ref().map(|it| format!(" --namespace {it}")).unwrap_or_default();
     format!("p2pctl listeners add{name}{namespace} --listen PORT")
 }

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 /// The switches whose flag was given, by their keys.
 #[derive(Debug)]
-pub(super) struct Switches(pub(super) BTreeMap<String, bool>);
+pub(super) struct Switches {
+    pub(super) given: BTreeMap<String, bool>,
+}
 
 impl Args for Switches {
     fn augment_args(command: Command) -> Command {
@@ -24,11 +26,11 @@ impl Args for Switches {
 impl FromArgMatches for Switches {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let given = SWITCHES.iter().filter(|switch| matches.get_flag(switch.key));
-        Ok(Self(given.map(|switch| (switch.key.to_owned(), !switch.default)).collect()))
+        Ok(Self { given: given.map(|switch| (switch.key.to_owned(), !switch.default)).collect() })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
-        self.0.extend(Self::from_arg_matches(matches)?.0);
+        self.given.extend(Self::from_arg_matches(matches)?.given);
         Ok(())
     }
 }
