@@ -12,13 +12,15 @@ use crate::{
 use clap::Args;
 use p2p_core::{
     NodeId, Protocol,
-    policy::{Allow, Policy},
+    policy::{Allow, Policy, Rule, Workload},
     scope::MethodGlob,
     suggest::nearest,
 };
 use p2p_proto::v1::{GetPolicyRequest, ServiceInfo};
 use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed};
 use serde::Serialize;
+
+const ANY_NODE: &str = "any node";
 
 /// Lists who may call a service
 ///
@@ -67,53 +69,71 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
     let draft = draft_of(&session.answer(connection.policy(GetPolicyRequest::default())).await?)?;
     let services = session.answer(connection.list_services()).await?;
     let workload = args.workload.as_ref().map(NodeId::as_str);
-    workload.map_or(Ok(()), |name| check_declared(draft.policy(), name))?;
+    if let Some(name) = workload {
+        check_declared(draft.policy(), name)?;
+    }
     let named = methods::among(&services, &args.service.clone().unwrap_or_else(methods::all));
     let mut rows = Vec::new();
     for part in parts(&draft, &named, &services) {
-        let narrower = draft.parts_of(&part);
-        for admission in
-            draft.admissions(&part).iter().filter(|it| workload.is_none() || it.caller.workload() == workload)
-        {
-            let closed = narrower.iter().filter(|it| draft.admission(it, &admission.caller).is_none());
-            rows.push(Row {
-                methods: part.glob.to_string(),
-                except: closed.map(|it| it.glob.to_string()).collect(),
-                caller: admission.caller.to_string(),
-                from: origin(draft.policy(), admission),
-                listener: admission.at_listener,
-                rule: match admission.rule {
-                    Some(rule) => format!("line {}", rule.line),
-                    None if admission.is_audited => "mode: audit".to_owned(),
-                    None => "default: allow".to_owned(),
-                },
-            });
-        }
+        rows.extend(rows_of(&draft, &part, workload));
     }
-    output.list("PolicyAccessList", &rows, |_| {
-        let mut table = Table::new(&["METHODS", "CALLER", "FROM", "RULE"]);
-        for row in &rows {
-            let rule = match row.except.is_empty() {
-                true => row.rule.clone(),
-                false => format!("{}, but not {}", row.rule, listed(&row.except)),
-            };
-            table.row(
-                [row.methods.clone(), row.caller.clone(), row.from.clone(), rule].map(Into::into).into(),
-            );
-        }
-        table
-    })?;
+
+    output.list("PolicyAccessList", &rows, |_| table(&rows))?;
     if rows.is_empty() {
         output.note(&format!("The policy admits no such caller to {}.", argument(&named.glob)));
     }
     if matches!(named.protocol, Some(Protocol::Tcp | Protocol::Http)) && !draft.policy().default_deny {
         output.note("The default admits nobody at a listener of this service; a rule must name the caller.");
     }
-    if let Some(service) = methods::service(&named.glob).filter(|_| named.protocol.is_none()) {
+    if named.protocol.is_none()
+        && let Some(service) = methods::service(&named.glob)
+    {
         output.note(&format!("warning: no node provides {service} now"));
     }
     warn(&draft.wide_rules(&named.glob), output);
     Ok(Exit::Success)
+}
+
+/// A row for each caller that is admitted to `part`, or only for the `workload`.
+fn rows_of(draft: &Draft, part: &Methods, workload: Option<&str>) -> Vec<Row> {
+    let narrower = draft.parts_of(part);
+    let mut rows = Vec::new();
+    for admission in draft.admissions(part) {
+        if workload.is_some() && admission.caller.workload() != workload {
+            continue;
+        }
+        let closed = narrower.iter().filter(|it| draft.admission(it, &admission.caller).is_none());
+        rows.push(Row {
+            methods: part.glob.to_string(),
+            except: closed.map(|it| it.glob.to_string()).collect(),
+            caller: admission.caller.to_string(),
+            from: origin(draft.policy(), &admission),
+            listener: admission.at_listener,
+            rule: match admission.rule {
+                Some(rule) => format!("line {}", rule.line),
+                None if admission.is_audited => "mode: audit".to_owned(),
+                None => "default: allow".to_owned(),
+            },
+        });
+    }
+    rows
+}
+
+fn table(rows: &[Row]) -> Table {
+    let mut table = Table::new(&["METHODS", "CALLER", "FROM", "RULE"]);
+    for row in rows {
+        let mut rule = row.rule.clone();
+        if !row.except.is_empty() {
+            rule += &format!(", but not {}", listed(&row.except));
+        }
+        table.row(vec![
+            row.methods.as_str().into(),
+            row.caller.as_str().into(),
+            row.from.as_str().into(),
+            rule.into(),
+        ]);
+    }
+    table
 }
 
 /// The services and the rules' methods within `named`, each before the patterns that cover it.
@@ -129,39 +149,56 @@ fn parts(draft: &Draft, named: &Methods, services: &[ServiceInfo]) -> Vec<Method
 
 /// Where an admitted caller may call from.
 fn origin(policy: &Policy, admission: &Admission<'_>) -> String {
-    if let Some(workload) = admission.caller.workload().and_then(|name| policy.workloads.get(name)) {
-        let nodes = listed(&workload.nodes);
-        let containers = workload.interface.as_ref().map(|interface| match admission.at_listener {
-            true => format!("interface {interface} on {nodes}"),
-            false => format!("interface {interface} on {nodes}, by gRPC only"),
-        });
-        let others = match (workload.user.as_str(), admission.at_listener) {
-            ("", _) if containers.is_some() => None,
-            ("", true) => Some(format!("its listeners on {nodes}")),
-            ("", false) => Some(format!("its listeners on {nodes}, by gRPC only")),
-            (user, true) => Some(format!("user {user} on {nodes}: listeners, socket")),
-            (user, false) => Some(format!("user {user} on {nodes}: socket, no TCP or HTTP listener")),
-        };
-        return others.into_iter().chain(containers).collect::<Vec<_>>().join("; ");
+    if let Some(name) = admission.caller.workload()
+        && let Some(workload) = policy.workloads.get(name)
+    {
+        return origin_of_workload(workload, admission);
     }
     let has_certificate = matches!(admission.caller, Allow::Admin | Allow::Node | Allow::Certificate(_));
-    let Some(rule) = admission.rule.filter(|rule| has_certificate && !rule.allow.contains(&Allow::Anonymous))
-    else {
-        return "any node".to_owned();
-    };
-    let mut entries = vec!["the provider".to_owned()];
-    entries.extend((!admission.caller.is_admin()).then(|| "its own node".to_owned()));
-    match &rule.via {
-        Some(via) => entries.extend(via.iter().map(ToString::to_string)),
-        None => entries.push("coordinators".to_owned()),
+    if has_certificate
+        && let Some(rule) = admission.rule
+        && !rule.allow.contains(&Allow::Anonymous)
+    {
+        return origin_of_certificate(&admission.caller, rule);
     }
-    if entries.iter().any(|node| node == "*") { "any node".to_owned() } else { listed(entries) }
+    ANY_NODE.to_owned()
+}
+
+/// A workload calls from its nodes: as its user or through its bridge, or without either through listeners that name it.
+fn origin_of_workload(workload: &Workload, admission: &Admission<'_>) -> String {
+    let nodes = listed(&workload.nodes);
+    let limit = if admission.at_listener { "" } else { ", by gRPC only" };
+    let mut origins = Vec::new();
+    if !workload.user.is_empty() {
+        let ways =
+            if admission.at_listener { "listeners, socket" } else { "socket, no TCP or HTTP listener" };
+        origins.push(format!("user {} on {nodes}: {ways}", workload.user));
+    }
+    if let Some(interface) = &workload.interface {
+        origins.push(format!("interface {interface} on {nodes}{limit}"));
+    }
+    if origins.is_empty() {
+        return format!("its listeners on {nodes}{limit}");
+    }
+    origins.join("; ")
+}
+
+/// A certificate counts at the provider, and through the nodes that `rule` trusts to forward it.
+fn origin_of_certificate(caller: &Allow, rule: &Rule) -> String {
+    let mut nodes = vec!["the provider".to_owned()];
+    if !caller.is_admin() {
+        nodes.push("its own node".to_owned());
+    }
+    match &rule.via {
+        Some(via) => nodes.extend(via.iter().map(ToString::to_string)),
+        None => nodes.push("coordinators".to_owned()),
+    }
+    if nodes.iter().any(|node| node == "*") { ANY_NODE.to_owned() } else { listed(nodes) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p_core::policy::Rule;
 
     #[test]
     fn a_workload_calls_from_where_it_is_declared() {
