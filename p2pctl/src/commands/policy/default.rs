@@ -41,13 +41,13 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
             return Ok(());
         }
         if draft.is_changed() {
-            let stats = async { session.connect().await.ok()?.stats("").await.ok() };
-            draft.warnings.extend(match stats.await {
+            let warnings = match statistics(session).await {
                 Some(stats) => locked_out(draft.policy(), &stats),
                 None => {
                     vec!["no node has given its statistics, so it is unknown whom this locks out".to_owned()]
                 }
-            });
+            };
+            draft.warnings.extend(warnings);
         }
         if draft.policy().audit {
             draft.warnings.push("the default denies nobody until the policy has `mode: enforce`".to_owned());
@@ -60,27 +60,47 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
     Ok(exit)
 }
 
+async fn statistics(session: &Session<'_>) -> Option<Stats> {
+    let connection = session.connect().await.ok()?;
+    connection.stats("").await.ok()
+}
+
 fn has_admitted_calls(row: &StatsRow) -> bool {
     let denied: u64 =
         ["PERMISSION_DENIED", "UNAUTHENTICATED"].iter().filter_map(|code| row.errors.get(*code)).sum();
     row.calls > denied || row.in_flight > 0
 }
 
-/// The statistics count callers and methods apart, so each caller of a service is tried with all its methods in use.
-fn locked_out(policy: &Policy, stats: &Stats) -> Vec<String> {
+/// The methods of the service of `caller` that are in use, and that the default denies to it. The statistics count callers and
+/// methods apart, so each caller of a service is tried with all of them.
+fn lost_methods(policy: &Policy, caller: &StatsRow, stats: &Stats) -> Vec<String> {
     let cluster = "cluster".parse().expect("a valid id");
-    let rows =
-        |by: &'static str| stats.rows.iter().filter(move |row| row.by == by && has_admitted_calls(row));
+    let who: Allow = caller.name.parse().unwrap_or(Allow::Anonymous);
+    let mut lost = Vec::new();
+    for method in &stats.rows {
+        if method.by != "method" || method.service != caller.service || !has_admitted_calls(method) {
+            continue;
+        }
+        let path = format!("{}/{}", method.service, method.name);
+        if as_caller(&who, &cluster, |it| policy.verdict(it, &path) == Verdict::DeniedByDefault) {
+            lost.push(path);
+        }
+    }
+    lost
+}
+
+/// A warning for each recent caller whom the default of `policy` locks out.
+fn locked_out(policy: &Policy, stats: &Stats) -> Vec<String> {
     let mut warnings = Vec::new();
-    // The policy does not apply to the nodes' own services.
-    for caller in rows("caller").filter(|row| !p2p_core::method::is_reserved(&row.service)) {
-        let who: Allow = caller.name.parse().unwrap_or(Allow::Anonymous);
-        let paths = rows("method")
-            .filter(|row| row.service == caller.service)
-            .map(|row| format!("{}/{}", row.service, row.name));
-        let lost = listed(paths.filter(|path| {
-            as_caller(&who, &cluster, |it| policy.verdict(it, path) == Verdict::DeniedByDefault)
-        }));
+    for caller in &stats.rows {
+        // The policy does not apply to the nodes' own services.
+        if caller.by != "caller"
+            || !has_admitted_calls(caller)
+            || p2p_core::method::is_reserved(&caller.service)
+        {
+            continue;
+        }
+        let lost = listed(lost_methods(policy, caller, stats));
         if !lost.is_empty() {
             warnings.push(format!(
                 "{} has called {} within the last minute, and is locked out of {lost}",
