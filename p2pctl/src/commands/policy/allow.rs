@@ -63,55 +63,85 @@ pub(crate) struct AllowArgs {
 
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let declaration = args.workload.clone().map(|name| Declaration {
-        name,
-        user: args.user.clone(),
-        nodes: args.nodes.clone(),
-        replace: args.replace,
-    });
-    let callers: Vec<Allow> =
-        args.workload.iter().map(workload_entry).chain(args.callers.iter().cloned()).collect();
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
     let edit = async |draft: &mut Draft, outdated: &[String]| {
-        if let Some(declaration) = &declaration {
-            draft.declare_behind(declaration, args.interface.as_ref(), &args.service).map_err(refused)?;
-        }
+        declare_workload(args, draft)?;
         let is_redeclared = draft.is_changed();
-        args.callers.iter().try_for_each(|caller| check_caller(draft, caller))?;
-        let others = if outdated.is_empty() { Others::ByDefault } else { Others::ForOutdatedNodes };
-        let mut granted = named.clone();
-        let has_tcp_rule =
-            draft.parts_of(&named).iter().any(|it| it.glob.to_string().ends_with(Protocol::TCP_METHOD));
-        if args.protocol.is_none() && (has_tcp_rule || others == Others::ForOutdatedNodes) {
-            granted.protocol = methods::registered_protocol(&args.service, session).await;
-        }
-        callers
-            .iter()
-            .try_for_each(|caller| draft.allow_caller(&granted, caller, others))
-            .map_err(refused)?;
-        draft.warnings.extend(lower_case_verb(&named));
-        draft.warnings.extend(args.callers.iter().filter_map(|caller| {
-            let subject = quoted(caller.to_string().strip_prefix("token:")?);
-            Some(format!("no token can be issued for {caller}; for the subject, write --caller {subject}"))
-        }));
-        if let Some(workload) = args.workload.as_ref().filter(|_| is_redeclared) {
+        grant(args, &named, draft, outdated, session).await?;
+        if is_redeclared && let Some(workload) = &args.workload {
             check_user(draft, workload, session, output).await?;
         }
         Ok(())
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
-    output.note(&other_callers(&draft, &named, &callers));
-    if !args.edit.note_next_step(output) && args.workload.is_some() {
-        let service = methods::service(&args.service).unwrap_or_else(|| "SERVICE".to_owned());
-        let has_containers = |name: &NodeId| {
-            draft.policy().workloads.get(name.as_str()).is_some_and(|it| it.interface.is_some())
-        };
-        let address = if args.workload.iter().any(has_containers) { "0.0.0.0:PORT" } else { "PORT" };
-        output.note(&format!(
-            "If the workload's nodes have no listener for it yet, run there: p2pctl listeners add {service} --listen {address}"
-        ));
+
+    output.note(&other_callers(&draft, &named, &args.entries()));
+    let has_next_step = args.edit.note_next_step(output);
+    if !has_next_step && let Some(workload) = &args.workload {
+        output.note(&how_to_add_listener(&draft, workload, &args.service));
     }
     Ok(exit)
+}
+
+impl AllowArgs {
+    /// The entries to add to the rule.
+    fn entries(&self) -> Vec<Allow> {
+        self.workload.iter().map(workload_entry).chain(self.callers.iter().cloned()).collect()
+    }
+}
+
+/// Declares or updates the workload, if the command names one.
+fn declare_workload(args: &AllowArgs, draft: &mut Draft) -> Result<(), Failure> {
+    let Some(name) = &args.workload else { return Ok(()) };
+    let declaration = Declaration {
+        name: name.clone(),
+        user: args.user.clone(),
+        nodes: args.nodes.clone(),
+        replace: args.replace,
+    };
+    draft.declare_behind(&declaration, args.interface.as_ref(), &args.service).map_err(refused)
+}
+
+/// Adds the callers to the rules of the `named` methods, in a form that the `outdated` members understand.
+async fn grant(
+    args: &AllowArgs,
+    named: &Methods,
+    draft: &mut Draft,
+    outdated: &[String],
+    session: &Session<'_>,
+) -> Result<(), Failure> {
+    for caller in &args.callers {
+        check_caller(draft, caller)?;
+    }
+    let others = if outdated.is_empty() { Others::ByDefault } else { Others::ForOutdatedNodes };
+    let mut granted = named.clone();
+    let has_tcp_rule =
+        draft.parts_of(named).iter().any(|it| it.glob.to_string().ends_with(Protocol::TCP_METHOD));
+    if args.protocol.is_none() && (has_tcp_rule || others == Others::ForOutdatedNodes) {
+        granted.protocol = methods::registered_protocol(&args.service, session).await;
+    }
+    for entry in args.entries() {
+        draft.allow_caller(&granted, &entry, others).map_err(refused)?;
+    }
+    draft.warnings.extend(lower_case_verb(named));
+    draft.warnings.extend(args.callers.iter().filter_map(prefixed_subject));
+    Ok(())
+}
+
+/// A warning if a subject is written as `token:SUBJECT`.
+fn prefixed_subject(caller: &Allow) -> Option<String> {
+    let subject = quoted(caller.to_string().strip_prefix("token:")?);
+    Some(format!("no token can be issued for {caller}; for the subject, write --caller {subject}"))
+}
+
+fn how_to_add_listener(draft: &Draft, workload: &NodeId, methods: &MethodGlob) -> String {
+    let service = methods::service(methods).unwrap_or_else(|| "SERVICE".to_owned());
+    let has_containers =
+        draft.policy().workloads.get(workload.as_str()).is_some_and(|it| it.interface.is_some());
+    let address = if has_containers { "0.0.0.0:PORT" } else { "PORT" };
+    format!(
+        "If the workload's nodes have no listener for it yet, run there: p2pctl listeners add {service} --listen {address}"
+    )
 }
 
 /// Refuses a workload that is not declared, and the subject of tokens where a workload is probably meant.
@@ -123,12 +153,19 @@ fn check_caller(draft: &Draft, caller: &Allow) -> Result<(), Failure> {
         ));
         return Err(failure.hint(&format!("For the workload, use --workload {name}")));
     }
-    caller.workload().map_or(Ok(()), |workload| super::who::check_declared(draft.policy(), workload))
+    if let Some(workload) = caller.workload() {
+        super::who::check_declared(draft.policy(), workload)?;
+    }
+    Ok(())
 }
 
+/// A warning if the method is an HTTP verb in lower case.
 fn lower_case_verb(named: &Methods) -> Option<String> {
+    if named.protocol == Some(Protocol::Grpc) {
+        return None;
+    }
     let text = named.glob.to_string();
-    let (service, method) = text.split_once('/').filter(|_| named.protocol != Some(Protocol::Grpc))?;
+    let (service, method) = text.split_once('/')?;
     let verb = Protocol::Http.fixed_methods()?.iter().find(|verb| verb.to_ascii_lowercase() == method)?;
     Some(format!("{text} matches no HTTP request; did you mean {service}/{verb}?"))
 }
@@ -168,8 +205,11 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
     let names: BTreeSet<_> = by_rule.iter().map(|it| it.caller.to_string()).collect();
     let mut groups = Vec::new();
     if !names.is_empty() {
-        let more = (names.len() > NAMED_MAX).then(|| format!("{} more", names.len() - NAMED_MAX));
-        let names = listed(names.into_iter().take(NAMED_MAX).chain(more));
+        let mut shown: Vec<String> = names.iter().take(NAMED_MAX).cloned().collect();
+        if names.len() > NAMED_MAX {
+            shown.push(format!("{} more", names.len() - NAMED_MAX));
+        }
+        let names = listed(shown);
         groups.push(format!("{names} (to remove one: p2pctl policy disallow {service} --caller CALLER)"));
     }
     if unlisted.iter().any(|it| it.is_audited) {
