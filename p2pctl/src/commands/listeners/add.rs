@@ -10,6 +10,7 @@ use crate::{
 use clap::Args;
 use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace, suggest::nearest};
 use p2p_node::config::{Listener, origin::WebOrigin};
+use p2p_proto::v1::ServiceInfo;
 use p2p_transport::interfaces::Interface;
 use serde_yaml::{Mapping, Value};
 use std::{
@@ -69,59 +70,112 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
             .hint("Omit --workload, and name the containers' bridge with `p2pctl policy allow --interface`"));
     }
     let mut edit = args.edit.open(KEY, session).await?;
-    let found = edit.config.listeners.iter().cloned().enumerate().find(|(_, it)| it.overlaps(args.listen));
-    let existing = found.as_ref().map(|(_, listener)| listener);
-    existing.map_or(Ok(()), |listener| check_overlap(args, listener))?;
-    let listen = existing.filter(|it| it.covers(args.listen)).map_or(args.listen, |it| it.listen);
-    let protocol = protocol(args, existing, session).await?;
-    let service = args.name.as_ref().filter(|_| !protocol.is_grpc());
-    let wanted = target(args.namespace.as_ref(), service);
-    if let Some((index, listener)) = &found
-        && target_of(listener) != wanted
-    {
-        let listen = listener.listen;
-        let taken = format!("{listen} already leads to {}", target_of(listener));
-        return Err(match edit.config.drop_in_of(KEY, *index) {
-            Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
-            None => Failure::other(taken)
-                .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
-        });
+    // The listener that has the port already is changed; otherwise one is appended.
+    let found = edit.config.listeners.iter().enumerate().find(|(_, it)| it.overlaps(args.listen));
+    let (index, existing) = match found {
+        Some((index, listener)) => (index, Some(listener.clone())),
+        None => (edit.items.len(), None),
+    };
+    let existing = existing.as_ref();
+    if let Some(listener) = existing {
+        check_overlap(args, listener)?;
     }
-    let index = found.as_ref().map_or(edit.items.len(), |(index, _)| *index);
+    let protocol = protocol(args, existing, session).await?;
+    let wanted = Wanted::new(args, protocol, existing);
+    if let Some(listener) = existing
+        && target_of(listener) != wanted.target
+    {
+        return Err(port_taken(listener, edit.config.drop_in_of(KEY, index)));
+    }
+
     if existing.is_none() {
         edit.items.push(Value::Mapping(Mapping::new()));
     }
-    for (field, value) in changed_fields(args, service, protocol, existing) {
+    for (field, value) in changed_fields(args, wanted.service, protocol, existing) {
         edit.item_mut(index)?[field] = value;
     }
-    let workload = args.workload.as_ref().or_else(|| existing?.workload.as_ref());
-    let next = next_command(args, workload, edit.config.node_id.as_str());
+    let node = edit.config.node_id.clone();
     let change = edit.commit(session, output).await?;
     if existing.is_some() && args.edit.reloads() {
-        check_open(listen, session).await?;
+        check_open(wanted.listen, session).await?;
     }
-    let state = match service {
-        Some(_) => format!("{listen} leads to {wanted} ({})", protocol.word()),
-        None => format!("{listen} leads to all gRPC and HTTP services ({wanted})"),
-    };
-    report(&change, &state, &args.edit, output)?;
+
+    report(&change, &wanted.sentence(), &args.edit, output)?;
     if !args.edit.dry_run {
-        for what in existing.map(|before| replaced(args, protocol, before)).unwrap_or_default() {
-            output.note(&format!("Replaced {what}."));
-        }
-        if listen != args.listen {
-            output.note(&format!(
-                "It includes {}. To narrow it, first run `p2pctl listeners remove --listen {listen}`.",
-                args.listen
-            ));
-        }
-        exposure(listen, workload).iter().for_each(|note| output.note(note));
-        // A listener without a name may serve only Prometheus, which needs no rule.
-        if args.name.is_some() {
-            output.note(&format!("If no rule admits its clients yet, run as an admin: {next}"));
+        for note in notes(args, &wanted, existing, &node) {
+            output.note(&note);
         }
     }
     Ok(Exit::Success)
+}
+
+/// The listener as it is after the command.
+struct Wanted<'a> {
+    /// The address that was asked for, or that of the existing listener if it includes that.
+    listen: SocketAddr,
+    protocol: Protocol,
+    /// The only service that it reaches. A listener for gRPC has none, because it reaches all.
+    service: Option<&'a ServiceName>,
+    /// The full name or pattern of what it reaches.
+    target: String,
+    workload: Option<&'a NodeId>,
+}
+
+impl<'a> Wanted<'a> {
+    fn new(args: &'a AddArgs, protocol: Protocol, existing: Option<&'a Listener>) -> Self {
+        let mut listen = args.listen;
+        let mut workload = args.workload.as_ref();
+        if let Some(existing) = existing {
+            if existing.covers(args.listen) {
+                listen = existing.listen;
+            }
+            workload = workload.or(existing.workload.as_ref());
+        }
+        let service = if protocol.is_grpc() { None } else { args.name.as_ref() };
+        Self { listen, protocol, service, target: target(args.namespace.as_ref(), service), workload }
+    }
+
+    fn sentence(&self) -> String {
+        let Self { listen, target, .. } = self;
+        match self.service {
+            Some(_) => format!("{listen} leads to {target} ({})", self.protocol.word()),
+            None => format!("{listen} leads to all gRPC and HTTP services ({target})"),
+        }
+    }
+}
+
+/// The refusal of a port whose `listener` leads elsewhere. `listeners remove` cannot close one that comes from a `drop_in`.
+fn port_taken(listener: &Listener, drop_in: Option<&str>) -> Failure {
+    let listen = listener.listen;
+    let taken = format!("{listen} already leads to {}", target_of(listener));
+    match drop_in {
+        Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
+        None => Failure::other(taken)
+            .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
+    }
+}
+
+/// What the listener has lost, whom it admits, and what to do next.
+fn notes(args: &AddArgs, wanted: &Wanted<'_>, existing: Option<&Listener>, node: &NodeId) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(before) = existing {
+        for what in replaced(args, wanted.protocol, before) {
+            notes.push(format!("Replaced {what}."));
+        }
+    }
+    if wanted.listen != args.listen {
+        notes.push(format!(
+            "It includes {}. To narrow it, first run `p2pctl listeners remove --listen {}`.",
+            args.listen, wanted.listen
+        ));
+    }
+    notes.extend(exposure(wanted.listen, wanted.workload));
+    // A listener without a name may serve only Prometheus, which needs no rule.
+    if args.name.is_some() {
+        let next = next_command(args, wanted.workload, node.as_str());
+        notes.push(format!("If no rule admits its clients yet, run as an admin: {next}"));
+    }
+    notes
 }
 
 /// Refuses to merge two addresses if either has a workload, whose rights would reach other clients or be lost.
@@ -160,6 +214,7 @@ fn exposure(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
     notes
 }
 
+/// What the service speaks. A provider of it decides, and is awaited if neither --protocol nor the existing listener says.
 async fn protocol(
     args: &AddArgs,
     existing: Option<&Listener>,
@@ -169,10 +224,17 @@ async fn protocol(
         return Ok(Protocol::Grpc);
     }
     let name = target(args.namespace.as_ref(), args.name.as_ref());
+    let mut fallback = args.protocol;
     // A repeat must also succeed while the service is down.
-    let fallback =
-        args.protocol.or_else(|| existing.filter(|it| target_of(it) == name).map(|it| it.protocol));
-    if let Some(protocol) = fallback.filter(|_| args.edit.no_reload) {
+    if fallback.is_none()
+        && let Some(listener) = existing
+        && target_of(listener) == name
+    {
+        fallback = Some(listener.protocol);
+    }
+    if args.edit.no_reload
+        && let Some(protocol) = fallback
+    {
         return Ok(protocol);
     }
     let advise = |failure: Failure| failure.hint("With --protocol and --no-reload, no node is needed");
@@ -187,15 +249,22 @@ async fn protocol(
             return Ok(protocol);
         }
         if started.elapsed() >= session.global().timeout {
-            let names = || services.iter().map(|service| service.name.as_str());
-            let similar =
-                names().find(|it| it.ends_with(&format!(".{name}"))).or_else(|| nearest(&name, names()));
-            let similar = similar.map(|it| format!("Did you mean {it}? ")).unwrap_or_default();
-            return Err(Failure::not_found(format!("no node provides {name}"))
-                .hint(&format!("{similar}To add the listener first, pass --protocol tcp, http or grpc")));
+            return Err(not_provided(&name, &services));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Suggests the same name in a namespace, or else a similar one.
+fn not_provided(name: &str, services: &[ServiceInfo]) -> Failure {
+    let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
+    let in_namespace = names.iter().copied().find(|it| it.ends_with(&format!(".{name}")));
+    let suggestion = match in_namespace.or_else(|| nearest(name, names.iter().copied())) {
+        Some(similar) => format!("Did you mean {similar}? "),
+        None => String::new(),
+    };
+    Failure::not_found(format!("no node provides {name}"))
+        .hint(&format!("{suggestion}To add the listener first, pass --protocol tcp, http or grpc"))
 }
 
 /// The fields to write. An existing listener keeps what the command does not mention.
@@ -210,14 +279,21 @@ fn changed_fields(
         fields.push(("listen", Value::from(args.listen.to_string())));
     }
     if existing.is_none() {
-        fields.extend(args.namespace.as_ref().map(|it| ("namespace", Value::from(it.as_str()))));
-        fields.extend(service.map(|it| ("service", Value::from(it.as_str()))));
+        if let Some(namespace) = &args.namespace {
+            fields.push(("namespace", namespace.as_str().into()));
+        }
+        if let Some(service) = service {
+            fields.push(("service", service.as_str().into()));
+        }
     }
+    // An entry with a service and without a protocol is for TCP.
     if service.is_some() && protocol != existing.map_or(Protocol::Tcp, |it| it.protocol) {
         fields.push(("protocol", protocol.word().into()));
     }
-    if existing.is_none_or(|it| it.workload != args.workload) {
-        fields.extend(args.workload.as_ref().map(|it| ("workload", Value::from(it.as_str()))));
+    if let Some(workload) = &args.workload
+        && existing.is_none_or(|it| it.workload != args.workload)
+    {
+        fields.push(("workload", workload.as_str().into()));
     }
     if !args.hosts.is_empty() && existing.is_none_or(|it| it.hosts != args.hosts) {
         fields.push(("hosts", args.hosts.clone().into()));
@@ -232,15 +308,23 @@ fn changed_fields(
 
 /// What a listener had `before`, and loses.
 fn replaced(args: &AddArgs, protocol: Protocol, before: &Listener) -> Vec<String> {
-    let is_kept =
-        |host: &str| args.hosts.is_empty() || args.hosts.iter().any(|it| it.eq_ignore_ascii_case(host));
-    let hosts = before.hosts.iter().filter(|host| !is_kept(host));
-    let workload =
-        before.workload.as_ref().filter(|old| args.workload.as_ref().is_some_and(|new| new != *old));
-    (hosts.map(|host| format!("the name {host}; to keep it, add --host {}", quoted(host))))
-        .chain(workload.map(|name| format!("the workload {name}")))
-        .chain((protocol != before.protocol).then(|| format!("the protocol {}", before.protocol.word())))
-        .collect()
+    let mut lost = Vec::new();
+    for host in &before.hosts {
+        let is_kept = args.hosts.is_empty() || args.hosts.iter().any(|it| it.eq_ignore_ascii_case(host));
+        if !is_kept {
+            lost.push(format!("the name {host}; to keep it, add --host {}", quoted(host)));
+        }
+    }
+    if let Some(old) = &before.workload
+        && let Some(new) = &args.workload
+        && new != old
+    {
+        lost.push(format!("the workload {old}"));
+    }
+    if protocol != before.protocol {
+        lost.push(format!("the protocol {}", before.protocol.word()));
+    }
+    lost
 }
 
 /// A reload tolerates a port that was already busy when the node started.
@@ -256,14 +340,15 @@ async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Fai
 }
 
 fn next_command(args: &AddArgs, workload: Option<&NodeId>, node: &str) -> String {
-    let service = args
-        .name
-        .as_ref()
-        .filter(|name| name.package_pattern().is_none())
-        .map_or_else(|| "SERVICE".to_owned(), |name| target(args.namespace.as_ref(), Some(name)));
-    let is_loopback = args.listen.ip().to_canonical().is_loopback();
-    let caller = workload
-        .map_or(if is_loopback { "NAME --user USER" } else { "NAME --interface BRIDGE" }, NodeId::as_str);
+    let service = match &args.name {
+        Some(name) if name.package_pattern().is_none() => target(args.namespace.as_ref(), Some(name)),
+        Some(_) | None => "SERVICE".to_owned(),
+    };
+    let caller = match workload {
+        Some(workload) => workload.as_str(),
+        None if args.listen.ip().to_canonical().is_loopback() => "NAME --user USER",
+        None => "NAME --interface BRIDGE",
+    };
     format!("p2pctl policy allow {} --workload {caller} --nodes {node}", quoted(&service))
 }
 
