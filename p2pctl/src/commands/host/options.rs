@@ -5,7 +5,7 @@ use clap::Args;
 use p2p_core::{NodeId, ServiceName};
 use p2p_node::config::{AdvertiseAddress, Config, service::UpstreamTarget};
 use serde_yaml::{Mapping, Value};
-use std::str::FromStr;
+use std::{fmt::Display, str::FromStr};
 
 /// Settings for the node's configuration.
 #[derive(Clone, Debug, Default, Args)]
@@ -53,16 +53,24 @@ impl FromStr for Upstream {
                     .to_owned(),
             );
         }
-        match url.address.is_tls() {
-            true => {
-                Err("an https upstream needs its CA: add it to `services` in the configuration".to_owned())
-            }
-            false => Ok(Self { name, url }),
+        if url.address.is_tls() {
+            return Err(
+                "an https upstream needs its CA: add it to `services` in the configuration".to_owned()
+            );
         }
+        Ok(Self { name, url })
     }
 }
 
 impl Upstream {
+    fn is_in(&self, config: &Config) -> bool {
+        config.services.entries().iter().any(|known| {
+            known.name.as_ref() == Some(&self.name)
+                && known.upstream == self.url.address
+                && known.tcp == self.url.tcp
+        })
+    }
+
     fn entry(&self) -> Value {
         let fields = [("name", self.name.to_string()), ("upstream", self.url.to_string())];
         Value::Mapping(fields.into_iter().map(|(key, value)| (key.into(), value.into())).collect::<Mapping>())
@@ -80,52 +88,68 @@ pub(super) struct Difference {
     pub(super) fix: String,
 }
 
+impl Difference {
+    /// `asked` is the flag's value as an argument of `config set`.
+    fn new(flag: &'static str, key: &'static str, says: impl Display, asked: impl Display) -> Self {
+        Self { flag, key, says: says.to_string(), fix: format!("config set {key} {asked}") }
+    }
+}
+
 impl NodeOptions {
     /// The entries of a new configuration, except for names and ports.
     pub(super) fn entries(&self) -> Vec<(&'static str, Value)> {
-        let advertise = self.advertise.iter().map(|address| Value::from(address.to_string())).collect();
-        let services = self.services.iter().map(Upstream::entry).collect();
-        let zone = self.zone.as_deref().map(|zone| ("zone", Value::from(zone)));
-        let lists = [("advertise_addresses", advertise), ("services", services)];
-        let lists = lists.into_iter().filter(|(_, items): &(_, Vec<Value>)| !items.is_empty());
-        lists
-            .map(|(key, items)| (key, Value::Sequence(items)))
-            .chain(zone)
-            .chain(self.outbound_only.then(|| ("outbound_only", Value::from(true))))
-            .collect()
+        let mut entries: Vec<(&'static str, Value)> = Vec::new();
+        if !self.advertise.is_empty() {
+            entries.push(("advertise_addresses", self.advertise.iter().map(ToString::to_string).collect()));
+        }
+        if !self.services.is_empty() {
+            entries.push(("services", self.services.iter().map(Upstream::entry).collect()));
+        }
+        if let Some(zone) = &self.zone {
+            entries.push(("zone", zone.as_str().into()));
+        }
+        if self.outbound_only {
+            entries.push(("outbound_only", true.into()));
+        }
+        entries
     }
 
     /// The first flag that conflicts with `config`. `services` is the value of that key as it stands in the file.
     pub(super) fn differ_from(&self, config: &Config, services: &Value) -> Option<Difference> {
-        let difference = |flag, key: &'static str, says: String, asked: String| {
-            Some(Difference { flag, key, says, fix: format!("config set {key} {asked}") })
-        };
-        if let Some(node) = self.node.as_ref().filter(|node| **node != config.node_id) {
-            return difference("--node", "node_id", config.node_id.to_string(), node.to_string());
+        if let Some(node) = &self.node
+            && *node != config.node_id
+        {
+            return Some(Difference::new("--node", "node_id", &config.node_id, node));
         }
-        if let Some(port) = self.port.filter(|port| *port != config.port) {
-            return difference("--port", "port", config.port.to_string(), port.to_string());
+        if let Some(port) = self.port
+            && port != config.port
+        {
+            return Some(Difference::new("--port", "port", config.port, port));
         }
-        if let Some(zone) = self.zone.as_ref().filter(|zone| **zone != config.zone) {
-            return difference("--zone", "zone", format!("{:?}", config.zone), format!("'\"{zone}\"'"));
+        if let Some(zone) = &self.zone
+            && *zone != config.zone
+        {
+            return Some(Difference::new(
+                "--zone",
+                "zone",
+                format!("{:?}", config.zone),
+                format!("'\"{zone}\"'"),
+            ));
         }
         if self.outbound_only && !config.outbound_only {
-            return difference("--outbound-only", "outbound_only", "false".to_owned(), "true".to_owned());
+            return Some(Difference::new("--outbound-only", "outbound_only", "false", "true"));
         }
         if !self.advertise.is_empty() && self.advertise != config.advertise_addresses {
-            let (says, asked) = (list(&config.advertise_addresses), list(&self.advertise));
-            return difference("--advertise", "advertise_addresses", says, format!("'{asked}'"));
+            let says = list(&config.advertise_addresses);
+            let asked = format!("'{}'", list(&self.advertise));
+            return Some(Difference::new("--advertise", "advertise_addresses", says, asked));
         }
-        let is_there = |asked: &Upstream| {
-            config.services.entries().iter().any(|known| {
-                known.name.as_ref() == Some(&asked.name)
-                    && known.upstream == asked.url.address
-                    && known.tcp == asked.url.tcp
-            })
-        };
-        let missing = self.services.iter().find(|asked| !is_there(asked))?;
-        let says = format!("missing {} at {}", missing.name, missing.url);
-        difference("--service", "services", says, format!("'{}'", shown(&self.added_to(services))))
+        if let Some(missing) = self.services.iter().find(|service| !service.is_in(config)) {
+            let says = format!("missing {} at {}", missing.name, missing.url);
+            let asked = format!("'{}'", shown(&self.added_to(services)));
+            return Some(Difference::new("--service", "services", says, asked));
+        }
+        None
     }
 
     /// The list `services` with those of the flags. One that it already has keeps its other fields, but gets the new URL.
