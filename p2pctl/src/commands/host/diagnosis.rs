@@ -12,7 +12,11 @@ use rustix::{
     fs::{Access, AtFlags, CWD, accessat},
     io::Errno,
 };
-use std::{fs::File, io::ErrorKind, path::Path};
+use std::{
+    fs::File,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
 
 /// What to say instead of a connection error, if this host is set up and its node does not run.
 pub(crate) fn why_stopped() -> Option<String> {
@@ -38,33 +42,54 @@ fn load() -> Result<Config, Vec<String>> {
 
 /// The errors about files that root can open, and the node's user cannot.
 pub(super) fn denied_files(config: &Config) -> Vec<String> {
-    let own = [&config.ssl_cert_file, &config.ssl_key_file, &config.ssl_ca_cert_file];
-    let of_services = config.services.entries().iter().flat_map(|it| {
-        [&it.descriptors, &it.tls_ca, &it.tls_cert, &it.tls_key].into_iter().flatten().chain(&it.proto)
+    let mut files = files_to_read(config);
+    files.retain(|path| path.is_file());
+    let loads_as_root = load().is_ok();
+    let errors = as_node(|| {
+        let mut errors = Vec::new();
+        if let Err(of_loading) = load()
+            && loads_as_root
+        {
+            errors.extend(of_loading);
+        }
+        for path in &files {
+            if File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+                errors.push(format!("{} cannot be read by the node's user, {USER}", path.display()));
+            }
+        }
+        if let Some(log) = &config.audit_log
+            && let Some(path) = log.file()
+            && is_unwritable(path)
+        {
+            errors.push(format!(
+                "{} cannot be written by the node's user, {USER}; use /var/log/p2p",
+                path.display()
+            ));
+        }
+        errors
     });
-    let named =
-        own.into_iter().chain(&config.public_cert_file).chain(&config.public_key_file).chain(of_services);
-    let existing: Vec<_> = named.filter(|path| path.is_file()).collect();
-    let is_valid = load().is_ok();
-    let check = || {
-        let denied = existing
-            .iter()
-            .filter(|path| File::open(path).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied));
-        let denied =
-            denied.map(|path| format!("{} cannot be read by the node's user, {USER}", path.display()));
-        let log = config.audit_log.as_ref().and_then(|it| it.file()).filter(|path| is_unwritable(path));
-        let log = log.map(|path| {
-            format!("{} cannot be written by the node's user, {USER}; use /var/log/p2p", path.display())
-        });
-        load().err().filter(|_| is_valid).into_iter().flatten().chain(denied).chain(log).collect()
-    };
-    as_node(check).unwrap_or_default()
+    errors.unwrap_or_default()
+}
+
+/// The certificates, keys and schemas that `config` names.
+fn files_to_read(config: &Config) -> Vec<&PathBuf> {
+    let mut files = vec![&config.ssl_cert_file, &config.ssl_key_file, &config.ssl_ca_cert_file];
+    files.extend(&config.public_cert_file);
+    files.extend(&config.public_key_file);
+    for service in config.services.entries() {
+        files.extend(&service.descriptors);
+        files.extend(&service.tls_ca);
+        files.extend(&service.tls_cert);
+        files.extend(&service.tls_key);
+        files.extend(&service.proto);
+    }
+    files
 }
 
 /// Whether the effective user may neither write `file` nor create it.
 fn is_unwritable(file: &Path) -> bool {
     let file = Path::new(".").join(file);
-    let tested = file.parent().filter(|_| !file.exists()).unwrap_or(&file);
+    let tested = if file.exists() { file.as_path() } else { file.parent().unwrap_or(&file) };
     // /dev/stderr is another file for the node.
     !file.starts_with("/dev")
         && accessat(CWD, tested, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS)
