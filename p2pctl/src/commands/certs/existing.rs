@@ -20,23 +20,36 @@ pub(super) fn early_expiry(written: &[PathBuf], days: u32) -> Option<String> {
     let CertificateInfo { days_left, not_after, .. } =
         written.iter().flat_map(|file| certificates(file)).find(|it| !it.is_ca)?;
     // A day that has begun no longer counts as left.
-    (days_left + 1 < i64::from(days)).then(|| {
-        format!("The certificate expires in {days_left}d, on {not_after}: sooner than --days, because its CA expires then.")
-    })
+    if days_left + 1 >= i64::from(days) {
+        return None;
+    }
+    Some(format!(
+        "The certificate expires in {days_left}d, on {not_after}: sooner than --days, because its CA expires then."
+    ))
 }
 
 /// A warning if both `certs` and the working directory have a CA key of one cluster, as an earlier `generate_certs.sh` left them.
 pub(super) fn second_ca(out: &Path) -> Option<String> {
-    let newest_root = |directory: &Path| {
-        let roots = certificates(&directory.join("ca_cert.pem")).into_iter();
-        roots.max_by_key(|it| it.not_before.clone()).filter(|_| directory.join("ca_key.pem").exists())
-    };
-    let used = newest_root(out).filter(|_| out == Path::new("certs"))?;
-    let other = newest_root(Path::new(".")).filter(|it| it.cluster_id == used.cluster_id)?;
-    (other.not_before >= used.not_before).then(|| {
+    if out != Path::new("certs") {
+        return None;
+    }
+    let used = newest_root_with_key(out)?;
+    let other = newest_root_with_key(Path::new("."))?;
+    if other.cluster_id != used.cluster_id || other.not_before < used.not_before {
+        return None;
+    }
+    Some(
         "warning: there are two CA keys, and this used certs/ca_key.pem. A coordinator that started in this directory uses and \
          rotates ./ca_key.pem, so use that one: move certs/ca_key.pem away, and repeat this command with `--out .`. Then \
          name the files of this directory in your context, or pass them with --ca, --cert and --key."
             .to_owned()
-    })
+    )
+}
+
+/// The newest root in `directory`, if that has a CA key, too.
+fn newest_root_with_key(directory: &Path) -> Option<CertificateInfo> {
+    if !directory.join("ca_key.pem").exists() {
+        return None;
+    }
+    certificates(&directory.join("ca_cert.pem")).into_iter().max_by_key(|root| root.not_before.clone())
 }

@@ -121,41 +121,54 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
         }
     }
     written(&files, output)?;
-    early_expiry(&files, request.days).inspect(|note| output.note(note));
+    if let Some(note) = early_expiry(&files, request.days) {
+        output.note(&note);
+    }
     note_missing_names(&request, output);
     let is_new = files.iter().any(|file| file.ends_with("ca_key.pem"));
     if is_new {
-        let key = request.out.join("ca_key.pem");
-        output.note(&format!(
-            "Whoever has {} controls the cluster: give it to coordinators only, and keep a copy offline.",
-            key.display()
-        ));
-        let other = request.out.with_file_name("ca_key.pem");
-        if other != key && other.exists() {
-            output.note(&format!(
-                "This is a new cluster: nodes of the CA in {} will refuse it. To add to that one, pass its directory as --out.",
-                other.display()
-            ));
-        }
+        note_new_ca(&request.out, output);
+    } else if !request.self_signed
+        && let Some(warning) = second_ca(&request.out)
+    {
+        output.note(&warning);
     }
-    second_ca(&request.out)
-        .filter(|_| !is_new && !request.self_signed)
-        .inspect(|warning| output.note(warning));
     if !request.self_signed
         && let Some(context) = context(&request, endpoint, is_new)
     {
-        if context.has_namesake() {
-            output.note(&context.not_saved());
-            output.note(&format!(
-                "If the other cluster is gone, run `p2pctl context remove {}`, and repeat this command with --force. That \
-                 replaces the keys of these nodes, so reload any that run.",
-                context.name
-            ));
-        } else {
-            context.remember(output);
-        }
+        save_context(context, output);
     }
     Ok(Exit::Success)
+}
+
+/// Says how to guard the key of the new CA in `out`, and warns if the directory above has another.
+fn note_new_ca(out: &Path, output: &Output) {
+    let key = out.join("ca_key.pem");
+    output.note(&format!(
+        "Whoever has {} controls the cluster: give it to coordinators only, and keep a copy offline.",
+        key.display()
+    ));
+    let other = out.with_file_name("ca_key.pem");
+    if other != key && other.exists() {
+        output.note(&format!(
+            "This is a new cluster: nodes of the CA in {} will refuse it. To add to that one, pass its directory as --out.",
+            other.display()
+        ));
+    }
+}
+
+/// Saves `context`, unless that of another cluster has its name.
+fn save_context(context: Context, output: &Output) {
+    if context.has_namesake() {
+        output.note(&context.not_saved());
+        output.note(&format!(
+            "If the other cluster is gone, run `p2pctl context remove {}`, and repeat this command with --force. That \
+             replaces the keys of these nodes, so reload any that run.",
+            context.name
+        ));
+    } else {
+        context.remember(output);
+    }
 }
 
 /// Says which default names the new certificates lack, because the CA's name constraints forbid them.
@@ -179,8 +192,10 @@ fn note_missing_names(request: &GenerateRequest, output: &Output) {
 /// The directory of this host's CA, if `out` is the default and has none.
 pub(crate) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
     let has_ca = |directory: &Path| directory.join("ca_key.pem").exists();
-    let found = [".", CERTIFICATES].into_iter().find(|directory| has_ca(Path::new(directory)));
-    found.filter(|_| out == Path::new("certs") && !has_ca(out))
+    if out != Path::new("certs") || has_ca(out) {
+        return None;
+    }
+    [".", CERTIFICATES].into_iter().find(|directory| has_ca(Path::new(directory)))
 }
 
 /// Whether a coordinator has made its CA here, and nobody has made an admin's certificate yet.

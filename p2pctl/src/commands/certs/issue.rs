@@ -49,6 +49,8 @@ pub(crate) fn run(args: IssueArgs, output: &Output) -> Outcome {
     written(&files, output)?;
     let as_requested = || format!("The certificate expires in {}d; --days sets that.", request.days);
     output.note(&early_expiry(&files, request.days).unwrap_or_else(as_requested));
-    second_ca(&request.out).inspect(|warning| output.note(warning));
+    if let Some(warning) = second_ca(&request.out) {
+        output.note(&warning);
+    }
     Ok(Exit::Success)
 }
