@@ -10,35 +10,41 @@ pub(super) fn unified(name: &str, before: &str, after: &str) -> String {
     }
     let old: Vec<&str> = before.split_inclusive('\n').collect();
     let new: Vec<&str> = after.split_inclusive('\n').collect();
-    let same = |pair: &(&&str, &&str)| pair.0 == pair.1;
-    let head = old.iter().zip(&new).take_while(same).count();
-    let (old_rest, new_rest) = (&old[head..], &new[head..]);
-    let tail = old_rest.iter().rev().zip(new_rest.iter().rev()).take_while(same).count();
-    let first = head.saturating_sub(CONTEXT);
-    let shown_tail = tail.min(CONTEXT);
-    let (old_end, new_end) = (old.len() - tail, new.len() - tail);
+    // The numbers of equal lines before and after the change.
+    let head = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
+    let from_the_end = old[head..].iter().rev().zip(new[head..].iter().rev());
+    let tail = from_the_end.take_while(|(old, new)| old == new).count();
 
-    let mut text = format!("--- {name}\n+++ {name}\n");
-    let range = |end: usize| {
-        let count = end + shown_tail - first;
-        // As in diff, an empty range has the number of the line before it.
-        format!("{},{count}", if count == 0 { first } else { first + 1 })
-    };
-    text.push_str(&format!("@@ -{} +{} @@\n", range(old_end), range(new_end)));
-    let mut lines = |mark: char, lines: &[&str]| {
-        for line in lines {
-            text.push(mark);
-            text.push_str(line);
-            if !line.ends_with('\n') {
-                text.push_str("\n\\ No newline at end of file\n");
-            }
-        }
-    };
-    lines(' ', &old[first..head]);
-    lines('-', &old[head..old_end]);
-    lines('+', &new[head..new_end]);
-    lines(' ', &old[old_end..old_end + shown_tail]);
+    let first = head.saturating_sub(CONTEXT);
+    let above = &old[first..head];
+    let removed = &old[head..old.len() - tail];
+    let added = &new[head..new.len() - tail];
+    let below = &old[old.len() - tail..][..tail.min(CONTEXT)];
+
+    let old_range = range(first, above.len() + removed.len() + below.len());
+    let new_range = range(first, above.len() + added.len() + below.len());
+    let mut text = format!("--- {name}\n+++ {name}\n@@ -{old_range} +{new_range} @@\n");
+    push_lines(&mut text, ' ', above);
+    push_lines(&mut text, '-', removed);
+    push_lines(&mut text, '+', added);
+    push_lines(&mut text, ' ', below);
     text
+}
+
+/// The range of `count` lines from the index `first` on. As in diff, an empty range has the number of the line before it.
+fn range(first: usize, count: usize) -> String {
+    let number = if count == 0 { first } else { first + 1 };
+    format!("{number},{count}")
+}
+
+fn push_lines(text: &mut String, mark: char, lines: &[&str]) {
+    for line in lines {
+        text.push(mark);
+        text.push_str(line);
+        if !line.ends_with('\n') {
+            text.push_str("\n\\ No newline at end of file\n");
+        }
+    }
 }
 
 #[cfg(test)]
