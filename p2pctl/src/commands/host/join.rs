@@ -95,7 +95,8 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
             keep(identity, &settings, setup)?
         }
         (Some(identity), Ok(token)) => {
-            check_unneeded(&token, identity, &files, setup, patience).await?;
+            check_same_node(&token, identity, &files)?;
+            check_key_is_current(&token, identity, &files, setup, patience).await?;
             setup.steps.output().note("The join token was not used: this host already has its certificate.");
             keep(identity, &settings, setup)?
         }
@@ -154,15 +155,8 @@ fn read(source: &TokenSource) -> Result<JoinToken, Failure> {
     source.read()?.parse().map_err(|reason| Failure::usage(format!("not a join token: {reason}")))
 }
 
-/// Fails if `token` asks for more than the certificate that this host has: another cluster, name or role, or a new key.
-async fn check_unneeded(
-    token: &JoinToken,
-    identity: &NodeIdentity,
-    files: &IdentityFiles,
-    setup: &Setup<'_>,
-    patience: Duration,
-) -> Result<(), Failure> {
-    let place = &setup.place;
+/// Fails if `token` is for another cluster, name or role than the certificate that this host has.
+fn check_same_node(token: &JoinToken, identity: &NodeIdentity, files: &IdentityFiles) -> Result<(), Failure> {
     let own = identity.spiffe();
     if token.cluster != own.cluster {
         let message = format!(
@@ -191,7 +185,20 @@ async fn check_unneeded(
         };
         return Err(Failure::other(message).hint_unchanged(&format!("Nothing was changed. {advice}")));
     }
-    // A script that runs at each boot must not depend on the coordinator.
+    Ok(())
+}
+
+/// Fails if `token` is meant to replace this node's key, or the cluster has revoked that key. If the coordinator cannot tell,
+/// this only warns: a script that runs at each boot must not depend on it.
+async fn check_key_is_current(
+    token: &JoinToken,
+    identity: &NodeIdentity,
+    files: &IdentityFiles,
+    setup: &Setup<'_>,
+    patience: Duration,
+) -> Result<(), Failure> {
+    let place = &setup.place;
+    let own = identity.spiffe();
     let unchecked = |why: &str| {
         warn_unchecked(identity, why, setup);
         Ok(())
@@ -312,7 +319,10 @@ async fn enrol(
         let mark = |is_ephemeral| {
             let made = marks::set_ephemeral(&state, is_ephemeral)
                 .map_err(|error| Failure::other(format!("cannot write in {}: {error}", state.display())))?;
-            made.map_or(Ok(()), |path| owners.owned(None).file(&path))
+            match made {
+                Some(path) => owners.owned(None).file(&path),
+                None => Ok(()),
+            }
         };
         let is_ephemeral =
             coordinator.enrol(token, &mut joining, advertised.into_iter().skip(1), mark).await?;
@@ -322,7 +332,9 @@ async fn enrol(
     drop(listening);
     let made = format!("{} {} of cluster {}", token.role, joining.node, token.cluster);
     setup.steps.changed("certificate", made)?;
-    membership.map_or(Ok(()), |words| setup.steps.checked("membership", words))?;
+    if let Some(words) = membership {
+        setup.steps.checked("membership", words)?;
+    }
     Ok((coordinator, owners))
 }
 
@@ -364,8 +376,11 @@ fn draft(token: &JoinToken, setup: &Setup<'_>) -> Draft {
 fn joining(settings: &Settings, setup: &Setup<'_>, advertised: &[std::net::SocketAddr]) -> Joining {
     let config = &settings.config;
     let advertise = advertised.first().copied().unwrap_or(settings.listens());
-    let ips: Vec<San> =
-        advertised.iter().filter(|_| !config.outbound_only).map(|it| San::Ip(it.ip())).collect();
+    let ips: Vec<San> = if config.outbound_only {
+        Vec::new()
+    } else {
+        advertised.iter().map(|it| San::Ip(it.ip())).collect()
+    };
     Joining {
         node: config.node_id.clone(),
         role: settings.role(),
