@@ -164,15 +164,20 @@ fn context(setup: &mut Setup<'_>, settings: &Settings, node: &Summary) -> Result
     if !setup.place.is_this_host() {
         return Ok(String::new());
     }
-    let (name, endpoint) = (&node.cluster_id, settings.reached().to_string());
+    let name = &node.cluster_id;
+    let endpoint = settings.reached().to_string();
     let context = Context::of_admin(name, Some(endpoint), &setup.place.at(CERTIFICATES));
-    if let Some(context) = context.as_ref().filter(|context| context.has_namesake()) {
+    if let Some(context) = &context
+        && context.has_namesake()
+    {
         setup.steps.output().note(&context.not_saved());
-        return setup.steps.unchanged("context", name.as_str()).map(|()| context.flags());
+        setup.steps.unchanged("context", name.as_str())?;
+        return Ok(context.flags());
     }
     let kept = context.as_ref().is_some_and(Context::is_kept);
     if setup.steps.dry_run() {
-        return setup.steps.settled("context", !kept, name.as_str()).map(|()| String::new());
+        setup.steps.settled("context", !kept, name.as_str())?;
+        return Ok(String::new());
     }
     // There is no context without a home directory, or on a coordinator that joined, which has no admin certificate.
     let Some(current) = context.and_then(|context| context.remember(setup.steps.output())) else {

@@ -96,14 +96,16 @@ impl<'a> Setup<'a> {
 
     /// Creates the node's user and directories.
     pub(super) fn directories(&mut self) -> Result<Owners, Failure> {
-        let (dry_run, found) = (self.steps.dry_run(), Owners::find(&self.place)?);
+        let dry_run = self.steps.dry_run();
+        let found = Owners::find(&self.place)?;
         let names =
             [CONFIG_DIRECTORY, STATE].map(|path| self.place.at(path).display().to_string()).join(", ");
         let owners = match found {
             Some(owners) => owners,
             None if dry_run => {
                 self.steps.changed("user", USER)?;
-                return self.steps.changed("directories", names).map(|()| Owners::NONE);
+                self.steps.changed("directories", names)?;
+                return Ok(Owners::NONE);
             }
             None => {
                 let owners = Owners::make(&self.place)?;
@@ -111,14 +113,17 @@ impl<'a> Setup<'a> {
                 owners
             }
         };
-        let (certificates, private) =
-            (owners.owned(Some(certificates::DIRECTORY_MODE)), owners.owned(Some(0o700)));
-        let wanted =
-            [(CONFIG_DIRECTORY, owners.readable(0o750)), (CERTIFICATES, certificates), (STATE, private)];
+        let wanted = [
+            (CONFIG_DIRECTORY, owners.readable(0o750)),
+            (CERTIFICATES, owners.owned(Some(certificates::DIRECTORY_MODE))),
+            (STATE, owners.owned(Some(0o700))),
+        ];
         let wanted = wanted.map(|(path, rights)| (self.place.at(path), rights));
         let wrong: Vec<_> = wanted.iter().filter(|(path, rights)| !rights.hold(path)).collect();
-        for (path, rights) in wrong.iter().filter(|_| !dry_run) {
-            rights.directory(path)?;
+        if !dry_run {
+            for (path, rights) in &wrong {
+                rights.directory(path)?;
+            }
         }
         self.steps.settled("directories", !wrong.is_empty(), names)?;
         Ok(owners)
