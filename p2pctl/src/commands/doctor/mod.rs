@@ -34,6 +34,7 @@ use crate::{
     session::Session,
 };
 use clap::Args;
+use p2p_client::Connection;
 use p2p_core::stats::findings::severity;
 use p2p_proto::v1::NodeInfo;
 use serde::Serialize;
@@ -163,15 +164,15 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
     print(&Examination { findings, ..cluster }, output)
 }
 
-/// Examines the cluster and each of its nodes.
-async fn of_cluster(
+/// The findings for which only the `entry` node is asked: on calls, leases, certificates, versions and the policy.
+async fn known_at_entry(
     args: &DoctorArgs,
+    entry: &Connection,
+    nodes: &[NodeInfo],
     session: &Session<'_>,
     output: &Output,
     now: i64,
-) -> Result<Examination, Failure> {
-    let entry = session.connect().await?;
-    let nodes: Vec<NodeInfo> = session.answer(entry.list_nodes()).await?;
+) -> Vec<Finding> {
     let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
     let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
     let stats = stats.unwrap_or_default();
@@ -179,34 +180,33 @@ async fn of_cluster(
         output.note(&format!("This report lacks {gap}."));
     }
     let mut findings: Vec<_> = stats::findings(&stats).iter().map(Finding::from).collect();
-    match waiting("asking for leases", leases::ending(&entry, session, output, now)).await {
+    match waiting("asking for leases", leases::ending(entry, session, output, now)).await {
         Ok(ending) => ending.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
-    findings.extend(expiry::of_nodes(&nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
-    findings.extend(versions::mixed(&nodes));
-    match waiting("asking for the policy", rules::too_wide(&entry)).await {
+    findings.extend(expiry::of_nodes(nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
+    findings.extend(versions::mixed(nodes));
+    match waiting("asking for the policy", rules::too_wide(entry)).await {
         Ok(wide) => findings.extend(wide),
         Err(error) => output.note(&format!("The policy was not examined: {error}")),
     }
-    let survey = survey::survey(session, &entry, &nodes);
-    let survey = waiting("asking every node", survey).await?;
-    // What an evicted node believes of the others is wrong.
-    if let Some(evicted) =
-        survey.findings.iter().find(|it| it.check == "evicted" && it.subject == survey.entry)
-    {
-        return Ok(Examination::new(vec![evicted.clone()], vec![survey.entry], &nodes));
+    findings
+}
+
+/// The only findings to report if the entry node is evicted or cut off, since what it believes of the others is then wrong.
+fn of_isolated_entry(survey: &survey::Survey) -> Option<Vec<Finding>> {
+    let own: Vec<&Finding> = survey.findings.iter().filter(|it| it.subject == survey.entry).collect();
+    if let Some(&evicted) = own.iter().find(|it| it.check == "evicted") {
+        return Some(vec![evicted.clone()]);
     }
-    // So is what a node believes that is cut off.
-    let own = survey.answers.iter().find(|answer| answer.node == survey.entry);
-    if let Some(cut_off) = own.and_then(|answer| legs::cut_off(&answer.examined)) {
-        let own = survey.findings.into_iter().filter(|it| it.subject == survey.entry);
-        return Ok(Examination::new(
-            std::iter::once(cut_off).chain(own).collect(),
-            vec![survey.entry.clone()],
-            &nodes,
-        ));
-    }
+    let answer = survey.answers.iter().find(|answer| answer.node == survey.entry)?;
+    let mut findings = vec![legs::cut_off(&answer.examined)?];
+    findings.extend(own.into_iter().cloned());
+    Some(findings)
+}
+
+/// Names the nodes that run, but could not be asked.
+fn note_unasked(survey: &survey::Survey, output: &Output) {
     if !survey.closed.is_empty() {
         output.note(&format!(
             "Not examined, because this requires a --view token, or an admin's --cert and --key: {}",
@@ -225,6 +225,24 @@ async fn of_cluster(
             survey.behind_nat.join(", ")
         ));
     }
+}
+
+/// Examines the cluster and each of its nodes.
+async fn of_cluster(
+    args: &DoctorArgs,
+    session: &Session<'_>,
+    output: &Output,
+    now: i64,
+) -> Result<Examination, Failure> {
+    let entry = session.connect().await?;
+    let nodes: Vec<NodeInfo> = session.answer(entry.list_nodes()).await?;
+    let mut findings = known_at_entry(args, &entry, &nodes, session, output, now).await;
+
+    let survey = waiting("asking every node", survey::survey(session, &entry, &nodes)).await?;
+    if let Some(findings) = of_isolated_entry(&survey) {
+        return Ok(Examination::new(findings, vec![survey.entry], &nodes));
+    }
+    note_unasked(&survey, output);
     findings.extend(clocks::apart(&survey.clocks()));
     let coordinators = nodes.iter().filter(|node| node.role == p2p_core::Role::Coordinator.as_str());
     let coordinators: Vec<_> = coordinators.map(|node| node.node_id.as_str()).collect();
