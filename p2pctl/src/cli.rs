@@ -119,7 +119,7 @@ impl GlobalOptions {
 
     /// The endpoint, if set by a flag: one from the environment may belong to a different cluster than the one being created.
     pub(crate) fn endpoint_flag(&self) -> Option<&Endpoint> {
-        Some(&self.endpoint).filter(|_| self.sources.endpoint == Some(ValueSource::CommandLine))
+        if self.sources.endpoint == Some(ValueSource::CommandLine) { Some(&self.endpoint) } else { None }
     }
 
     /// Whether a flag sets the token. A token from the environment only authenticates; no verb acts on it.

@@ -72,11 +72,13 @@ impl Context {
     }
 
     fn is_admin_of(&self, cluster: &str) -> bool {
-        let read = |file: &Option<PathBuf>| file.as_ref().and_then(|file| crate::files::read_pem(file).ok());
-        let certificates = read(&self.cert).and_then(|pem| identity::inspect(&pem, UnixTime::now()).ok());
-        let id = certificates.and_then(|certificates| certificates.into_iter().next()?.spiffe_id);
-        let is_admin = id.is_some_and(|id| id.starts_with(&format!("spiffe://{cluster}/admin/")));
-        is_admin && read(&self.ca).is_some() && read(&self.key).is_some()
+        let (Some(cert), Some(ca), Some(key)) = (&self.cert, &self.ca, &self.key) else { return false };
+        let Ok(pem) = crate::files::read_pem(cert) else { return false };
+        let Ok(chain) = identity::inspect(&pem, UnixTime::now()) else { return false };
+        let Some(id) = chain.first().and_then(|leaf| leaf.spiffe_id.as_ref()) else { return false };
+        id.starts_with(&format!("spiffe://{cluster}/admin/"))
+            && crate::files::read_pem(ca).is_ok()
+            && crate::files::read_pem(key).is_ok()
     }
 
     /// Whether the user has a context of this name for another cluster, that is, one whose CA has a different key.

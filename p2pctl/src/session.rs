@@ -289,7 +289,7 @@ impl<'a> Session<'a> {
         crate::files::read_pem(path).map_err(|error| {
             let failure = Failure::usage(format!("cannot read {}: {error}", path.display()));
             let missing = error.kind() == io::ErrorKind::NotFound;
-            let context = self.global.chosen.as_ref().filter(|_| missing);
+            let context = if missing { self.global.chosen.as_ref() } else { None };
             match context.and_then(|context| context.advice_for(path)) {
                 Some(advice) => failure.hint(&advice),
                 None => failure,

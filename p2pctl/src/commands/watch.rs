@@ -54,7 +54,7 @@ async fn look_on<T: Watched>(session: &Session<'_>, output: &Output) -> Result<I
             shown = lasting;
         }
         // The redraw has erased the note about the change of nodes.
-        if let Some(entry) = cluster.moved_to().filter(|_| redraws) {
+        if redraws && let Some(entry) = cluster.moved_to() {
             output.note(&format!("{} is unavailable; this is {entry}'s view", session.global().endpoint));
         }
         tokio::time::sleep(LOOK).await;

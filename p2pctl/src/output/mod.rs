@@ -101,17 +101,20 @@ pub(crate) struct Output {
     changed: Option<bool>,
 }
 
+fn terminal_width() -> Option<usize> {
+    let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
+    // Terminals of unknown size report 0.
+    if size.ws_col == 0 { None } else { Some(usize::from(size.ws_col)) }
+}
+
 impl Output {
     /// Output in `format`, coloured if stdout is a terminal and `NO_COLOR` is not set.
     pub(crate) fn new(format: Format) -> Self {
-        let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         let terminal = io::stdout().is_terminal();
-        let size =
-            (terminal && format == Format::Table).then(|| rustix::termios::tcgetwinsize(io::stdout()).ok());
-        // Terminals of unknown size report 0.
-        let width = size.flatten().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0);
-        Self { format, color: terminal && !set("NO_COLOR") && !dumb, width, changed: None }
+        let width = if terminal && format == Format::Table { terminal_width() } else { None };
+        Self { format, color: terminal && !no_color && !dumb, width, changed: None }
     }
 
     /// The same, with the field `changed` in structured output, as configuration management needs it.

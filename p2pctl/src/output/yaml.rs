@@ -59,14 +59,15 @@ fn scalar(plain: &str) -> String {
         return format!("'{plain}'");
     }
     // A float needs a point, and its exponent a sign.
-    match plain.split_once('e').filter(|_| is_numeral && plain.parse::<f64>().is_ok_and(f64::is_finite)) {
-        Some((digits, exponent)) => {
-            let point = if digits.contains('.') { "" } else { ".0" };
-            let sign = if exponent.starts_with(['+', '-']) { "" } else { "+" };
-            format!("{digits}{point}e{sign}{exponent}")
-        }
-        None => plain.to_owned(),
+    if is_numeral
+        && plain.parse::<f64>().is_ok_and(f64::is_finite)
+        && let Some((digits, exponent)) = plain.split_once('e')
+    {
+        let point = if digits.contains('.') { "" } else { ".0" };
+        let sign = if exponent.starts_with(['+', '-']) { "" } else { "+" };
+        return format!("{digits}{point}e{sign}{exponent}");
     }
+    plain.to_owned()
 }
 
 /// Whether the value starts like `2026-01-`, and has only characters of dates and times.

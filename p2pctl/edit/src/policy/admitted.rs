@@ -87,7 +87,7 @@ impl Draft {
         };
         decision.allowed.then(|| Admission {
             caller: caller.clone(),
-            rule: self.policy.access.find(&path).filter(|_| decision.is_by_rule()),
+            rule: if decision.is_by_rule() { self.policy.access.find(&path) } else { None },
             is_audited: decision.audited,
             at_listener: can_use_listener
                 && (decision.at_raw_listener().allowed || methods.protocol == Some(Protocol::Grpc)),

@@ -33,7 +33,7 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     let differences = differences(&config, &running);
     let is_its_file = std::fs::canonicalize(&running.file).ok() == file.path.canonicalize().ok();
     let other_name = differences.iter().find(|it| it.key == "node_id" && it.given_by == GivenBy::File.word());
-    if let Some(name) = other_name.filter(|_| !is_its_file) {
+    if !is_its_file && let Some(name) = other_name {
         let running = render::shown(&name.running);
         let endpoint = &session.global().endpoint;
         return Err(Failure::usage(format!(

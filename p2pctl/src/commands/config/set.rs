@@ -174,7 +174,11 @@ pub(super) async fn change(
         Some(Err(failure)) => Err(failure),
         None => Ok(None),
     };
-    let mut failure = reloaded.map(|done| change.reload = done).err();
+    let mut failure = None;
+    match reloaded {
+        Ok(done) => change.reload = done,
+        Err(unanswered) => failure = Some(unanswered),
+    }
     if change.written && change.reload.as_ref().is_some_and(|done| !done.accepted()) {
         failure = file.replace(&previous).err();
         change.rolled_back = failure.is_none();

@@ -6,7 +6,10 @@ use std::ffi::CString;
 
 /// Runs `work` with the rights of the node's user, if this is root.
 pub(super) fn as_node<T>(work: impl FnOnce() -> T) -> Option<T> {
-    let user = User::from_name(USER).ok()?.filter(|_| geteuid().is_root())?;
+    if !geteuid().is_root() {
+        return None;
+    }
+    let user = User::from_name(USER).ok()??;
     let groups = getgrouplist(&CString::new(USER).ok()?, user.gid).ok()?;
     let _root = Root { group: getegid(), groups: getgroups().ok()? };
     setgroups(&groups).and_then(|()| setegid(user.gid)).and_then(|()| seteuid(user.uid)).ok()?;

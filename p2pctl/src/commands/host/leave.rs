@@ -93,10 +93,12 @@ async fn retire(args: &LeaveArgs, place: &Place, steps: &mut Steps<'_>) -> Outco
         steps.unchanged("files", format!("{} are kept; --purge deletes them", paths.join(" and ")))?;
     }
     let name = &node.node_id;
-    let state = match (name.is_empty(), has_told) {
-        (true, _) => "this host has no node".to_owned(),
-        (false, true) => format!("{name} is retired"),
-        (false, false) => format!("{name} is stopped"),
+    let state = if name.is_empty() {
+        "this host has no node".to_owned()
+    } else if has_told {
+        format!("{name} is retired")
+    } else {
+        format!("{name} is stopped")
     };
     let outcome = steps.finish(&node, &state);
     if !has_told && !name.is_empty() {

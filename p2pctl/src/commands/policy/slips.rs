@@ -31,7 +31,9 @@ pub(super) async fn note(
         } else {
             named
         };
-        if let Some(meant) = meant_by(&name, &known).filter(|_| !has_changed || !name.contains('*')) {
+        if (!has_changed || !name.contains('*'))
+            && let Some(meant) = meant_by(&name, &known)
+        {
             let why = if has_changed {
                 format!(" from a running service, since no node provides {name}")
             } else {
@@ -51,7 +53,10 @@ pub(super) async fn note(
 
 /// The one of the `known` names that is close to `name`, unless that is known itself.
 fn meant_by<'a>(name: &str, known: &'a BTreeSet<String>) -> Option<&'a str> {
-    nearest(name, known.iter().map(String::as_str)).filter(|_| !known.contains(name))
+    if known.contains(name) {
+        return None;
+    }
+    nearest(name, known.iter().map(String::as_str))
 }
 
 /// The names of `services` and of their methods. One without a schema may have any, and so the one that is `asked` for.

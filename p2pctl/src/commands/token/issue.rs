@@ -97,9 +97,13 @@ fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
     let expand =
         |word: &str| word.parse().map_or_else(|_| word.to_owned(), |name: ServiceName| format!("{name}/*"));
     let mut globs: Vec<String> = words.map(expand).collect();
-    globs.extend(args.view.then(|| Right::View.glob()));
+    if args.view {
+        globs.push(Right::View.glob());
+    }
     globs.extend(args.deploy.iter().map(|name| Right::Deploy(name.as_str()).glob()));
-    globs.extend(args.policy.then(|| Right::Policy.glob()));
+    if args.policy {
+        globs.push(Right::Policy.glob());
+    }
     if !args.may_issue.is_empty() && !globs.iter().any(|glob| glob == ISSUE_TOKEN) {
         globs.push(ISSUE_TOKEN.to_owned());
     }

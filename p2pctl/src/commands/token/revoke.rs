@@ -94,7 +94,7 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
 
 /// What to revoke. Exactly one of the three options must name it, so that none is silently ignored.
 fn what(args: &RevokeArgs, session: &Session<'_>) -> Result<What, Failure> {
-    let token = args.token.as_ref().filter(|_| session.global().token_is_flag());
+    let token = if session.global().token_is_flag() { args.token.as_ref() } else { None };
     match (&args.jti, token, &args.subject) {
         (Some(jti), None, None) => Ok(What::Jti(jti.clone())),
         (None, Some(token), None) => by_token(token.read()?, &session.global().endpoint),

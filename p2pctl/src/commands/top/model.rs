@@ -165,13 +165,13 @@ impl Model {
     fn add_called_services(&mut self) {
         let rows = self.stats.iter().flat_map(|stats| &stats.rows);
         for name in rows.filter(|row| row.by == "service").map(|row| &row.service) {
-            let covers = |service: &&ServiceInfo| {
-                service.name.strip_suffix('*').is_some_and(|it| name.starts_with(it))
-            };
-            let pattern = self.services.iter().filter(covers).max_by_key(|service| service.name.len());
-            if let Some(pattern) =
-                pattern.filter(|_| self.services.iter().all(|service| service.name != *name))
-            {
+            if self.services.iter().any(|service| service.name == *name) {
+                continue;
+            }
+            let covering = self.services.iter().filter(|service| {
+                service.name.strip_suffix('*').is_some_and(|prefix| name.starts_with(prefix))
+            });
+            if let Some(pattern) = covering.max_by_key(|service| service.name.len()) {
                 self.services.push(ServiceInfo { name: name.clone(), ..pattern.clone() });
             }
         }
