@@ -198,9 +198,12 @@ fn rows(verb: &Command, before: &str, page: &mut String) {
         values(arg).map(|values| name + &values)
     });
     let values = values.collect::<Vec<_>>().join(", ");
-    let arguments = own.iter().map(|arg| match arg.is_required_set() || arg.is_positional() {
-        true => format!(" {}", cell_of(arg)),
-        false => format!(" [{}]", cell_of(arg)),
+    let arguments = own.iter().map(|arg| {
+        if arg.is_required_set() || arg.is_positional() {
+            format!(" {}", cell_of(arg))
+        } else {
+            format!(" [{}]", cell_of(arg))
+        }
     });
     let arguments: String = arguments.collect();
     writeln!(page, "| `{name}{arguments}` | {} | {values} |", cell(&about(verb))).expect("text");
@@ -244,9 +247,10 @@ fn the_page_of_the_api_says_who_may_what() {
     let document: serde_json::Value = serde_json::from_str(OPENAPI).expect("JSON");
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let endpoint = Endpoint::resolve(path).expect("the document lists what there is");
-        let who = match endpoint == Endpoint::Metrics {
-            true => "anyone, unless [metrics_require_auth](configuration.md#metrics_require_auth) is set",
-            false => who(access_of(endpoint.method())),
+        let who = if endpoint == Endpoint::Metrics {
+            "anyone, unless [metrics_require_auth](configuration.md#metrics_require_auth) is set"
+        } else {
+            who(access_of(endpoint.method()))
         };
         for (method, operation) in methods.as_object().expect("methods") {
             let summary = cell(operation["summary"].as_str().expect("a summary"));

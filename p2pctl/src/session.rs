@@ -236,10 +236,10 @@ impl<'a> Session<'a> {
         let anybody = ConnectOptions { role: None, ..options.clone() };
         let connection = self.dial(&anybody).await.map_err(|error| self.connect_failure(&error))?;
         let request = async {
-            match options.token.as_ref().and_then(Token::scope).is_some_and(|it| it.rights().next().is_some())
-            {
-                true => connection.policy_history().await.map(drop),
-                false => connection.list_join_tokens().await.map(drop),
+            if options.token.as_ref().and_then(Token::scope).is_some_and(|it| it.rights().next().is_some()) {
+                connection.policy_history().await.map(drop)
+            } else {
+                connection.list_join_tokens().await.map(drop)
             }
         };
         match waiting(WAITING, request).await {
@@ -418,10 +418,13 @@ impl<'a> Session<'a> {
         match error.kind() {
             ErrorKind::Unauthenticated if self.has_shown_token() => Failure::unauthenticated(message)
                 .hint("`p2pctl token inspect` shows your token's claims and why a node refuses it"),
-            ErrorKind::Denied if self.has_shown_token() => match self.is_refused_for_age(&message) {
-                true => Failure::denied(TOO_OLD_FOR_RIGHTS).hint("Upgrade it, or pass another --endpoint"),
-                false => Failure::denied(message),
-            },
+            ErrorKind::Denied if self.has_shown_token() => {
+                if self.is_refused_for_age(&message) {
+                    Failure::denied(TOO_OLD_FOR_RIGHTS).hint("Upgrade it, or pass another --endpoint")
+                } else {
+                    Failure::denied(message)
+                }
+            }
             ErrorKind::Unauthenticated if self.global.cert.is_none() && self.token.get().is_some() => {
                 Failure::unauthenticated(message)
                     .hint(TOKEN_ADVICE)

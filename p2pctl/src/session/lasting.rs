@@ -103,9 +103,10 @@ impl<'a> Lasting<'a> {
         let entry = self.connection.channel().entry().await;
         if entry != self.entry {
             let back = entry == *self.connection.endpoint();
-            self.output.note(&match back {
-                true => format!("{entry} answers again"),
-                false => format!("lost {}; continuing with {entry}", self.entry),
+            self.output.note(&if back {
+                format!("{entry} answers again")
+            } else {
+                format!("lost {}; continuing with {entry}", self.entry)
             });
             self.entry = entry;
         } else if after_silence {

@@ -65,9 +65,10 @@ impl PassphraseSource {
     /// The text of the file, if one is given.
     pub(super) fn text(&self) -> Result<Option<String>, Failure> {
         let Some(path) = &self.passphrase_file else { return Ok(None) };
-        let text = match path.as_os_str() == "-" {
-            true => read_some(io::stdin().lock()),
-            false => File::open(path).and_then(read_some),
+        let text = if path.as_os_str() == "-" {
+            read_some(io::stdin().lock())
+        } else {
+            File::open(path).and_then(read_some)
         };
         text.map(Some).map_err(|error| {
             Failure::usage(format!("cannot read the passphrase from {}: {error}", path.display()))

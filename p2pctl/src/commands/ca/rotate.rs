@@ -87,9 +87,10 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
 
 fn question(force: &[NodeId]) -> String {
     let forced: Vec<&str> = force.iter().map(NodeId::as_str).collect();
-    let forced = match forced.is_empty() {
-        true => String::new(),
-        false => format!(" {} may have to join again.", forced.join(", ")),
+    let forced = if forced.is_empty() {
+        String::new()
+    } else {
+        format!(" {} may have to join again.", forced.join(", "))
     };
     format!(
         "Replace the root of the cluster? Access tokens from coordinator hosts that were lost or replaced become void. \
@@ -125,9 +126,10 @@ fn progress(status: &RotateCaStatus) -> String {
         RotationStep::Reissuing => "Reissuing certificates below the new root",
         RotationStep::Done => "The old root is dropped",
     };
-    match status.waiting_for.is_empty() {
-        true => what.to_owned(),
-        false => format!("{what}; waiting for {}", names(status)),
+    if status.waiting_for.is_empty() {
+        what.to_owned()
+    } else {
+        format!("{what}; waiting for {}", names(status))
     }
 }
 

@@ -185,9 +185,12 @@ impl Answers {
 
     fn state_directory(&self, args: &InitArgs) -> PathBuf {
         let file = &args.file.file;
-        args.state_directory.clone().unwrap_or_else(|| match file.starts_with("/etc/p2p") {
-            true => "/var/lib/p2p-node".into(),
-            false => file.with_file_name("data").join(self.node_id.as_str()),
+        args.state_directory.clone().unwrap_or_else(|| {
+            if file.starts_with("/etc/p2p") {
+                "/var/lib/p2p-node".into()
+            } else {
+                file.with_file_name("data").join(self.node_id.as_str())
+            }
         })
     }
 

@@ -315,13 +315,14 @@ pub(super) fn same_file(
         return Ok(());
     }
     let edited = edited.file.display();
-    let advice = match Path::new(of_node).exists() {
-        true => format!(
+    let advice = if Path::new(of_node).exists() {
+        format!(
             "To change that file, pass --file {of_node}; to reload another node, select it with --endpoint"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "Select the node that reads {edited} with --endpoint, or {without_reload} and reload that node separately"
-        ),
+        )
     };
     let message = format!("the node at {node} reads another file, {of_node}; nothing was written");
     Err(Failure::usage(message).hint(&advice))

@@ -30,9 +30,12 @@ struct Removed<'a> {
 pub(super) fn run(args: &RemoveArgs, output: &Output) -> Outcome {
     let name = &args.name;
     let changed = Contexts::remove(|context| context.name == *name)?;
-    output.changed(changed).object("Context", &Removed { name }, |_| match changed {
-        true => format!("changed: the context {name:?} is removed\n"),
-        false => format!("unchanged: there is no context named {name:?}\n"),
+    output.changed(changed).object("Context", &Removed { name }, |_| {
+        if changed {
+            format!("changed: the context {name:?} is removed\n")
+        } else {
+            format!("unchanged: there is no context named {name:?}\n")
+        }
     })?;
     Ok(Exit::Success)
 }

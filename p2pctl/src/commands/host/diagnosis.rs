@@ -27,10 +27,10 @@ pub(crate) fn why_stopped() -> Option<String> {
         Ok(config) => preflight_of(Path::new(CONFIG), config, None).ok()?.errors,
         Err(errors) => errors,
     };
-    let advice = match errors.is_empty() {
-        true => "`systemctl start p2p-node` starts it, and `journalctl -u p2p-node` says why it stopped"
-            .to_owned(),
-        false => format!("It would not start: {}", errors.join("; ")),
+    let advice = if errors.is_empty() {
+        "`systemctl start p2p-node` starts it, and `journalctl -u p2p-node` says why it stopped".to_owned()
+    } else {
+        format!("It would not start: {}", errors.join("; "))
     };
     Some(format!("the node of this host is not running. {advice}"))
 }

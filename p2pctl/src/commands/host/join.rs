@@ -307,9 +307,10 @@ async fn enrol(
     setup.steps.checked("coordinator", format!("{} answers, and matches the token", coordinator.address))?;
     // Held open until the coordinator has connected back.
     let listening = setup.port(settings)?;
-    let reached = match settings.config.outbound_only {
-        true => "others will reach it through relays".to_owned(),
-        false => format!("others will dial {}", joining.advertise),
+    let reached = if settings.config.outbound_only {
+        "others will reach it through relays".to_owned()
+    } else {
+        format!("others will dial {}", joining.advertise)
     };
     setup.steps.checked("address", reached)?;
     let owners = setup.directories()?;

@@ -64,10 +64,7 @@ impl Place {
 
     /// The `--file` flag with which `p2pctl config` changes this configuration, instead of that of the host it runs on.
     pub(super) fn config_flag(&self) -> String {
-        match self.is_this_host() {
-            true => String::new(),
-            false => format!(" --file {}", self.at(CONFIG).display()),
-        }
+        if self.is_this_host() { String::new() } else { format!(" --file {}", self.at(CONFIG).display()) }
     }
 
     /// The paths of the node's certificate files.

@@ -63,13 +63,12 @@ impl Settings {
         };
         let Difference { flag, key, says, fix } = difference;
         let (name, file) = (path.display(), place.config_flag());
-        let advice = match key == "node_id" && place.identity(&config).cert.exists() {
-            true => format!(
+        let advice = if key == "node_id" && place.identity(&config).cert.exists() {
+            format!(
                 "Its certificate has that name, so another takes `p2pctl leave --purge` first. {PURGE_WARNING}"
-            ),
-            false => {
-                format!("`p2pctl {fix}{file}` changes it. Apply that as it says, and run this command again")
-            }
+            )
+        } else {
+            format!("`p2pctl {fix}{file}` changes it. Apply that as it says, and run this command again")
         };
         Err(Failure::usage(format!(
             "{name} already exists, and {key} is {says}, which conflicts with {flag}"

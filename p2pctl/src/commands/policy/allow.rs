@@ -221,8 +221,9 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
                 .to_owned(),
         );
     }
-    match groups.is_empty() {
-        true => format!("Nobody else may call {service}."),
-        false => format!("Also admitted to all or part of {service}: {}.", groups.join("; and ")),
+    if groups.is_empty() {
+        format!("Nobody else may call {service}.")
+    } else {
+        format!("Also admitted to all or part of {service}: {}.", groups.join("; and "))
     }
 }

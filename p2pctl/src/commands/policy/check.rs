@@ -86,9 +86,10 @@ pub(super) async fn at_cluster(
 
 fn read(path: &Path) -> Result<Reviewed, Failure> {
     let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let source: Box<dyn io::Read> = match path == Path::new("-") {
-        true => Box::new(io::stdin()),
-        false => Box::new(File::open(path).map_err(|error| Failure::usage(invalid(&error)))?),
+    let source: Box<dyn io::Read> = if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(path).map_err(|error| Failure::usage(invalid(&error)))?)
     };
     let mut bytes = Vec::new();
     let read = text::reader(source).take(MAX_DOCUMENT_BYTES as u64 + 1).read_to_end(&mut bytes);

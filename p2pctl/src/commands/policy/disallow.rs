@@ -119,9 +119,10 @@ fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<Stri
 
 fn cause(admission: &Admission<'_>, methods: &MethodGlob) -> String {
     let Some(rule) = admission.rule else {
-        return match admission.is_audited {
-            true => "since the policy has `mode: audit`".to_owned(),
-            false => "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default deny".to_owned(),
+        return if admission.is_audited {
+            "since the policy has `mode: audit`".to_owned()
+        } else {
+            "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default deny".to_owned()
         };
     };
     let cluster = "cluster".parse().expect("a valid id");

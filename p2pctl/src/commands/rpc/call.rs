@@ -78,10 +78,8 @@ pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output)
     let called = async {
         let answers = unpaced.call_raw(args.method.as_str(), headers, requests);
         // No progress line while the user may be typing requests.
-        let answers = match method.is_client_streaming() {
-            true => answers.await,
-            false => waiting(WAITING, answers).await,
-        };
+        let answers =
+            if method.is_client_streaming() { answers.await } else { waiting(WAITING, answers).await };
         let answers = answers.map_err(|error| why(&args.method, error, session))?;
         print(answers, &method, args, session, output).await
     };

@@ -116,9 +116,10 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
 }
 
 fn users_unknown(error: io::Error) -> Failure {
-    let cause = match error.kind() == io::ErrorKind::Unsupported {
-        true => "that takes Linux with its module tcp_diag".to_owned(),
-        false => error.to_string(),
+    let cause = if error.kind() == io::ErrorKind::Unsupported {
+        "that takes Linux with its module tcp_diag".to_owned()
+    } else {
+        error.to_string()
     };
     Failure::other(format!("this system cannot tell which user connects to the port: {cause}")).hint(
         "With --allow-all-users, every user of this machine may connect with your rights, as with `ssh -L`",
@@ -233,9 +234,10 @@ impl Port {
                     }
                 },
             };
-            match allows_all_users || tcp::owner(peer, address).is_ok_and(|user| user == own_user) {
-                true => drop(connections.spawn(self.clone().serve_one(stream))),
-                false => output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell."),
+            if allows_all_users || tcp::owner(peer, address).is_ok_and(|user| user == own_user) {
+                drop(connections.spawn(self.clone().serve_one(stream)))
+            } else {
+                output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell.")
             }
         }
     }

@@ -107,12 +107,10 @@ fn text(inspected: &Inspected, output: &Output, now: i64) -> String {
         }
     }
     if let Some(verdict) = &inspected.verdict {
-        let (word, tone) = match verdict.accepted {
-            true => ("accepts it".to_owned(), Tone::Good),
-            false => (
-                format!("refuses it: {}", verdict.message.as_deref().unwrap_or("no reason given")),
-                Tone::Bad,
-            ),
+        let (word, tone) = if verdict.accepted {
+            ("accepts it".to_owned(), Tone::Good)
+        } else {
+            (format!("refuses it: {}", verdict.message.as_deref().unwrap_or("no reason given")), Tone::Bad)
         };
         lines.row(vec![format!("node {}", verdict.node).into(), Cell::new(word, tone)]);
     }

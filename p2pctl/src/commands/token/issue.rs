@@ -123,9 +123,10 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
         may_issue: args.may_issue.iter().map(ToString::to_string).collect(),
     };
     let issue = async |connection: &Connection| connection.issue_token(request.clone()).await;
-    let issued = match scope.may_write() {
-        true => session.at_coordinator(output, issue).await?,
-        false => session.at_any_coordinator(output, issue).await?,
+    let issued = if scope.may_write() {
+        session.at_coordinator(output, issue).await?
+    } else {
+        session.at_any_coordinator(output, issue).await?
     };
     let info = issued.info.unwrap_or_default();
     if info.may_issue.len() < args.may_issue.len() {

@@ -61,9 +61,10 @@ pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View,
     let idle = StatsRow::default();
     let rows = services.iter().skip(list.top).map(|service| {
         let calls = model.calls_by("service").find(|row| row.service == service.name).unwrap_or(&idle);
-        let state = match service.state() == ServiceState::Serving && !calls.problem.is_empty() {
-            true => Cell(calls.problem.clone(), Tone::Bad),
-            false => Cell(service.state().word().to_owned(), tone(service.state())),
+        let state = if service.state() == ServiceState::Serving && !calls.problem.is_empty() {
+            Cell(calls.problem.clone(), Tone::Bad)
+        } else {
+            Cell(service.state().word().to_owned(), tone(service.state()))
         };
         let mut cells = vec![Cell::plain(service.name.as_str()), state];
         cells.extend(
@@ -75,9 +76,10 @@ pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View,
     });
     grid(buffer, list.area, &columns, rows, list.chosen, list.focused, setting.paint);
     if services.is_empty() {
-        let why = match model.services.is_empty() {
-            true => "none yet; `p2pctl services register` adds one",
-            false => "no matches",
+        let why = if model.services.is_empty() {
+            "none yet; `p2pctl services register` adds one"
+        } else {
+            "no matches"
         };
         list.empty(buffer, why, setting.paint);
     }
