@@ -187,7 +187,8 @@ fn asking_for_a_verb(tree: clap::Command) -> clap::Command {
 /// Improves clap's suggestions for an unknown verb, which include aliases, and verbs that have little in common with it.
 fn with_a_suggestion(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
-    let (word, root) = (word.clone(), Cli::command());
+    let word = word.clone();
+    let root = Cli::command();
     let before = std::env::args_os().skip(1).take_while(|typed| *typed != *word);
     let group = before.fold(&root, |group, typed| group.find_subcommand(typed).unwrap_or(group));
     let verbs = group.get_subcommands().filter(|verb| !verb.is_hide_set()).map(clap::Command::get_name);

@@ -108,7 +108,8 @@ impl Context {
 
     /// Whether both CAs can be read and share no key. During a rotation, a CA has two keys.
     fn has_other_ca(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.ca_keys(), other.ca_keys());
+        let ours = self.ca_keys();
+        let theirs = other.ca_keys();
         !ours.is_empty() && !theirs.is_empty() && !ours.iter().any(|key| theirs.contains(key))
     }
 

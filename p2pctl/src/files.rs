@@ -39,7 +39,8 @@ pub(crate) struct Locked {
 
 /// Locks the directory of `target`, waiting for other holders. On file systems without locks this succeeds without one.
 pub(crate) fn lock(target: &Path) -> io::Result<Locked> {
-    let (directory, until) = (File::open(directory(target))?, Instant::now() + LOCK_PATIENCE);
+    let directory = File::open(directory(target))?;
+    let until = Instant::now() + LOCK_PATIENCE;
     while let Err(TryLockError::WouldBlock) = directory.try_lock() {
         if Instant::now() >= until {
             let seconds = LOCK_PATIENCE.as_secs();

@@ -133,7 +133,8 @@ fn the_page_of_verbs_has_each_with_its_arguments() {
     write!(page, "\n## Top-level verbs\n\n{head}").expect("text");
     verbs.iter().for_each(|verb| rows(verb, "", &mut page));
     for group in groups {
-        let (name, about) = (group.get_name(), cell(&about(group)));
+        let name = group.get_name();
+        let about = cell(&about(group));
         write!(page, "\n## {name}\n\n{about}.\n\n{head}").expect("text");
         rows(group, "", &mut page);
     }
@@ -260,7 +261,8 @@ fn the_page_of_the_api_says_who_may_what() {
     let pool = DescriptorPool::decode(p2p_proto::DESCRIPTORS).expect("descriptors");
     let mut between_nodes = String::from("\n## Between nodes\n\nOnly nodes may call these methods.\n\n");
     for service in pool.services() {
-        let (name, file) = (service.full_name(), service.parent_file());
+        let name = service.full_name();
+        let file = service.parent_file();
         let mut rows = String::new();
         let mut internal = Vec::new();
         for method in service.methods() {

@@ -155,7 +155,8 @@ impl Table {
         let wrap = |row: Vec<Cell>| {
             let Some(cell) = row.last().filter(|_| row.len() == columns).cloned() else { return vec![row] };
             let blank = Cell { text: String::new(), tone: Tone::Plain };
-            let (mut before, mut rows) = (row[..columns - 1].to_vec(), Vec::new());
+            let mut before = row[..columns - 1].to_vec();
+            let mut rows = Vec::new();
             for text in wrapped(&cell.text, room) {
                 rows.push([before, vec![Cell { text, tone: cell.tone }]].concat());
                 before = vec![blank.clone(); columns - 1];

@@ -16,7 +16,8 @@ pub(crate) fn bytes(bytes: Option<f64>) -> String {
 /// A duration: `0.02ms`, `0.4ms`, `12ms`, `1.3s`, `45s`, `2m`.
 pub(crate) fn duration(duration: Option<Duration>) -> String {
     let Some(duration) = duration else { return NOTHING.to_owned() };
-    let (seconds, millis) = (duration.as_secs_f64(), duration.as_secs_f64() * 1e3);
+    let seconds = duration.as_secs_f64();
+    let millis = duration.as_secs_f64() * 1e3;
     match seconds {
         ..0.0001 => format!("{millis:.2}ms"),
         0.0001..0.00995 => format!("{millis:.1}ms"),
@@ -38,7 +39,8 @@ pub(crate) fn percent(share: Option<f64>) -> String {
 
 fn scaled(number: f64, unit: &str) -> String {
     const STEP: f64 = 1_000.0;
-    let (mut number, mut prefixes) = (number, ["", "k", "M", "G", "T"].into_iter());
+    let mut number = number;
+    let mut prefixes = ["", "k", "M", "G", "T"].into_iter();
     let mut prefix = prefixes.next().unwrap_or_default();
     while number >= STEP - 0.5 {
         let Some(next) = prefixes.next() else { break };

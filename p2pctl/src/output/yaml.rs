@@ -31,7 +31,8 @@ fn disambiguate(yaml: &str) -> String {
                 (None, None) => (start, start, value),
             };
         let between = if value.is_empty() { line[key_end..].trim_end() } else { &line[key_end..start] };
-        let (before, key) = (&line[..key_start], &line[key_start..key_end]);
+        let before = &line[..key_start];
+        let key = &line[key_start..key_end];
         text.push_str(&format!("{before}{}{between}{}\n", scalar(key), scalar(value)));
     }
     text
@@ -39,7 +40,8 @@ fn disambiguate(yaml: &str) -> String {
 
 /// The column of the key or dash that a line's value belongs to, and the start of that value.
 fn value(line: &str, depth: usize) -> (usize, usize) {
-    let (mut holder, mut start) = (depth, depth);
+    let mut holder = depth;
+    let mut start = depth;
     while line[start..].starts_with("- ") {
         (holder, start) = (start, start + 2);
     }

@@ -267,7 +267,8 @@ impl Reader<'_> {
         let next = self.events.peek().map(|(_, span)| *span);
         let next = next.and_then(|span| self.bytes(&span).ok());
         let next = next.map_or(self.text.len(), |range| range.start).max(end);
-        let (mut last, mut in_comment) = (end, false);
+        let mut last = end;
+        let mut in_comment = false;
         for (offset, c) in self.text[end..next].char_indices() {
             in_comment = c == '#' || (in_comment && c != '\n');
             if !in_comment && !c.is_ascii_whitespace() {

@@ -229,7 +229,8 @@ pub(super) fn above_comments(text: &str, mut line: usize) -> usize {
 /// Joins all splices into one; none if they overlap.
 pub(super) fn joined(text: &str, splices: Vec<Splice>) -> Option<Splice> {
     let range = splices.first()?.range.start..splices.last()?.range.end;
-    let (mut at, mut joined) = (range.start, String::new());
+    let mut at = range.start;
+    let mut joined = String::new();
     for Splice { range: Range { start, end }, text: new } in splices {
         joined.push_str(text.get(at..start)?);
         joined.push_str(&new);

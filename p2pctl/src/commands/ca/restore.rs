@@ -52,7 +52,8 @@ struct Restored<'a> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
-    let (cert, key) = (args.files.cert(), args.files.key());
+    let cert = args.files.cert();
+    let key = args.files.key();
     check_free(&key).map_err(failure)?;
     let encrypted = read(&args.file)?;
     sealed::check(&encrypted).map_err(|error| about(&args.file, error))?;

@@ -62,7 +62,8 @@ struct Shown<'a> {
 pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Output) -> Outcome {
     confirm(&question(&args.force), args.yes || args.status)?;
     let mut action = if args.status { RotateCaAction::Look } else { RotateCaAction::Begin };
-    let (started, mut told) = (Instant::now(), String::new());
+    let started = Instant::now();
+    let mut told = String::new();
     loop {
         // A new connection each time, because the coordinator's certificate changes during the rotation.
         let status = ask(args, action, session, output).await?;

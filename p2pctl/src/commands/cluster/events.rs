@@ -61,7 +61,8 @@ pub(crate) async fn run(args: &EventsArgs, session: &Session<'_>, output: &Outpu
 
 /// The events that the node has kept, oldest first.
 async fn kept(node: &Connection) -> Result<Vec<Evidence>, CallError> {
-    let (mut events, mut all) = (node.events(false).await?, Vec::new());
+    let mut events = node.events(false).await?;
+    let mut all = Vec::new();
     while let Some(event) = events.next().await? {
         match event.event {
             Some(Event::Evidence(evidence)) => all.push(evidence),

@@ -16,7 +16,8 @@ pub(super) fn change(evidence: &Evidence, width: usize) -> Cell {
 
 /// `alive -> suspect`, or the state alone if it did not change.
 pub(crate) fn change_word(evidence: &Evidence) -> String {
-    let (from, to) = (evidence.from(), evidence.to());
+    let from = evidence.from();
+    let to = evidence.to();
     match from {
         same if same == to => to.word().to_owned(),
         MemberState::Unspecified => format!("new -> {}", to.word()),

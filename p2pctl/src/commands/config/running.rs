@@ -47,7 +47,8 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
         let mut table = Table::new(&["KEY", "FILE", "RUNNING", "WHY"]);
         for one in &differences {
             let shown = |value: &Value| if value.is_null() { String::new() } else { render::shown(value) };
-            let (file, running) = (shown(&one.file), shown(&one.running));
+            let file = shown(&one.file);
+            let running = shown(&one.running);
             table.row(vec![one.key.as_str().into(), file.into(), running.into(), one.why.into()]);
         }
         table

@@ -257,7 +257,8 @@ pub(crate) fn update<'a>(path: &Path, settings: &'a [(String, Value)]) -> Result
     let file = FileOption { file: path.to_owned() }.read_to_change()?;
     // Reports a syntax error with its position.
     entries(&file)?;
-    let (mut text, mut changed) = (file.text.clone(), Vec::new());
+    let mut text = file.text.clone();
+    let mut changed = Vec::new();
     for (key, value) in settings {
         if let Some(splice) = edit(&text, key, Some(value)).map_err(|error| refused(&file, key, &error))? {
             text = splice.apply(&text);

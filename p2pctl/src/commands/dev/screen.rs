@@ -132,7 +132,9 @@ impl Screen {
 fn next(plan: &Plan, program: &Path, from: &Path, current: Option<bool>) -> Vec<String> {
     let file = |path: PathBuf| quoted(&shortened(&path, from));
     let endpoint = plan.coordinator().address;
-    let (ca, cert, key) = (plan.certificate("ca"), plan.certificate("admin"), plan.key("admin"));
+    let ca = plan.certificate("ca");
+    let cert = plan.certificate("admin");
+    let key = plan.key("admin");
     let mut name = shortened(program, from);
     // A shell would look up a bare name on PATH.
     if program.is_absolute() && !name.contains('/') {

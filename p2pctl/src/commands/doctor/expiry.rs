@@ -51,7 +51,8 @@ pub(super) fn of_nodes(nodes: &[NodeInfo], within: Duration, now: i64) -> Vec<Fi
 
 /// How to get the node a certificate with the same rights; one created by hand may have others.
 fn fix(node: &NodeInfo) -> String {
-    let (id, role) = (&node.node_id, &node.role);
+    let id = &node.node_id;
+    let role = &node.role;
     let renews = match role.as_str() {
         "coordinator" => "make sure that it can read the CA's key, so that it renews by itself",
         _ => "make sure that it reaches a coordinator with the CA's key, so that it renews by itself",

@@ -58,7 +58,8 @@ fn unreached(
     is_coordinator: bool,
 ) -> Option<Finding> {
     let (_, leg) = silent.first()?;
-    let (address, reason) = (&leg.address, &leg.reason);
+    let address = &leg.address;
+    let reason = &leg.reason;
     // An outbound-only member has none.
     let at = if address.is_empty() { String::new() } else { format!(" at {address}") };
     let by = names(silent);

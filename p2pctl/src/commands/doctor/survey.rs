@@ -80,9 +80,11 @@ pub(super) async fn survey(
     nodes: &[NodeInfo],
 ) -> Result<Survey, Failure> {
     let status = entry.cluster_status().await.map_err(|error| session.call_failure(&error))?;
-    let (options, own) = (session.options_for_others(&status.cluster_id)?, status.node_id);
+    let options = session.options_for_others(&status.cluster_id)?;
+    let own = status.node_id;
     let asked = nodes.iter().filter(|node| should_run(node)).map(|node| {
-        let (options, own) = (&options, &own);
+        let options = &options;
+        let own = &own;
         async move {
             let result = if node.node_id == *own {
                 ask(entry, options, node).await

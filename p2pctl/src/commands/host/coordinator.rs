@@ -210,7 +210,8 @@ async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> 
         ))
         .hint("Is the token from this cluster, and does no proxy terminate TLS?")),
         (Err(error), None) => {
-            let (is_silent, message) = (matches!(error, ConnectError::TimedOut { .. }), error.to_string());
+            let is_silent = matches!(error, ConnectError::TimedOut { .. });
+            let message = error.to_string();
             let failure = if is_silent { Failure::timed_out(message) } else { Failure::unreachable(message) };
             Err(failure.hint("Is this the port of a P2P node, and does no proxy terminate TLS?"))
         }
@@ -219,7 +220,8 @@ async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> 
 
 /// The failure to open a TCP connection.
 fn closed(address: SocketAddr, error: &io::Error, patience: Duration) -> Failure {
-    let (port, seconds) = (address.port(), patience.as_secs_f64());
+    let port = address.port();
+    let seconds = patience.as_secs_f64();
     if error.kind() == io::ErrorKind::ConnectionRefused {
         return Failure::unreachable(format!(
             "the coordinator's port is closed: {address} refuses connections"

@@ -150,7 +150,8 @@ fn cluster(
 fn has_names(args: &InitArgs, identity: &NodeIdentity, place: &Place) -> Result<(), Failure> {
     let missing = args.sans.iter().find(|san| !identity.certificate().names.contains(san));
     let Some(missing) = missing else { return Ok(()) };
-    let (node, directory) = (&identity.spiffe().name, place.at(CERTIFICATES));
+    let node = &identity.spiffe().name;
+    let directory = place.at(CERTIFICATES);
     let message = format!("this host already has a certificate, without the name {missing}");
     Err(Failure::usage(message).hint_unchanged(&format!(
         "Nothing was changed. `p2pctl certs generate --out {} --node {node}:coordinator --san {missing} --force` creates one \

@@ -162,7 +162,8 @@ async fn run(program: &str, arguments: &[&str]) -> Result<Output, Failure> {
         Ok(Ok(output)) => Ok(output),
         Ok(Err(error)) => Err(Failure::other(format!("cannot run {program}: {error}"))),
         Err(_elapsed) => {
-            let (line, seconds) = (arguments.join(" "), SYSTEMCTL_PATIENCE.as_secs());
+            let line = arguments.join(" ");
+            let seconds = SYSTEMCTL_PATIENCE.as_secs();
             Err(Failure::timed_out(format!("`{program} {line}` did not finish within {seconds} s")))
         }
     }
@@ -249,7 +250,8 @@ impl Process {
         let until = Instant::now() + LEAVE_PATIENCE;
         while self.lock.try_lock().is_err() {
             if Instant::now() >= until {
-                let (id, seconds) = (self.id(), LEAVE_PATIENCE.as_secs());
+                let id = self.id();
+                let seconds = LEAVE_PATIENCE.as_secs();
                 return Err(Failure::timed_out(format!(
                     "the node, process {id}, has not exited within {seconds} s"
                 ))

@@ -62,7 +62,8 @@ impl Settings {
             return Ok(Some(Self { config, text: None }));
         };
         let Difference { flag, key, says, fix } = difference;
-        let (name, file) = (path.display(), place.config_flag());
+        let name = path.display();
+        let file = place.config_flag();
         let advice = if key == "node_id" && place.identity(&config).cert.exists() {
             format!(
                 "Its certificate has that name, so another takes `p2pctl leave --purge` first. {PURGE_WARNING}"
@@ -118,8 +119,10 @@ impl Settings {
 
     /// Fails if the certificate would be outside of the only directory in which the unit lets the node renew it.
     pub(super) fn require_renewable(&self, place: &Place) -> Result<(), Failure> {
-        let (directory, flag) = (place.at(CERTIFICATES), place.config_flag());
-        let (config, node) = (&self.config, &self.config.node_id);
+        let directory = place.at(CERTIFICATES);
+        let flag = place.config_flag();
+        let config = &self.config;
+        let node = &self.config.node_id;
         for (key, file, kind) in
             [("ssl_cert_file", &config.ssl_cert_file, "cert"), ("ssl_key_file", &config.ssl_key_file, "key")]
         {

@@ -146,7 +146,8 @@ impl<'a> Setup<'a> {
 
     /// Writes the configuration if there is none.
     pub(super) fn configuration(&mut self, settings: &Settings, owners: Owners) -> Result<(), Failure> {
-        let (path, rights) = (self.place.at(CONFIG), owners.readable(0o640));
+        let path = self.place.at(CONFIG);
+        let rights = owners.readable(0o640);
         let changes = settings.is_new() || !rights.hold(&path);
         if !self.steps.dry_run() {
             settings.write(&self.place)?;

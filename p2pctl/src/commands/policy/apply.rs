@@ -129,7 +129,9 @@ pub(super) fn report(
     warnings: &[String],
     output: &Output,
 ) -> Outcome {
-    let (version, nodes, enforced) = (after.version, after.nodes, after.enforced);
+    let version = after.version;
+    let nodes = after.nodes;
+    let enforced = after.enforced;
     let diff = super::diff::unified(before, &after.document, &format!("version {version}"));
     let body = Applied {
         version,

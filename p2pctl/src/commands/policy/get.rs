@@ -53,7 +53,8 @@ pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) 
         return Err(Failure::not_found(none));
     }
     let when = relative(info.applied_at.as_ref(), unix_now());
-    let (version, by) = (info.version, &info.applied_by);
+    let version = info.version;
+    let by = &info.applied_by;
     output.note(&format!(
         "Version {version}, applied by {by} {when}; enforced on {} of {} nodes.",
         info.enforced, info.nodes

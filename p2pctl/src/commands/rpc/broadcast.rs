@@ -90,7 +90,8 @@ pub(crate) async fn run(args: &BroadcastArgs, session: &Session<'_>, output: &Ou
     if !output.format().is_structured() {
         output.data(&output.render(&row(&["NODE", "RESULT", "TIME", "ANSWER"].map(Cell::from))))?;
     }
-    let (mut answered, mut failed) = (0_usize, Vec::new());
+    let mut answered = 0_usize;
+    let mut failed = Vec::new();
     while let Some(response) = session.answer(results.next()).await? {
         let result = read(response);
         output.next("BroadcastResult", &result, |output| output.render(&row(&cells(&result))))?;
@@ -111,7 +112,8 @@ fn read(response: BroadcastResponse) -> NodeResult {
             (None, Some(NodeError { code: "failure", message: message.clone() }), message)
         }
     };
-    let (node_id, elapsed_ms) = (response.node, response.elapsed_ms);
+    let node_id = response.node;
+    let elapsed_ms = response.elapsed_ms;
     NodeResult { node_id, ok: error.is_none(), elapsed_ms, answer, error, text }
 }
 

@@ -131,7 +131,8 @@ fn requests(
 ) -> Result<impl Stream<Item = Bytes> + Send + use<>, Failure> {
     let (sender, receiver) = mpsc::channel(REQUESTS_QUEUE);
     if method.is_client_streaming() {
-        let (arg, method) = (args.payload.clone(), method.clone());
+        let arg = args.payload.clone();
+        let method = method.clone();
         // A detached thread, because stdin may never end.
         std::thread::spawn(move || {
             if let Err(failure) = read_all(&arg, &method, &sender)
@@ -161,7 +162,8 @@ fn read_all(arg: &str, method: &MethodDescriptor, sender: &mpsc::Sender<Bytes>) 
 fn encode(method: &MethodDescriptor, json: &str) -> Result<Bytes, Failure> {
     encode_json(&method.input(), json).map_err(|fault| {
         let failure = Failure::usage(format!("the request does not match the schema: {}", fault.message));
-        let (service, name) = (method.parent_service(), method.name());
+        let service = method.parent_service();
+        let name = method.name();
         failure.hint(&format!("`p2pctl rpc describe {}/{name}` shows an example", service.full_name()))
     })
 }

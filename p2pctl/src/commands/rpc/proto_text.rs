@@ -127,7 +127,8 @@ impl Printer {
     fn field(&mut self, depth: usize, field: &FieldDescriptor) {
         self.comment(depth, &field.parent_file(), field.path());
         let kind = if let (true, Kind::Message(entry)) = (field.is_map(), field.kind()) {
-            let (key, value) = (entry.map_entry_key_field(), entry.map_entry_value_field());
+            let key = entry.map_entry_key_field();
+            let value = entry.map_entry_value_field();
             self.reach(&value.kind());
             format!("map<{}, {}>", self.kind(&key.kind()), self.kind(&value.kind()))
         } else {

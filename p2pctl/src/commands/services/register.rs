@@ -380,7 +380,8 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
         if matches!(here.state(), ServiceState::Draining | ServiceState::Disabled) {
             let name =
                 if here.name.ends_with('*') { format!("'{}'", here.name) } else { service.name.clone() };
-            let (state, flag) = (here.state().word(), if instance.is_empty() { "" } else { " --instance " });
+            let state = here.state().word();
+            let flag = if instance.is_empty() { "" } else { " --instance " };
             return format!(
                 "It is still {state} on this node. Enable it: p2pctl services enable {name}{flag}{instance}"
             );

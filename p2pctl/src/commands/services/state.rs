@@ -251,7 +251,8 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
 
 /// Runs `drain`.
 pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let (target, name) = (&args.target, args.target.to_string());
+    let target = &args.target;
+    let name = args.target.to_string();
     let (drained, mut service) =
         Controlled::set((target, &args.at), ServiceState::Draining, args.wait, session, output).await?;
     if was_last(&service, target) {
@@ -287,7 +288,9 @@ pub(super) async fn settles(
     session: &Session<'_>,
     service: &mut ServiceInfo,
 ) -> Result<bool, Failure> {
-    let (target, began, mut quiet) = (drained.target, Instant::now(), Instant::now());
+    let target = drained.target;
+    let began = Instant::now();
+    let mut quiet = Instant::now();
     while !wait.is_zero() && quiet.elapsed() < QUIET {
         if began.elapsed() >= wait {
             return Ok(in_flight(service, target) == 0);
@@ -337,7 +340,8 @@ fn told(name: &str, upstream: &UpstreamInfo, node: &str) -> String {
         }
         (state, _) => (state.word(), String::new()),
     };
-    let (name, calls) = (with_instance(name, &upstream.instance), upstream.in_flight);
+    let name = with_instance(name, &upstream.instance);
+    let calls = upstream.in_flight;
     printable(&format!("{name} is {state} on {node}, {calls} calls in flight{problem}\n"))
 }
 

@@ -171,7 +171,8 @@ fn why_unusable(glob: &MethodGlob) -> Option<String> {
 }
 
 fn abilities(globs: &[String]) -> String {
-    let (mut abilities, mut methods) = (Vec::new(), Vec::new());
+    let mut abilities = Vec::new();
+    let mut methods = Vec::new();
     for glob in globs.iter().filter_map(|glob| glob.parse().ok()).filter(|glob| why_unusable(glob).is_none())
     {
         match Right::of(&glob) {

@@ -137,7 +137,8 @@ fn picture<'a>(model: &'a Model, view: &View) -> Picture<'a> {
 }
 
 fn figures<'a>(model: &'a Model, node: &'a NodeInfo) -> NodeFigures<'a> {
-    let (rates, told) = (model.rates(&node.node_id), model.told(&node.node_id));
+    let rates = model.rates(&node.node_id);
+    let told = model.told(&node.node_id);
     let latest = told.and_then(|told| told.history.latest());
     let seconds = |duration: Option<Duration>| duration.map(|duration| duration.as_secs_f64());
     NodeFigures {

@@ -64,7 +64,8 @@ impl Source {
     }
 
     async fn follow_cluster(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<Infallible> {
-        let (mut ticks, mut status) = (ticks(every), false);
+        let mut ticks = ticks(every);
+        let mut status = false;
         loop {
             ticks.tick().await;
             // Status and services take turns, because they change little and all calls of a client share a rate limit.

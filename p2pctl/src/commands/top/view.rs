@@ -146,7 +146,8 @@ impl View {
     }
 
     fn walk(&mut self, key: KeyCode, model: &Model) {
-        let (keys, page) = (self.keys(self.pane, model), self.page.max(1));
+        let keys = self.keys(self.pane, model);
+        let page = self.page.max(1);
         let cursor = &mut self.cursors[self.pane as usize];
         let at = cursor.place(&keys, page);
         let to = match key {

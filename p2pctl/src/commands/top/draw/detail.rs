@@ -99,12 +99,15 @@ impl Page<'_> {
             Some(over) => format!(" over the last {:.0}s", over.as_secs_f64()),
             None => String::new(),
         };
-        let (calls, errors) = (units::rate(rates.calls), units::rate(rates.errors));
+        let calls = units::rate(rates.calls);
+        let errors = units::rate(rates.errors);
         self.fact("calls", &format!("{calls}/s, {errors} errors/s{over}"), Tone::Plain);
         self.fact("recent", &curve(told.history.curve()), Tone::Plain);
-        let (p50, p99) = (units::duration(rates.p50), units::duration(rates.p99));
+        let p50 = units::duration(rates.p50);
+        let p99 = units::duration(rates.p99);
         self.fact("unary calls", &format!("p50 {p50}, p99 {p99}"), Tone::Plain);
-        let (sent, received) = (units::bytes(rates.sent), units::bytes(rates.received));
+        let sent = units::bytes(rates.sent);
+        let received = units::bytes(rates.received);
         let interval = units::duration(nodes::interval(latest));
         let gossip = format!("{sent}/s sent, {received}/s received; compares records every {interval}");
         self.fact("gossip", &gossip, Tone::Plain);
@@ -195,7 +198,9 @@ fn curve(rates: impl Iterator<Item = f64>) -> String {
 
 fn host(latest: &GetMetricsResponse) -> String {
     let bytes = |bytes: u64| units::bytes(Some(bytes as f64));
-    let (free, total) = (bytes(latest.memory_available_bytes), bytes(latest.memory_total_bytes));
-    let (busy, load) = (units::percent(Some(latest.cpu_usage_ratio)), latest.load_average_1m);
+    let free = bytes(latest.memory_available_bytes);
+    let total = bytes(latest.memory_total_bytes);
+    let busy = units::percent(Some(latest.cpu_usage_ratio));
+    let load = latest.load_average_1m;
     format!("{} cores {busy} busy, load {load:.1}, {free} of {total} memory free", latest.cpu_count)
 }

@@ -29,7 +29,9 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, setting: &Set
 
 /// The cluster's name and health, and its members by state; the time on the right.
 fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
-    let (status, paint, clock) = (&model.status, setting.paint, clock(setting.now));
+    let status = &model.status;
+    let paint = setting.paint;
+    let clock = clock(setting.now);
     put(buffer, row, &clock, true, paint.style(Tone::Dim));
     let (health, tone) =
         stats::verdict(stats::is_degraded(status, model.stats.as_ref()), model.stats.is_some());
@@ -57,7 +59,8 @@ fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
 /// The sums over all nodes; the answering node on the right.
 fn sums(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
     let [calls, errors, gossip] = model.sums();
-    let (calls, errors) = (units::rate(calls), units::rate(errors));
+    let calls = units::rate(calls);
+    let errors = units::rate(errors);
     let text = format!("{calls} calls/s  {errors} errors/s  {}/s gossip sent", units::bytes(gossip));
     put(buffer, row, &text, false, Style::new());
     let mut seen = format!("seen by {}", model.status.node_id);
