@@ -62,7 +62,8 @@ impl<'a> Controlled<'a> {
 
     /// Sets its state. A long `wait` extends that for a rate limit. Further requests go to the same node.
     async fn set(
-        (target, at): (&'a Target, &'a At),
+        target: &'a Target,
+        at: &'a At,
         to: ServiceState,
         wait: Duration,
         session: &Session<'_>,
@@ -72,19 +73,9 @@ impl<'a> Controlled<'a> {
         if node.is_none() {
             let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
             let this = Self::before(to, target, node, connection, output).await;
-            // A caller who may not watch the drain must fail before it, or a script would stop with the service drained.
-            if to == ServiceState::Draining
-                && !wait.is_zero()
-                && session.global().cert.is_none()
-                && session.global().token.is_none()
-                && let Err(error) = this.look().await
-                && error.kind() == ErrorKind::Denied
-            {
-                // An invalid state changes nothing, and its refusal names the rule that grants the reads, too.
-                let act =
-                    this.connection.set_service_state(&target.to_string(), ServiceState::Unspecified).await;
-                return Err(session
-                    .call_failure(&act.err().filter(|it| it.kind() == ErrorKind::Denied).unwrap_or(error)));
+            let has_credentials = session.global().cert.is_some() || session.global().token.is_some();
+            if to == ServiceState::Draining && !wait.is_zero() && !has_credentials {
+                this.check_may_watch().await.map_err(|error| session.call_failure(&error))?;
             }
             let service = session.answer(this.set_state(to)).await?;
             return Ok((this, service));
@@ -121,9 +112,24 @@ impl<'a> Controlled<'a> {
         end_streams: bool,
     ) -> Result<ControlServiceResponse, CallError> {
         let mut request = ControlServiceRequest::default();
-        (request.node_id, request.name) = (node.to_string(), self.target.to_string());
-        (request.state, request.end_streams) = (state.into(), end_streams);
+        request.node_id = node.to_string();
+        request.name = self.target.to_string();
+        request.state = state.into();
+        request.end_streams = end_streams;
         self.connection.control_service(request).await
+    }
+
+    /// A caller who may not watch a drain must fail before it, or a script would stop with the service drained.
+    async fn check_may_watch(&self) -> Result<(), CallError> {
+        let refusal = match self.look().await {
+            Err(error) if error.kind() == ErrorKind::Denied => error,
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        // An invalid state changes nothing, and its refusal names the rule that grants the reads, too.
+        match self.connection.set_service_state(&self.target.to_string(), ServiceState::Unspecified).await {
+            Err(error) if error.kind() == ErrorKind::Denied => Err(error),
+            Ok(_) | Err(_) => Err(refusal),
+        }
     }
 
     pub(super) async fn end_streams(&self) -> Result<u32, CallError> {
@@ -216,16 +222,15 @@ pub(crate) struct DrainArgs {
 
 /// Runs `enable`.
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let subject = (&args.target, &args.at);
     let wait = args.wait.unwrap_or(ENABLE_WAIT);
     let (enabled, mut service) =
-        Controlled::set(subject, ServiceState::Serving, wait, session, output).await?;
+        Controlled::set(&args.target, &args.at, ServiceState::Serving, wait, session, output).await?;
     let mut result = Ok(());
     if !wait.is_zero() {
         let serving = serving::until_serving(&enabled, &mut service, wait, session, output);
         result = waiting("waiting until it serves", serving).await;
     }
-    show(&service, subject, &output.changed(enabled.changed))?;
+    show(&service, &args.target, &args.at, &output.changed(enabled.changed))?;
     match result {
         Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
         result => result?,
@@ -242,10 +247,10 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
     let question =
         format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
     confirm(&question, args.yes)?;
-    let subject = (&args.target, &args.at);
     let (disabled, service) =
-        Controlled::set(subject, ServiceState::Disabled, Duration::ZERO, session, output).await?;
-    show(&service, subject, &output.changed(disabled.changed))?;
+        Controlled::set(&args.target, &args.at, ServiceState::Disabled, Duration::ZERO, session, output)
+            .await?;
+    show(&service, &args.target, &args.at, &output.changed(disabled.changed))?;
     Ok(Exit::Success)
 }
 
@@ -254,7 +259,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     let target = &args.target;
     let name = args.target.to_string();
     let (drained, mut service) =
-        Controlled::set((target, &args.at), ServiceState::Draining, args.wait, session, output).await?;
+        Controlled::set(target, &args.at, ServiceState::Draining, args.wait, session, output).await?;
     if was_last(&service, target) {
         output.note(&format!(
             "warning: this was the last healthy instance of {}; new calls fail until one serves, or wait if their route has a queue_timeout",
@@ -268,7 +273,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
         let wait = args.wait.min(2 * QUIET);
         settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;
     }
-    show(&service, (target, &args.at), &output.changed(drained.changed))?;
+    show(&service, target, &args.at, &output.changed(drained.changed))?;
     if settled {
         return Ok(Exit::Success);
     }
@@ -324,7 +329,7 @@ fn is_served(service: &ServiceInfo) -> bool {
     serving.any(|it| it.condition.is_empty() && it.ejection.is_empty())
 }
 
-fn show(service: &ServiceInfo, (target, at): (&Target, &At), output: &Output) -> Result<(), Failure> {
+fn show(service: &ServiceInfo, target: &Target, at: &At, output: &Output) -> Result<(), Failure> {
     output.object("Service", service, |_| {
         target.upstreams(service).map(|upstream| told(&service.name, upstream, at.name())).collect()
     })

@@ -138,11 +138,18 @@ impl Progress<'_> {
         Ok(())
     }
 
+    /// Whether `node` knows that each healthy instance of the target serves at `provider`.
     async fn is_known_at(&self, node: &str, provider: &str) -> Result<bool, CallError> {
         let services = self.enabled.connection.with_timeout(NODE_TIMEOUT).list_services_at(node).await?;
-        let known = services.iter().filter(|it| it.name == self.service.name).flat_map(|it| &it.providers);
-        let serving = known.filter(|it| it.node_id == provider && it.state() == ServiceState::Serving);
-        let mut instances = self.enabled.target.upstreams(self.service).filter(|upstream| upstream.healthy);
-        Ok(instances.all(|upstream| serving.clone().any(|it| it.instance == upstream.instance)))
+        let mut serving = Vec::new();
+        for service in services.iter().filter(|it| it.name == self.service.name) {
+            for known in &service.providers {
+                if known.node_id == provider && known.state() == ServiceState::Serving {
+                    serving.push(&known.instance);
+                }
+            }
+        }
+        let mut healthy = self.enabled.target.upstreams(self.service).filter(|upstream| upstream.healthy);
+        Ok(healthy.all(|upstream| serving.contains(&&upstream.instance)))
     }
 }
