@@ -168,16 +168,15 @@ pub(super) async fn change(
         }
     }
     let previous = std::mem::replace(&mut file.text, text);
-    let reloaded = match reader {
-        Some(Ok(_)) => reload::ask(session, false).await.map(Some),
-        // Do not wait again for a node that has not answered.
-        Some(Err(failure)) => Err(failure),
-        None => Ok(None),
-    };
     let mut failure = None;
-    match reloaded {
-        Ok(done) => change.reload = done,
-        Err(unanswered) => failure = Some(unanswered),
+    match reader {
+        Some(Ok(_)) => match reload::ask(session, false).await {
+            Ok(done) => change.reload = Some(done),
+            Err(of_reload) => failure = Some(of_reload),
+        },
+        // Do not wait again for a node that has not answered.
+        Some(Err(unanswered)) => failure = Some(unanswered),
+        None => {}
     }
     if change.written && change.reload.as_ref().is_some_and(|done| !done.accepted()) {
         failure = file.replace(&previous).err();
@@ -185,29 +184,27 @@ pub(super) async fn change(
         change.written = !change.rolled_back;
     }
     output.object("ConfigChange", &change, |_| change.text(options.dry_run))?;
-    match (failure, &change.reload) {
-        (Some(failure), _) if change.changed => {
-            Err(failure.hint(&format!("The change to {} was saved", change.file)))
+    if let Some(failure) = failure {
+        if change.changed {
+            return Err(failure.hint(&format!("The change to {} was saved", change.file)));
         }
-        (Some(failure), _) => Err(failure),
-        (None, Some(done)) => {
-            change.advise(done, &session.global().endpoint, output);
-            Ok(done.exit())
-        }
-        (None, None) => {
-            if change.written && !may_start {
-                output.note(&format!(
-                    "Updated {}, but the node would not start with it; fix what is noted above first.",
-                    change.file
-                ));
-            } else if change.written {
-                output.note(&format!("Updated {}; {}.", change.file, effect::sentence(change.effect)));
-            } else if options.dry_run && !change.changed {
-                output.note("Nothing would change.");
-            }
-            Ok(Exit::Success)
-        }
+        return Err(failure);
     }
+    if let Some(done) = &change.reload {
+        change.advise(done, &session.global().endpoint, output);
+        return Ok(done.exit());
+    }
+    if change.written && !may_start {
+        output.note(&format!(
+            "Updated {}, but the node would not start with it; fix what is noted above first.",
+            change.file
+        ));
+    } else if change.written {
+        output.note(&format!("Updated {}; {}.", change.file, effect::sentence(change.effect)));
+    } else if options.dry_run && !change.changed {
+        output.note("Nothing would change.");
+    }
+    Ok(Exit::Success)
 }
 
 /// The change that `edits` make, and the new text.
@@ -232,6 +229,7 @@ pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Chan
         }
     }
     let changed = text != file.text;
+    // The keys that change decide when the edit takes effect; if none changes, all keys do.
     let mut relevant = edits.iter().zip(&settings).filter(|(_, setting)| setting.changed == changed);
     let needs_restart = relevant.any(|(edit, _)| edit.takes_effect == TakesEffect::AtStart);
     let effect = if needs_restart { TakesEffect::AtStart } else { TakesEffect::AtReload };
@@ -277,10 +275,17 @@ impl Change<'_> {
         if dry_run {
             return self.diff.clone();
         }
-        let reloaded = self.reload.as_ref().map(Reload::text).unwrap_or_default();
-        let kept = self.settings.iter().filter(|_| !self.rolled_back);
-        kept.map(|it| sentence(it.key, it.before.as_ref(), it.after.as_ref(), it.changed)).collect::<String>()
-            + &reloaded
+        let mut text = String::new();
+        if !self.rolled_back {
+            for setting in &self.settings {
+                text +=
+                    &sentence(setting.key, setting.before.as_ref(), setting.after.as_ref(), setting.changed);
+            }
+        }
+        if let Some(reload) = &self.reload {
+            text += &reload.text();
+        }
+        text
     }
 
     /// Prints notes on the result of the reload.
