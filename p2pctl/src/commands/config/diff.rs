@@ -46,13 +46,7 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
         return running::diff(&file, session, output).await;
     }
     let entries = entries(&file)?;
-    let difference = |key: &'static Key| {
-        let (_, value) = entries.iter().find(|(name, value)| name == key.name && !value.is_null())?;
-        let default = default_of(key);
-        let same = *value == default || is_same_time(key, value, &default);
-        (!same).then(|| Difference { key: key.name, value: render::redacted(value), default })
-    };
-    let differences: Vec<Difference> = config::keys().iter().filter_map(difference).collect();
+    let differences = differences(&entries);
     output.list("ConfigDifferenceList", &differences, |_| {
         let mut table = Table::new(&["KEY", "FILE", "DEFAULT"]);
         for one in &differences {
@@ -69,6 +63,22 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
         ));
     }
     Ok(Exit::Success)
+}
+
+/// The keys to which `entries` give another value than their default.
+fn differences(entries: &[(String, Value)]) -> Vec<Difference> {
+    let mut differences = Vec::new();
+    for key in config::keys() {
+        let Some((_, value)) = entries.iter().find(|(name, value)| name == key.name && !value.is_null())
+        else {
+            continue;
+        };
+        let default = default_of(key);
+        if *value != default && !is_same_time(key, value, &default) {
+            differences.push(Difference { key: key.name, value: render::redacted(value), default });
+        }
+    }
+    differences
 }
 
 /// Whether both are the same duration, like 10 and "10s".
