@@ -169,7 +169,8 @@ pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<
     let evidence = global.cert.is_some() || global.key.is_some() || (shows_token && global.token.is_some());
     global.chosen = Some(context.clone());
     if !evidence && global.ca.is_none() {
-        (global.cert, global.key) = (context.cert.clone(), context.key.clone());
+        global.cert.clone_from(&context.cert);
+        global.key.clone_from(&context.key);
         if shows_token {
             global.token = context.token.clone().map(TokenSource::File);
         }

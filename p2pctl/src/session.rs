@@ -299,7 +299,8 @@ impl<'a> Session<'a> {
 
     fn options_without_token(&self) -> Result<ConnectOptions, Failure> {
         let mut options = ConnectOptions::new(self.global.endpoint.clone());
-        (options.timeout, options.strict) = (self.global.timeout, self.global.timeout_given());
+        options.timeout = self.global.timeout;
+        options.strict = self.global.timeout_given();
         self.show(&mut options, [&self.global.ca, &self.global.cert, &self.global.key])?;
         Ok(options)
     }

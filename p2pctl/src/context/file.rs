@@ -201,12 +201,18 @@ impl Contexts {
     /// current context, which it becomes only if there is none, or if it is new and replaces that of `p2pctl dev`.
     fn add(&mut self, new: Context) -> bool {
         let is_new = self.contexts.iter().all(|known| known.name != new.name);
-        self.current.take_if(|current| is_new && current == DEV);
-        let current = *self.current.get_or_insert_with(|| new.name.clone()) == new.name;
+        let replaces_dev = is_new && self.current.as_deref() == Some(DEV);
+        if self.current.is_none() || replaces_dev {
+            self.current = Some(new.name.clone());
+        }
+        let current = self.current.as_ref() == Some(&new.name);
         match self.contexts.iter_mut().find(|known| known.name == new.name) {
             Some(known) => {
                 known.endpoint = new.endpoint.or_else(|| known.endpoint.take());
-                (known.ca, known.cert, known.key, known.token) = (new.ca, new.cert, new.key, new.token);
+                known.ca = new.ca;
+                known.cert = new.cert;
+                known.key = new.key;
+                known.token = new.token;
             }
             None => self.contexts.push(new),
         }

@@ -44,7 +44,8 @@ fn scaled(number: f64, unit: &str) -> String {
     let mut prefix = prefixes.next().unwrap_or_default();
     while number >= STEP - 0.5 {
         let Some(next) = prefixes.next() else { break };
-        (number, prefix) = (number / STEP, next);
+        number /= STEP;
+        prefix = next;
     }
     // Bytes have no fractions.
     let whole = number >= 9.95 || (prefix.is_empty() && (!unit.is_empty() || number == 0.0));

@@ -43,7 +43,8 @@ fn value(line: &str, depth: usize) -> (usize, usize) {
     let mut holder = depth;
     let mut start = depth;
     while line[start..].starts_with("- ") {
-        (holder, start) = (start, start + 2);
+        holder = start;
+        start += 2;
     }
     match line[start..].find(": ") {
         Some(colon) => (start, start + colon + 2),

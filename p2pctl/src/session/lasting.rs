@@ -102,12 +102,11 @@ impl<'a> Lasting<'a> {
     async fn answered(&mut self, after_silence: bool) {
         let entry = self.connection.channel().entry().await;
         if entry != self.entry {
-            let back = entry == *self.connection.endpoint();
-            self.output.note(&if back {
-                format!("{entry} answers again")
+            if entry == *self.connection.endpoint() {
+                self.output.note(&format!("{entry} answers again"));
             } else {
-                format!("lost {}; continuing with {entry}", self.entry)
-            });
+                self.output.note(&format!("lost {}; continuing with {entry}", self.entry));
+            }
             self.entry = entry;
         } else if after_silence {
             self.output.note(&format!("{entry} answers again"));

@@ -50,13 +50,17 @@ pub(super) fn decide(policy: &Policy, who: &Allow, path: &str) -> Decision {
 impl Draft {
     /// `methods`, after those among them that a narrower rule decides.
     pub fn parts_of(&self, methods: &Methods) -> Vec<Methods> {
-        let mut seen = BTreeSet::new();
-        let earlier = self.methods.iter().take(self.rule_of(&methods.glob).unwrap_or(usize::MAX)).flatten();
+        let mut globs = Vec::new();
         // A TCP service has only one method.
-        let narrower =
-            earlier.filter(|glob| methods.glob.covers(glob) && methods.protocol != Some(Protocol::Tcp));
-        let globs = narrower.chain([&methods.glob]).filter(|glob| seen.insert(glob.to_string()));
-        globs.map(|glob| Methods { glob: glob.clone(), protocol: methods.protocol }).collect()
+        if methods.protocol != Some(Protocol::Tcp) {
+            let earlier_rules = self.rule_of(&methods.glob).unwrap_or(self.methods.len());
+            let earlier = self.methods.iter().take(earlier_rules).flatten();
+            globs.extend(earlier.filter(|glob| methods.glob.covers(glob)));
+        }
+        globs.push(&methods.glob);
+        let mut seen = BTreeSet::new();
+        globs.retain(|glob| seen.insert(glob.to_string()));
+        globs.into_iter().map(|glob| Methods { glob: glob.clone(), protocol: methods.protocol }).collect()
     }
 
     /// Each workload, each kind of caller, and those whom the rule for `path` names.

@@ -270,11 +270,14 @@ pub(super) fn written(files: &[PathBuf], output: &Output) -> Result<(), Failure>
 
 /// Adds the host of the endpoint: a node's certificate must include the name that its clients dial.
 fn reached_at(mut sans: Vec<San>, endpoint: Option<&Endpoint>) -> Vec<San> {
-    let host = endpoint.filter(|endpoint| !endpoint.is_plain()).and_then(|endpoint| {
-        let (host, _port) = endpoint.authority().rsplit_once(':')?;
-        host.trim_matches(['[', ']']).parse().ok()
-    });
-    sans.extend(host.filter(|host| !sans.contains(host)));
+    if let Some(endpoint) = endpoint
+        && !endpoint.is_plain()
+        && let Some((host, _port)) = endpoint.authority().rsplit_once(':')
+        && let Ok(host) = host.trim_matches(['[', ']']).parse::<San>()
+        && !sans.contains(&host)
+    {
+        sans.push(host);
+    }
     sans
 }
 

@@ -210,7 +210,8 @@ fn clock(sent: SystemTime, now: Timestamp, got: SystemTime) -> Clock {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
     };
-    let (sent, got) = (ms(sent), ms(got).max(ms(sent)));
+    let sent = ms(sent);
+    let got = ms(got).max(sent);
     let now = now.seconds.saturating_mul(1000).saturating_add(i64::from(now.nanos / 1_000_000));
     let middle = sent + (got - sent) / 2;
     Clock { ahead_ms: now.saturating_sub(middle), error_ms: (got - sent) / 2 + 1 }

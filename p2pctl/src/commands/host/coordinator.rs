@@ -202,7 +202,8 @@ async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> 
     let tls = verifier.client_config().map_err(|error| Failure::other(error.to_string()))?;
     let endpoint = address.to_string().parse().map_err(|why| Failure::other(format!("{address}: {why}")))?;
     let mut options = ConnectOptions::new(endpoint);
-    (options.tls, options.timeout) = (Some(tls), patience);
+    options.tls = Some(tls);
+    options.timeout = patience;
     match (crate::session::connect(&options).await, verifier.take_refusal()) {
         (Ok(connection), _) => Ok(connection),
         (Err(_), Some(refused)) => Err(Failure::untrusted(format!(

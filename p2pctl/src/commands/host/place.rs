@@ -98,7 +98,8 @@ pub(crate) fn preflight_of(
     mut previous: Option<Config>,
 ) -> Result<Verdict, Failure> {
     let real = |path: &Path| path.canonicalize().ok();
-    if real(path).is_none_or(|path| real(Path::new(CONFIG)) != Some(path)) {
+    let is_of_this_host = real(path).is_some_and(|path| real(Path::new(CONFIG)) == Some(path));
+    if !is_of_this_host {
         return Ok(preflight::check(&config, previous.as_ref(), Context::Unknown));
     }
     for config in previous.iter_mut().chain([&mut config]) {
@@ -114,8 +115,14 @@ pub(crate) fn preflight_of(
     let mut verdict = preflight::check(&config, previous.as_ref(), Context::Unit);
     let denied = super::diagnosis::denied_files(&config);
     verdict.prevents_start |= !denied.is_empty();
-    if previous.is_some() { &mut verdict.warnings } else { &mut verdict.errors }.extend(denied);
-    current.as_deref().map(enter).transpose()?;
+    if previous.is_some() {
+        verdict.warnings.extend(denied);
+    } else {
+        verdict.errors.extend(denied);
+    }
+    if let Some(current) = &current {
+        enter(current)?;
+    }
     Ok(verdict)
 }
 

@@ -19,13 +19,16 @@ pub(super) fn keep(setup: &mut Setup<'_>) -> Result<(), Failure> {
     let path = setup.place.at(ENVIRONMENT);
     let changes = !fs::read_to_string(&path).is_ok_and(|text| names_proxy(&text));
     if changes && !setup.steps.dry_run() {
-        // The URL may hold a password.
-        let file = fs::OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
-        let private = |file: fs::File| file.set_permissions(fs::Permissions::from_mode(0o600)).map(|()| file);
-        let written = file.and_then(private).and_then(|mut file| write!(file, "\n{lines}"));
-        written.with_context(|| format!("cannot write {}", path.display()))?;
+        append_privately(&path, &lines).with_context(|| format!("cannot write {}", path.display()))?;
     }
     setup.steps.settled("proxy", changes, format!("HTTPS_PROXY in {}", path.display()))
+}
+
+/// Only the owner may read the file, because the proxy's URL may hold a password.
+fn append_privately(path: &std::path::Path, lines: &str) -> std::io::Result<()> {
+    let mut file = fs::OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    write!(file, "\n{lines}")
 }
 
 fn names_proxy(file: &str) -> bool {

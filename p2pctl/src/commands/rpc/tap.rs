@@ -55,7 +55,8 @@ pub(crate) async fn run(args: &TapArgs, session: &Session<'_>, output: &Output) 
     let mut request = TapRequest::default();
     request.methods = args.methods.as_ref().map(ToString::to_string).unwrap_or_default();
     request.slower_than_seconds = args.slower_than.unwrap_or_default().as_secs_f64();
-    (request.errors, request.caller) = (args.errors, args.caller.clone().unwrap_or_default());
+    request.errors = args.errors;
+    request.caller = args.caller.clone().unwrap_or_default();
     let (mut tap, coordinator) = session
         .at_any_coordinator(output, async |node| Ok((node.tap(request.clone()).await?, node.clone())))
         .await?;

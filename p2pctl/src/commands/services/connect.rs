@@ -235,9 +235,9 @@ impl Port {
                 },
             };
             if allows_all_users || tcp::owner(peer, address).is_ok_and(|user| user == own_user) {
-                drop(connections.spawn(self.clone().serve_one(stream)))
+                connections.spawn(self.clone().serve_one(stream));
             } else {
-                output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell.")
+                output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell.");
             }
         }
     }
@@ -267,8 +267,9 @@ impl Port {
         }
         // A connection of its own, since a node limits the streams of each.
         let channel = self.node.channel().separate();
-        let Some(path) = self.path.as_ref().filter(|_| self.is_http.get() != Some(&true)) else {
-            return self.serve_requests(stream, channel).await;
+        let path = match &self.path {
+            Some(path) if self.is_http.get() != Some(&true) => path,
+            Some(_) | None => return self.serve_requests(stream, channel).await,
         };
         let socket = Socket::new(stream)?;
         let send = |request| channel.oneshot(confined(request, self.namespace.as_ref()));
@@ -301,11 +302,17 @@ impl Port {
         if let Some(path) = &self.path {
             return Some(path.service().to_owned());
         }
-        let name = service_in_host(head).filter(|_| head.version() < Version::HTTP_2)?.to_ascii_lowercase();
+        if head.version() >= Version::HTTP_2 {
+            return None;
+        }
+        let name = service_in_host(head)?.to_ascii_lowercase();
         let name = self.namespace.as_ref().map(|namespace| format!("{namespace}.{name}")).unwrap_or(name);
         let may_be_call =
             head.uri().path().parse().is_ok_and(|path: MethodPath| path.service().contains('.'));
-        (!may_be_call || self.look_up(&name).await == Some(true)).then_some(name)
+        if may_be_call && self.look_up(&name).await != Some(true) {
+            return None;
+        }
+        Some(name)
     }
 
     async fn forward(

@@ -130,8 +130,15 @@ fn needs_terminal(output: &Output) -> Result<(), Failure> {
 /// The width of a snapshot, in columns.
 fn width() -> u16 {
     let said = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
-    let seen = || stdout().is_terminal().then(crossterm::terminal::size)?.ok().map(|(columns, _)| columns);
-    said.or_else(seen).unwrap_or(WIDTH).max(draw::SMALLEST.0)
+    said.or_else(terminal_width).unwrap_or(WIDTH).max(draw::SMALLEST.width)
+}
+
+fn terminal_width() -> Option<u16> {
+    if !stdout().is_terminal() {
+        return None;
+    }
+    let (columns, _rows) = crossterm::terminal::size().ok()?;
+    Some(columns)
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ async fn ask_nodes(source: &Source, model: &mut Model) {
 }
 
 fn text(model: &Model, view: &mut View, setting: &Setting, width: u16) -> String {
-    let area = Rect::new(0, 0, width, draw::lines(model, view).max(draw::SMALLEST.1));
+    let area = Rect::new(0, 0, width, draw::lines(model, view).max(draw::SMALLEST.height));
     let mut buffer = Buffer::empty(area);
     draw::draw(&mut buffer, area, model, view, setting);
     let line = |y| {

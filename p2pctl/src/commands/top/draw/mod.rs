@@ -29,7 +29,7 @@ use ratatui::{
 };
 
 /// The smallest usable terminal: columns and rows.
-pub(super) const SMALLEST: (u16, u16) = (40, 8);
+pub(super) const SMALLEST: Rect = Rect { x: 0, y: 0, width: 40, height: 8 };
 /// The rows that lists without focus keep, besides the header, when space is short.
 const ROWS_LEAST: u16 = 2;
 
@@ -74,8 +74,11 @@ pub(super) fn lines(model: &Model, view: &View) -> u16 {
 
 /// Draws everything.
 pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, setting: &Setting) {
-    if area.width < SMALLEST.0 || area.height < SMALLEST.1 {
-        let text = format!("{}x{} is too small; use {}x{}", area.width, area.height, SMALLEST.0, SMALLEST.1);
+    if area.width < SMALLEST.width || area.height < SMALLEST.height {
+        let text = format!(
+            "{}x{} is too small; use {}x{}",
+            area.width, area.height, SMALLEST.width, SMALLEST.height
+        );
         put(buffer, Rect { height: area.height.min(1), ..area }, &text, false, Style::new());
         return;
     }
