@@ -81,3 +81,22 @@ fn two_nodes_that_suspect_each_other_stop_telling_each_other_so() {
     assert!((0..4).any(|_| pass(n0, n1, now) + pass(n1, n0, now) == 0));
     assert!(n0.lives().chain(n1.lives()).all(|(_, liveness)| liveness == Liveness::Alive));
 }
+
+/// Sends to `name` over an open stream. Returns whether that stream should be replaced.
+fn sends_into_silence(own: &mut Membership, now: Moment, name: &str) -> bool {
+    own.has_silent_stream(now, &node(name))
+}
+
+#[test]
+fn only_a_member_in_doubt_owes_a_response_on_its_stream() {
+    let Group { now, mut nodes, .. } = Group::joined(3);
+    let own = &mut nodes[0];
+    own.expel(now, &node("n2"));
+    for name in ["n1", "n2", "stranger"] {
+        assert!(!sends_into_silence(own, now, name), "{name} has had no time to respond");
+    }
+    let later = now + secs(6);
+    assert!(sends_into_silence(own, later, "n2"));
+    assert!(!sends_into_silence(own, later, "n1"));
+    assert!(!sends_into_silence(own, later, "stranger"));
+}
