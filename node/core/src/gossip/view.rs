@@ -145,3 +145,33 @@ impl Keyed for View {
         };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::roll::tests::{member, permanent};
+
+    fn view_of(names: &[&str]) -> View {
+        names.iter().map(|name| member(name, MemberState::Alive, permanent())).collect()
+    }
+
+    #[test]
+    fn changes_list_every_entry_that_is_not_shared_in_order() {
+        let shared = view_of(&["d"]);
+        let mut before = view_of(&["a", "c", "f"]);
+        let mut now = view_of(&["b", "c", "e"]);
+        before.members.extend(shared.members.clone());
+        now.members.extend(shared.members);
+        let changes = now.changes(&before);
+        let found: Vec<_> =
+            changes.iter().map(|it| (it.node.as_str(), it.before.is_some(), it.now.is_some())).collect();
+        let expected = [
+            ("a", true, false),
+            ("b", false, true),
+            ("c", true, true),
+            ("e", false, true),
+            ("f", true, false),
+        ];
+        assert_eq!(found, expected);
+    }
+}

@@ -146,3 +146,17 @@ fn time_changes_the_list_only_at_its_deadlines() {
     }
     assert_eq!(roll.next_deadline(now), u64::MAX);
 }
+
+#[test]
+fn only_a_withdrawn_service_is_saved_with_its_state() {
+    let (name, mut provider) = member("a", Alive, permanent());
+    let draining = ServiceRecord { state: ServiceState::Draining.into(), ..ServiceRecord::default() };
+    std::sync::Arc::make_mut(&mut provider.records).services.insert("web".parse().unwrap(), draining.into());
+    let roll = having_seen([(name.clone(), provider)]);
+    let saved = roll.get(&name).unwrap();
+    assert_eq!(saved.services, ["db", "web"]);
+    assert_eq!(
+        saved.withdrawn,
+        BTreeMap::from([("web".to_owned(), ServiceState::Draining.word().to_owned())])
+    );
+}
