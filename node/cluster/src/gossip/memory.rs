@@ -237,4 +237,31 @@ mod tests {
         use MemberState::{Alive, Down};
         assert_eq!(saved(&view(&[("own", Alive), ("a", Down)]), &[], 0), None);
     }
+
+    fn edit<'a>(view: &'a mut View, name: &str) -> &'a mut MemberView {
+        Arc::make_mut(view.members.get_mut(&name.parse::<NodeId>().unwrap()).unwrap())
+    }
+
+    #[test]
+    fn the_preferred_address_of_a_member_is_saved_last() {
+        let mut view = view(&[("own", MemberState::Alive), ("a", MemberState::Alive)]);
+        let advertised = vec!["10.0.0.1:1".to_owned(), "10.0.0.1:2".to_owned()];
+        Arc::make_mut(&mut edit(&mut view, "a").records).node.addresses = advertised;
+        let ports: Vec<u16> = saved(&view, &[], 0).unwrap().iter().map(|it| it.address.port()).collect();
+        assert_eq!(ports, [2, 1]);
+    }
+
+    #[test]
+    fn an_outbound_only_member_has_no_address_to_save() {
+        let mut view = view(&[("own", MemberState::Alive), ("a", MemberState::Alive)]);
+        edit(&mut view, "a").address = Some(OUTBOUND_ONLY);
+        assert_eq!(saved(&view, &[], 0), Some(Vec::new()));
+    }
+
+    #[test]
+    fn the_local_address_of_an_unknown_member_is_kept_only_without_an_uplink() {
+        let before = LocalAddresses::from([("far".parse().unwrap(), ([10, 0, 0, 2], 1).into())]);
+        assert_eq!(still_on_lan(&view(&[("hub", MemberState::Down)]), before.clone()), before);
+        assert!(still_on_lan(&view(&[("hub", MemberState::Alive)]), before).is_empty());
+    }
 }

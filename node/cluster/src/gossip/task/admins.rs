@@ -61,7 +61,8 @@ mod tests {
     use super::*;
     use p2p_identity::{LeafRequest, UnixTime, Validity, ca::self_signed};
 
-    fn revoked_by(vouchers: &[&str], before: u64) -> Vec<u64> {
+    /// A segment in which the coordinator `c2` revokes the admin `ann`.
+    fn segment(vouchers: &[&str], before: u64) -> RevocationSegment {
         let request = LeafRequest {
             spiffe: "spiffe://shop/coordinator/c2".parse().unwrap(),
             sans: Vec::new(),
@@ -70,13 +71,17 @@ mod tests {
             validity: Validity::days(UnixTime::now(), 1).unwrap(),
         };
         let entries = vec![Notice::RevokeAdmin("ann".parse().unwrap(), before).entry(100)];
-        let segment = RevocationSegment {
-            body: RevocationBody { entries, issued_at: 100, ..Default::default() }.encode_to_vec().into(),
+        let body = RevocationBody { signer: "c2".to_owned(), entries, issued_at: 100, ..Default::default() };
+        RevocationSegment {
+            body: body.encode_to_vec().into(),
             certificate_chain: vec![self_signed(&request).unwrap().der().to_vec().into()],
             ..Default::default()
-        };
+        }
+    }
+
+    fn revoked_by(vouchers: &[&str], before: u64) -> Vec<u64> {
         let mut admins = RevokedAdmins::default();
-        admins.add(&segment, &"w".parse().unwrap());
+        admins.add(&segment(vouchers, before), &"w".parse().unwrap());
         admins.all.into_values().collect()
     }
 
@@ -85,5 +90,17 @@ mod tests {
         assert_eq!(revoked_by(&[], 90), [90]);
         assert_eq!(revoked_by(&[], u64::MAX), [101]);
         assert!(revoked_by(&["c2"], 90).is_empty());
+    }
+
+    #[test]
+    fn a_coordinator_countersigns_only_what_others_have_put_in_force() {
+        let unsigned = |own: &str, unix_s| {
+            let mut admins = RevokedAdmins::default();
+            admins.add(&segment(&[], 90), &own.parse().unwrap());
+            admins.unsigned(unix_s).len()
+        };
+        assert_eq!(unsigned("c1", 90), 1);
+        assert_eq!(unsigned("c1", 89), 0, "not in force yet");
+        assert_eq!(unsigned("c2", 90), 0, "signed here");
     }
 }
