@@ -41,6 +41,7 @@
 //! | `probe` `rtt` | whom this node probes; how long the answers take |
 //! | `suspicion` `refusals` `evidence` | the time that suspects have; refused connections; why a member's state has changed |
 //! | `renewals` `isolation` `health` `lag` | this node itself: its later lives, whether it is cut off, whether it keeps up |
+//! | `participation` | whether this node is held, or has left |
 //! | `outbox` `packet` `identity` | what is sent to whom, and its encoding |
 //! | `dials` | which messages are worth a new connection, and when |
 //! | `settings` | the times and counts |
@@ -54,6 +55,7 @@ mod lag;
 mod mirror;
 mod outbox;
 mod packet;
+mod participation;
 mod probe;
 mod receive;
 mod refusals;
@@ -92,6 +94,7 @@ use lag::Lag;
 use outbox::Outbox;
 use p2p_proto::v1::gossip_message::Kind;
 use packet::Packet;
+use participation::Participation;
 use probe::{PROBE_SLACK, ProbeResult, Prober};
 use rand::{SeedableRng as _, rngs::StdRng};
 use receive::Arrival;
@@ -137,8 +140,7 @@ pub struct Membership {
     outbox: Outbox,
     pub(crate) dials: Dials,
     rng: StdRng,
-    held_until: Option<Moment>,
-    left: bool,
+    participation: Participation,
 }
 
 /// Queries and outputs.
@@ -161,7 +163,7 @@ impl Membership {
 
     /// Whether [`Self::leave`] was called.
     pub fn has_left(&self) -> bool {
-        self.left
+        self.participation.has_left()
     }
 
     /// Lifeguard's local health score, from 0 for a healthy node to 8. Each failed probe, each tick that was late and each
@@ -202,13 +204,13 @@ impl Membership {
 
     /// Members other than this node that are alive or suspect; none once this node has left.
     pub fn active(&self) -> impl Iterator<Item = &LifeId> {
-        let active = self.swim.others().filter(|member| !self.left && member.state() != State::Down);
+        let active = self.swim.others().filter(|member| !self.has_left() && member.state() != State::Down);
         active.map(Member::id)
     }
 
     /// Whether the node is alive or suspect.
     pub fn is_active(&self, node: &NodeId) -> bool {
-        !self.left && self.swim.mirror.active(node).is_some()
+        !self.has_left() && self.swim.mirror.active(node).is_some()
     }
 
     /// The number of active members, not counting this node.
@@ -269,9 +271,9 @@ impl Membership {
 
     /// The time when [`Self::tick`] must be called next.
     pub fn next_deadline(&self) -> Option<Moment> {
-        let due =
-            [self.swim.timers.next(), self.suspicions.next(), self.prober.next()].into_iter().flatten().min();
-        due.map(|due| self.held_until.map_or(due, |until| due.max(until)))
+        let deadlines = [self.swim.timers.next(), self.suspicions.next(), self.prober.next()];
+        let due = deadlines.into_iter().flatten().min()?;
+        Some(self.participation.fires_at(due))
     }
 }
 
@@ -295,14 +297,13 @@ impl Membership {
             outbox: Outbox::default(),
             dials: Dials::default(),
             rng: own_rng,
-            held_until: None,
-            left: false,
+            participation: Participation::default(),
         }
     }
 
     /// Processes everything that is due at `now`.
     pub fn tick(&mut self, now: Moment) {
-        if self.is_silent(now) {
+        if self.participation.is_silent(now) {
             return;
         }
         self.lag.set_joining(self.prober.warming_among().unwrap_or_default());
@@ -317,7 +318,7 @@ impl Membership {
             self.prober.clear();
             self.health.was_late(self.active_count() > 0);
         }
-        if self.held_until.take().is_some() {
+        if self.participation.end_hold() {
             self.suspicions.clear();
             self.prober.clear();
             self.suspicions.watch(now, self.swim.active_count(), self.swim.active());
@@ -361,7 +362,7 @@ impl Membership {
         proven: impl Fn(&NodeId) -> bool,
         is_departing: impl Fn(&NodeId) -> bool,
     ) -> Result<(), PacketError> {
-        if self.is_silent(now) {
+        if self.participation.is_silent(now) {
             return Ok(());
         }
         let arrival = Arrival { now, unix_ms, peer, proven: &proven };
@@ -432,7 +433,7 @@ impl Membership {
         part: &[u8],
         proven: impl Fn(&NodeId) -> bool,
     ) -> Result<(), PacketError> {
-        if self.is_silent(now) {
+        if self.participation.is_silent(now) {
             return Ok(());
         }
         let arrival = Arrival { now, unix_ms, peer, proven: &proven };
@@ -473,7 +474,7 @@ impl Membership {
     /// on, probes decide, which others help with; otherwise the member would be suspected everywhere, again and again.
     pub fn refused(&mut self, now: Moment, node: &NodeId) {
         let Some(member) = self.swim.mirror.active(node).cloned() else { return };
-        if self.is_silent(now) || !self.refusals.record(now, &member) {
+        if self.participation.is_silent(now) || !self.refusals.record(now, &member) {
             return;
         }
         self.doubt(now, &member, Reason::Refused { address: member.id().address });
@@ -486,7 +487,7 @@ impl Membership {
     /// Handles a report by `peer`, an active member, that another member refused its connection. Hearsay does not count:
     /// each accuser must report over its own connection.
     pub fn accused(&mut self, now: Moment, peer: &NodeId, accusation: &Accusation) {
-        if self.is_silent(now) {
+        if self.participation.is_silent(now) {
             return;
         }
         self.hear(now, peer);
@@ -534,7 +535,7 @@ impl Membership {
     /// Neither sends nor accepts anything until `until`, and keeps all members as they are. While another process holds this
     /// node's id, others answer that process, so their silence means nothing.
     pub fn hold(&mut self, until: Moment) {
-        self.held_until = Some(until);
+        self.participation.hold(until);
         self.outbox.clear();
         self.refusals.clear_accusations();
     }
@@ -542,7 +543,7 @@ impl Membership {
     /// Announces this node to `life`, which answers with a list of members. A lost announcement is not repeated; callers
     /// retry until [`Self::active_count`] grows.
     pub fn announce(&mut self, now: Moment, life: LifeId) {
-        if !self.is_silent(now) {
+        if !self.participation.is_silent(now) {
             self.swim.announce(life);
             self.settle(now, &Cause::Upkeep);
         }
@@ -550,7 +551,7 @@ impl Membership {
 
     /// Replaces this node's identity with `own`, a later life.
     pub fn supersede(&mut self, now: Moment, own: LifeId) {
-        if !self.left {
+        if !self.has_left() {
             self.prober.clear();
             self.swim.change_identity(own);
             self.settle(now, &Cause::Upkeep);
@@ -560,10 +561,10 @@ impl Membership {
 
     /// Tells the cluster that this life ends. After that, this instance ignores all input.
     pub fn leave(&mut self, now: Moment) {
-        if !self.left {
+        if !self.has_left() {
             self.swim.leave();
             self.settle(now, &Cause::Upkeep);
-            self.left = true;
+            self.participation.leave();
             self.swim.timers.clear();
             self.suspicions.clear();
             self.prober.stop();
@@ -601,7 +602,7 @@ impl Membership {
     /// Why `node` is worth a dial, if it is.
     fn need(&self, now: Moment, node: &NodeId) -> Option<Need> {
         let suspicion = self.suspicions.0.get(node);
-        if self.left {
+        if self.has_left() {
             None
         } else if suspicion.is_some_and(|it| it.is_worth_a_dial(now)) {
             Some(Need::Suspect)
@@ -621,10 +622,6 @@ impl Membership {
 
 /// The steps that inputs share.
 impl Membership {
-    fn is_silent(&self, now: Moment) -> bool {
-        self.left || self.held_until.is_some_and(|until| now < until)
-    }
-
     /// [`PROBE_PERIOD`], or longer while this node's timers fire late.
     fn probe_period(&self) -> Duration {
         settings::probe_period(self.lag.probe_timeout())
