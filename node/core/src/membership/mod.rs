@@ -38,6 +38,7 @@
 //! |---|---|
 //! | `swim` `mirror` `timers` | foca; the index of its members; its timers |
 //! | `receive` `strangers` | what foca may see of a packet; statements that wait for records |
+//! | `lists` | the lists of members that nodes exchange |
 //! | `probe` `rtt` | whom this node probes; how long the answers take |
 //! | `suspicion` `refusals` `evidence` | the time that suspects have; refused connections; why a member's state has changed |
 //! | `renewals` `isolation` `health` `lag` | this node itself: its later lives, whether it is cut off, whether it keeps up |
@@ -52,6 +53,7 @@ mod health;
 mod identity;
 mod isolation;
 mod lag;
+mod lists;
 mod mirror;
 mod outbox;
 mod packet;
@@ -73,6 +75,7 @@ mod timers;
 pub use dials::{Dial, takes_turn_for_lost};
 pub use evidence::{Finding, Reason};
 pub use identity::{CodecError, Life, LifeId, LifeId as Identity};
+pub use lists::MAX_LIST_PART;
 pub use receive::PacketError;
 pub use refusals::Accusation;
 pub use rtt::Rtt;
@@ -115,14 +118,10 @@ const EVIDENCE_PAUSE: Duration = Duration::from_secs(10);
 pub const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of known lives, including those that are down. Lives of further nodes are ignored.
 pub const MAX_LIVES: usize = 16_384;
-/// The maximum number of members in one part of a list.
-const LIST_PART: usize = 512;
 /// The number of members in a packet that contradicts a list: as many as always fit, however long their names are.
 const CONTRADICTIONS: usize = 8;
 /// The maximum number of contradicting packets per part of a list. The rest follows with the next comparison of members.
 const MAX_CONTRADICTING: usize = 8;
-/// The maximum size of a part of a list, in bytes.
-pub const MAX_LIST_PART: usize = 128 * 1024;
 
 /// Failure detection for one node. The module documentation lists what it adds to foca.
 pub struct Membership {
@@ -226,14 +225,7 @@ impl Membership {
 
     /// All active members as text, including this node. Two nodes that know the same members return the same text.
     pub fn roll(&self) -> String {
-        use std::fmt::Write as _;
-        let mut lives: Vec<&LifeId> = self.active().chain([self.own()]).collect();
-        lives.sort_by(|one, other| one.node.cmp(&other.node));
-        lives.iter().fold(String::new(), |mut text, life| {
-            let written = writeln!(text, "{} {} {}", life.node, life.epoch, life.generation);
-            debug_assert!(written.is_ok(), "a String takes everything");
-            text
-        })
+        lists::as_text(self.active().chain([self.own()]).collect())
     }
 
     /// A value that changes whenever the result of [`Self::roll`] may have changed.
@@ -244,9 +236,7 @@ impl Membership {
     /// The list of all active members except `to`, in as many parts as necessary. foca answers a newcomer with one packet,
     /// some 40 members, and leaves the rest to chance.
     pub fn list_for(&mut self, to: &LifeId) -> Vec<Bytes> {
-        let members: Vec<_> = self.swim.active().filter(|member| member.id().node != to.node).collect();
-        let parts = members.chunks(LIST_PART).map(|part| part.iter().copied().cloned().collect());
-        parts.filter_map(|part| Packet::new(self.own(), to, Message::Gossip, part).write().ok()).collect()
+        lists::encode(&self.swim, to)
     }
 
     /// Whether others have mentioned `node`, and its records are still missing.
@@ -441,7 +431,7 @@ impl Membership {
         arrival.check_source(&header.src, &self.swim.mirror)?;
         self.hear(now, peer);
         self.renewals.look_for_usurper(self.swim.own(), unix_ms, &members);
-        let ended: Vec<_> = members.iter().filter_map(|it| receive::end_of(it, &self.swim.mirror)).collect();
+        let ended = lists::missed_ends(&members, &self.swim.mirror);
         let new = arrival.filter_list(&members, &mut self.swim, &mut self.strangers);
         self.swim.apply(new, false);
         self.settle(now, &Cause::Packet(peer.clone()));

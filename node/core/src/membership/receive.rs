@@ -1,7 +1,7 @@
 //! What foca may see of a packet or of a list of members, and what their sender must be told.
 
 use super::{
-    CodecError, LIST_PART, LifeId, mirror::Mirror, packet::Packet, strangers::Strangers, swim::Swim,
+    CodecError, LifeId, lists::LIST_PART, mirror::Mirror, packet::Packet, strangers::Strangers, swim::Swim,
 };
 use crate::{
     id::{Epoch, NodeId},
@@ -171,11 +171,4 @@ pub(super) fn refutation(update: &Member<LifeId>, mirror: &Mirror) -> Option<Mem
         && known.id() == update.id()
         && known.incarnation() > update.incarnation();
     refuted.then(|| known.clone())
-}
-
-/// The end of a life that `listed` shows as active, if it is known here.
-pub(super) fn end_of(listed: &Member<LifeId>, mirror: &Mirror) -> Option<Member<LifeId>> {
-    let life = mirror.get(&listed.id().node).filter(|known| known.state() == State::Down)?.id();
-    let ended = listed.state() != State::Down && !listed.id().supersedes(life);
-    ended.then(|| Member::new(life.clone(), listed.incarnation(), State::Down))
 }
