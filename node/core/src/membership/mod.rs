@@ -37,7 +37,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `swim` `mirror` `timers` | foca; the index of its members; its timers |
-//! | `receive` `strangers` | what foca may see of a packet; statements that wait for records |
+//! | `review` `receive` `strangers` | how a packet differs from what is known; what foca may see of it; statements that wait for records |
 //! | `lists` | the lists of members that nodes exchange |
 //! | `probe` `rtt` | whom this node probes; how long the answers take |
 //! | `suspicion` `refusals` `evidence` | the time that suspects have; refused connections; why a member's state has changed |
@@ -62,6 +62,7 @@ mod probe;
 mod receive;
 mod refusals;
 mod renewals;
+mod review;
 mod rtt;
 mod settings;
 mod strangers;
@@ -103,6 +104,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use receive::Arrival;
 use refusals::Refusals;
 use renewals::Renewals;
+use review::Review;
 use rtt::Rtts;
 use settings::PROBE_RTT;
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
@@ -355,57 +357,49 @@ impl Membership {
         if self.participation.is_silent(now) {
             return Ok(());
         }
+        // Decode the packet, and check its source.
         let arrival = Arrival { now, unix_ms, peer, proven: &proven };
         let mut read = Packet::read(packet)?;
         let readdressed = receive::readdress(&mut read, self.own())?;
         let packet = readdressed.as_deref().unwrap_or(packet);
-        let Header { src, message, .. } = read.header.clone();
+        let src = read.header.src.clone();
         arrival.check_source(&src, &self.swim.mirror)?;
         self.hear(now, peer);
         if self.swim.room() == 0 && self.get(peer).is_none() {
             return Err(PacketError::Refused("the member list is full".into()));
         }
         let may_renew = self.renewals.may_renew(now, self.own());
-        if matches!(message, Message::TurnUndead) && !may_renew {
+        if matches!(read.header.message, Message::TurnUndead) && !may_renew {
             return Ok(());
         }
-        if self.prober.received(now, &read.header).is_some_and(|rtt| self.rtts.record(now, peer, rtt)) {
-            self.swim.mirror.look_again(peer.clone());
-        }
-        if matches!(message, Message::Ack(_)) {
-            self.suspicions.answered(now, &src);
-        }
+
+        // Take from it what foca does not handle.
+        self.note_probe_answer(now, &read.header);
         self.renewals.look_for_usurper(self.swim.own(), unix_ms, &read.members);
-        let refuted = read.members.iter().filter_map(|update| receive::refutation(update, &self.swim.mirror));
-        let refuted: Vec<_> = refuted.take(CONTRADICTIONS).collect();
-        let news = receive::news(&read, &self.swim);
-        let is_early = |update: &&Member<LifeId>| {
-            let life = update.id();
-            receive::is_verdict(update, &self.swim.mirror)
-                && life.node != *peer
-                && !is_departing(&life.node)
-                && !self.suspicions.of(life).is_some_and(|suspicion| suspicion.has_run_out_elsewhere(now))
-        };
-        let deferred: Vec<_> = read.members.iter().filter(is_early).cloned().collect();
-        // foca would answer each copy of a refuted suspicion with gossip to three members.
-        let is_own_suspicion = |it: &&Member<LifeId>| it.id() == self.own() && it.state() == State::Suspect;
-        let suspected = read.members.iter().filter(is_own_suspicion);
-        let owes_refutation = suspected.clone().next().is_some() && !matches!(message, Message::Ping(_));
-        let outdated = suspected.filter(|it| it.incarnation() < self.health.incarnation(self.own()));
-        let withheld: Vec<_> = outdated.chain(&deferred).cloned().collect();
-        let taken =
-            arrival.filter_packet(read, packet, &withheld, may_renew, &mut self.swim, &mut self.strangers)?;
-        let result = self.swim.receive(&taken);
+        let incarnation = self.health.incarnation(self.own());
+        let review = Review::of(&read, &arrival, &self.swim, &self.suspicions, incarnation, is_departing);
+
+        // Let foca apply what it may see.
+        let visible = arrival.filter_packet(
+            read,
+            packet,
+            &review.withheld,
+            may_renew,
+            &mut self.swim,
+            &mut self.strangers,
+        )?;
+        let result = self.swim.receive(&visible);
         self.drain(now);
-        if !news.is_empty() {
-            self.compare(now, &Cause::Packet(peer.clone()), |tag| news.contains(&tag));
+        if !review.news.is_empty() {
+            self.compare(now, &Cause::Packet(peer.clone()), |tag| review.news.contains(&tag));
         }
-        for verdict in deferred {
+
+        // Ask the subjects of early verdicts, and correct the sender.
+        for verdict in review.early_verdicts {
             self.defer(now, peer, verdict);
         }
-        let suspicion = self.suspicions.of(&src).map(|suspicion| suspicion.update(State::Suspect));
-        let corrections: Vec<_> = suspicion.into_iter().chain(refuted).take(CONTRADICTIONS).collect();
-        if owes_refutation || !corrections.is_empty() {
+        let corrections = self.corrections_for(&src, review.missed_refutations);
+        if review.owes_refutation || !corrections.is_empty() {
             self.tell(&src, corrections);
         }
         result.map_err(|error| PacketError::Refused(error.to_string()))
@@ -639,6 +633,32 @@ impl Membership {
         }
         self.tell_suspects(|suspicion| suspicion.is_asked(now));
         self.prober.begin(now, self.lag.probe_timeout(), &self.swim, &mut self.outbox, &mut self.rng);
+    }
+
+    /// Records a packet that may answer a probe.
+    fn note_probe_answer(&mut self, now: Moment, header: &Header<LifeId>) {
+        let peer = &header.src.node;
+        if let Some(rtt) = self.prober.received(now, header) {
+            let is_first = self.rtts.record(now, peer, rtt);
+            // Later times reach the view by themselves; see `Rtt`.
+            if is_first {
+                self.swim.mirror.look_again(peer.clone());
+            }
+        }
+        if matches!(header.message, Message::Ack(_)) {
+            self.suspicions.answered(now, &header.src);
+        }
+    }
+
+    /// What the `sender` of a packet is told: that it is suspected here, and the `refutations` that it has missed.
+    fn corrections_for(&self, sender: &LifeId, refutations: Vec<Member<LifeId>>) -> Vec<Member<LifeId>> {
+        let mut corrections = Vec::new();
+        if let Some(suspicion) = self.suspicions.of(sender) {
+            corrections.push(suspicion.update(State::Suspect));
+        }
+        corrections.extend(refutations);
+        corrections.truncate(CONTRADICTIONS);
+        corrections
     }
 
     /// Suspects an active `member`, or confirms that it is suspect.

@@ -1,4 +1,4 @@
-//! What foca may see of a packet or of a list of members, and what their sender must be told.
+//! What foca may see of a packet or of a list of members.
 
 use super::{
     CodecError, LifeId, lists::LIST_PART, mirror::Mirror, packet::Packet, strangers::Strangers, swim::Swim,
@@ -8,8 +8,7 @@ use crate::{
     time::Moment,
 };
 use bytes::Bytes;
-use foca::{Identity as _, Member, Message, State};
-use std::collections::BTreeSet;
+use foca::{Member, Message, State};
 
 /// Why a packet was refused. Nothing has changed, except as noted.
 #[derive(Debug, thiserror::Error)]
@@ -137,13 +136,6 @@ impl Arrival<'_> {
     }
 }
 
-/// The tags of the other nodes for which `packet` may change something.
-pub(super) fn news(packet: &Packet, swim: &Swim) -> BTreeSet<u64> {
-    let source = Member::new(packet.header.src.clone(), packet.header.src_incarnation, State::Alive);
-    let told = packet.members.iter().chain([&source]).filter(|update| update.id().node != swim.own().node);
-    told.filter(|update| swim.mirror.is_news(update)).map(|update| update.id().addr()).collect()
-}
-
 /// Addresses `packet` to `own` if it has news for a life that this process has since renewed. Returns its new encoding.
 pub(super) fn readdress(packet: &mut Packet, own: &LifeId) -> Result<Option<Bytes>, CodecError> {
     let to = &packet.header.dst;
@@ -154,21 +146,4 @@ pub(super) fn readdress(packet: &mut Packet, own: &LifeId) -> Result<Option<Byte
     }
     packet.header.dst = own.clone();
     packet.write().map(Some)
-}
-
-/// Whether `update` declares a life down that is active here.
-pub(super) fn is_verdict(update: &Member<LifeId>, mirror: &Mirror) -> bool {
-    update.state() == State::Down
-        && mirror.active(&update.id().node).is_some_and(|known| known.id() == update.id())
-}
-
-/// The newer state of a member if `update` is a suspicion that it has refuted. A sender that still holds this suspicion
-/// has missed the refutation, which is gossiped only once, and would declare a living member down for all.
-pub(super) fn refutation(update: &Member<LifeId>, mirror: &Mirror) -> Option<Member<LifeId>> {
-    let known = mirror.get(&update.id().node)?;
-    let refuted = update.state() == State::Suspect
-        && known.state() == State::Alive
-        && known.id() == update.id()
-        && known.incarnation() > update.incarnation();
-    refuted.then(|| known.clone())
 }
