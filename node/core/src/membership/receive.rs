@@ -48,6 +48,25 @@ fn is_final(update: &Member<LifeId>) -> bool {
     }
 }
 
+/// foca never sees a later life of this node, and sees the end of the life `own` only if that `may_renew` itself.
+fn may_see_about_this_node(update: &Member<LifeId>, own: &LifeId, may_renew: bool) -> bool {
+    if update.id().supersedes(own) {
+        return false;
+    }
+    let forces_renewal = update.id() == own && is_final(update);
+    may_renew || !forces_renewal
+}
+
+/// A list brings only the active lives of other nodes that are not active here, or only in an earlier life. Updates for known
+/// members arrive by gossip, with all their consequences.
+fn is_news_of_a_list(listed: &Member<LifeId>, swim: &Swim, unix_ms: u64) -> bool {
+    let life = listed.id();
+    listed.state() != State::Down
+        && life.node != swim.own().node
+        && swim.mirror.believes(life, unix_ms)
+        && swim.mirror.active(&life.node).is_none_or(|known| life.supersedes(known.id()))
+}
+
 /// The arrival of a packet, or of a part of a list.
 pub(super) struct Arrival<'a> {
     pub(super) now: Moment,
@@ -71,6 +90,7 @@ impl Arrival<'_> {
     }
 
     /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `withheld` ones.
+    /// Updates about unproven nodes go to the `strangers`.
     pub(super) fn filter_packet(
         &self,
         packet: Packet,
@@ -85,9 +105,8 @@ impl Arrival<'_> {
                 return false;
             }
             let id = member.id();
-            let own = swim.own();
-            if id.node == own.node {
-                return !id.supersedes(own) && (may_renew || id != own || !is_final(member));
+            if id.node == swim.own().node {
+                return may_see_about_this_node(member, swim.own(), may_renew);
             }
             // The rest of the packet counts: the sender's clock, by which it has accepted that life, may be some seconds
             // ahead of ours.
@@ -106,26 +125,25 @@ impl Arrival<'_> {
         })
     }
 
-    /// Those of the `listed` members that foca may see.
+    /// Those of the `listed` members that foca may see, all as alive. Unproven ones go to the `strangers`.
     pub(super) fn filter_list(
         &self,
         listed: &[Member<LifeId>],
         swim: &mut Swim,
         strangers: &mut Strangers,
     ) -> Vec<Member<LifeId>> {
-        let mirror = &swim.mirror;
-        // Updates for known members arrive by gossip, with all their consequences.
-        let is_news = |life: &LifeId| {
-            life.node != swim.own().node
-                && mirror.believes(life, self.unix_ms)
-                && mirror.active(&life.node).is_none_or(|known| life.supersedes(known.id()))
-        };
-        let (mut new, unproven): (Vec<_>, Vec<_>) = listed
-            .iter()
-            .filter(|member| member.state() != State::Down && is_news(member.id()))
-            .map(|member| Member::new(member.id().clone(), member.incarnation(), State::Alive))
-            .take(2 * LIST_PART)
-            .partition(|member| mirror.get(&member.id().node).is_some() || (self.proven)(&member.id().node));
+        let news = listed.iter().filter(|member| is_news_of_a_list(member, swim, self.unix_ms));
+        let mut new = Vec::new();
+        let mut unproven = Vec::new();
+        for member in news.take(2 * LIST_PART) {
+            let node = &member.id().node;
+            let alive = Member::new(member.id().clone(), member.incarnation(), State::Alive);
+            if swim.mirror.get(node).is_some() || (self.proven)(node) {
+                new.push(alive);
+            } else {
+                unproven.push(alive);
+            }
+        }
         new.truncate(swim.room());
         for member in unproven {
             if strangers.keep(self.now, self.peer, &member, false) {
@@ -139,8 +157,8 @@ impl Arrival<'_> {
 /// Addresses `packet` to `own` if it has news for a life that this process has since renewed. Returns its new encoding.
 pub(super) fn readdress(packet: &mut Packet, own: &LifeId) -> Result<Option<Bytes>, CodecError> {
     let to = &packet.header.dst;
-    let is_renewed = to.generation < own.generation
-        && (&to.node, to.epoch, to.instance) == (&own.node, own.epoch, own.instance);
+    let is_this_process = to.node == own.node && to.epoch == own.epoch && to.instance == own.instance;
+    let is_renewed = is_this_process && to.generation < own.generation;
     if !is_renewed || !matches!(packet.header.message, Message::Gossip | Message::Feed) {
         return Ok(None);
     }
