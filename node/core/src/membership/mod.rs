@@ -298,34 +298,15 @@ impl Membership {
         if self.participation.is_silent(now) {
             return;
         }
-        self.lag.set_joining(self.prober.warming_among().unwrap_or_default());
-        let late = self.next_deadline().map(|due| now.since(due)).unwrap_or_default();
-        if self.next_deadline().is_some_and(|due| due <= now) {
-            self.suspicions.busy(self.lag.note(late));
-        }
-        if late >= OVERSLEPT {
-            self.suspicions.woke(late);
-        }
-        if late >= PROBE_SLACK {
-            self.prober.clear();
-            self.health.was_late(self.active_count() > 0);
-        }
+        self.allow_for_lateness(now);
         if self.participation.end_hold() {
+            // Silence during the hold proves nothing, so every suspect gets its time anew.
             self.suspicions.clear();
             self.prober.clear();
             self.suspicions.watch(now, self.swim.active_count(), self.swim.active());
         }
         while let Some(timer) = self.swim.timers.pop_due(now) {
-            let is_skipped = matches!(timer, Timer::PeriodicAnnounceDown(_)) && {
-                let lost = self.swim.others().count() - self.active_count();
-                !takes_turn_for_lost(lost, self.active_count(), &mut self.rng)
-            };
-            self.swim.handle_timer(timer);
-            if is_skipped {
-                // That keeps the next timer, and drops the announcements.
-                self.swim.take_output(now, |delay| delay);
-            }
-            self.drain(now);
+            self.fire(now, timer);
         }
         self.probe(now);
         self.expire_suspicions(now);
@@ -609,6 +590,41 @@ impl Membership {
     /// [`PROBE_PERIOD`], or longer while this node's timers fire late.
     fn probe_period(&self) -> Duration {
         settings::probe_period(self.lag.probe_timeout())
+    }
+
+    /// Measures how late this tick is, so that no member is blamed for this node's own delay.
+    fn allow_for_lateness(&mut self, now: Moment) {
+        self.lag.set_joining(self.prober.warming_among().unwrap_or_default());
+        let Some(due) = self.next_deadline() else { return };
+        if now < due {
+            return;
+        }
+        let late = now.since(due);
+        let gained = self.lag.note(late);
+        self.suspicions.busy(gained);
+        if late >= OVERSLEPT {
+            self.suspicions.woke(late);
+        }
+        if late >= PROBE_SLACK {
+            self.prober.clear();
+            self.health.was_late(self.active_count() > 0);
+        }
+    }
+
+    /// Fires one of foca's timers. Announcements to lost members go out only if it is this node's turn.
+    fn fire(&mut self, now: Moment, timer: Timer<LifeId>) {
+        let mut is_skipped = false;
+        if matches!(timer, Timer::PeriodicAnnounceDown(_)) {
+            let alive = self.active_count();
+            let lost = self.swim.others().count() - alive;
+            is_skipped = !takes_turn_for_lost(lost, alive, &mut self.rng);
+        }
+        self.swim.handle_timer(timer);
+        if is_skipped {
+            // Discarding the output drops the announcements, but sets the next timer.
+            self.swim.take_output(now, |delay| delay);
+        }
+        self.drain(now);
     }
 
     /// Takes the next step of the probe in progress if it is due, and starts the next probe.
