@@ -551,6 +551,7 @@ impl Membership {
     }
 
     pub(crate) fn next_dial(&mut self, now: Moment) -> Option<Dial> {
+        // `need` borrows all of `self`, but reads nothing of the dials.
         let mut dials = std::mem::take(&mut self.dials);
         let dial = dials.next(now, self.probe_period(), |node| self.need(now, node));
         self.dials = dials;
@@ -558,30 +559,48 @@ impl Membership {
     }
 
     pub(crate) fn has_silent_stream(&mut self, now: Moment, node: &NodeId) -> bool {
-        if matches!(self.need(now, node), Some(Need::Suspect | Need::Lost)) && self.get(node).is_some() {
+        self.note_message(now, node);
+        self.is_stream_silent(now, node)
+    }
+
+    /// Records a message to `node` over an open stream. A member that is in doubt or down owes a response from then on.
+    pub(crate) fn note_message(&mut self, now: Moment, node: &NodeId) {
+        let is_in_doubt = matches!(self.need(now, node), Some(Need::Suspect | Need::Lost));
+        if is_in_doubt && self.get(node).is_some() {
             self.dials.asked(now, node);
         }
-        self.dials.unanswered_since(node).is_some_and(|since| now.since(since) >= self.probe_period())
+    }
+
+    /// Whether `node` has owed a response on its stream for a probe period.
+    pub(crate) fn is_stream_silent(&self, now: Moment, node: &NodeId) -> bool {
+        let Some(since) = self.dials.unanswered_since(node) else { return false };
+        now.since(since) >= self.probe_period()
     }
 
     /// Why `node` is worth a dial, if it is.
     fn need(&self, now: Moment, node: &NodeId) -> Option<Need> {
-        let suspicion = self.suspicions.0.get(node);
         if self.has_left() {
-            None
-        } else if suspicion.is_some_and(|it| it.is_worth_a_dial(now)) {
-            Some(Need::Suspect)
-        } else if !self.is_active(node) {
-            Some(Need::Lost)
-        } else if self.prober.is_probing(node) {
-            Some(Need::Probe)
-        } else if self.prober.observes(node) {
-            Some(Need::Neighbour)
-        } else {
-            // Errands multiply in a partition or on a starved host, which this node's own health shows.
-            let is_healthy = self.health.score() == 0 && self.lag.probe_timeout() == PROBE_RTT;
-            (is_healthy && suspicion.is_none() && !self.prober.has_just_refuted(node)).then_some(Need::Errand)
+            return None;
         }
+        let suspicion = self.suspicions.0.get(node);
+        if suspicion.is_some_and(|it| it.is_worth_a_dial(now)) {
+            return Some(Need::Suspect);
+        }
+        if !self.is_active(node) {
+            return Some(Need::Lost);
+        }
+        if self.prober.is_probing(node) {
+            return Some(Need::Probe);
+        }
+        if self.prober.observes(node) {
+            return Some(Need::Neighbour);
+        }
+        // Errands multiply in a partition or on a starved host, which this node's own health shows.
+        let is_healthy = self.health.score() == 0 && self.lag.probe_timeout() == PROBE_RTT;
+        if is_healthy && suspicion.is_none() && !self.prober.has_just_refuted(node) {
+            return Some(Need::Errand);
+        }
+        None
     }
 }
 

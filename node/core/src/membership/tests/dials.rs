@@ -84,7 +84,8 @@ fn two_nodes_that_suspect_each_other_stop_telling_each_other_so() {
 
 /// Sends to `name` over an open stream. Returns whether that stream should be replaced.
 fn sends_into_silence(own: &mut Membership, now: Moment, name: &str) -> bool {
-    own.has_silent_stream(now, &node(name))
+    own.note_message(now, &node(name));
+    own.is_stream_silent(now, &node(name))
 }
 
 #[test]
