@@ -418,8 +418,8 @@ impl Engine {
     }
 }
 
-/// The budget for dials. A caller that uses it gives [`Self::send_after_dial`] each message that has no stream or a silent
-/// one, and drains [`Self::next_dial`] after the effects.
+/// The budget for dials. A caller that uses it reports each message over an open stream with [`Self::note_message`], gives
+/// [`Self::send_after_dial`] each one that has no stream or a silent one, and drains [`Self::next_dial`] after the effects.
 #[doc(hidden)]
 impl Engine {
     /// Keeps `message` until [`Self::connected`], if it is worth a dial. Returns false if too many wait already.
@@ -430,6 +430,16 @@ impl Engine {
     /// Notes a message over an open stream. Returns whether that stream should be replaced, because `to` owes a response.
     pub fn has_silent_stream(&mut self, now: Moment, to: &NodeId) -> bool {
         self.cx.membership.has_silent_stream(now, to)
+    }
+
+    /// Notes a message to `to` over an open stream. A member that is in doubt or down owes a response from then on.
+    pub fn note_message(&mut self, now: Moment, to: &NodeId) {
+        self.cx.membership.note_message(now, to);
+    }
+
+    /// Whether the stream with `node` should be replaced, because that has owed a response for a probe period.
+    pub fn is_stream_silent(&self, now: Moment, node: &NodeId) -> bool {
+        self.cx.membership.is_stream_silent(now, node)
     }
 
     /// Takes the next dial for which the budget has room.
