@@ -240,6 +240,7 @@ impl Links {
         }
     }
 
+    /// Sends over an open stream, or else leaves the message with the engine until a dial succeeds.
     pub(super) fn send(
         &mut self,
         engine: &mut Engine,
@@ -248,15 +249,23 @@ impl Links {
         address: SocketAddr,
         message: Kind,
     ) {
+        // The engine gives port 0 for a node whose address it does not know.
         let may_dial = address.port() != 0;
-        if self.open.contains_key(&to) {
-            if may_dial && engine.has_silent_stream(now, &to) {
+        if !self.open.contains_key(&to) {
+            let is_queued = may_dial && engine.send_after_dial(now, to, address, message);
+            if !is_queued {
+                self.metrics.dropped.inc();
+            }
+            return;
+        }
+        if may_dial {
+            engine.note_message(now, &to);
+            if engine.is_stream_silent(now, &to) {
+                // A copy goes over the stream that replaces this one.
                 engine.send_after_dial(now, to.clone(), address, message.clone());
             }
-            self.send_linked(&to, Outgoing::of(message));
-        } else if !(may_dial && engine.send_after_dial(now, to, address, message)) {
-            self.metrics.dropped.inc();
         }
+        self.send_linked(&to, Outgoing::of(message));
     }
 
     /// Sends over an open stream, compressed if that is enabled and the peer supports it. Compression runs inline: the
@@ -356,7 +365,11 @@ impl Links {
             && let Some(entry) = self.open.get_mut(node)
         {
             // The peer may be replacing a stream, too, so its own stay unless it cannot be reached at all.
-            let is_lost = result.is_err() && engine.has_silent_stream(now, node);
+            let mut is_lost = false;
+            if result.is_err() {
+                engine.note_message(now, node);
+                is_lost = engine.is_stream_silent(now, node);
+            }
             entry.links.retain(|link| !link.dialled && !is_lost);
             self.open.retain(|_, entry| !entry.links.is_empty());
         }
