@@ -468,7 +468,10 @@ impl World {
         let number = number(to);
         let is_open = self.links.is_open(from, number);
         let engine = &mut self.processes[from].engine;
-        if !is_open || engine.has_silent_stream(self.now, to) {
+        if is_open {
+            engine.note_message(self.now, to);
+        }
+        if !is_open || engine.is_stream_silent(self.now, to) {
             engine.send_after_dial(self.now, to.clone(), address, message.clone());
         }
         if !is_open {
