@@ -427,11 +427,6 @@ impl Engine {
         self.cx.membership.request_dial(now, to, address, message)
     }
 
-    /// Notes a message over an open stream. Returns whether that stream should be replaced, because `to` owes a response.
-    pub fn has_silent_stream(&mut self, now: Moment, to: &NodeId) -> bool {
-        self.cx.membership.has_silent_stream(now, to)
-    }
-
     /// Notes a message to `to` over an open stream. A member that is in doubt or down owes a response from then on.
     pub fn note_message(&mut self, now: Moment, to: &NodeId) {
         self.cx.membership.note_message(now, to);
