@@ -558,11 +558,6 @@ impl Membership {
         dial
     }
 
-    pub(crate) fn has_silent_stream(&mut self, now: Moment, node: &NodeId) -> bool {
-        self.note_message(now, node);
-        self.is_stream_silent(now, node)
-    }
-
     /// Records a message to `node` over an open stream. A member that is in doubt or down owes a response from then on.
     pub(crate) fn note_message(&mut self, now: Moment, node: &NodeId) {
         let is_in_doubt = matches!(self.need(now, node), Some(Need::Suspect | Need::Lost));
