@@ -750,7 +750,10 @@ impl Membership {
             let accusers = suspicion.accusers.len();
             let reason = Reason::RanOut { after: now.since(suspicion.since), accusers };
             let is_told = self.isolation.give_up(&suspicion.identity, suspicion.since);
-            let cause = suspicion.verdict.clone().map_or(Cause::Own(reason), |(by, _)| Cause::Packet(by));
+            let cause = match &suspicion.verdict {
+                Some(verdict) => Cause::Packet(verdict.by.clone()),
+                None => Cause::Own(reason),
+            };
             self.decide(now, suspicion.update(State::Down), &cause, is_told);
         }
     }

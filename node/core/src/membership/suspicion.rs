@@ -25,6 +25,15 @@ const BUSY_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of suspects that are told at once: as many as a node probes.
 const SUSPECTS_TOLD: usize = 16;
 
+/// Another node's verdict, which has come before the suspect had time to refute it here.
+pub(super) struct DeferredVerdict {
+    /// The node that has told of it.
+    pub(super) by: NodeId,
+    /// When the suspect was last asked about it: on its arrival, and again with a dial.
+    asked_at: Moment,
+}
+
+/// The suspicion of one incarnation of a life. Its time runs from `since`.
 pub(super) struct Suspicion {
     pub(super) identity: LifeId,
     pub(super) incarnation: u16,
@@ -37,9 +46,8 @@ pub(super) struct Suspicion {
     witnessed: Option<Moment>,
     /// When it was asked once more because this node hears nobody, or last waited for its dial.
     asked_last: Option<Moment>,
-    /// Who has told of a verdict before the suspect had time to refute here, and when the suspect was asked.
-    pub(super) verdict: Option<(NodeId, Moment)>,
-    /// Whether that question was worth a dial.
+    pub(super) verdict: Option<DeferredVerdict>,
+    /// Whether the suspect was asked about that verdict with a dial.
     is_confronted: bool,
     patience: Patience,
     /// Time during which this node did not run, and so could not hear a refutation.
@@ -49,59 +57,98 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
+    /// When the suspect is declared down.
     fn until(&self) -> Moment {
+        let mut end = self.own_end();
+        if let Some(verdict) = &self.verdict {
+            end = end.min(self.believed_at(verdict));
+        }
+        end = end + self.extra_time();
+        if let Some(asked) = self.asked_last {
+            end = end.max(asked + PROBE_RTT);
+        }
+        end.max(self.accused_at)
+    }
+
+    /// When the time runs out by this node's own evidence.
+    fn own_end(&self) -> Moment {
         let time = self.patience.of(self.accusers.len());
-        let end = match self.witnessed {
-            _ if !self.accusers.is_empty() => self.since + time,
+        if self.is_accused() {
+            return self.since + time;
+        }
+        match self.witnessed {
             Some(at) => (self.since + time).max(at + ASKING),
             // A witness decides sooner. Of many nodes, some always miss a refutation, and one verdict holds for all.
             None => self.since + 2 * time,
-        };
-        let end = self.verdict.as_ref().map_or(end, |(_, asked)| {
-            let answer_due =
-                if self.accusers.is_empty() { *asked + self.patience.least() } else { self.since };
-            end.min(answer_due.max(self.since + self.hearing()))
-        });
-        let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
-        let answer_due = self.asked_last.map(|at| at + PROBE_RTT).unwrap_or_default();
-        self.accused_at.max(answer_due).max(end + self.slept + gained)
+        }
+    }
+
+    /// Another node's verdict is believed once the suspicion could have run out there, and a silent suspect has had time to
+    /// answer the question about it.
+    fn believed_at(&self, verdict: &DeferredVerdict) -> Moment {
+        let has_run_out = self.since + self.time_elsewhere();
+        if self.is_accused() {
+            return has_run_out;
+        }
+        has_run_out.max(verdict.asked_at + self.patience.least())
+    }
+
+    /// Every suspect gains the time in which this node did not run. Only a silent one also gains when this node is busy.
+    fn extra_time(&self) -> Duration {
+        if self.is_accused() { self.slept } else { self.slept + self.gained }
+    }
+
+    /// Whether the suspect has refused a connection. Otherwise it is merely silent.
+    fn is_accused(&self) -> bool {
+        !self.accusers.is_empty()
     }
 
     /// Whether this node asks the suspect itself: as a witness, or because no witness has decided in its time.
     pub(super) fn is_asked(&self, now: Moment) -> bool {
-        let is_overdue = now >= self.since + self.patience.of(0) + self.slept + self.gained + ASKING;
-        self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
+        if self.is_accused() {
+            return false;
+        }
+        let is_overdue = now >= self.since + self.patience.of(0) + self.extra_time() + ASKING;
+        self.witnessed.is_some() || is_overdue
     }
 
     /// Whether this node asks the suspect even if that takes a new connection.
     pub(super) fn is_worth_a_dial(&self, now: Moment) -> bool {
-        self.is_asked(now) || (self.is_confronted && self.accusers.is_empty())
+        self.is_asked(now) || (self.is_confronted && !self.is_accused())
     }
 
     /// Whether a verdict on a silent member has come too early to be believed. A timely one waits only because this node is
     /// busy. So are the others, whose questions would keep the member down.
     fn must_ask_about_verdict(&self) -> bool {
-        let is_early = |(_, heard): &(NodeId, Moment)| *heard < self.since + self.hearing() + self.slept;
-        self.accusers.is_empty() && self.verdict.as_ref().is_some_and(is_early)
+        let Some(verdict) = &self.verdict else { return false };
+        !self.is_accused() && verdict.asked_at < self.since + self.time_elsewhere() + self.slept
     }
 
     /// When to dial the subject of another node's verdict. Before, not even a refused dial could confirm the verdict, and a
     /// living member has usually refuted it by then.
     fn confront_at(&self) -> Option<Moment> {
-        let (_, heard) =
-            self.verdict.as_ref().filter(|_| !self.is_confronted && self.must_ask_about_verdict())?;
-        Some((self.since + self.patience.least() + self.slept + self.gained).max(*heard))
+        let verdict = self.verdict.as_ref()?;
+        if self.is_confronted || !self.must_ask_about_verdict() {
+            return None;
+        }
+        let earliest = self.since + self.patience.least() + self.extra_time();
+        Some(earliest.max(verdict.asked_at))
     }
 
-    /// About how long it must have lasted at a node that declares its member down.
-    fn hearing(&self) -> Duration {
-        if self.accusers.is_empty() { self.patience.of(0) - ASKING } else { self.patience.least() }
+    /// About how long a suspicion must have lasted at a node that declares its member down.
+    fn time_elsewhere(&self) -> Duration {
+        if self.is_accused() { self.patience.least() } else { self.patience.of(0) - ASKING }
     }
 
-    /// Whether it has lasted that long here.
+    /// Whether this suspicion has lasted so long that it may have run out at another node.
     pub(super) fn has_run_out_elsewhere(&self, now: Moment) -> bool {
-        let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
-        now >= self.since + self.hearing() + self.slept + gained
+        now >= self.since + self.time_elsewhere() + self.extra_time()
+    }
+
+    /// Gives the suspect its full time again.
+    fn restart(&mut self, now: Moment) {
+        self.since = now;
+        self.slept = Duration::ZERO;
     }
 
     /// The update that says that its member is in `state`.
@@ -141,32 +188,36 @@ impl Suspicions {
     /// Gives one more round trip to the silent suspects whose time has run out while this node has heard nobody since
     /// `heard_at`: its own link may have returned since it last asked. Returns whom to ask.
     pub(super) fn ask_last(&mut self, now: Moment, heard_at: Moment) -> BTreeSet<NodeId> {
-        let due = self.0.iter_mut().filter(|(_, suspicion)| {
-            let is_unheard = suspicion.since > heard_at && suspicion.accusers.is_empty();
-            is_unheard && suspicion.asked_last < Some(suspicion.since) && suspicion.until() <= now
-        });
-        due.map(|(node, suspicion)| {
-            suspicion.asked_last = Some(now);
-            node.clone()
-        })
-        .collect()
+        let mut asked = BTreeSet::new();
+        for (node, suspicion) in &mut self.0 {
+            let is_unheard = suspicion.since > heard_at && !suspicion.is_accused();
+            let was_asked = suspicion.asked_last.is_some_and(|at| at >= suspicion.since);
+            if is_unheard && !was_asked && suspicion.until() <= now {
+                suspicion.asked_last = Some(now);
+                asked.insert(node.clone());
+            }
+        }
+        asked
     }
 
     /// Takes the verdicts whose subjects must now be asked, by a dial if need be.
     pub(super) fn take_unrefuted_verdicts(&mut self, now: Moment) -> Vec<Member<LifeId>> {
-        let due = self.0.values_mut().filter(|it| it.confront_at().is_some_and(|at| at <= now));
-        due.map(|suspicion| {
-            suspicion.is_confronted = true;
-            suspicion.verdict.iter_mut().for_each(|(_, asked)| *asked = now);
-            suspicion.update(State::Down)
-        })
-        .collect()
+        let mut verdicts = Vec::new();
+        for suspicion in self.0.values_mut() {
+            let is_due = suspicion.confront_at().is_some_and(|at| at <= now);
+            if is_due && let Some(verdict) = &mut suspicion.verdict {
+                verdict.asked_at = now;
+                suspicion.is_confronted = true;
+                verdicts.push(suspicion.update(State::Down));
+            }
+        }
+        verdicts
     }
 
     /// Gives more time to the suspects that would be declared down on hearsay while the question to them `is_unsent`.
     pub(super) fn postpone_hearsay(&mut self, now: Moment, is_unsent: impl Fn(&NodeId) -> bool) {
         for (node, suspicion) in &mut self.0 {
-            let is_hearsay = suspicion.witnessed.is_none() && suspicion.accusers.is_empty();
+            let is_hearsay = suspicion.witnessed.is_none() && !suspicion.is_accused();
             if is_hearsay && suspicion.until() <= now && is_unsent(node) {
                 suspicion.asked_last = Some(now);
             }
@@ -202,7 +253,7 @@ impl Suspicions {
         let mut begun_anew = false;
         for suspicion in self.0.values_mut().filter(|suspicion| suspicion.since > last) {
             if now.since(suspicion.since) >= SILENCE {
-                (suspicion.since, suspicion.slept) = (now, Duration::ZERO);
+                suspicion.restart(now);
                 begun_anew = true;
             }
         }
@@ -219,26 +270,31 @@ impl Suspicions {
     /// Records that `by` tells of a verdict on `node`. Returns whether the suspect must be asked: the verdict is new, and the
     /// suspect has refused nobody.
     pub(super) fn defer(&mut self, now: Moment, node: &NodeId, by: &NodeId) -> bool {
-        let Some(suspicion) = self.0.get_mut(node).filter(|it| it.verdict.is_none()) else { return false };
-        suspicion.verdict = Some((by.clone(), now));
+        let Some(suspicion) = self.0.get_mut(node) else { return false };
+        if suspicion.verdict.is_some() {
+            return false;
+        }
+        suspicion.verdict = Some(DeferredVerdict { by: by.clone(), asked_at: now });
         suspicion.must_ask_about_verdict()
     }
 
     /// Records that `life` has answered a probe, however late. It is busy rather than gone, so its time starts again.
     pub(super) fn answered(&mut self, now: Moment, life: &LifeId) {
-        if let Some(suspicion) = self.0.get_mut(&life.node).filter(|known| known.identity == *life) {
-            (suspicion.since, suspicion.slept) = (now, Duration::ZERO);
+        if let Some(suspicion) = self.0.get_mut(&life.node)
+            && suspicion.identity == *life
+        {
+            suspicion.restart(now);
         }
     }
 
     /// Records at `now` that `life` has refused `by`. Returns whether that is new. Accusers beyond the useful number are not
     /// recorded.
     pub(super) fn accuse(&mut self, now: Moment, life: &LifeId, incarnation: u16, by: &NodeId) -> bool {
-        let suspicion = self.0.get_mut(&life.node);
-        let suspicion = suspicion
-            .filter(|known| known.identity == *life && known.incarnation == incarnation)
-            .filter(|known| known.accusers.len() < known.patience.accusers());
-        let Some(suspicion) = suspicion else { return false };
+        let Some(suspicion) = self.0.get_mut(&life.node) else { return false };
+        let is_of_accused = suspicion.identity == *life && suspicion.incarnation == incarnation;
+        if !is_of_accused || suspicion.accusers.len() >= suspicion.patience.accusers() {
+            return false;
+        }
         let is_new = suspicion.accusers.insert(by.clone());
         if is_new {
             suspicion.accused_at = now;
@@ -248,11 +304,12 @@ impl Suspicions {
 
     /// Like [`Self::watch`], for a single member that has changed, active or not.
     pub(super) fn look_at(&mut self, now: Moment, count: usize, member: &Member<LifeId>) {
-        let (node, suspect) = (&member.id().node, member.state() == State::Suspect);
-        if !suspect || self.0.get(node).is_some_and(|known| !known.is_of(member)) {
+        let node = &member.id().node;
+        let is_suspect = member.state() == State::Suspect;
+        if !is_suspect || self.0.get(node).is_some_and(|known| !known.is_of(member)) {
             self.0.remove(node);
         }
-        if suspect {
+        if is_suspect {
             self.begin(now, count, member);
         }
     }
