@@ -57,6 +57,30 @@ struct Current {
     answered: bool,
 }
 
+impl Current {
+    /// A probe fails only if helpers were asked, too, and its target is still in the life and incarnation that was probed.
+    fn result(self, swim: &Swim) -> ProbeResult {
+        if self.answered {
+            return ProbeResult::Answered;
+        }
+        let Some(helpers) = self.helpers else { return ProbeResult::Inconclusive };
+        let Some(member) = swim.mirror.active(&self.target.node) else { return ProbeResult::Inconclusive };
+        if *member.id() != self.target || member.incarnation() != self.incarnation {
+            return ProbeResult::Inconclusive;
+        }
+        let helpers = helpers.iter().map(|helper| helper.node.clone()).collect();
+        ProbeResult::Failed { member: member.clone(), helpers }
+    }
+}
+
+/// The time before the first probe, in which this node gets to know its cluster.
+struct Warming {
+    /// When the first member was met.
+    began: Moment,
+    /// The number of members that are known.
+    members: usize,
+}
+
 /// How a probe has ended.
 pub(super) enum ProbeResult {
     Answered,
@@ -78,8 +102,8 @@ pub(super) struct Prober {
     round: Vec<NodeId>,
     number: u8,
     next_at: Option<Moment>,
-    /// Until the first probe: when the first member was met, and how many are known.
-    warming: Option<(Moment, usize)>,
+    /// `None` from the first probe on.
+    warming: Option<Warming>,
     refutations: BTreeMap<NodeId, LeakyBucket>,
     /// The members that are not probed, and until when.
     spared: BTreeMap<NodeId, Moment>,
@@ -88,8 +112,16 @@ pub(super) struct Prober {
 impl Prober {
     /// The time of the next step.
     pub(super) fn next(&self) -> Option<Moment> {
-        let waiting = self.current.as_ref().filter(|probe| !probe.answered && probe.helpers.is_none());
-        waiting.map(|probe| probe.sent + probe.timeout).into_iter().chain(self.next_at).min()
+        [self.helpers_due(), self.next_at].into_iter().flatten().min()
+    }
+
+    /// When helpers are asked, unless the probe in progress is answered or has them already.
+    fn helpers_due(&self) -> Option<Moment> {
+        let probe = self.current.as_ref()?;
+        if probe.answered || probe.helpers.is_some() {
+            return None;
+        }
+        Some(probe.sent + probe.timeout)
     }
 
     /// Processes the header of a received packet. Returns the round-trip time if it is the direct answer.
@@ -148,25 +180,27 @@ impl Prober {
     /// Schedules the first probe among this many other `members`, at a random offset within the period.
     pub(super) fn schedule(&mut self, now: Moment, members: usize, lag: &Lag, rng: &mut StdRng) {
         if self.next_at.is_none() {
-            self.warming = Some((now, 0));
+            self.warming = Some(Warming { began: now, members: 0 });
         }
-        if self.warming.is_some_and(|(_, known)| members > known) {
+        if self.warming_among().is_some_and(|known| members > known) {
             self.warm_up(now, members, lag, rng);
         }
     }
 
+    /// Delays the first probe again, unless that was sent or has been delayed for [`WARM_UP_MAX`].
     pub(super) fn warm_up(&mut self, now: Moment, members: usize, lag: &Lag, rng: &mut StdRng) {
-        let Some((began, _)) = self.warming.filter(|(began, _)| now.since(*began) < WARM_UP_MAX) else {
+        let Some(warming) = &mut self.warming else { return };
+        if now.since(warming.began) >= WARM_UP_MAX {
             return;
-        };
-        self.warming = Some((began, members));
+        }
+        warming.members = members;
         let delay = lag.stretch(WARM_UP) * members.max(10).ilog10() + PROBE_PERIOD.mul_f64(rng.random());
         self.next_at = Some(now + delay);
     }
 
     /// The number of members that are known, until the first probe.
     pub(super) fn warming_among(&self) -> Option<usize> {
-        self.warming.map(|(_, members)| members)
+        self.warming.as_ref().map(|warming| warming.members)
     }
 
     /// Takes the step that is due. At the end of a period, it returns the result, and [`Self::begin`] must follow.
@@ -177,23 +211,19 @@ impl Prober {
         outbox: &mut Outbox,
         rng: &mut StdRng,
     ) -> Option<ProbeResult> {
-        self.next().filter(|due| *due <= now)?;
-        if self.next_at.is_none_or(|at| at > now) {
-            self.ask_helpers(swim, outbox, rng);
+        let has_period_ended = self.next_at.is_some_and(|at| at <= now);
+        if !has_period_ended {
+            if self.helpers_due().is_some_and(|due| due <= now) {
+                self.ask_helpers(swim, outbox, rng);
+            }
             return None;
         }
         self.next_at = Some(now + PROBE_PERIOD);
         self.warming = None;
-        Some(match self.current.take() {
-            Some(Current { answered: true, .. }) => ProbeResult::Answered,
-            Some(Current { target, incarnation, helpers: Some(helpers), .. }) => {
-                let is_same = |it: &&Member<LifeId>| *it.id() == target && it.incarnation() == incarnation;
-                let helpers = helpers.into_iter().map(|helper| helper.node.clone()).collect();
-                let member = swim.mirror.active(&target.node).filter(is_same).cloned();
-                member.map_or(ProbeResult::Inconclusive, |member| ProbeResult::Failed { member, helpers })
-            }
-            Some(Current { helpers: None, .. }) | None => ProbeResult::Inconclusive,
-        })
+        match self.current.take() {
+            Some(probe) => Some(probe.result(swim)),
+            None => Some(ProbeResult::Inconclusive),
+        }
     }
 
     /// Starts the next probe.
@@ -231,18 +261,25 @@ impl Prober {
             self.round = observed.iter().map(|life| life.node.clone()).collect();
             self.round.shuffle(rng);
         }
-        // Members that have left the view in the meantime are observed by others.
-        std::iter::from_fn(|| self.round.pop())
-            .filter(|node| observed.iter().any(|life| life.node == *node) && !self.spared.contains_key(node))
-            .find_map(|node| swim.mirror.active(&node))
+        while let Some(node) = self.round.pop() {
+            // Members that have left the view in the meantime are observed by others.
+            let is_observed = observed.iter().any(|life| life.node == node);
+            if is_observed
+                && !self.spared.contains_key(&node)
+                && let Some(member) = swim.mirror.active(&node)
+            {
+                return Some(member);
+            }
+        }
+        None
     }
 
     /// The members that this node probes: its active view, or all members as long as it has none.
     pub(super) fn observed(&self, swim: &Swim) -> Vec<LifeId> {
-        match self.neighbours.is_empty() {
-            true => swim.active().map(|member| member.id().clone()).collect(),
-            false => self.neighbours.clone(),
+        if self.neighbours.is_empty() {
+            return swim.active().map(|member| member.id().clone()).collect();
         }
+        self.neighbours.clone()
     }
 
     /// Whether an active `node` is among [`Self::observed`].
@@ -260,12 +297,14 @@ impl Prober {
 
     fn ask_helpers(&mut self, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
         let mut others = self.observed(swim);
-        let Some(Current { target, number, helpers, .. }) = &mut self.current else { return };
-        others.retain(|life| life.node != target.node);
-        for helper in helpers.insert(others.sample(rng, HELPERS).cloned().collect()) {
-            let request = Message::PingReq { target: target.clone(), probe_number: *number };
+        let Some(probe) = &mut self.current else { return };
+        others.retain(|life| life.node != probe.target.node);
+        let helpers: Vec<LifeId> = others.sample(rng, HELPERS).cloned().collect();
+        for helper in &helpers {
+            let request = Message::PingReq { target: probe.target.clone(), probe_number: probe.number };
             outbox.send(Packet::new(swim.own(), helper, request, Vec::new()));
         }
+        probe.helpers = Some(helpers);
     }
 }
 
