@@ -95,9 +95,11 @@ impl Dials {
             return true;
         }
         let messages = &mut self.entry(node, address).messages;
-        let has_room = messages.len() < MESSAGES_MAX;
-        messages.extend(has_room.then_some(message));
-        has_room
+        if messages.len() >= MESSAGES_MAX {
+            return false;
+        }
+        messages.push(message);
+        true
     }
 
     fn entry(&mut self, node: NodeId, address: SocketAddr) -> &mut Pending {
@@ -129,20 +131,28 @@ impl Dials {
         let (node, dial) = waiting.min_by_key(|(node, _)| need(node))?;
         dial.began = Some(now);
         self.counted.insert(node.clone(), now + hold);
-        let is_first_stream = need(node) <= Some(Need::Neighbour) && !self.unanswered.contains_key(node);
+        let is_observed = matches!(need(node), Some(Need::Probe | Need::Neighbour));
+        let is_first_stream = is_observed && !self.unanswered.contains_key(node);
         let seeks_relay = is_first_stream || self.backoffs.contains_key(node);
         Some(Dial { node: node.clone(), address: dial.address, seeks_relay })
     }
 
     /// When a full budget has room again at the latest.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
-        self.counted.values().min().copied().filter(|_| self.counted.len() >= AT_ONCE)
+        if self.counted.len() < AT_ONCE {
+            return None;
+        }
+        self.counted.values().min().copied()
     }
 
     /// Whether the messages for `node` wait for a dial that has not yet run for `time`. Its silence then proves nothing.
     pub(super) fn is_untried(&self, now: Moment, node: &NodeId, time: Duration) -> bool {
-        self.pending.get(node).is_some_and(|dial| dial.began.is_none_or(|began| now.since(began) < time))
-            && !self.unanswered.contains_key(node)
+        if self.unanswered.contains_key(node) {
+            // The node was asked over an open stream.
+            return false;
+        }
+        let Some(dial) = self.pending.get(node) else { return false };
+        dial.began.is_none_or(|began| now.since(began) < time)
     }
 
     /// Records a new stream with `node`. Returns the messages that have waited for it.
