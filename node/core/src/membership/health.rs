@@ -54,7 +54,10 @@ impl LocalHealth {
 
     /// The incarnation of this node's life `own`, which foca does not expose.
     pub(super) fn incarnation(&self, own: &LifeId) -> u16 {
-        self.sent.as_ref().filter(|(life, _)| life == own).map_or(0, |(_, incarnation)| *incarnation)
+        match &self.sent {
+            Some((life, incarnation)) if life == own => *incarnation,
+            Some(_) | None => 0,
+        }
     }
 
     /// Forgets the score: without other members, there is nothing to conclude it from.

@@ -26,7 +26,9 @@ impl Isolation {
     /// Records the verdict on `life`, which was suspect `since` then. Returns whether others may be told.
     pub(super) fn give_up(&mut self, life: &LifeId, since: Moment) -> bool {
         let has_heard = self.heard_at >= since;
-        self.presumed.extend((!has_heard).then(|| life.clone()));
+        if !has_heard {
+            self.presumed.push(life.clone());
+        }
         has_heard
     }
 

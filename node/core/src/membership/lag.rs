@@ -15,8 +15,10 @@ const JOINING_STRETCH_MAX: u32 = 256;
 const JOINING_INTERVAL_MAX: Duration = Duration::from_secs(8);
 /// Timers are this late on an idle host, too.
 const TIMER_SLACK: Duration = Duration::from_millis(3);
-/// From this lag on, a late wake-up adds a multiple of itself to the time of suspects.
-const BUSY: (Duration, u32) = (Duration::from_millis(25), 10);
+/// From this lag on, the node is busy.
+const BUSY_LAG: Duration = Duration::from_millis(25);
+/// At a busy node, a late wake-up adds this multiple of itself to the time of suspects.
+const BUSY_GAIN: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Lag {
@@ -32,12 +34,12 @@ pub(super) struct Lag {
 impl Lag {
     /// Records that a timer has fired this `late`. Returns the time that suspects gain by it.
     pub(super) fn note(&mut self, late: Duration) -> Duration {
-        let was_busy = self.average >= BUSY.0;
+        let was_busy = self.average >= BUSY_LAG;
         let late = late.min((3 * self.average).clamp(SAMPLE_MAX, LASTING_SAMPLE_MAX));
         self.average = (3 * self.average + late) / 4;
         self.probe_timeout = (self.average * STRETCH).clamp(self.probe_timeout, PROBE_TIMEOUT_MAX);
         self.peak = self.average.max(self.peak * 15 / 16);
-        if was_busy { late * BUSY.1 } else { Duration::ZERO }
+        if was_busy { late * BUSY_GAIN } else { Duration::ZERO }
     }
 
     /// The time for a direct answer to a probe.
