@@ -45,17 +45,26 @@ impl Outbox {
     /// Redirects gossip from foca's random recipient `to` to the audience in turn.
     pub(super) fn send_gossip(&mut self, to: LifeId, packet: Bytes) {
         self.turn = self.turn.wrapping_add(1);
-        let readdressed = self.turn.checked_rem(self.audience.len()).and_then(|turn| {
-            let mut read = Packet::read(&packet).ok()?;
-            read.header.dst = self.audience[turn].clone();
-            // foca may have filled the packet up to the limit for a recipient with a shorter name.
-            let mut bytes = read.write().ok()?;
-            while bytes.len() > MAX_PACKET {
-                read.members.pop()?;
-                bytes = read.write().ok()?;
+        if !self.audience.is_empty() {
+            let recipient = &self.audience[self.turn % self.audience.len()];
+            if let Some(readdressed) = readdress(&packet, recipient) {
+                self.packets.push_back((recipient.clone(), readdressed));
+                return;
             }
-            Some((read.header.dst, bytes))
-        });
-        self.packets.push_back(readdressed.unwrap_or((to, packet)));
+        }
+        self.packets.push_back((to, packet));
     }
+}
+
+/// Encodes `packet` for another recipient, with as many of its updates as fit.
+fn readdress(packet: &[u8], to: &LifeId) -> Option<Bytes> {
+    let mut read = Packet::read(packet).ok()?;
+    read.header.dst = to.clone();
+    let mut bytes = read.write().ok()?;
+    // foca may have filled the packet up to the limit for a recipient with a shorter name.
+    while bytes.len() > MAX_PACKET {
+        read.members.pop()?;
+        bytes = read.write().ok()?;
+    }
+    Some(bytes)
 }
