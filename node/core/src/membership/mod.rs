@@ -418,9 +418,9 @@ impl Membership {
 
     /// Records of `nodes` have arrived: applies the waiting statements about them.
     pub fn introduce<'a>(&mut self, now: Moment, nodes: impl Iterator<Item = &'a NodeId>) {
-        for ((by, is_gossip), members) in self.strangers.take(nodes, self.swim.room()) {
-            self.swim.apply(members, is_gossip);
-            self.settle(now, &Cause::Packet(by));
+        for (source, members) in self.strangers.take(nodes, self.swim.room()) {
+            self.swim.apply(members, source.is_gossip);
+            self.settle(now, &Cause::Packet(source.by));
         }
     }
 

@@ -22,6 +22,13 @@ struct Told {
     is_gossip: bool,
 }
 
+/// How statements have reached this node.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Source {
+    pub(super) by: NodeId,
+    pub(super) is_gossip: bool,
+}
+
 /// The waiting statements, at most [`MAX_LIVES`]. See the module documentation.
 #[derive(Default)]
 pub(super) struct Strangers(ByNode<Told>);
@@ -64,21 +71,22 @@ impl Strangers {
         self.0.contains_key(node)
     }
 
-    /// Takes the statements about at most `room` of `nodes`, by their sender and by whether they are gossip.
+    /// Takes the statements about at most `room` of `nodes`, grouped by their source.
     pub(super) fn take<'a>(
         &mut self,
         nodes: impl Iterator<Item = &'a NodeId>,
         room: usize,
-    ) -> BTreeMap<(NodeId, bool), Vec<Member<LifeId>>> {
-        let mut told = BTreeMap::<_, Vec<_>>::new();
-        if !self.0.is_empty() {
-            for Told { member, by, is_gossip, .. } in nodes.filter_map(|node| self.0.remove(node)).take(room)
-            {
-                told.entry((by, is_gossip)).or_default().push(member);
-            }
-            self.free();
+    ) -> BTreeMap<Source, Vec<Member<LifeId>>> {
+        let mut statements = BTreeMap::<_, Vec<_>>::new();
+        if self.0.is_empty() {
+            return statements;
         }
-        told
+        for told in nodes.filter_map(|node| self.0.remove(node)).take(room) {
+            let source = Source { by: told.by, is_gossip: told.is_gossip };
+            statements.entry(source).or_default().push(told.member);
+        }
+        self.free();
+        statements
     }
 
     pub(super) fn expire(&mut self, now: Moment, mirror: &mut Mirror) {
