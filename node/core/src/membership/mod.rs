@@ -650,19 +650,25 @@ impl Membership {
                 self.health.better();
                 self.lag.relax();
             }
-            Some(ProbeResult::Failed { member, .. })
-                if self.dials.is_untried(now, &member.id().node, PROBE_RTT) => {}
-            Some(ProbeResult::Failed { member, helpers }) => {
-                self.health.worse();
-                if !self.isolation.is_assumed(now) {
-                    let node = &member.id().node;
-                    self.doubt(now, &member, Reason::ProbeFailed { last_rtt: self.rtt(node).get(), helpers });
-                    self.suspicions.witness(now, node);
-                }
-            }
+            Some(ProbeResult::Failed { member, helpers }) => self.probe_failed(now, &member, helpers),
         }
         self.tell_suspects(|suspicion| suspicion.is_asked(now));
         self.prober.begin(now, self.lag.probe_timeout(), &self.swim, &mut self.outbox, &mut self.rng);
+    }
+
+    /// Suspects a `member` that has answered neither this node nor the `helpers`, unless the fault may lie here.
+    fn probe_failed(&mut self, now: Moment, member: &Member<LifeId>, helpers: Vec<NodeId>) {
+        let node = &member.id().node;
+        // A probe that still waits for its dial is no evidence.
+        if self.dials.is_untried(now, node, PROBE_RTT) {
+            return;
+        }
+        self.health.worse();
+        if self.isolation.is_assumed(now) {
+            return;
+        }
+        self.doubt(now, member, Reason::ProbeFailed { last_rtt: self.rtt(node).get(), helpers });
+        self.suspicions.witness(now, node);
     }
 
     /// Records a packet that may answer a probe.
@@ -706,8 +712,10 @@ impl Membership {
 
     /// Holds back the `verdict` of `peer`. Its member is asked if a stream is open, and refutes it for all by a renewal.
     fn defer(&mut self, now: Moment, peer: &NodeId, verdict: Member<LifeId>) {
-        let known = self.swim.mirror.active(&verdict.id().node).filter(|known| known.id() == verdict.id());
-        let Some(known) = known.cloned() else { return };
+        let Some(known) = self.swim.mirror.active(&verdict.id().node).cloned() else { return };
+        if known.id() != verdict.id() {
+            return;
+        }
         let life = known.id();
         if known.state() == State::Alive {
             let suspect = Member::new(life.clone(), known.incarnation(), State::Suspect);
@@ -804,14 +812,17 @@ impl Membership {
     fn compare(&mut self, now: Moment, cause: &Cause, concerns: impl Fn(u64) -> bool) {
         let count = self.active_count();
         self.swim.compare(concerns, |before, member| {
-            let was_suspect = before.is_some_and(|it| it.state() == State::Suspect && it.id() == member.id());
-            if was_suspect && member.state() == State::Alive {
-                self.prober.note_refutation(now, &member.id().node);
-            }
-            if before.is_some_and(|it| {
-                it.id().epoch == member.id().epoch && it.id().generation < member.id().generation
-            }) {
-                self.prober.spare(now, &member.id().node, count);
+            let life = member.id();
+            if let Some(before) = before {
+                let has_refuted =
+                    before.id() == life && before.state() == State::Suspect && member.state() == State::Alive;
+                if has_refuted {
+                    self.prober.note_refutation(now, &life.node);
+                }
+                let has_renewed = before.id().epoch == life.epoch && before.id().generation < life.generation;
+                if has_renewed {
+                    self.prober.spare(now, &life.node, count);
+                }
             }
             self.suspicions.look_at(now, count, member);
             self.witness.note_change(now, cause, before, member);
@@ -824,9 +835,10 @@ impl Membership {
         for (to, packet) in output.packets {
             let Ok(header) = WireCodec.peek(&packet) else { continue };
             self.health.sent(&header.src, header.src_incarnation);
-            match header.message == Message::Gossip {
-                true => self.outbox.send_gossip(to, packet),
-                false => self.outbox.send_encoded(to, packet),
+            if header.message == Message::Gossip {
+                self.outbox.send_gossip(to, packet);
+            } else {
+                self.outbox.send_encoded(to, packet);
             }
         }
         for life in output.down {
