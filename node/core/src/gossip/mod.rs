@@ -54,8 +54,13 @@ pub use view::{MemberView, View};
 use context::Context;
 use limits::{pace::Pace, patience::Patience};
 use members::{
-    accusation, defence::Defence, discovery::Discovery, evidence::EvidenceLog, gone::Gone,
-    neighbours::Neighbours, roster::Roster,
+    accusation,
+    defence::Defence,
+    discovery::Discovery,
+    evidence::EvidenceLog,
+    gone::Gone,
+    neighbours::Neighbours,
+    roster::{Roster, Transition},
 };
 use revoke::{Revocations, ban::Evictions};
 use spread::{
@@ -364,7 +369,7 @@ impl Engine {
             cx.membership.dials.retry_soon(&node);
             self.neighbours.update(cx, &node);
             self.missing.update(cx, &node);
-            let Some((from, to)) = self.roster.update(cx, now, unix_ms, &node) else { continue };
+            let Some(Transition { from, to }) = self.roster.update(cx, now, unix_ms, &node) else { continue };
             match to {
                 MemberState::Down | MemberState::Left => self.gone.add(now, node.clone(), from.is_some()),
                 MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => {

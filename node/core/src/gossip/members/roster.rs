@@ -1,7 +1,7 @@
 //! Keeps the [`View`] up to date. Membership decides who is visible and in which state; the store holds what they publish.
 
 use crate::{
-    Moment, NodeId,
+    Epoch, Moment, NodeId,
     gossip::{MemberView, View, context::Context},
     membership::{LifeId, Liveness},
     record::RecordView,
@@ -10,12 +10,20 @@ use crate::{
 use p2p_proto::v1::MemberState;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
 
 /// How long an owner that failure detection has not mentioned is not shown, since it may be about to join.
 const UNSEEN_GRACE: Duration = Duration::from_secs(10);
+
+/// A change of the state that the view shows of a member.
+pub(crate) struct Transition {
+    /// `None` if the member is new.
+    pub(crate) from: Option<MemberState>,
+    pub(crate) to: MemberState,
+}
 
 pub(crate) struct Roster {
     view: Snapshots<View>,
@@ -109,14 +117,14 @@ impl Roster {
         std::mem::take(&mut self.dirty)
     }
 
-    /// Updates the entry of `node`. Returns its state before and after, if they differ.
+    /// Updates the entry of `node`. Returns the change of its state, if there is one.
     pub(crate) fn update(
         &mut self,
         cx: &mut Context,
         now: Moment,
         unix_ms: u64,
         node: &NodeId,
-    ) -> Option<(Option<MemberState>, MemberState)> {
+    ) -> Option<Transition> {
         let before = self.view().members.get(node).cloned();
         let member = self.look_at(cx, now, unix_ms, node, before.as_deref())?;
         if before.as_deref() == Some(&member) {
@@ -129,7 +137,10 @@ impl Roster {
         }
         self.has_changed = true;
         self.view.edit([node.clone()]).members.insert(node.clone(), (self.keep)(member));
-        (from != Some(to)).then_some((from, to))
+        if from == Some(to) {
+            return None;
+        }
+        Some(Transition { from, to })
     }
 
     pub(crate) fn remove(&mut self, node: NodeId) {
@@ -148,46 +159,42 @@ impl Roster {
         node: &NodeId,
         before: Option<&MemberView>,
     ) -> Option<MemberView> {
-        let life = match node == cx.node() {
-            true => Some((cx.membership.own().clone(), Liveness::Alive)),
-            false => cx.membership.get(node).map(|(life, liveness)| (life.clone(), liveness)),
-        };
-        let evicted = cx.is_banned(node);
-        let owner = cx.store.get(node);
-        // An earlier life says nothing about the one whose records are here.
-        let life = life.filter(|(life, _)| owner.is_none_or(|owner| life.epoch >= owner.epoch));
-        let newer_life = |epoch| life.as_ref().is_some_and(|(life, _)| life.epoch > epoch);
+        let life = Detected::of(cx, node);
         if life.is_some() {
             self.unmet.remove(node);
         }
-        let (published, records) = owner.map(|owner| (owner.epoch, owner.view.clone()))?;
-        let has_left = records.node.leaving && !newer_life(published);
-        let state = match &life {
-            _ if evicted => MemberState::Down,
-            _ if has_left => MemberState::Left,
-            Some((_, Liveness::Alive)) => MemberState::Alive,
-            Some((_, Liveness::Suspect)) => MemberState::Suspect,
-            Some((_, Liveness::Down)) => MemberState::Down,
-            // A node that was gone stays so until it has really joined.
-            None if self.may_join(now, node) => before?.state,
-            None => MemberState::Down,
+        let owner = cx.store.get(node)?;
+        let evicted = cx.is_banned(node);
+        let epoch = life.map_or(owner.epoch, |life| life.epoch);
+        let has_present_records = owner.epoch == epoch;
+        let is_leaving = owner.view.node.leaving;
+
+        let mut state = if evicted {
+            MemberState::Down
+        } else if is_leaving && has_present_records {
+            MemberState::Left
+        } else if let Some(life) = life {
+            life.state()
+        } else if let Some(until) = self.may_join_until(now, node) {
+            // A new node stays hidden, and one that was gone stays so, until it has really joined.
+            self.look_again_at(until, node);
+            before?.state
+        } else {
+            MemberState::Down
         };
-        let epoch = life.as_ref().map_or(published, |(life, _)| life.epoch.max(published));
-        // A notice hides no member that this node hears from.
-        let is_forgotten = !evicted
-            && matches!(state, MemberState::Down | MemberState::Left)
-            && (cx.evictions.is_forgotten(node, epoch)
-                || (state == MemberState::Down && cx.evictions.retirement(node, epoch).is_some()));
-        let state = if is_forgotten { MemberState::Left } else { state };
-        let records = match is_forgotten {
-            true => Arc::new(RecordView { services: BTreeMap::new(), ..RecordView::clone(&records) }),
-            false => records,
-        };
+
+        let mut records = owner.view.clone();
+        let is_gone_for_good = !evicted && is_retired_or_forgotten(cx, node, epoch, state);
+        if is_gone_for_good {
+            state = MemberState::Left;
+            records = Arc::new(RecordView { services: BTreeMap::new(), ..RecordView::clone(&records) });
+        }
+
         let since_unix_ms = match before {
-            // Calls would wait for a member that has just left.
-            Some(before) if is_forgotten && before.state == MemberState::Down => before.since_unix_ms,
             Some(before) if before.state == state => before.since_unix_ms,
-            // It was alive before this node heard of it.
+            // The time stays, or calls would wait for the member as for one that has just left.
+            Some(before) if is_gone_for_good && before.state == MemberState::Down => before.since_unix_ms,
+            // The member was alive before this node heard of it, and its epoch is the time of its start.
             None if state == MemberState::Alive => epoch.0.min(unix_ms),
             Some(_) | None => unix_ms,
         };
@@ -195,8 +202,8 @@ impl Roster {
             state,
             since_unix_ms,
             epoch,
-            current: published == epoch && !records.node.leaving && !evicted,
-            address: life.filter(|(life, _)| life.epoch == epoch).map(|(life, _)| life.address),
+            current: has_present_records && !is_leaving && !evicted,
+            address: life.map(|life| life.address),
             rtt: cx.membership.rtt(node),
             records,
             evicted,
@@ -208,13 +215,59 @@ impl Roster {
         self.unmet.values().map(|since| now.since(*since)).filter(|waited| *waited < UNSEEN_GRACE).max()
     }
 
-    /// Whether failure detection may still hear of an owner whose records are here. If so, the node is examined again later.
-    fn may_join(&mut self, now: Moment, node: &NodeId) -> bool {
-        let until = self.unmet.get(node).map(|since| *since + UNSEEN_GRACE).filter(|until| now < *until);
-        if let Some(until) = until {
-            self.hidden.insert(node.clone(), until);
-            self.hidden_until = Some(self.hidden_until.map_or(until, |first| first.min(until)));
+    /// Until when failure detection may still hear of an owner whose records are here.
+    fn may_join_until(&self, now: Moment, node: &NodeId) -> Option<Moment> {
+        let until = *self.unmet.get(node)? + UNSEEN_GRACE;
+        if now < until { Some(until) } else { None }
+    }
+
+    fn look_again_at(&mut self, at: Moment, node: &NodeId) {
+        self.hidden.insert(node.clone(), at);
+        self.hidden_until = Some(self.hidden_until.map_or(at, |first| first.min(at)));
+    }
+}
+
+/// What failure detection knows of a member's present life.
+#[derive(Clone, Copy)]
+struct Detected {
+    epoch: Epoch,
+    address: SocketAddr,
+    liveness: Liveness,
+}
+
+impl Detected {
+    /// Returns `None` if no life of `node` is known, or only one from before its records.
+    fn of(cx: &Context, node: &NodeId) -> Option<Self> {
+        let (life, liveness) = if node == cx.node() {
+            (cx.membership.own(), Liveness::Alive)
+        } else {
+            cx.membership.get(node)?
+        };
+        // An earlier life says nothing about the one whose records are here.
+        if cx.store.get(node).is_some_and(|owner| life.epoch < owner.epoch) {
+            return None;
         }
-        until.is_some()
+        Some(Self { epoch: life.epoch, address: life.address, liveness })
+    }
+
+    fn state(self) -> MemberState {
+        match self.liveness {
+            Liveness::Alive => MemberState::Alive,
+            Liveness::Suspect => MemberState::Suspect,
+            Liveness::Down => MemberState::Down,
+        }
+    }
+}
+
+/// Whether a coordinator's notice says that this start of a member is not expected back. Such a member is shown as left, and
+/// without services.
+fn is_retired_or_forgotten(cx: &Context, node: &NodeId, epoch: Epoch, state: MemberState) -> bool {
+    match state {
+        MemberState::Down => {
+            cx.evictions.is_forgotten(node, epoch) || cx.evictions.retirement(node, epoch).is_some()
+        }
+        MemberState::Left => cx.evictions.is_forgotten(node, epoch),
+        // A notice hides no member that this node hears from.
+        MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => false,
     }
 }
