@@ -49,15 +49,22 @@ impl Defence {
 
     /// The epoch of a later life of this node that records prove, because they are signed with its key.
     fn proved_life(&self, cx: &Context, own: &OwnState) -> Option<Epoch> {
-        // Or another state with the same number as ours, which somebody has also signed with our key.
-        let records = self.heard.filter(|known| Some(*known) > own.version());
-        records.map(|(epoch, ..)| epoch).filter(|epoch| *epoch >= cx.membership.own().epoch)
+        let heard = self.heard?;
+        // A version is also higher if it is another state with our number, which somebody has signed with our key.
+        let is_newer = own.version().is_none_or(|published| heard > published);
+        let (epoch, ..) = heard;
+        if is_newer && epoch >= cx.membership.own().epoch { Some(epoch) } else { None }
     }
 
-    /// The epoch of a later life that failure detection or a hello merely claims, which anybody can do.
-    fn claimed_life(&self, cx: &Context) -> Option<Epoch> {
-        let told = self.told.filter(|told| *told > cx.membership.own().epoch);
-        told.max(cx.membership.usurper().map(|life| life.epoch))
+    /// The epoch of a later life that failure detection or a hello merely claims. Anybody can do that, so no claim counts
+    /// within [`CLAIM_PAUSE`] after one was believed.
+    fn claimed_life(&self, cx: &Context, now: Moment) -> Option<Epoch> {
+        if now < self.believes_at {
+            return None;
+        }
+        let by_hello = self.told.filter(|told| *told > cx.membership.own().epoch);
+        let by_failure_detection = cx.membership.usurper().map(|life| life.epoch);
+        by_hello.max(by_failure_detection)
     }
 
     /// Takes a higher epoch if that is due. Returns whether it has: the records must then be published again.
@@ -71,13 +78,12 @@ impl Defence {
         if cx.membership.has_left() {
             return false;
         }
-        let plausible = |epoch: &Epoch| !epoch.is_too_far_ahead(unix_ms);
-        // Otherwise a single absurd hello would mask all later claims for good.
-        self.told = self.told.filter(plausible);
-        let proved = self.proved_life(cx, own).filter(plausible);
-        let claimed = self.claimed_life(cx).filter(plausible).filter(|_| now >= self.believes_at);
-        let retired = cx.evictions.retirement(cx.node(), cx.membership.own().epoch);
-        let retired = retired.filter(plausible).filter(|_| !own.records().node.leaving);
+        let is_plausible = |epoch: &Epoch| !epoch.is_too_far_ahead(unix_ms);
+        // An absurd hello is forgotten, or it would mask all later claims for good.
+        self.told = self.told.filter(is_plausible);
+        let proved = self.proved_life(cx, own).filter(is_plausible);
+        let claimed = self.claimed_life(cx, now).filter(is_plausible);
+        let retired = retired_life(cx, own).filter(is_plausible);
         let Some(known) = proved.max(claimed).max(retired) else { return false };
         if now < self.quiet_until {
             cx.membership.hold(self.quiet_until);
@@ -87,14 +93,12 @@ impl Defence {
         let life = Life { epoch, generation: 0, ..Life::clone(cx.membership.own()) };
         cx.membership.supersede(now, life.into());
         cx.output.act(Effect::PersistEpoch(epoch));
-        // A retirement is no conflict.
-        if proved.or(claimed).is_none() {
-            return true;
-        }
-        cx.output.note(Event::EpochRaised { to: epoch });
+        // A retirement alone is no conflict, and is not reported.
         if proved.is_some() {
+            cx.output.note(Event::EpochRaised { to: epoch });
             self.count_conflict(cx, now);
-        } else {
+        } else if claimed.is_some() {
+            cx.output.note(Event::EpochRaised { to: epoch });
             self.believes_at = now + CLAIM_PAUSE;
         }
         true
@@ -102,8 +106,14 @@ impl Defence {
 
     /// The address of the process for whose sake this one keeps quiet.
     pub(crate) fn rival(&self, cx: &Context, now: Moment, own: &OwnState) -> Option<SocketAddr> {
-        self.proved_life(cx, own).filter(|_| now < self.quiet_until && now >= self.resumes_at)?;
-        cx.store.get(cx.node())?.view.node.addresses.first()?.parse().ok()
+        let is_quiet = now < self.quiet_until;
+        let may_resume = now >= self.resumes_at;
+        if !is_quiet || !may_resume || self.proved_life(cx, own).is_none() {
+            return None;
+        }
+        // The newest records in this node's name are the rival's.
+        let theirs = cx.store.get(cx.node())?;
+        theirs.view.node.addresses.first()?.parse().ok()
     }
 
     /// Ends the silence at once.
@@ -124,4 +134,12 @@ impl Defence {
             cx.output.note(Event::DuplicateNode);
         }
     }
+}
+
+/// The epoch up to which a coordinator has retired this node, if that includes its present start and it means to stay.
+fn retired_life(cx: &Context, own: &OwnState) -> Option<Epoch> {
+    if own.records().node.leaving {
+        return None;
+    }
+    cx.evictions.retirement(cx.node(), cx.membership.own().epoch)
 }
