@@ -2,7 +2,7 @@
 
 use crate::{Epoch, NodeId, Role, membership::Rtt, record::RecordView, snapshots::Keyed};
 use p2p_proto::v1::MemberState;
-use std::{cmp::Ordering, collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 /// The maximum number of a member's addresses that are dialled: as many as it can configure.
 const ADDRESSES_MAX: usize = 16;
@@ -54,9 +54,12 @@ impl MemberView {
     pub fn addresses(&self) -> Vec<SocketAddr> {
         let mut advertised =
             self.records.node.addresses.iter().take(ADDRESSES_MAX).filter_map(|text| text.parse().ok());
-        // Otherwise the record is from before a move.
-        let is_current = advertised.next() == self.address;
-        self.address.into_iter().chain(advertised.filter(|_| is_current)).collect()
+        let mut addresses = Vec::from_iter(self.address);
+        // A record that begins with another address is from before a move.
+        if advertised.next() == self.address {
+            addresses.extend(advertised);
+        }
+        addresses
     }
 
     /// The role granted by its certificate.
@@ -102,25 +105,26 @@ impl View {
         self.members.values().filter(|member| member.state == state).count()
     }
 
-    /// The members whose entry is not the very one in `before`. It compares addresses, and reads no entry.
+    /// The members whose entry is not the very one in `before`. Only pointers are compared; no entry is read.
     #[doc(hidden)]
     pub fn changes<'a>(&'a self, before: &'a Self) -> Vec<MemberChange<'a>> {
-        let (mut olds, mut news) = (before.members.iter(), self.members.iter());
-        let (mut next_old, mut next_new, mut changes) = (olds.next(), news.next(), Vec::new());
-        loop {
-            let order = match (next_old, next_new) {
-                (Some((old, _)), Some((new, _))) => old.cmp(new),
-                (Some(_), None) => Ordering::Less,
-                (None, _) => Ordering::Greater,
-            };
-            let old = order.is_le().then(|| std::mem::replace(&mut next_old, olds.next())).flatten();
-            let new = order.is_ge().then(|| std::mem::replace(&mut next_new, news.next())).flatten();
-            let Some((node, _)) = old.or(new) else { return changes };
-            let (before, now) = (old.map(|(_, member)| member), new.map(|(_, member)| member));
-            if before.map(Arc::as_ptr) != now.map(Arc::as_ptr) {
-                changes.push(MemberChange { node, before, now });
+        // Both maps are ordered by node, so they are walked side by side.
+        let mut olds = before.members.iter().peekable();
+        let mut changes = Vec::new();
+        for (node, new) in &self.members {
+            while let Some((forgotten, old)) = olds.next_if(|(other, _)| *other < node) {
+                changes.push(MemberChange { node: forgotten, before: Some(old), now: None });
+            }
+            let old = olds.next_if(|(other, _)| *other == node).map(|(_, old)| old);
+            let is_same = old.is_some_and(|old| Arc::ptr_eq(old, new));
+            if !is_same {
+                changes.push(MemberChange { node, before: old, now: Some(new) });
             }
         }
+        for (forgotten, old) in olds {
+            changes.push(MemberChange { node: forgotten, before: Some(old), now: None });
+        }
+        changes
     }
 }
 
