@@ -85,32 +85,51 @@ impl Roll {
     fn age(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
         let before = self.members.len();
         self.members.retain(|node, member| {
-            let gone_for =
-                Duration::from_millis(unix_ms.saturating_sub(member.down_since.unwrap_or(unix_ms)));
+            let down_since = member.down_since.unwrap_or(unix_ms);
+            let gone_for = Duration::from_millis(unix_ms.saturating_sub(down_since));
             let is_overdue = member.has_stopped && gone_for >= self.absent_after;
-            self.is_unsaved |= std::mem::replace(&mut member.is_overdue, is_overdue) != is_overdue;
+            if member.is_overdue != is_overdue {
+                member.is_overdue = is_overdue;
+                self.is_unsaved = true;
+            }
+            // `follow` has decided about the members that the view shows.
+            if view.members.contains_key(node) {
+                return true;
+            }
             let has_expired = !member.is_permanent && gone_for > PURGE_AFTER;
-            view.members.contains_key(node) || !(has_expired || is_dismissed(node, member.epoch))
+            !has_expired && !is_dismissed(node, member.epoch)
         });
-        if let Some(surplus @ 1..) = self.members.len().checked_sub(MEMBERS_MAX) {
-            let mut oldest: Vec<_> = self
-                .members
-                .iter()
-                .map(|(node, it)| (it.down_since.unwrap_or(u64::MAX), node.clone()))
-                .collect();
-            oldest.sort_unstable();
-            oldest.iter().take(surplus).for_each(|(_, node)| drop(self.members.remove(node)));
-        }
+        self.drop_surplus();
         self.is_unsaved |= self.members.len() != before;
+    }
+
+    /// A list of more than [`MEMBERS_MAX`] drops the members that have been gone longest.
+    fn drop_surplus(&mut self) {
+        let surplus = self.members.len().saturating_sub(MEMBERS_MAX);
+        if surplus == 0 {
+            return;
+        }
+        let mut by_end: Vec<_> =
+            self.members.iter().map(|(node, it)| (it.down_since.unwrap_or(u64::MAX), node.clone())).collect();
+        by_end.sort_unstable();
+        for (_, node) in by_end.iter().take(surplus) {
+            self.members.remove(node);
+        }
     }
 
     /// The first time after `unix_ms` at which [`Self::follow`] may change the list although its other inputs are the same.
     pub fn next_deadline(&self, unix_ms: u64) -> u64 {
-        let spans = [self.absent_after.as_millis(), PURGE_AFTER.as_millis() + 1];
-        let spans = spans.map(|span| u64::try_from(span).unwrap_or(u64::MAX));
-        let ends = self.members.values().filter_map(|member| member.down_since);
-        let deadlines = ends.flat_map(|end| spans.map(|span| end.saturating_add(span)));
-        deadlines.filter(|at| *at > unix_ms).min().unwrap_or(u64::MAX)
+        let overdue_after = millis(self.absent_after);
+        let expired_after = millis(PURGE_AFTER) + 1;
+        let mut next = u64::MAX;
+        for end in self.members.values().filter_map(|member| member.down_since) {
+            for deadline in [end.saturating_add(overdue_after), end.saturating_add(expired_after)] {
+                if deadline > unix_ms {
+                    next = next.min(deadline);
+                }
+            }
+        }
+        next
     }
 
     /// Declares the members down that were running before this start, and of which it `is_unheard`. Returns them.
@@ -143,8 +162,11 @@ impl Roll {
 
     /// If `node` has stopped and is expected back: from when its absence is a finding, in Unix ms.
     pub fn absent_at(&self, node: &NodeId) -> Option<u64> {
-        let since = self.get(node).filter(|member| member.has_stopped && member.is_permanent)?.down_since?;
-        Some(since.saturating_add(self.absent_after.as_millis().try_into().unwrap_or(u64::MAX)))
+        let member = self.get(node)?;
+        if !member.has_stopped || !member.is_permanent {
+            return None;
+        }
+        Some(member.down_since?.saturating_add(millis(self.absent_after)))
     }
 
     /// Whether `service` lacks its instance at `node`, which has left: the node is expected back, or has retired with the last one.
@@ -184,26 +206,48 @@ pub fn has_retired(member: &MemberView) -> bool {
     member.state == MemberState::Left && member.records.node.retired
 }
 
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Since when `member` is gone. A time that is `known` for the same start is kept, because the view counts from this node's
+/// start at the earliest.
+fn down_since(member: &MemberView, known: Option<&ExpectedMember>) -> Option<u64> {
+    if !is_gone(member) {
+        return None;
+    }
+    if let Some(known) = known
+        && known.epoch == member.epoch
+        && known.down_since.is_some()
+    {
+        return known.down_since;
+    }
+    Some(member.since_unix_ms)
+}
+
+/// What is saved of `member`, with at most `services_max` of its services. `known` is what was saved before.
 fn entry(member: &MemberView, known: Option<&ExpectedMember>, services_max: usize) -> ExpectedMember {
     let record = &member.records.node;
-    let services = member.records.services.iter().take(services_max);
-    let withdrawn = services
-        .clone()
-        .filter(|(_, it)| matches!(it.state(), ServiceState::Draining | ServiceState::Disabled));
-    // The view counts from this node's start at the earliest.
-    let ended = known.filter(|known| known.epoch == member.epoch).and_then(|known| known.down_since);
+    let mut services = Vec::with_capacity(member.records.services.len().min(services_max));
+    let mut withdrawn = BTreeMap::new();
+    for (name, service) in member.records.services.iter().take(services_max) {
+        services.push(name.to_string());
+        if matches!(service.state(), ServiceState::Draining | ServiceState::Disabled) {
+            withdrawn.insert(name.to_string(), service.state().word().to_owned());
+        }
+    }
     ExpectedMember {
         epoch: member.epoch,
         role: member.role().to_string(),
         zone: record.zone.clone(),
         address: record.addresses.first().cloned(),
-        services: services.map(|(name, _)| name.to_string()).collect(),
-        down_since: is_gone(member).then(|| ended.unwrap_or(member.since_unix_ms)),
+        services,
+        down_since: down_since(member, known),
         is_permanent: record.ephemeral == Some(false),
         keeps_name: record.keeps_name,
         has_stopped: member.state == MemberState::Left,
         is_overdue: known.is_some_and(|known| known.is_overdue),
-        withdrawn: withdrawn.map(|(name, it)| (name.to_string(), it.state().word().to_owned())).collect(),
+        withdrawn,
     }
 }
 
