@@ -13,24 +13,31 @@ const SIGNING_PAUSE: Duration = Duration::from_secs(60 * 60);
 
 /// The retirements that this coordinator has signed lately.
 #[derive(Debug, Default)]
-pub struct Retirements(BTreeMap<NodeId, Moment>);
+pub struct Retirements {
+    signed_at: BTreeMap<NodeId, Moment>,
+}
 
 impl Retirements {
-    /// The entries to sign `now`: for members of `view` that have retired, unless that `is_signed`.
+    /// The entries to sign `now`: for members of `view` that have retired, unless that `is_signed`. Each counts as signed
+    /// from now on.
     pub fn due(
         &mut self,
         now: Moment,
         view: &View,
         is_signed: impl Fn(&NodeId, Epoch) -> bool,
     ) -> Vec<Notice> {
-        self.0.retain(|_, signed| now.since(*signed) < SIGNING_PAUSE);
+        self.signed_at.retain(|_, signed| now.since(*signed) < SIGNING_PAUSE);
         let mut due = Vec::new();
-        // Nobody expects an ephemeral member anyway.
-        for (node, member) in view.members.iter().filter(|(_, it)| has_retired(it) && !is_ephemeral(it)) {
-            if !is_signed(node, member.epoch) && !self.0.contains_key(node) {
-                self.0.insert(node.clone(), now);
-                due.push(Notice::Retire(node.clone(), member.epoch));
+        for (node, member) in &view.members {
+            // Nobody expects an ephemeral member anyway.
+            if !has_retired(member) || is_ephemeral(member) {
+                continue;
             }
+            if is_signed(node, member.epoch) || self.signed_at.contains_key(node) {
+                continue;
+            }
+            self.signed_at.insert(node.clone(), now);
+            due.push(Notice::Retire(node.clone(), member.epoch));
         }
         due
     }
