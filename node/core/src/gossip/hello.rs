@@ -115,28 +115,37 @@ pub fn negotiate(
             ours: cluster.clone(),
         });
     }
-    let (min, max) = (theirs.protocol_min, theirs.protocol_max);
+    let min = theirs.protocol_min;
+    let max = theirs.protocol_max;
     if min > PROTOCOL_MAX || max < PROTOCOL_MIN || min > max {
         return Err(HelloMismatch::Protocol { peer, software: theirs.version.clone(), min, max });
     }
-    let address: Option<SocketAddr> = theirs.advertise_address.parse().ok();
-    let Some(address) = address.filter(|address| !address.ip().is_unspecified() && address.port() != 0)
-    else {
+    let Some(address) = dialable(&theirs.advertise_address) else {
         return Err(HelloMismatch::Address { peer, address: theirs.advertise_address.clone() });
     };
+    let life = Life {
+        node: peer,
+        epoch: Epoch(theirs.epoch),
+        generation: theirs.generation,
+        instance: theirs.instance,
+        address,
+    };
+    let known_epoch = if theirs.known_epoch == 0 { None } else { Some(Epoch(theirs.known_epoch)) };
     Ok(Peer {
-        identity: Life {
-            node: peer,
-            epoch: Epoch(theirs.epoch),
-            generation: theirs.generation,
-            instance: theirs.instance,
-            address,
-        }
-        .into(),
+        identity: life.into(),
         protocol: max.min(PROTOCOL_MAX),
-        known_epoch: (theirs.known_epoch != 0).then_some(Epoch(theirs.known_epoch)),
+        known_epoch,
         lz4: theirs.features.iter().any(|feature| feature == FEATURE_LZ4),
     })
+}
+
+/// An advertised address can be dialled if it names a host and a port.
+fn dialable(advertised: &str) -> Option<SocketAddr> {
+    let address: SocketAddr = advertised.parse().ok()?;
+    if address.ip().is_unspecified() || address.port() == 0 {
+        return None;
+    }
+    Some(address)
 }
 
 #[cfg(test)]
