@@ -6,8 +6,8 @@ use crate::{
     gossip::{Peer, View, context::Context, members::neighbours::Neighbours},
     policy::{PolicyRefusal, Revision},
 };
-use p2p_proto::v1::{PolicyOffer, PolicyStamp, gossip_message::Kind};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use p2p_proto::v1::{PolicyOffer, PolicyStamp, SignedPolicy, gossip_message::Kind};
+use std::{cmp::Ordering, collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How long a peer is not sent the same document again, and is ignored after it has sent a bad one.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -29,9 +29,12 @@ pub struct HeldPolicy {
 
 impl PartialEq for HeldPolicy {
     fn eq(&self, other: &Self) -> bool {
-        let key = |it: &Self| [&it.current, &it.discarded].map(|revision| revision.as_ref().map(Arc::as_ptr));
-        key(self) == key(other)
-            && (&self.refusal, self.orphaned, self.offered) == (&other.refusal, other.orphaned, other.offered)
+        let pointer = |revision: &Option<Arc<Revision>>| revision.as_ref().map(Arc::as_ptr);
+        pointer(&self.current) == pointer(&other.current)
+            && pointer(&self.discarded) == pointer(&other.discarded)
+            && self.refusal == other.refusal
+            && self.orphaned == other.orphaned
+            && self.offered == other.offered
     }
 }
 
@@ -40,7 +43,9 @@ pub(crate) struct Replica {
     held: HeldPolicy,
     /// When this node, in contact with a peer, first knew of the discarded version, in Unix milliseconds.
     conflict_noticed_ms: Option<u64>,
+    /// When each peer was last sent the document.
     sent: BTreeMap<NodeId, Moment>,
+    /// When each peer last sent a bad one.
     refused: BTreeMap<NodeId, Moment>,
     wanted: Wanted<(), PolicyStamp>,
 }
@@ -66,20 +71,30 @@ impl Replica {
         if Revision::order(&new.stamp) <= Revision::order(&self.stamp()) {
             return;
         }
-        let held = &mut self.held;
-        if let Some(old) = held.current.take().filter(|old| old.stamp.digest != new.stamp.digest) {
-            let noticed = &mut self.conflict_noticed_ms;
-            // A version from before the conflict was known has merely arrived late, and cannot have resolved it.
-            if noticed.is_none_or(|noticed| new.content.applied_at_ms >= noticed) || new.conflicts_with(&old)
-            {
-                held.discarded = new.conflicts_with(&old).then_some(old);
-                *noticed = None;
-            }
+        if let Some(old) = self.held.current.take()
+            && old.stamp.digest != new.stamp.digest
+        {
+            self.track_conflict(old, &new);
         }
-        (held.current, held.refusal) = (Some(new), None);
+        self.held.current = Some(new);
+        self.held.refusal = None;
         self.sent.clear();
         for peer in neighbours.audience(cx) {
             self.send_stamp(cx, &peer.node);
+        }
+    }
+
+    /// Keeps the `old` version as discarded if the `new` one conflicts with it. Otherwise the new one resolves any earlier
+    /// conflict.
+    fn track_conflict(&mut self, old: Arc<Revision>, new: &Revision) {
+        // A version from before the conflict was known has merely arrived late, and cannot have resolved it.
+        let is_late = self.conflict_noticed_ms.is_some_and(|noticed| new.content.applied_at_ms < noticed);
+        if new.conflicts_with(&old) {
+            self.held.discarded = Some(old);
+            self.conflict_noticed_ms = None;
+        } else if !is_late {
+            self.held.discarded = None;
+            self.conflict_noticed_ms = None;
         }
     }
 
@@ -96,14 +111,15 @@ impl Replica {
     /// any member also knows the policy.
     pub(crate) fn introduce(&self, cx: &mut Context, peer: &Peer, view: &View) {
         let Some(held) = &self.held.current else { return };
-        let member =
-            view.members.get(&peer.identity.node).filter(|it| it.current && it.epoch == peer.identity.epoch);
-        let theirs = member.and_then(|member| member.records.node.policy.as_ref());
-        let policy = theirs.is_none().then(|| held.signed.clone());
+        let holds_a_policy = view.members.get(&peer.identity.node).is_some_and(|member| {
+            member.current && member.epoch == peer.identity.epoch && member.records.node.policy.is_some()
+        });
+        let policy = if holds_a_policy { None } else { Some(held.signed.clone()) };
         let offer = PolicyOffer { stamp: Some(held.stamp.clone()), policy };
         cx.send(&peer.identity, Kind::Policy(offer));
     }
 
+    /// Handles an offer: whichever of the two nodes has the newer version sends it to the other.
     pub(crate) fn receive(
         &mut self,
         cx: &mut Context,
@@ -119,48 +135,61 @@ impl Replica {
         if self.refused.contains_key(peer) {
             return;
         }
-        let (ours, theirs) = (self.stamp(), offer.stamp.unwrap_or_default());
+        let ours = self.stamp();
+        let theirs = offer.stamp.unwrap_or_default();
         if Revision::is_credible(theirs.version, unix_ms) {
             self.held.offered = self.held.offered.max(theirs.version);
         }
-        match (Revision::order(&theirs).cmp(&Revision::order(&ours)), offer.policy) {
-            (std::cmp::Ordering::Equal, _) => {}
-            (std::cmp::Ordering::Less, _) => {
-                if !self.sent.contains_key(peer) {
-                    self.sent.insert(peer.clone(), now);
-                    let policy = self.held.current.as_ref().map(|held| held.signed.clone());
-                    cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(ours), policy }));
-                }
-            }
-            (std::cmp::Ordering::Greater, None) => {
-                if self.wanted.offered(now, &(), peer, theirs) {
-                    self.send_stamp(cx, peer);
-                }
-            }
-            (std::cmp::Ordering::Greater, Some(signed)) => {
-                let keyring = cx.keyring.as_ref();
-                let verified = Revision::decode(signed, keyring).and_then(|revision| {
-                    revision.verify(&cx.cluster, unix_ms, keyring, |node| cx.is_banned(node))?;
-                    Ok(revision)
-                });
-                match verified {
-                    Ok(revision) => {
-                        self.adopt(cx, Arc::new(revision), neighbours);
-                        let held = self.stamp();
-                        let is_news =
-                            |offered: &PolicyStamp| Revision::order(offered) > Revision::order(&held);
-                        self.wanted.arrived(now, &(), is_news);
-                    }
-                    Err(refusal) => {
-                        self.refused.insert(peer.clone(), now);
-                        self.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));
-                        self.held.refusal = Some(refusal);
-                    }
-                }
-            }
+        match Revision::order(&theirs).cmp(&Revision::order(&ours)) {
+            Ordering::Equal => {}
+            Ordering::Less => self.send_document(cx, now, peer, ours),
+            Ordering::Greater => match offer.policy {
+                None => self.request(cx, now, peer, theirs),
+                Some(signed) => match verify(cx, signed, unix_ms) {
+                    Ok(revision) => self.accept(cx, now, revision, neighbours),
+                    Err(refusal) => self.refuse(now, peer, refusal),
+                },
+            },
         }
         if self.held.discarded.is_some() {
             self.conflict_noticed_ms.get_or_insert(unix_ms);
         }
     }
+
+    /// Sends the held document to a peer that is behind, unless that was just sent it.
+    fn send_document(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, stamp: PolicyStamp) {
+        if self.sent.contains_key(peer) {
+            return;
+        }
+        self.sent.insert(peer.clone(), now);
+        let policy = self.held.current.as_ref().map(|held| held.signed.clone());
+        cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(stamp), policy }));
+    }
+
+    /// Requests an `offered` version, unless a request is in flight. This node's older stamp is the request.
+    fn request(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, offered: PolicyStamp) {
+        if self.wanted.offered(now, &(), peer, offered) {
+            self.send_stamp(cx, peer);
+        }
+    }
+
+    /// Adopts a verified version that a peer has sent. Only offers of newer ones are still wanted.
+    fn accept(&mut self, cx: &mut Context, now: Moment, revision: Revision, neighbours: &Neighbours) {
+        self.adopt(cx, Arc::new(revision), neighbours);
+        let held = self.stamp();
+        self.wanted.arrived(now, &(), |offered| Revision::order(offered) > Revision::order(&held));
+    }
+
+    fn refuse(&mut self, now: Moment, peer: &NodeId, refusal: PolicyRefusal) {
+        self.refused.insert(peer.clone(), now);
+        self.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));
+        self.held.refusal = Some(refusal);
+    }
+}
+
+fn verify(cx: &Context, signed: SignedPolicy, unix_ms: u64) -> Result<Revision, PolicyRefusal> {
+    let keyring = cx.keyring.as_ref();
+    let revision = Revision::decode(signed, keyring)?;
+    revision.verify(&cx.cluster, unix_ms, keyring, |node| cx.is_banned(node))?;
+    Ok(revision)
 }
