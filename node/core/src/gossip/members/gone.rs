@@ -32,8 +32,14 @@ struct End {
     witnessed: bool,
     /// Other nodes that have forgotten the member, at most [`WITNESSES`].
     forgotten_by: BTreeSet<NodeId>,
-    /// When its records were last verified, and whether they passed.
-    verified: Option<(Moment, bool)>,
+    verified: Option<Verification>,
+}
+
+/// The last verification of the records of a member that is gone.
+#[derive(Debug)]
+struct Verification {
+    at: Moment,
+    has_passed: bool,
 }
 
 impl Gone {
@@ -62,18 +68,24 @@ impl Gone {
         }
     }
 
-    /// Whether `node` is gone, and its records no longer pass `verify`.
-    pub(crate) fn is_untrusted(&mut self, now: Moment, node: &NodeId, verify: impl FnOnce() -> bool) -> bool {
-        let Some(end) = self.0.get_mut(node) else { return false };
-        end.verified.take_if(|(at, _)| now.since(*at) >= VERIFIED_FOR);
-        let (_, is_trusted) = *end.verified.get_or_insert_with(|| (now, verify()));
-        !is_trusted
+    /// Runs `verify` on the records of a `node` that is gone, at most once per [`VERIFIED_FOR`]. Returns whether they are still
+    /// trusted, as those of all other nodes are.
+    pub(crate) fn check_trust(&mut self, now: Moment, node: &NodeId, verify: impl FnOnce() -> bool) -> bool {
+        let Some(end) = self.0.get_mut(node) else { return true };
+        if let Some(last) = &end.verified
+            && now.since(last.at) < VERIFIED_FOR
+        {
+            return last.has_passed;
+        }
+        let has_passed = verify();
+        end.verified = Some(Verification { at: now, has_passed });
+        has_passed
     }
 
     /// Takes the members that must be forgotten now.
     pub(crate) fn take_due(&mut self, now: Moment) -> Vec<NodeId> {
         let is_due = |end: &End| {
-            now.since(end.noticed) > PURGE_AFTER || !end.witnessed && end.forgotten_by.len() >= WITNESSES
+            now.since(end.noticed) > PURGE_AFTER || (!end.witnessed && end.forgotten_by.len() >= WITNESSES)
         };
         self.0.extract_if(.., |_, end| is_due(end)).map(|(node, _)| node).collect()
     }

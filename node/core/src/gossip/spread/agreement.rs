@@ -13,9 +13,10 @@ pub(crate) struct Agreement {
 impl Agreement {
     /// Records a comparison of another node's digest with this node's records.
     pub(crate) fn compared(&mut self, now: Moment, same: bool) {
-        match same {
-            true => self.since = None,
-            false => drop(self.since.get_or_insert(now)),
+        if same {
+            self.since = None;
+        } else if self.since.is_none() {
+            self.since = Some(now);
         }
     }
 

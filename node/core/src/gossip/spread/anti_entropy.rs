@@ -33,12 +33,17 @@ const SNAPSHOT_PAUSES: u32 = 3;
 /// connected to. Its records of the neighbours may lack the relays through which they can be reached.
 const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
 
+/// The states of which a peer was just sent many. The peer is not sent them again `until` then.
+struct SentSnapshot {
+    states: BTreeSet<Hash>,
+    until: Moment,
+}
+
 #[derive(Default)]
 pub(crate) struct AntiEntropy {
     due: Moment,
     exchanges: usize,
-    /// The states of which each peer was just sent many, and until when that counts.
-    snapshots: BTreeMap<NodeId, (Moment, BTreeSet<Hash>)>,
+    snapshots: BTreeMap<NodeId, SentSnapshot>,
     lists: MemberLists,
     agreement: Agreement,
 }
@@ -86,12 +91,15 @@ impl AntiEntropy {
         if waited.is_some() || neighbours.grew_recently(now) {
             self.compare_soon(cx, now);
         }
-        let guests = Some(neighbours.guests(cx))
-            .filter(|guests| !guests.is_empty() && waited > Some(NEIGHBOURS_SILENT));
-        let peers = guests.unwrap_or_else(|| neighbours.chosen(cx));
-        // In turn: chance may pass over the only one that can be reached for many seconds.
+        let guests = neighbours.guests(cx);
+        let are_neighbours_silent = waited.is_some_and(|waited| waited > NEIGHBOURS_SILENT);
+        let peers = if are_neighbours_silent && !guests.is_empty() { guests } else { neighbours.chosen(cx) };
+        // Peers take turns, because chance may pass over the only one that can be reached for many seconds.
         self.exchanges = self.exchanges.wrapping_add(1);
-        let peer = &peers[self.exchanges.checked_rem(peers.len())?];
+        if peers.is_empty() {
+            return None;
+        }
+        let peer = &peers[self.exchanges % peers.len()];
         let digest = Digest { members: self.lists.hash(cx), ..cx.store.digest(cx.keyring.as_ref()) };
         cx.send(peer, Kind::Digest(digest));
         Some(peer.node.clone())
@@ -133,26 +141,33 @@ impl AntiEntropy {
         mut owners: BTreeSet<NodeId>,
         gone: &mut Gone,
     ) {
-        // The peer would refuse these, and stop listening to this node if there are many.
-        owners
-            .retain(|owner| !gone.is_untrusted(now, owner, || cx.store.verifies(owner, cx.keyring.as_ref())));
+        // The peer would refuse states that no longer verify, and stop listening to this node if there are many.
+        owners.retain(|owner| gone.check_trust(now, owner, || cx.store.verifies(owner, cx.keyring.as_ref())));
         self.tidy(now);
-        let sent = self.snapshots.get(to).map(|(_, sent)| sent);
-        let held = owners.into_iter().filter_map(|owner| Some((cx.store.get(&owner)?, owner)));
-        let mut held: Vec<_> =
-            held.filter(|(state, _)| sent.is_none_or(|sent| !sent.contains(&state.hash))).collect();
-        held.truncate(cx.responses.grant(now, to, held.iter().map(|(state, _)| state.state.encoded_len())));
-        if held.len() > REPAIRED_PASSED_ON {
-            let until = now + SNAPSHOT_PAUSES * cx.membership.stretch(COMPARE_SOON);
-            let (_, sent) = self.snapshots.entry(to.clone()).or_insert_with(|| (until, BTreeSet::new()));
-            sent.extend(held.iter().map(|(state, _)| state.hash));
+        let snapshot = self.snapshots.get(to);
+        let mut unsent = Vec::new();
+        for owner in owners {
+            let Some(held) = cx.store.get(&owner) else { continue };
+            let was_just_sent = snapshot.is_some_and(|snapshot| snapshot.states.contains(&held.hash));
+            if !was_just_sent {
+                unsent.push((owner, held));
+            }
         }
-        let owners: Vec<NodeId> = held.into_iter().map(|(_, owner)| owner).collect();
+        let sizes = unsent.iter().map(|(_, held)| held.state.encoded_len());
+        let granted = cx.responses.grant(now, to, sizes);
+        unsent.truncate(granted);
+        if unsent.len() > REPAIRED_PASSED_ON {
+            let until = now + SNAPSHOT_PAUSES * cx.membership.stretch(COMPARE_SOON);
+            let snapshot =
+                self.snapshots.entry(to.clone()).or_insert(SentSnapshot { states: BTreeSet::new(), until });
+            snapshot.states.extend(unsent.iter().map(|(_, held)| held.hash));
+        }
+        let owners: Vec<NodeId> = unsent.into_iter().map(|(owner, _)| owner).collect();
         states::send(cx, to, &owners, true);
     }
 
     pub(crate) fn tidy(&mut self, now: Moment) {
-        self.snapshots.retain(|_, (until, _)| now < *until);
+        self.snapshots.retain(|_, snapshot| now < snapshot.until);
     }
 }
 
