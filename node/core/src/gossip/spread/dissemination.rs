@@ -92,7 +92,8 @@ impl Dissemination {
                 Ok(Merge::Known(_)) => {}
                 Ok(Merge::New(owner)) => {
                     let held = cx.store.full_version(&owner);
-                    if self.wanted.arrived(now, &owner, |offered| Some(*offered) > held) || pass_on {
+                    let was_wanted = self.wanted.arrived(now, &owner, |offered| Some(*offered) > held);
+                    if was_wanted || pass_on {
                         self.unpushed.insert(owner.clone(), Some(peer.clone()));
                         self.push_by((now + PUSH_DELAY).max(self.pushes.due()));
                     }
@@ -172,23 +173,36 @@ impl Dissemination {
             self.pace.count(now, owner, bytes);
         }
         for target in neighbours.audience(cx) {
-            let features = cx.store.get(&target.node).map(|owner| &owner.view.node.features);
-            let takes_versions = features.into_iter().flatten().any(|feature| feature == VERSIONS_FEATURE);
-            let (mut whole, mut versions) = (Vec::new(), Vec::new());
-            for (owner, from) in unpushed.iter().filter(|(owner, _)| **owner != target.node) {
-                match from {
-                    Some(from) if *from == target.node => {}
-                    Some(_) if takes_versions => {
-                        versions.extend(cx.store.get(owner).map(|held| entry(owner, held.version())));
-                    }
-                    Some(_) | None => whole.push(owner.clone()),
-                }
-            }
-            states::send(cx, &target.node, &whole, false);
-            for versions in versions.chunks(VERSIONS_PER_MESSAGE).map(<[_]>::to_vec) {
-                cx.send_known(&target.node, Kind::States(OwnerStates { versions, ..OwnerStates::default() }));
-            }
+            push_to(cx, &target.node, &unpushed);
         }
+    }
+}
+
+/// Pushes the states of the `unpushed` owners to `target`, except its own and those that it has sent.
+fn push_to(cx: &mut Context, target: &NodeId, unpushed: &BTreeMap<NodeId, Option<NodeId>>) {
+    let takes_versions = cx
+        .store
+        .get(target)
+        .is_some_and(|held| held.view.node.features.iter().any(|it| it == VERSIONS_FEATURE));
+    let mut whole = Vec::new();
+    let mut versions = Vec::new();
+    for (owner, sender) in unpushed {
+        if owner == target || sender.as_ref() == Some(target) {
+            continue;
+        }
+        let is_published_here = sender.is_none();
+        if is_published_here || !takes_versions {
+            whole.push(owner.clone());
+        } else if let Some(held) = cx.store.get(owner) {
+            versions.push(entry(owner, held.version()));
+        }
+    }
+    states::send(cx, target, &whole, false);
+    for chunk in versions.chunks(VERSIONS_PER_MESSAGE) {
+        cx.send_known(
+            target,
+            Kind::States(OwnerStates { versions: chunk.to_vec(), ..OwnerStates::default() }),
+        );
     }
 }
 
