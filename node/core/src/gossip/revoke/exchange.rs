@@ -4,7 +4,7 @@
 //! with what the receiver holds. Those that do not answer, or still lack some, are asked again every [`ANSWER_PAUSE`]. Shortly
 //! after a push, the node also compares with one of them, without waiting for the next interval.
 
-use super::{Revocations, signer};
+use super::{Revocations, Unanswered, Unpushed, signer};
 use crate::{
     Moment, NodeId,
     gossip::{
@@ -31,7 +31,7 @@ const EXTRA_PAUSE: Duration = Duration::from_millis(200);
 
 impl Revocations {
     pub(in crate::gossip) fn next_deadline(&self) -> Option<Moment> {
-        let asked = self.spread.unanswered.values().map(|(at, _)| *at).min();
+        let asked = self.spread.unanswered.values().map(|member| member.ask_at).min();
         [self.spread.push_at, self.spread.extra_at, asked].into_iter().flatten().min()
     }
 
@@ -82,7 +82,7 @@ impl Revocations {
         match self.segments.merge(RevocationSegment::clone(segment), unix_ms / 1000, cx.keyring.as_ref())? {
             Some((heading, entries)) => {
                 cx.evictions.hear(&heading.signer, &entries);
-                self.spread.unpushed.push((segment.clone(), Some(peer.clone())));
+                self.spread.unpushed.push(Unpushed { segment: segment.clone(), from: Some(peer.clone()) });
                 self.spread.push_at.get_or_insert(now + PUSH_DELAY);
                 cx.output.act(Effect::Revoked {
                     segment: segment.clone(),
@@ -122,6 +122,7 @@ impl Revocations {
         }
     }
 
+    /// Handles what `peer` says that it holds, and sends it what it lacks.
     pub(in crate::gossip) fn receive_positions(
         &mut self,
         cx: &mut Context,
@@ -148,10 +149,10 @@ impl Revocations {
         // A peer that lacks only new signatures appears to lack the whole log until it has the last of them. In a fixed order, it
         // would receive the same part of a large log every time.
         lacking.shuffle(&mut cx.rng);
-        match (lacking.is_empty(), self.spread.unanswered.get_mut(peer)) {
-            (true, _) => drop(self.spread.unanswered.remove(peer)),
-            (false, Some((at, _))) => *at = now + ANSWER_PAUSE,
-            (false, None) => {}
+        if lacking.is_empty() {
+            self.spread.unanswered.remove(peer);
+        } else if let Some(member) = self.spread.unanswered.get_mut(peer) {
+            member.ask_at = now + ANSWER_PAUSE;
         }
         let sizes = lacking.iter().map(|segment| prost::Message::encoded_len(&**segment));
         let told = cx.responses.grant(now, peer, sizes);
@@ -207,34 +208,40 @@ impl Revocations {
                 self.send_positions(cx, &neighbour.node, true);
             }
         }
-        let due: Vec<NodeId> = self
-            .spread
-            .unanswered
-            .iter()
-            .filter(|(_, (at, _))| *at <= now)
-            .map(|(node, _)| node.clone())
-            .collect();
-        for node in due {
-            let active = cx.takes_part(&node);
-            match self.spread.unanswered.get_mut(&node) {
-                Some((at, asked)) if active && *asked < MAX_ASKED => {
-                    (*at, *asked) = (now + ANSWER_PAUSE, *asked + 1);
-                    self.send_positions(cx, &node, true);
-                }
-                Some(_) | None => drop(self.spread.unanswered.remove(&node)),
+        self.ask_again(cx, now);
+    }
+
+    /// Asks the members whose confirmation is overdue. One that is gone, or was asked [`MAX_ASKED`] times, is given up.
+    fn ask_again(&mut self, cx: &mut Context, now: Moment) {
+        let mut due = Vec::new();
+        self.spread.unanswered.retain(|node, member| {
+            if now < member.ask_at {
+                return true;
             }
+            if !cx.takes_part(node) || member.times_asked >= MAX_ASKED {
+                return false;
+            }
+            member.ask_at = now + ANSWER_PAUSE;
+            member.times_asked += 1;
+            due.push(node.clone());
+            true
+        });
+        for node in due {
+            self.send_positions(cx, &node, true);
         }
     }
 
+    /// Pushes the new segments to neighbours and guests, except to their senders.
     fn push(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
         self.spread.push_at = None;
         self.spread.extra_at = Some(now + EXTRA_PAUSE);
         let unpushed = std::mem::take(&mut self.spread.unpushed);
         for target in neighbours.audience(cx) {
-            let segments = unpushed.iter().filter(|(_, from)| from.as_ref() != Some(&target.node));
-            let segments: Vec<_> = segments.map(|(segment, _)| segment.clone()).collect();
+            let news = unpushed.iter().filter(|it| it.from.as_ref() != Some(&target.node));
+            let segments: Vec<_> = news.map(|it| it.segment.clone()).collect();
             if !segments.is_empty() {
-                self.spread.unanswered.insert(target.node.clone(), (now + ANSWER_PAUSE, 0));
+                let unanswered = Unanswered { ask_at: now + ANSWER_PAUSE, times_asked: 0 };
+                self.spread.unanswered.insert(target.node.clone(), unanswered);
                 self.send_segments(cx, &target.node, segments);
             }
         }

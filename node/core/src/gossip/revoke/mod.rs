@@ -27,16 +27,14 @@ pub(super) struct Revocations {
 /// The state of spreading revocations.
 #[derive(Debug, Default)]
 struct Spread {
-    /// Segments still to be pushed, with the peer that sent them.
-    unpushed: Vec<(Arc<RevocationSegment>, Option<NodeId>)>,
+    unpushed: Vec<Unpushed>,
     push_at: Option<Moment>,
     /// The signatures of this coordinator's own segments that are not on its disk yet. They are not sent to anybody: after a
     /// crash, their numbers would be used again.
     unkept: BTreeSet<Bytes>,
+    /// When to compare with a neighbour after a push.
     extra_at: Option<Moment>,
-    /// Members that have not confirmed yet that they hold what they were sent: when to ask next, and how often they were
-    /// asked.
-    unanswered: BTreeMap<NodeId, (Moment, u32)>,
+    unanswered: BTreeMap<NodeId, Unanswered>,
     /// Peers that were asked for everything that they hold. Cleared once one has answered.
     comparing: BTreeSet<NodeId>,
     /// Whether one has answered.
@@ -47,6 +45,21 @@ struct Spread {
     own_asked: u32,
     /// Refusals that were reported: the hash of the signature, and the reason.
     refused: BTreeSet<([u8; 32], &'static str)>,
+}
+
+/// A segment that is still to be pushed.
+#[derive(Debug)]
+struct Unpushed {
+    segment: Arc<RevocationSegment>,
+    /// The peer that sent it; `None` if it was signed here.
+    from: Option<NodeId>,
+}
+
+/// A member that has not yet confirmed that it holds what it was sent.
+#[derive(Debug)]
+struct Unanswered {
+    ask_at: Moment,
+    times_asked: u32,
 }
 
 impl Revocations {
@@ -92,7 +105,8 @@ impl Revocations {
         cx: &mut Context,
         segments: Vec<RevocationSegment>,
     ) -> (Vec<Revocation>, Vec<SegmentRefusal>) {
-        let (mut loaded, mut refused) = (Vec::new(), Vec::new());
+        let mut loaded = Vec::new();
+        let mut refused = Vec::new();
         for segment in segments {
             let signer = signer(&segment);
             match self.segments.load(segment) {
@@ -154,7 +168,7 @@ impl Revocations {
         if cx.membership.active_count() > 0 {
             self.segments.mark_told();
         }
-        self.spread.unpushed.extend(segments.into_iter().map(|segment| (segment, None)));
+        self.spread.unpushed.extend(segments.into_iter().map(|segment| Unpushed { segment, from: None }));
         self.spread.push_at.get_or_insert(now);
     }
 
@@ -209,10 +223,13 @@ impl Revocations {
             Ok(made) => {
                 // At other nodes, these would replace the other contents.
                 self.spread.unkept.clear();
-                self.spread.unpushed.retain(|(_, from)| from.is_some());
+                self.spread.unpushed.retain(|unpushed| unpushed.from.is_some());
                 for segment in &made {
-                    let (segment, signed_at) = (segment.clone(), unix_ms / 1000);
-                    cx.output.act(Effect::Revoked { segment, entries: Vec::new(), signed_at });
+                    cx.output.act(Effect::Revoked {
+                        segment: segment.clone(),
+                        entries: Vec::new(),
+                        signed_at: unix_ms / 1000,
+                    });
                 }
                 self.push_own(cx, now, made);
                 cx.output.note(Event::RevocationsReissued);
