@@ -3,7 +3,7 @@
 use crate::{
     Epoch, Moment, NodeId,
     gossip::{FrameError, context::Context, limits::patience::Accusing},
-    membership::{Accusation, LifeId},
+    membership::Accusation,
 };
 use p2p_proto::v1::{self, gossip_message::Kind};
 
@@ -14,6 +14,7 @@ pub(crate) fn send(cx: &mut Context) {
     }
 }
 
+/// Passes an accusation by `peer` to failure detection, unless that peer accuses too often.
 pub(crate) fn receive(
     cx: &mut Context,
     now: Moment,
@@ -22,13 +23,15 @@ pub(crate) fn receive(
 ) -> Result<(), FrameError> {
     let node: NodeId = message.node_id.parse()?;
     // Only a known life at its known address can be accused.
-    let known = cx.membership.get(&node).map(|(life, _)| life.clone());
-    let (epoch, generation) = (Epoch(message.epoch), message.generation);
-    let named =
-        |life: &LifeId| (life.epoch, life.generation, life.instance) == (epoch, generation, message.instance);
-    let (Some(life), Ok(incarnation)) = (known.filter(named), u16::try_from(message.incarnation)) else {
+    let Some((life, _)) = cx.membership.get(&node) else { return Ok(()) };
+    let is_named = life.epoch == Epoch(message.epoch)
+        && life.generation == message.generation
+        && life.instance == message.instance;
+    if !is_named {
         return Ok(());
-    };
+    }
+    let life = life.clone();
+    let Ok(incarnation) = u16::try_from(message.incarnation) else { return Ok(()) };
     match cx.patience.accuses(now, peer, &node, cx.membership.active_count()) {
         Accusing::Heard => cx.membership.accused(now, peer, &Accusation { life, incarnation }),
         Accusing::Again => {}
