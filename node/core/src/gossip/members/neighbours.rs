@@ -35,6 +35,7 @@ const GUESTS: usize = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
+    /// The neighbours that are in effect.
     chosen: Vec<NodeId>,
     /// The present sample, which takes effect at `redraw_at`.
     drawn: Vec<NodeId>,
@@ -56,16 +57,17 @@ impl Neighbours {
         self.met.len()
     }
 
-    /// If so, pushes may have missed this node, because nodes had few neighbours.
+    /// Whether the cluster has just grown. Pushes may then have missed this node, because nodes had few neighbours.
     pub(crate) fn grew_recently(&self, now: Moment) -> bool {
         self.growing_until.is_some_and(|until| now < until + GROWTH_PAUSE)
     }
 
-    /// Lets the sample take effect, as far as it is due. `expected` members are known, but their records are not here yet.
-    fn choose(&mut self, cx: &Context, now: Moment, expected: usize) {
+    /// Lets the sample take effect, as far as it is due. `missing` members are known, but their records are not here yet.
+    fn choose(&mut self, cx: &Context, now: Moment, missing: usize) {
         let members = self.met.len();
         self.size = self.size.min(members);
-        if members + expected > SMALL_CLUSTER && members > self.size + self.size / 8 {
+        let has_grown = members > self.size + self.size / 8;
+        if has_grown && members + missing > SMALL_CLUSTER {
             self.size = members;
             self.redraw_at = now + 4 * cx.membership.stretch(GROWTH_PAUSE / 4);
             self.growing_until = Some(self.redraw_at);
@@ -77,7 +79,7 @@ impl Neighbours {
         let is_growing = self.growing_until.is_some_and(|until| now < until);
         if is_growing && self.chosen.len() == 1 {
             // A newcomer has only its seed. If all kept that, or took the first members of its snapshot, these would drown.
-            if expected > members {
+            if missing > members {
                 return;
             }
             self.chosen.clear();
@@ -119,21 +121,27 @@ impl Neighbours {
 
     /// Updates the sample after a member has appeared, disappeared or changed.
     pub(crate) fn update(&mut self, cx: &mut Context, node: &NodeId) {
-        match (cx.takes_part(node), self.met.contains(node)) {
-            (true, false) => {
-                self.met.insert(node.clone());
-                if self.drawn.len() < fan_out(self.met.len()) {
-                    self.drawn.push(node.clone());
-                } else if let Some(place) = self.drawn.get_mut(cx.rng.random_range(0..self.met.len())) {
-                    *place = node.clone();
-                }
-            }
-            (false, true) => {
-                self.met.remove(node);
-                self.chosen.retain(|chosen| chosen != node);
-                self.drawn.retain(|drawn| drawn != node);
-            }
-            (true, true) | (false, false) => {}
+        let takes_part = cx.takes_part(node);
+        let was_met = self.met.contains(node);
+        if takes_part && !was_met {
+            self.meet(cx, node);
+        } else if was_met && !takes_part {
+            self.met.remove(node);
+            self.chosen.retain(|chosen| chosen != node);
+            self.drawn.retain(|drawn| drawn != node);
+        }
+    }
+
+    /// Draws a new member into the sample with the probability that a fresh sample would contain it.
+    fn meet(&mut self, cx: &mut Context, node: &NodeId) {
+        self.met.insert(node.clone());
+        if self.drawn.len() < fan_out(self.met.len()) {
+            self.drawn.push(node.clone());
+            return;
+        }
+        let place = cx.rng.random_range(0..self.met.len());
+        if place < self.drawn.len() {
+            self.drawn[place] = node.clone();
         }
     }
 
@@ -143,9 +151,9 @@ impl Neighbours {
         guest_leaves || now >= self.rotate_at || (now >= self.redraw_at && self.chosen != self.drawn)
     }
 
-    /// Fills missing places, regularly replaces a neighbour, and tells failure detection whom to probe. `expected` is as for
+    /// Fills missing places, regularly replaces a neighbour, and tells failure detection whom to probe. `missing` is as for
     /// [`Self::choose`].
-    pub(crate) fn refill(&mut self, cx: &mut Context, now: Moment, expected: usize) {
+    pub(crate) fn refill(&mut self, cx: &mut Context, now: Moment, missing: usize) {
         let wanted = fan_out(self.met.len());
         if now >= self.rotate_at {
             self.rotate_at = now + ROTATE_PAUSE;
@@ -159,7 +167,7 @@ impl Neighbours {
             self.drawn.extend(more);
         }
         self.guests.retain(|(_, until)| now < *until);
-        self.choose(cx, now, expected);
+        self.choose(cx, now, missing);
         cx.membership.set_neighbours(self.chosen(cx), self.guests(cx));
     }
 }
