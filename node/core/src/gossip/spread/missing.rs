@@ -37,16 +37,12 @@ impl Missing {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
-        (!self.owners.is_empty()).then_some(self.due)
+        if self.owners.is_empty() { None } else { Some(self.due) }
     }
 
     /// Decides anew whether the records of `node` are missing.
     pub(crate) fn update(&mut self, cx: &Context, node: &NodeId) {
-        let is_expected = node != cx.node()
-            && !cx.is_banned(node)
-            && (cx.membership.is_active(node) || cx.membership.awaits(node));
-        let started = cx.membership.get(node).map(|(life, _)| life.epoch);
-        if is_expected && cx.store.get(node).is_none_or(|owner| Some(owner.epoch) < started) {
+        if lacks_records(cx, node) {
             self.owners.insert(node.clone());
         } else {
             self.owners.remove(node);
@@ -95,4 +91,14 @@ impl Missing {
             }
         }
     }
+}
+
+/// Whether `node` is another member, or is said to be one, and this node has no records of its present start.
+fn lacks_records(cx: &Context, node: &NodeId) -> bool {
+    let is_member = cx.membership.is_active(node) || cx.membership.awaits(node);
+    if !is_member || node == cx.node() || cx.is_banned(node) {
+        return false;
+    }
+    let Some(owner) = cx.store.get(node) else { return true };
+    cx.membership.get(node).is_some_and(|(life, _)| owner.epoch < life.epoch)
 }
