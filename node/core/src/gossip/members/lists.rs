@@ -7,30 +7,35 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// The minimum time between two lists sent to the same peer, whether it asks or answers.
 const LIST_PAUSE: Duration = Duration::from_millis(500);
+/// The length of the hash of a list.
+const HASH_BYTES: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct MemberLists {
-    roll: Option<Roll>,
+    last_hash: Option<ListHash>,
     /// When each peer was last sent a list.
     listed: BTreeMap<NodeId, Moment>,
 }
 
 /// The hash of one version of the member list.
-struct Roll {
+struct ListHash {
     version: u64,
     own: LifeId,
     hash: Bytes,
 }
 
 impl MemberLists {
-    /// The hash of the members that this node knows.
+    /// The hash of the members that this node knows. The result is kept until they change.
     pub(crate) fn hash(&mut self, cx: &Context) -> Bytes {
         let (version, own) = cx.membership.roll_version();
-        if let Some(roll) = self.roll.as_ref().filter(|roll| roll.version == version && roll.own == *own) {
-            return roll.hash.clone();
+        if let Some(last) = &self.last_hash
+            && last.version == version
+            && last.own == *own
+        {
+            return last.hash.clone();
         }
-        let hash = Bytes::copy_from_slice(&cx.keyring.digest(cx.membership.roll().as_bytes())[..16]);
-        self.roll = Some(Roll { version, own: own.clone(), hash: hash.clone() });
+        let hash = Bytes::copy_from_slice(&cx.keyring.digest(cx.membership.roll().as_bytes())[..HASH_BYTES]);
+        self.last_hash = Some(ListHash { version, own: own.clone(), hash: hash.clone() });
         hash
     }
 
@@ -38,7 +43,7 @@ impl MemberLists {
     pub(crate) fn compare(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, theirs: &Digest) {
         // A list costs more than the question.
         self.listed.retain(|_, at| now.since(*at) < LIST_PAUSE);
-        if theirs.members.len() != 16 || self.listed.contains_key(peer) {
+        if theirs.members.len() != HASH_BYTES || self.listed.contains_key(peer) {
             return;
         }
         let members = self.hash(cx);
