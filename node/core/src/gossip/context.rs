@@ -66,10 +66,12 @@ impl Context {
         let banned = self.evictions.bans().banned().clone();
         let readmits = before.difference(&banned).next().is_some();
         self.store.set_banned(banned.clone(), self.keyring.as_ref());
-        match (before.contains(self.node()), banned.contains(self.node())) {
-            (false, true) => self.output.note(Event::Evicted),
-            (true, false) => self.output.note(Event::Readmitted),
-            (false, false) | (true, true) => {}
+        let was_banned = before.contains(self.node());
+        let is_banned = banned.contains(self.node());
+        if is_banned && !was_banned {
+            self.output.note(Event::Evicted);
+        } else if was_banned && !is_banned {
+            self.output.note(Event::Readmitted);
         }
         self.output.act(Effect::Banned(banned));
         readmits

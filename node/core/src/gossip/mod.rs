@@ -186,7 +186,9 @@ impl Engine {
         if cx.membership.has_left() || cx.is_banned(node) {
             return;
         }
-        waiting.into_iter().for_each(|message| cx.send(&peer.identity, message));
+        for message in waiting {
+            cx.send(&peer.identity, message);
+        }
         self.policy.introduce(cx, peer, self.roster.view());
         self.anti_entropy.connected(node);
         self.defence.told(peer.known_epoch);

@@ -59,17 +59,19 @@ impl Pace {
     /// How many items of these `sizes` may be sent now. They are recorded as sent.
     pub(crate) fn grant(&mut self, now: Moment, node: &NodeId, sizes: impl Iterator<Item = usize>) -> usize {
         let owed = self.debts.get(node).map(|debt| debt.level(now)).unwrap_or_default();
-        let (mut things, mut bytes) = (0, 0);
+        let mut granted = 0;
+        let mut bytes = 0;
         for size in sizes {
             if owed + self.cost(bytes) > DEBT {
                 break;
             }
-            (things, bytes) = (things + 1, bytes + size);
+            granted += 1;
+            bytes += size;
         }
-        if things > 0 {
+        if granted > 0 {
             self.count(now, node, bytes);
         }
-        things
+        granted
     }
 
     /// Forgets nodes that are no longer in debt.
