@@ -40,8 +40,8 @@ const REDIALLING_MEMBERS: usize = 3;
 enum Place {
     Seed {
         seed: SeedAddress,
-        /// Whether a failure has not been warned about yet.
-        first: bool,
+        /// Whether a failure is logged as a warning.
+        warns: bool,
     },
     Remembered(SocketAddr),
     /// An outbound-only member that was reached on this node's own network.
@@ -136,53 +136,78 @@ impl Seeds {
 
     /// Dials the seeds and some remembered addresses, except where a live member is.
     pub(super) fn dial(&mut self, engine: &Engine) {
-        let own = engine.own();
-        let live = |member: &&Arc<MemberView>| member.state == MemberState::Alive;
-        let reached: HashSet<SocketAddr> = (engine.members().values().filter(live))
-            // A worker's further addresses are only its claim, and must not keep seeds from being dialled.
-            .flat_map(|it| {
-                if it.role() == Role::Coordinator { it.addresses() } else { Vec::from_iter(it.address) }
-            })
-            .chain([own.address])
-            .collect();
-        let alone = !engine.members().iter().any(|(node, member)| *node != own.node && live(&member));
-        let mut members = if self.may_have_peers { self.file.members() } else { Vec::new() };
-        members.retain(|known| {
-            let member = engine.members().get(&known.node_id).filter(live);
-            member.is_none_or(|member| !member.addresses().contains(&known.address))
-        });
-        // Sampled apart, so that many members that are long gone do not crowd out the recent ones.
-        let (recent, forgotten): (Vec<_>, Vec<_>) =
-            members.iter().partition(|member| member.forgotten_at == 0);
-        let alive = engine.members().values().filter(live).count().saturating_sub(1);
-        let remembered: Vec<SocketAddr> = [recent, forgotten]
-            .into_iter()
-            .filter(|members| {
-                self.is_coordinator_absent() || takes_turn_for_lost(members.len(), alive, &mut rand::rng())
-            })
-            .flat_map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
-            .collect();
-        let on_lan = self.file.local_addresses().into_iter().filter(|_| self.may_have_peers);
-        let on_lan = on_lan.filter(|(node, _)| engine.members().get(node).filter(live).is_none());
-        let on_lan = on_lan.sample(&mut rand::rng(), if alone { REMEMBERED } else { 1 });
-        if self.is_dialling
-            || self.is_leaving
-            || (self.addresses.borrow().is_empty() && remembered.is_empty() && on_lan.is_empty())
-        {
+        let reached = live_addresses(engine);
+        let is_alone =
+            !engine.members().iter().any(|(node, member)| *node != engine.own().node && is_alive(member));
+        let remembered = self.sample_remembered(engine, &reached, is_alone);
+        let on_lan = self.sample_on_lan(engine, is_alone);
+        let has_places = !self.addresses.borrow().is_empty() || !remembered.is_empty() || !on_lan.is_empty();
+        if self.is_dialling || self.is_leaving || !has_places {
             return;
         }
-        self.is_dialling = true;
-        let mut places: Vec<Place> = Vec::new();
-        let is_restarting =
-            |it: &Arc<MemberView>| it.state == MemberState::Left && it.may_be_restarting(unix_ms());
-        let is_planned = self.coordinators.borrow().members.values().any(is_restarting);
+
+        let mut places = Vec::new();
+        let is_planned = self.is_coordinator_restarting();
         for seed in self.addresses.borrow().iter().cloned() {
-            let first = !is_planned && self.complaints.insert(seed.to_string());
-            places.push(Place::Seed { seed, first });
+            // A seed is warned about only once, and not during a planned restart.
+            let warns = !is_planned && self.complaints.insert(seed.to_string());
+            places.push(Place::Seed { seed, warns });
         }
-        // Before addresses that may be silent for want of an uplink.
-        places.extend(on_lan.into_iter().map(|(node, address)| Place::OnLan(node, address)));
+        // Local addresses come before those that may be silent for want of an uplink.
+        places.extend(on_lan);
         places.extend(remembered.into_iter().map(Place::Remembered));
+        self.start_round(places, reached);
+    }
+
+    /// Draws the saved addresses to dial in this round. Nodes take turns at that, unless a coordinator is absent.
+    fn sample_remembered(
+        &self,
+        engine: &Engine,
+        reached: &HashSet<SocketAddr>,
+        is_alone: bool,
+    ) -> Vec<SocketAddr> {
+        let saved = if self.may_have_peers { self.file.members() } else { Vec::new() };
+        let mut recent = Vec::new();
+        let mut forgotten = Vec::new();
+        for known in saved {
+            let member = engine.members().get(&known.node_id);
+            let is_there = member.is_some_and(|it| is_alive(it) && it.addresses().contains(&known.address));
+            if is_there {
+                continue;
+            }
+            if known.forgotten_at == 0 {
+                recent.push(known.address);
+            } else {
+                forgotten.push(known.address);
+            }
+        }
+        let others_alive = engine.members().values().filter(|it| is_alive(it)).count().saturating_sub(1);
+        let mut sample = Vec::new();
+        // The two are sampled apart, so that many members that are long gone do not crowd out the recent ones.
+        for addresses in [recent, forgotten] {
+            if self.is_coordinator_absent()
+                || takes_turn_for_lost(addresses.len(), others_alive, &mut rand::rng())
+            {
+                sample.extend(lost(addresses.into_iter(), reached, is_alone));
+            }
+        }
+        sample
+    }
+
+    /// Draws the members to dial in this round that were reached on this node's own network, and are not alive.
+    fn sample_on_lan(&self, engine: &Engine, is_alone: bool) -> Vec<Place> {
+        if !self.may_have_peers {
+            return Vec::new();
+        }
+        let mut saved = self.file.local_addresses();
+        saved.retain(|node, _| !engine.members().get(node).is_some_and(|it| is_alive(it)));
+        let sample = saved.into_iter().sample(&mut rand::rng(), sample_size(is_alone));
+        sample.into_iter().map(|(node, address)| Place::OnLan(node, address)).collect()
+    }
+
+    /// Dials the `places` in another task, which reports the end of the round.
+    fn start_round(&mut self, places: Vec<Place>, reached: HashSet<SocketAddr>) {
+        self.is_dialling = true;
         let round = Round {
             pool: self.pool.clone(),
             commands: self.commands.clone(),
@@ -204,12 +229,7 @@ impl Seeds {
             return;
         }
         self.redial_at = now + REDIAL_PAUSE;
-        let live = engine.members().iter().filter(|(_, member)| member.serves());
-        let own = &engine.own().node;
-        let is_leaving = engine.members().get(own).is_some_and(|member| !member.serves());
-        if self.is_coordinator_absent()
-            && (is_leaving || live.take(REDIALLING_MEMBERS).any(|(node, _)| node == own))
-        {
+        if self.is_coordinator_absent() && is_among_redialling(engine) {
             self.dial(engine);
         }
     }
@@ -220,25 +240,62 @@ impl Seeds {
         (self.may_have_peers && known.members.is_empty())
             || known.members.values().any(|it| !it.may_serve() && !it.evicted)
     }
+
+    /// Whether a coordinator has just stopped in order, and may be back in a moment.
+    fn is_coordinator_restarting(&self) -> bool {
+        let known = self.coordinators.borrow();
+        known.members.values().any(|it| it.state == MemberState::Left && it.may_be_restarting(unix_ms()))
+    }
+}
+
+fn is_alive(member: &MemberView) -> bool {
+    member.state == MemberState::Alive
+}
+
+/// The addresses that need no dial, because this node or a live member is there.
+fn live_addresses(engine: &Engine) -> HashSet<SocketAddr> {
+    let mut addresses = HashSet::from([engine.own().address]);
+    for member in engine.members().values().filter(|it| is_alive(it)) {
+        if member.role() == Role::Coordinator {
+            addresses.extend(member.addresses());
+        } else {
+            // A worker's further addresses are only its claim, and must not keep seeds from being dialled.
+            addresses.extend(member.address);
+        }
+    }
+    addresses
+}
+
+/// The first [`REDIALLING_MEMBERS`] that serve, by their ids, look for an absent coordinator. So does a node that is leaving.
+fn is_among_redialling(engine: &Engine) -> bool {
+    let own = &engine.own().node;
+    let is_leaving = engine.members().get(own).is_some_and(|member| !member.serves());
+    let serving = engine.members().iter().filter(|(_, member)| member.serves());
+    is_leaving || serving.take(REDIALLING_MEMBERS).any(|(node, _)| node == own)
+}
+
+/// How many saved addresses of one kind a round dials.
+fn sample_size(is_alone: bool) -> usize {
+    if is_alone { REMEMBERED } else { 1 }
 }
 
 /// A random sample of the `remembered` addresses without a live member.
 fn lost(
     remembered: impl Iterator<Item = SocketAddr>,
     reached: &HashSet<SocketAddr>,
-    alone: bool,
+    is_alone: bool,
 ) -> Vec<SocketAddr> {
     let lost: Vec<SocketAddr> = remembered.filter(|address| !reached.contains(address)).collect();
-    lost.sample(&mut rand::rng(), if alone { REMEMBERED } else { 1 }).copied().collect()
+    lost.sample(&mut rand::rng(), sample_size(is_alone)).copied().collect()
 }
 
 impl Round {
     async fn look_at(&self, place: Place) {
         match place {
-            Place::Seed { seed, first } => {
+            Place::Seed { seed, warns } => {
                 for address in resolve(&seed).await {
                     if let Err(error) = self.dial(address).await {
-                        if first {
+                        if warns {
                             p2p_runtime::warn!(seed = %seed, %error, "coordinator address not reached; trying again");
                         } else {
                             p2p_runtime::debug!(seed = %seed, %error, "coordinator address not reached");
@@ -277,8 +334,10 @@ impl Round {
             commands.send(Command::SeedAnswered(dialled?)).await;
             Ok(())
         });
-        let ended = tokio::time::timeout(DIAL_TIMEOUT, dial).await;
-        ended.ok().and_then(Result::ok).unwrap_or(Err(DialError::Timeout { address }))
+        match tokio::time::timeout(DIAL_TIMEOUT, dial).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) | Err(_) => Err(DialError::Timeout { address }),
+        }
     }
 }
 
