@@ -1,8 +1,11 @@
 //! The members' addresses, saved for the next start of this node, and for the end of a partition: members that were out of
 //! reach for so long that they are forgotten are still looked for.
 
-use p2p_core::relay::OUTBOUND_ONLY;
-use p2p_core::{NodeId, gossip::View};
+use p2p_core::{
+    NodeId,
+    gossip::{MemberView, View},
+    relay::OUTBOUND_ONLY,
+};
 use p2p_persist::{GossipFile, KnownMember, PersistError};
 use p2p_proto::v1::MemberState;
 use rand::seq::SliceRandom as _;
@@ -66,11 +69,7 @@ impl Memory {
             tokio::time::sleep(NEWS_PAUSE.max(super::roll_call::PAUSE_PER_MEMBER * members)).await;
             let saved: HashSet<_> = self.file.members().iter().map(|member| member.address).collect();
             let now = view.borrow_and_update().clone();
-            let others = now.members.iter().filter(|(node, member)| **node != self.own && !member.evicted);
-            let mut alive = others
-                .filter(|(_, member)| member.state == MemberState::Alive)
-                .filter_map(|(_, member)| member.address.filter(|address| *address != OUTBOUND_ONLY));
-            if now.members.len() <= FORGOTTEN_MAX && alive.any(|address| !saved.contains(&address)) {
+            if now.members.len() <= FORGOTTEN_MAX && has_unsaved_member(&now, &self.own, &saved) {
                 return;
             }
             if view.changed().await.is_err() {
@@ -118,9 +117,9 @@ pub(super) fn failure(saved: Result<Result<bool, PersistError>, tokio::task::Joi
 fn still_on_lan(view: &View, mut saved: LocalAddresses) -> LocalAddresses {
     let has_uplink =
         view.members.values().any(|member| member.serves() && !member.records.node.outbound_only);
-    saved.retain(|node, address| {
-        let member = view.members.get(node);
-        member.map_or(!has_uplink, |it| !it.evicted && it.records.node.local_address == address.to_string())
+    saved.retain(|node, address| match view.members.get(node) {
+        Some(member) => !member.evicted && member.records.node.local_address == address.to_string(),
+        None => !has_uplink,
     });
     saved
 }
@@ -128,43 +127,85 @@ fn still_on_lan(view: &View, mut saved: LocalAddresses) -> LocalAddresses {
 /// The members worth dialling later, given those saved `before`. `None` while no other member is alive: the view then says
 /// nothing about the cluster, and an isolated node keeps what it has.
 fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Option<Vec<KnownMember>> {
-    let others = || view.members.iter().filter(|(node, _)| *node != own);
-    if !others().any(|(_, member)| member.state == MemberState::Alive) {
+    if !view.members.iter().any(|(node, member)| node != own && member.state == MemberState::Alive) {
         return None;
     }
-    // One entry for each address.
-    let mut known: BTreeMap<NodeId, Vec<KnownMember>> = BTreeMap::new();
-    for member in before {
-        known.entry(member.node_id.clone()).or_default().push(member);
-    }
-    for (node, member) in others() {
-        // One that has left may come back while this node is stopped, too.
-        if member.evicted {
-            known.remove(node);
-        } else if member.address.is_some_and(|address| address != OUTBOUND_ONLY) {
-            let entry = |address| KnownMember {
-                node_id: node.clone(),
-                epoch: member.epoch,
-                address,
-                forgotten_at: 0,
-            };
-            let share = ((MEMBERS_MAX - FORGOTTEN_MAX) / view.members.len()).max(1);
-            // Reversed, because earlier releases keep only a member's last entry.
-            known.insert(node.clone(), member.addresses().into_iter().take(share).rev().map(entry).collect());
+    let mut present = Vec::new();
+    let mut forgotten = Vec::new();
+    for entry in updated_entries(view, own, before) {
+        if view.members.contains_key(&entry.node_id) {
+            present.push(entry);
+        } else {
+            forgotten.push(entry);
         }
     }
-    let (present, mut forgotten): (Vec<_>, Vec<_>) =
-        known.into_values().flatten().partition(|member| view.members.contains_key(&member.node_id));
-    for member in forgotten.iter_mut().filter(|member| member.forgotten_at == 0) {
-        member.forgotten_at = unix_s;
+    let mut known = still_looked_for(forgotten, unix_s);
+    known.extend(present);
+    known.truncate(MEMBERS_MAX);
+    Some(known)
+}
+
+/// The entries from `before`, with the addresses that `view` shows in place of older ones. Only an eviction removes a member:
+/// one that has left may come back while this node is stopped, too.
+fn updated_entries(view: &View, own: &NodeId, before: Vec<KnownMember>) -> Vec<KnownMember> {
+    let mut by_node: BTreeMap<NodeId, Vec<KnownMember>> = BTreeMap::new();
+    for entry in before {
+        by_node.entry(entry.node_id.clone()).or_default().push(entry);
     }
-    forgotten.retain(|member| unix_s.saturating_sub(member.forgotten_at) < FORGOTTEN_KEPT.as_secs());
+    for (node, member) in view.members.iter().filter(|(node, _)| *node != own) {
+        if member.evicted {
+            by_node.remove(node);
+        } else if dialable_address(member).is_some() {
+            let share = ((MEMBERS_MAX - FORGOTTEN_MAX) / view.members.len()).max(1);
+            by_node.insert(node.clone(), entries_of(node, member, share));
+        }
+    }
+    by_node.into_values().flatten().collect()
+}
+
+/// One entry for each of a member's first `share` addresses. The preferred one comes last, because earlier releases keep only
+/// a member's last entry.
+fn entries_of(node: &NodeId, member: &MemberView, share: usize) -> Vec<KnownMember> {
+    let addresses = member.addresses().into_iter().take(share).rev();
+    addresses
+        .map(|address| KnownMember { node_id: node.clone(), epoch: member.epoch, address, forgotten_at: 0 })
+        .collect()
+}
+
+/// A forgotten member is looked for until [`FORGOTTEN_KEPT`] after the first save without it.
+fn still_looked_for(mut forgotten: Vec<KnownMember>, unix_s: u64) -> Vec<KnownMember> {
+    for entry in &mut forgotten {
+        if entry.forgotten_at == 0 {
+            entry.forgotten_at = unix_s;
+        }
+    }
+    forgotten.retain(|entry| unix_s.saturating_sub(entry.forgotten_at) < FORGOTTEN_KEPT.as_secs());
     if forgotten.len() > FORGOTTEN_MAX {
-        // At random, so that no kind of name can crowd out the others.
+        // The choice is random, so that no kind of name can crowd out the others.
         forgotten.shuffle(&mut rand::rng());
         forgotten.truncate(FORGOTTEN_MAX);
     }
-    Some(forgotten.into_iter().chain(present).take(MEMBERS_MAX).collect())
+    forgotten
+}
+
+/// Whether another member is alive at an address that is not `saved`.
+fn has_unsaved_member(view: &View, own: &NodeId, saved: &HashSet<SocketAddr>) -> bool {
+    for (node, member) in &view.members {
+        if node == own || member.evicted || member.state != MemberState::Alive {
+            continue;
+        }
+        if let Some(address) = dialable_address(member)
+            && !saved.contains(&address)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// The address of `member`, unless it is unknown or outbound-only.
+fn dialable_address(member: &MemberView) -> Option<SocketAddr> {
+    member.address.filter(|address| *address != OUTBOUND_ONLY)
 }
 
 #[cfg(test)]
@@ -172,7 +213,6 @@ mod tests {
     use super::*;
     use p2p_core::{
         Epoch,
-        gossip::MemberView,
         membership::Rtt,
         record::{RecordView, Signer},
     };
