@@ -209,15 +209,24 @@ impl Links {
             return;
         }
         self.lan_at = now + LAN_PAUSE;
-        let is_due = |(node, entry): &(&NodeId, &PeerLinks)| {
-            // Or else the two ends would keep an idle stream open for each other.
-            now.duration_since(entry.last_used) < IDLE_PAUSE
-                && entry.links.iter().all(|link| link.peer.identity.address == OUTBOUND_ONLY)
-                && engine.members().get(*node).is_some_and(|member| member.serves())
-                && self.pool.look_on_lan(node)
-                && !entry.links.iter().any(|link| link.dialled && link.via.is_none())
-        };
-        let due: Vec<_> = self.open.iter().filter(is_due).map(|(node, _)| node.clone()).collect();
+        let mut due = Vec::new();
+        for (node, entry) in &self.open {
+            // Without this condition, the two ends would keep an idle stream open for each other.
+            let is_in_use = now.duration_since(entry.last_used) < IDLE_PAUSE;
+            let is_outbound_only = entry.links.iter().all(|link| link.peer.identity.address == OUTBOUND_ONLY);
+            if !is_in_use
+                || !is_outbound_only
+                || !engine.members().get(node).is_some_and(|member| member.serves())
+            {
+                continue;
+            }
+            // The pool also starts a search if it does not know yet.
+            let is_on_lan = self.pool.look_on_lan(node);
+            let has_direct_stream = entry.links.iter().any(|link| link.dialled && link.via.is_none());
+            if is_on_lan && !has_direct_stream {
+                due.push(node.clone());
+            }
+        }
         for node in due {
             self.dial(engine, moment, node, OUTBOUND_ONLY);
         }
@@ -232,9 +241,12 @@ impl Links {
         self.open.remove(peer);
         // If the last stream of a live member broke, dial at once: a refused connection is evidence. If the peer closed the
         // stream, it did so to make room for others; dialling again would evict another peer, which would do the same.
-        let alive = engine.members().get(peer).filter(|member| broke && member.serves());
-        if let Some(address) = alive.and_then(|member| member.address)
-            && !self.is_leaving
+        if !broke || self.is_leaving {
+            return;
+        }
+        if let Some(member) = engine.members().get(peer)
+            && member.serves()
+            && let Some(address) = member.address
         {
             self.dial(engine, now, peer.clone(), address);
         }
@@ -278,8 +290,9 @@ impl Links {
         let sent = match entry.links.back_mut().map(|link| (link.frames.room(Instant::now()), link)) {
             Some((Room::Free, link)) => {
                 let word = outgoing.word;
+                let threshold = if link.peer.lz4 { self.compression } else { None };
                 // From here on, a frame is lost only with its stream.
-                let frame = outgoing.seal(self.compression.filter(|_| link.peer.lz4), link.history.as_mut());
+                let frame = outgoing.seal(threshold, link.history.as_mut());
                 self.metrics.frame("sent", word, &FrameSize::of(&frame));
                 link.frames.send(frame)
             }
@@ -352,6 +365,7 @@ impl Links {
         });
     }
 
+    /// Handles the end of a dial. A replacement also closes the streams that it replaces.
     pub(super) fn dialled(
         &mut self,
         engine: &mut Engine,
@@ -365,36 +379,20 @@ impl Links {
             && let Some(entry) = self.open.get_mut(node)
         {
             // The peer may be replacing a stream, too, so its own stay unless it cannot be reached at all.
-            let mut is_lost = false;
+            entry.links.retain(|link| !link.dialled);
             if result.is_err() {
                 engine.note_message(now, node);
-                is_lost = engine.is_stream_silent(now, node);
+                if engine.is_stream_silent(now, node) {
+                    entry.links.clear();
+                }
             }
-            entry.links.retain(|link| !link.dialled && !is_lost);
             self.open.retain(|_, entry| !entry.links.is_empty());
         }
         match result {
             Ok(link) => self.linked(engine, now, link),
             Err(failure) => {
                 engine.dial_failed(now, node);
-                if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
-                    self.metrics.refused("hello");
-                }
-                // It answered but will not gossip with this node. That does not resolve itself, so warn, but only once.
-                match &failure {
-                    // It is stopping, which does.
-                    DialFailure::Link(LinkError::Stream { status, .. })
-                        if status.code() == tonic::Code::Unavailable =>
-                    {
-                        p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not available");
-                    }
-                    DialFailure::Link(error) if self.estranged.insert(node.clone()) => {
-                        p2p_runtime::warn!(peer.id = %node, %error, "the peer does not gossip with this node");
-                    }
-                    DialFailure::Link(_) | DialFailure::Dial(_) => {
-                        p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not reached");
-                    }
-                }
+                self.report_failure(node, &failure);
                 if let DialFailure::Dial(error) = failure
                     && matches!(*error, DialError::Refused { .. })
                 {
@@ -402,5 +400,25 @@ impl Links {
                 }
             }
         }
+    }
+
+    /// Counts and logs a failed dial.
+    fn report_failure(&mut self, node: &NodeId, failure: &DialFailure) {
+        if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
+            self.metrics.refused("hello");
+        }
+        if let DialFailure::Link(error) = failure {
+            let is_stopping = matches!(error, LinkError::Stream { status, .. } if status.code() == tonic::Code::Unavailable);
+            if is_stopping {
+                p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not available");
+                return;
+            }
+            // The peer has answered, but will not gossip with this node. That does not resolve itself, so it gets one warning.
+            if self.estranged.insert(node.clone()) {
+                p2p_runtime::warn!(peer.id = %node, %error, "the peer does not gossip with this node");
+                return;
+            }
+        }
+        p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not reached");
     }
 }
