@@ -3,8 +3,8 @@
 use super::{clock::Clock, links::Links};
 use crate::gossip::metrics::GossipMetrics;
 use p2p_core::{
-    Role,
-    gossip::{Engine, Event, Evidence, HeldPolicy, Throttle, View},
+    NodeId, Role,
+    gossip::{Engine, Event, Evidence, HeldPolicy, MemberView, Throttle, View},
     membership::LifeId,
 };
 use p2p_proto::v1::MemberState;
@@ -95,12 +95,13 @@ impl Publisher {
 
     /// `seeds_failed` says that all seeds have been dialled in vain.
     pub(super) fn show_policy(&self, engine: &Engine, seeds_failed: bool) {
-        self.policy.send_if_modified(|shown| {
-            let changed = shown.0 != *engine.policy() || shown.1 != seeds_failed;
-            if changed {
-                *shown = (engine.policy().clone(), seeds_failed);
+        self.policy.send_if_modified(|(shown_policy, shown_seeds_failed)| {
+            if shown_policy == engine.policy() && *shown_seeds_failed == seeds_failed {
+                return false;
             }
-            changed
+            *shown_policy = engine.policy().clone();
+            *shown_seeds_failed = seeds_failed;
+            true
         });
     }
 
@@ -139,16 +140,28 @@ impl Publisher {
             if change.now.is_none() {
                 links.forget(change.node);
             }
-            if change.before.into_iter().chain(change.now).any(|member| member.role() == Role::Coordinator) {
-                self.coordinators.send_modify(|coordinators| {
-                    let members = &mut Arc::make_mut(coordinators).members;
-                    match change.now.filter(|member| member.role() == Role::Coordinator) {
-                        Some(member) => members.insert(change.node.clone(), member.clone()),
-                        None => members.remove(change.node),
-                    };
-                });
-            }
+            self.show_coordinator(change.node, change.before, change.now);
         }
         self.view.send_replace(view);
+    }
+
+    /// Updates the view of coordinators if `node` is one, or was one.
+    fn show_coordinator(
+        &self,
+        node: &NodeId,
+        before: Option<&Arc<MemberView>>,
+        now: Option<&Arc<MemberView>>,
+    ) {
+        if let Some(member) = now
+            && member.role() == Role::Coordinator
+        {
+            self.coordinators.send_modify(|view| {
+                Arc::make_mut(view).members.insert(node.clone(), member.clone());
+            });
+        } else if before.is_some_and(|member| member.role() == Role::Coordinator) {
+            self.coordinators.send_modify(|view| {
+                Arc::make_mut(view).members.remove(node);
+            });
+        }
     }
 }
