@@ -28,11 +28,10 @@ impl RevokedAdmins {
             has_revoked = true;
             // Nobody voids certificates that are yet to be issued.
             let before = before.min(body.issued_at.saturating_add(1));
-            let here = (body.signer == own.as_str()).then_some(&mut self.signed_here);
-            for admins in here.into_iter().chain([&mut self.all]) {
-                let known = admins.entry(name.clone()).or_default();
-                *known = before.max(*known);
+            if body.signer == own.as_str() {
+                void_before(&mut self.signed_here, &name, before);
             }
+            void_before(&mut self.all, &name, before);
         }
         has_revoked
     }
@@ -43,14 +42,24 @@ impl RevokedAdmins {
 
     /// What only others have signed, and is in force at `unix_s`.
     pub(super) fn unsigned(&self, unix_s: u64) -> Vec<Notice> {
-        let unsigned = self
-            .all
-            .iter()
-            .filter(|(name, before)| self.signed_here.get(*name) < Some(before) && **before <= unix_s);
-        unsigned.map(|(name, before)| Notice::RevokeAdmin(name.clone(), *before)).collect()
+        let mut unsigned = Vec::new();
+        for (name, before) in &self.all {
+            let is_signed_here = self.signed_here.get(name).is_some_and(|signed| signed >= before);
+            if !is_signed_here && *before <= unix_s {
+                unsigned.push(Notice::RevokeAdmin(name.clone(), *before));
+            }
+        }
+        unsigned
     }
 }
 
+/// Of several revocations of one admin, the latest time counts.
+fn void_before(admins: &mut BTreeMap<NodeId, u64>, name: &NodeId, before: u64) {
+    let known = admins.entry(name.clone()).or_default();
+    *known = before.max(*known);
+}
+
+/// Only a coordinator that the root has certified, and not one that has joined, may revoke admins.
 pub(super) fn may_revoke_admins(chain: &[impl AsRef<[u8]>]) -> bool {
     PeerCertificate::parse_chain(chain)
         .is_ok_and(|it| it.spiffe.role == Role::Coordinator && !has_joined(&it))
