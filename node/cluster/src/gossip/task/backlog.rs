@@ -16,9 +16,17 @@ const MESSAGES_MAX: usize = 1024;
 /// How long the view is held back at most.
 const VIEW_HOLD: Duration = Duration::from_millis(200);
 
+/// A message that waits, and holds its room in the inbox meanwhile.
+#[derive(Debug)]
+struct Waiting {
+    peer: NodeId,
+    message: Kind,
+    room: Room,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    messages: VecDeque<(NodeId, Kind, Room)>,
+    messages: VecDeque<Waiting>,
     /// When a message last found the backlog empty.
     since: Option<Instant>,
 }
@@ -50,28 +58,31 @@ impl Backlog {
         if self.is_empty() {
             self.since = Some(Instant::now());
         }
-        self.messages.push_back((peer, message, room));
+        self.messages.push_back(Waiting { peer, message, room });
     }
 
     /// Takes the oldest messages or parts of them, with about [`SLICE`] states in all.
     pub(super) fn take_slice(&mut self) -> Vec<(NodeId, Kind)> {
-        let (mut slice, mut taken) = (Vec::new(), 0);
+        let mut slice = Vec::new();
+        let mut taken = 0;
         while taken < SLICE
-            && let Some((peer, mut message, room)) = self.messages.pop_front()
+            && let Some(Waiting { peer, message, room }) = self.messages.pop_front()
         {
-            if let Kind::States(all) = &mut message {
-                if all.states.len() >= SLICE + SLICE / 2 {
-                    let states = all.states.drain(..SLICE).collect();
-                    let part = OwnerStates { states, answer: all.answer, versions: Vec::new() };
-                    self.messages.push_front((
-                        peer.clone(),
-                        Kind::States(std::mem::replace(all, part)),
-                        room,
-                    ));
-                }
-                taken += all.states.len();
+            let Kind::States(mut whole) = message else {
+                slice.push((peer, message));
+                continue;
+            };
+            if whole.states.len() < SLICE + SLICE / 2 {
+                taken += whole.states.len();
+                slice.push((peer, Kind::States(whole)));
+                continue;
             }
-            slice.push((peer, message));
+            // The rest keeps the message's place, its versions and its room.
+            let states = whole.states.drain(..SLICE).collect();
+            let part = OwnerStates { states, answer: whole.answer, versions: Vec::new() };
+            taken += SLICE;
+            slice.push((peer.clone(), Kind::States(part)));
+            self.messages.push_front(Waiting { peer, message: Kind::States(whole), room });
         }
         slice
     }
