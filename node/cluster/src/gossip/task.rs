@@ -158,16 +158,10 @@ impl Task {
                 // The streams' tasks run first.
                 () = tokio::task::yield_now(), if !self.backlog.is_empty() => None,
             };
-            let mut left = None;
-            let mut next = command;
-            for _ in 0..BATCH {
-                let Some(command) = next else { break };
-                left = self.handle(command).or(left);
-                next = commands.try_recv().ok();
-            }
-            if let Some(command) = next {
-                left = self.handle(command).or(left);
-            }
+            let left = match command {
+                Some(first) => self.handle_batch(first, &mut commands),
+                None => None,
+            };
             self.verify_slice();
             self.advance();
             if let Some(done) = left {
@@ -186,6 +180,22 @@ impl Task {
             self.seeds.next_deadline(),
         ];
         deadlines.into_iter().flatten().fold(self.clock.instant(self.engine.next_deadline()), Instant::min)
+    }
+
+    /// Handles `first`, and up to [`BATCH`] commands that wait behind it. Returns the waiter if the task is to end.
+    fn handle_batch(
+        &mut self,
+        first: Command,
+        commands: &mut mpsc::Receiver<Command>,
+    ) -> Option<oneshot::Sender<()>> {
+        let mut left = self.handle(first);
+        for _ in 0..BATCH {
+            let Ok(command) = commands.try_recv() else { break };
+            if let Some(done) = self.handle(command) {
+                left = Some(done);
+            }
+        }
+        left
     }
 
     /// Handles one command. Returns the waiter if the task is to end.
