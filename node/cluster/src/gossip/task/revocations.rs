@@ -52,8 +52,8 @@ struct Batches {
 }
 
 impl Batches {
-    /// Whether the last save has failed. A failure is reported only once.
-    fn has_failed_to_save(&mut self) -> bool {
+    /// Takes the result of the last save, if that has ended. Returns whether it has failed.
+    fn take_save_failure(&mut self) -> bool {
         let Some(saving) = &mut self.saving else { return false };
         let failed = match saving.try_recv() {
             Err(TryRecvError::Empty) => return false,
@@ -126,14 +126,26 @@ impl Enforcer {
         self.batches.dirty = true;
     }
 
+    /// Queues a revocation for the next batch. `done` is answered once that is on disk.
     pub(super) fn revoke(&mut self, engine: &mut Engine, what: Revoke, done: Answer) {
-        let identity = self.identity.current();
-        if identity.spiffe().role != Role::Coordinator {
-            let fault =
-                Fault::new(Reason::Precondition, format!("{} is not a coordinator", identity.spiffe().name));
+        if let Err(fault) = self.check_request(engine, &what) {
             return answer(done, Err(fault));
         }
-        if let Revoke::HandOver { node, .. } = &what
+        self.batches.waiting.push((what, done));
+        self.write_batch(engine);
+    }
+
+    /// Refuses a request if this node is no coordinator, if it hands over an evicted id that may be a coordinator's, or if too
+    /// many wait already.
+    fn check_request(&self, engine: &Engine, what: &Revoke) -> Result<(), Fault> {
+        let identity = self.identity.current();
+        if identity.spiffe().role != Role::Coordinator {
+            return Err(Fault::new(
+                Reason::Precondition,
+                format!("{} is not a coordinator", identity.spiffe().name),
+            ));
+        }
+        if let Revoke::HandOver { node, .. } = what
             && engine.is_banned(node)
             && !engine.bans().was_worker(node)
         {
@@ -141,16 +153,12 @@ impl Enforcer {
                 "{node} was evicted as a coordinator, or while unknown: certificates issued by its CA would be valid again. \
                  Choose another node_id; if it was never a coordinator, `p2pctl cluster readmit {node}` first"
             );
-            return answer(done, Err(Fault::new(Reason::Precondition, why)));
+            return Err(Fault::new(Reason::Precondition, why));
         }
         if self.batches.waiting.len() >= WAITING_MAX {
-            return answer(
-                done,
-                Err(Fault::new(Reason::TooLarge, "too many revocations are waiting for the disk; retry")),
-            );
+            return Err(Fault::new(Reason::TooLarge, "too many revocations are waiting for the disk; retry"));
         }
-        self.batches.waiting.push((what, done));
-        self.write_batch(engine);
+        Ok(())
     }
 
     /// Signs and writes the waiting requests, unless a batch is being written.
@@ -167,7 +175,9 @@ impl Enforcer {
             Ok(made) => made,
             Err(refusal) => {
                 let fault = Fault::new(Reason::InvalidArgument, refusal.to_string());
-                waiters.into_iter().for_each(|done| answer(done, Err(fault.clone())));
+                for done in waiters {
+                    answer(done, Err(fault.clone()));
+                }
                 return self.write_batch(engine);
             }
         };
@@ -201,7 +211,9 @@ impl Enforcer {
         let now = self.clock.now();
         engine.push_revocations(now, made.clone());
         let result = result.map(|()| made);
-        waiters.into_iter().for_each(|done| answer(done, result.clone()));
+        for done in waiters {
+            answer(done, result.clone());
+        }
         self.write_batch(engine);
     }
 
@@ -265,14 +277,15 @@ impl Enforcer {
             return;
         }
         self.batches.tidy_at = Some(now + self.revoking.autosave);
-        let (unix_ms, identity) = (unix_ms(), self.identity.current());
+        let unix_ms = unix_ms();
+        let identity = self.identity.current();
         engine.doubt_clock(now, unix_ms / 1000);
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
         let in_time = identity.certificate().is_in_time(UnixTime::now());
-        let chain = (identity.spiffe().role == Role::Coordinator).then(|| self.chain());
+        let chain = if identity.spiffe().role == Role::Coordinator { Some(self.chain()) } else { None };
         let changed = in_time && engine.tidy_revocations(now, unix_ms, chain.as_deref());
         // A failed save is retried even if nothing has changed since.
-        let failed = self.batches.has_failed_to_save();
+        let failed = self.batches.take_save_failure();
         if changed || self.batches.dirty || failed {
             if in_time {
                 self.revoking.table.expire(engine.lived_until(now, unix_ms / 1000));
@@ -386,12 +399,12 @@ mod tests {
     fn what_is_on_disk_is_not_saved_again() {
         let (done, saving) = oneshot::channel();
         let mut batches = Batches { saving: Some(saving), ..Batches::default() };
-        assert!(!batches.has_failed_to_save(), "it is under way");
+        assert!(!batches.take_save_failure(), "it is under way");
         done.send(Ok(())).expect("heard");
-        assert!(!batches.has_failed_to_save() && !batches.has_failed_to_save());
+        assert!(!batches.take_save_failure() && !batches.take_save_failure());
         let (refused, saving) = oneshot::channel();
         batches.saving = Some(saving);
         drop(refused);
-        assert!(batches.has_failed_to_save() && !batches.has_failed_to_save());
+        assert!(batches.take_save_failure() && !batches.take_save_failure());
     }
 }
