@@ -7,9 +7,11 @@ use std::time::Duration;
 /// How far a peer's clock is ahead of this node's, in seconds; `None` if its release does not send the time. Call it when the
 /// hello has just arrived: its time in transit is the error.
 pub(super) fn ahead(hello: &Hello) -> Option<f64> {
-    let theirs = Some(hello.unix_ms).filter(|told| *told > 0)?;
+    if hello.unix_ms == 0 {
+        return None;
+    }
     let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
-    Some(seconds(theirs) - seconds(unix_ms()))
+    Some(seconds(hello.unix_ms) - seconds(unix_ms()))
 }
 
 /// The median, so that a single peer with a wrong clock does not matter.

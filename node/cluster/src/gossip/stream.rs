@@ -76,7 +76,7 @@ impl Streams {
             Some(why) => LinkError::Broken { peer: peer.clone(), why: why.to_owned() },
             None => LinkError::Stream { peer: peer.clone(), status },
         };
-        let history_permit = self.reserve_history();
+        let mut history_permit = self.reserve_history();
         let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
         let mut client = GossipServiceClient::new(connection.channel()).max_decoding_message_size(MAX_FRAME);
         // A new connection is known to work, so a late response means that the peer is busy.
@@ -88,7 +88,9 @@ impl Streams {
         let mut frames = answer.map_err(stream_error)?.into_inner();
         let theirs = self.read_hello(&peer, &mut frames).await?;
         let agreed = gossip::negotiate(&self.cluster, &own.node, &peer, &theirs)?;
-        let history_permit = history_permit.filter(|_| keeps_history(&theirs));
+        if !keeps_history(&theirs) {
+            history_permit = None;
+        }
         Ok(self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, Some(connection)))
     }
 
@@ -102,7 +104,7 @@ impl Streams {
     ) -> Result<(Link, Outflow), LinkError> {
         let theirs = self.read_hello(&peer, &mut frames).await?;
         let agreed = gossip::negotiate(&self.cluster, &own.node, &peer, &theirs)?;
-        let history_permit = self.reserve_history().filter(|_| keeps_history(&theirs));
+        let history_permit = if keeps_history(&theirs) { self.reserve_history() } else { None };
         let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
         Ok((self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, None), flow))
     }
@@ -120,11 +122,16 @@ impl Streams {
         offers_history: bool,
     ) -> Result<(Outbox, Outflow), LinkError> {
         let mut hello = Hello { unix_ms: unix_ms(), ..gossip::hello(&self.cluster, own, known) };
-        hello.features.extend(offers_history.then(|| FEATURE_LZ4_HISTORY.to_owned()));
+        if offers_history {
+            hello.features.push(FEATURE_LZ4_HISTORY.to_owned());
+        }
         let frame = Outgoing::of(Kind::Hello(hello)).seal(None, None);
         self.inbox.metrics.frame("sent", "hello", &FrameSize::of(&frame));
         let (outbox, flow) = outbox();
-        outbox.send(frame).then_some((outbox, flow)).ok_or(LinkError::Stopped)
+        if !outbox.send(frame) {
+            return Err(LinkError::Stopped);
+        }
+        Ok((outbox, flow))
     }
 
     async fn read_hello(
@@ -136,9 +143,8 @@ impl Streams {
         let first =
             tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await.map_err(|_elapsed| no_hello())?;
         let first = first.map_err(|status| LinkError::Stream { peer: peer.clone(), status })?;
-        let Some(Ok((Some(Kind::Hello(hello)), size))) = first.map(|frame| frame::read(frame, None)) else {
-            return Err(no_hello());
-        };
+        let Some(frame) = first else { return Err(no_hello()) };
+        let Ok((Some(Kind::Hello(hello)), size)) = frame::read(frame, None) else { return Err(no_hello()) };
         self.inbox.metrics.frame("received", "hello", &size);
         Ok(hello)
     }
