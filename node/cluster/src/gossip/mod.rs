@@ -6,7 +6,7 @@
 //! | `setup` `command` | what the task is given at its start, and what it is told later |
 //! | `task` | the event loop: commands and time in, effects out |
 //! | `task/links` `task/seeds` `task/rival` | which streams are open, and whom to dial |
-//! | `task/revocations` `task/trust` | signing, persisting and enforcing revocations; the trust bundle |
+//! | `task/revocations` `task/admins` `task/trust` | signing, persisting and enforcing revocations; those of admins; the trust bundle |
 //! | `task/backlog` `task/publisher` | states that wait to be verified; what the handle shows |
 //! | `stream` `link` | one gossip stream: hello, then frames both ways; its sending half |
 //! | `inbox` `outbox` | receive limits, per peer and in total; the bounded send queue of each peer |
@@ -14,7 +14,10 @@
 //! | `memory` `roll_call` | what the next start knows of members: where to dial, and whom to expect |
 //! | `retire` | signing the retirements that members announce |
 //! | `keyring` | signing and verifying for the engine, with this node's identity |
-//! | `events` `metrics` `zones` | logging, metrics, and metrics by zone |
+//! | `evicted` | how an evicted node finds that out |
+//! | `events` `metrics` `zones` `skew` | logging, metrics, metrics by zone, and clock skew |
+//!
+//! The map of [`p2p_core::gossip`] tells the roll, which `roll_call` keeps, from the engine's other lists of members.
 //!
 //! ```text
 //! rpc::gossip (accepted streams) ┐                      ┌ watch: View → registry, gateway, rpc
