@@ -311,3 +311,45 @@ async fn set_state_of(parts: &Parts, selector: Selector, state: ServiceState) ->
     parts.upstreams.change_state(selector.clone(), state).await?;
     one(parts, &selector.name)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(name: &str) -> RegisterServiceRequest {
+        RegisterServiceRequest {
+            name: name.to_owned(),
+            upstream: "http://127.0.0.1:9000".to_owned(),
+            ..RegisterServiceRequest::default()
+        }
+    }
+
+    #[test]
+    fn empty_fields_of_a_registration_mean_the_defaults() {
+        let Definition { name, instance, settings } = definition(request("")).unwrap();
+        assert_eq!(name, None);
+        assert_eq!(instance, InstanceName::default());
+        assert_eq!(settings.health, HealthCheck::default());
+        assert_eq!(settings.health_interval, HEALTH_INTERVAL);
+        assert_eq!(settings.max_concurrent, None);
+        assert_eq!(settings.descriptors, None);
+        assert_eq!(settings.ca_pem, None);
+    }
+
+    #[test]
+    fn a_registration_may_name_only_its_instance() {
+        let Definition { name, instance, .. } = definition(request("@blue")).unwrap();
+        assert_eq!(name, None);
+        assert_eq!(instance.as_str(), "blue");
+    }
+
+    #[test]
+    fn the_health_interval_of_a_registration_is_bounded() {
+        for (health_interval_ms, is_valid) in
+            [(99, false), (100, true), (3_600_000, true), (3_600_001, false)]
+        {
+            let result = definition(RegisterServiceRequest { health_interval_ms, ..request("shop.Orders") });
+            assert_eq!(result.is_ok(), is_valid, "{health_interval_ms}");
+        }
+    }
+}

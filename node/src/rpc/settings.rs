@@ -60,3 +60,20 @@ pub(super) fn outcome(answer: &ReloadResponse, dry_run: bool) -> String {
 fn file(parts: &Parts) -> String {
     parts.running.file().map(|file| file.display().to_string()).unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_audit_log_says_what_a_reload_has_applied() {
+        let refused = ReloadResponse::default();
+        let idle = ReloadResponse { accepted: true, ..ReloadResponse::default() };
+        let applied = ReloadResponse { applied: vec!["a".to_owned(), "b".to_owned()], ..idle.clone() };
+        assert_eq!(outcome(&refused, true), "a dry run");
+        assert_eq!(outcome(&applied, true), "a dry run");
+        assert_eq!(outcome(&refused, false), "refused");
+        assert_eq!(outcome(&idle, false), "nothing applied");
+        assert_eq!(outcome(&applied, false), "applied a, b");
+    }
+}

@@ -246,3 +246,18 @@ pub(super) fn at_provider(
     let requester = requester.forwarded(entry);
     Ok(response(&parts.router.auth().decide(&requester, path.as_str()), &requester))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bare_name_means_its_workload_unless_a_rule_lists_the_subject() {
+        let document = "workloads: {orders: {nodes: [n], user: a}, mail: {nodes: [n], user: b}}\n\
+                        access: [{methods: ['*'], allow: [mail]}]";
+        let policy = crate::config::policy::parse(document).unwrap().policy;
+        for (name, meant) in [("orders", "workload:orders"), ("mail", "mail"), ("other", "other")] {
+            assert_eq!(as_meant(name.parse().unwrap(), &policy).to_string(), meant);
+        }
+    }
+}

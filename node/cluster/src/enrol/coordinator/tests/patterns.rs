@@ -44,6 +44,31 @@ async fn a_name_is_reused_once_its_holder_has_left_or_is_long_down() {
 }
 
 #[tokio::test]
+async fn a_refusal_says_why_the_holder_keeps_its_name() {
+    let cases: [(&[(MemberState, u64)], &str); 3] = [
+        (&[(Alive, 99)], "its holder is alive"),
+        (&[(Down, 9)], "its holder has been down for less than 10 minutes"),
+        (&[(Down, 20), (Down, 20), (Alive, 0), (Alive, 0)], "it may be cut off from the holder"),
+    ];
+    for (workers, says) in cases {
+        let rig = rig().await;
+        show_workers(&rig, workers);
+        let refusal = rig.enrolment.enrol(rig.request(&shared_token(&rig).await, &key())).await.unwrap_err();
+        assert!(refusal.to_string().contains(says), "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn a_host_that_has_just_joined_keeps_a_reused_name() {
+    let rig = rig().await;
+    let token = shared_token(&rig).await;
+    show_workers(&rig, &[(Left, 0)]);
+    rig.enrolment.enrol(rig.request(&token, &key())).await.unwrap();
+    let refusal = rig.enrolment.enrol(rig.request(&token, &key())).await.unwrap_err();
+    assert!(refusal.to_string().contains("another host has just joined with it"), "{refusal}");
+}
+
+#[tokio::test]
 async fn only_one_of_two_hosts_gets_a_name_and_a_new_name_voids_nothing() {
     for workers in [vec![], vec![(Left, 0)]] {
         let rig = rig().await;
