@@ -16,6 +16,7 @@ pub use file::PolicyFile;
 pub use history::Version;
 
 use crate::gossip::{Gossip, NodeKeyring};
+use apply::Verified;
 use marker::{Marker, MarkerFiles};
 use p2p_auth::{auth::PolicyState, revocation::Revocations};
 use p2p_core::{
@@ -88,6 +89,18 @@ pub struct PolicyKeeper {
     closed: Gauge,
 }
 
+/// What [`PolicyKeeper::run`] remembers from one round to the next.
+#[derive(Default)]
+struct RunState {
+    /// What gossip held in the last round.
+    seen: HeldPolicy,
+    /// When the user services close, unless the policy arrives first.
+    closes_at: Option<Instant>,
+    /// Whether the last attempt to store the policy failed.
+    store_failed: bool,
+    verified: Option<Verified>,
+}
+
 const STARTING: &str = "it has not reached a member since its start";
 
 impl PolicyKeeper {
@@ -101,7 +114,8 @@ impl PolicyKeeper {
         metrics: &Metrics,
     ) -> Arc<Self> {
         let markers = MarkerFiles::of(&file.directory, &identity.files().cert);
-        let (files, roots) = (markers.clone(), identity.current().trust().pins());
+        let files = markers.clone();
+        let roots = identity.current().trust().pins();
         let held_before = tokio::task::spawn_blocking(move || files.read(&roots)).await.unwrap_or(Some(0));
         let keyring = NodeKeyring(identity);
         let HeldPolicy { current, discarded, .. } = file.take(&keyring);
@@ -110,7 +124,8 @@ impl PolicyKeeper {
         for revision in discarded.into_iter().chain(current) {
             gossip.adopt_policy(revision).await;
         }
-        let (version, closed) = (Gauge::default(), Gauge::default());
+        let version = Gauge::default();
+        let closed = Gauge::default();
         metrics.register(|registry| {
             registry.register(
                 "policy_version",
@@ -154,63 +169,94 @@ impl PolicyKeeper {
 
     /// Follows gossip until that ends.
     pub async fn run(self: Arc<Self>, mut wait: Wait) {
-        let (mut view, mut status) = (self.gossip.view(), self.gossip.policy());
+        let mut view = self.gossip.view();
+        let mut status = self.gossip.policy();
         let mut coordinators = self.gossip.coordinators();
-        let (started, mut seen, mut failing) = (Instant::now(), HeldPolicy::default(), false);
-        let (mut due, mut verified) = (None::<Instant>, None);
+        let started = Instant::now();
+        let mut state = RunState::default();
         loop {
             // The view first: gossip reports a policy before the members that it came with.
             let has_met_others = view.borrow_and_update().members.len() > 1;
             let announcing = coordinators.borrow_and_update().clone();
             let (held, seeds_failed) = status.borrow_and_update().clone();
+
             let gave_up = seeds_failed || started.elapsed() >= CONTACT_TIMEOUT;
             if has_met_others || (wait == Wait::ForSeeds && gave_up) {
                 wait = Wait::No;
             }
-            if let Some(refusal) = held.refusal.as_ref().filter(|_| held.refusal != seen.refusal) {
+            if let Some(refusal) = &held.refusal
+                && held.refusal != state.seen.refusal
+            {
                 p2p_runtime::warn!(%refusal, "a peer's policy was refused");
             }
             match &held.current {
-                None => {
-                    let why = self.why_closed(&held, &announcing, wait);
-                    let would_close = why.is_some() && *self.standing.borrow() == Standing::default();
-                    due = would_close.then(|| due.unwrap_or_else(|| Instant::now() + DELIVERY_TIMEOUT));
-                    if due.is_none_or(|due| Instant::now() >= due) {
-                        self.put_in_force(None, why.map_or(PolicyState::Absent, PolicyState::Awaited));
-                    }
-                }
-                Some(current) => {
-                    due = None;
-                    if seen.current.as_ref().is_none_or(|seen| seen.stamp.digest != current.stamp.digest) {
-                        self.enforce(current.clone()).await;
-                    }
-                    let stored =
-                        self.store(&mut *self.stored.lock().await, current, held.discarded.clone()).await;
-                    if let Some(error) = stored.as_ref().err().filter(|_| !failing) {
-                        p2p_runtime::error!(%error, "the policy is in force, but could not be stored; trying again");
-                    }
-                    failing = stored.is_err();
-                    if seen.current.as_ref().is_none_or(|seen| seen.stamp != current.stamp) {
-                        self.remember(current).await;
-                    }
-                    self.sign_again(current, &mut verified).await;
-                }
+                None => self.run_without_policy(self.why_closed(&held, &announcing, wait), &mut state),
+                Some(current) => self.run_with_policy(current, held.discarded.clone(), &mut state).await,
             }
-            let has_upkeep = wait == Wait::ForSeeds
-                || failing
-                || due.is_some()
-                || (held.current.is_some() && self.is_coordinator());
-            seen = held;
+
+            let may_sign_again = held.current.is_some() && self.is_coordinator();
+            let has_upkeep =
+                wait == Wait::ForSeeds || state.store_failed || state.closes_at.is_some() || may_sign_again;
+            state.seen = held;
             let changed = tokio::select! {
                 changed = status.changed() => changed,
                 changed = view.changed(), if wait != Wait::No => changed,
-                changed = coordinators.changed(), if seen.current.is_none() => changed,
+                changed = coordinators.changed(), if state.seen.current.is_none() => changed,
                 () = sleep(UPKEEP_PAUSE), if has_upkeep => Ok(()),
             };
             if changed.is_err() {
                 return;
             }
         }
+    }
+
+    /// Closes the user services if there is a reason, and opens them otherwise. A node that already serves without a policy
+    /// first waits [`DELIVERY_TIMEOUT`] for it.
+    fn run_without_policy(&self, why_closed: Option<String>, state: &mut RunState) {
+        let Some(why) = why_closed else {
+            state.closes_at = None;
+            self.put_in_force(None, PolicyState::Absent);
+            return;
+        };
+        let serves_without_policy = *self.standing.borrow() == Standing::default();
+        if serves_without_policy {
+            let closes_at = *state.closes_at.get_or_insert_with(|| Instant::now() + DELIVERY_TIMEOUT);
+            if Instant::now() < closes_at {
+                return;
+            }
+        } else {
+            state.closes_at = None;
+        }
+        self.put_in_force(None, PolicyState::Awaited(why));
+    }
+
+    /// Enforces and stores `current`, and keeps its signature valid.
+    async fn run_with_policy(
+        self: &Arc<Self>,
+        current: &Arc<Revision>,
+        discarded: Option<Arc<Revision>>,
+        state: &mut RunState,
+    ) {
+        state.closes_at = None;
+        // A version that is signed again has a new stamp, but the same digest.
+        let seen = state.seen.current.as_ref();
+        let has_new_content = seen.is_none_or(|seen| seen.stamp.digest != current.stamp.digest);
+        let has_new_stamp = seen.is_none_or(|seen| seen.stamp != current.stamp);
+
+        if has_new_content {
+            self.enforce(current.clone()).await;
+        }
+        let stored = self.store(&mut *self.stored.lock().await, current, discarded).await;
+        if let Err(error) = &stored
+            && !state.store_failed
+        {
+            p2p_runtime::error!(%error, "the policy is in force, but could not be stored; trying again");
+        }
+        state.store_failed = stored.is_err();
+        if has_new_stamp {
+            self.remember(current).await;
+        }
+        self.sign_again(current, &mut state.verified).await;
     }
 
     fn is_coordinator(&self) -> bool {
@@ -240,14 +286,16 @@ impl PolicyKeeper {
         Some(why.to_owned())
     }
 
+    /// Puts `revision` in force, or closes the user services if this release cannot read it.
     async fn enforce(&self, revision: Arc<Revision>) {
-        let (stamp, node) = (revision.stamp.clone(), self.keyring.0.current().spiffe().clone());
-        let parsed =
-            tokio::task::spawn_blocking(move || p2p_config::policy::parse(&revision.content.document)).await;
-        match parsed
-            .map_err(|error| error.to_string())
-            .and_then(|parsed| parsed.map_err(|error| error.to_string()))
-        {
+        let stamp = revision.stamp.clone();
+        let node = self.keyring.0.current().spiffe().clone();
+        let parse = move || p2p_config::policy::parse(&revision.content.document);
+        let parsed = match tokio::task::spawn_blocking(parse).await {
+            Ok(parsed) => parsed.map_err(|mistakes| mistakes.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
+        match parsed {
             Ok(document) => {
                 p2p_runtime::info!(version = stamp.version, "policy in force");
                 self.put_in_force(
@@ -269,7 +317,9 @@ impl PolicyKeeper {
         if *self.standing.borrow() == standing {
             return;
         }
-        if let Some(reason) = standing.closed.as_deref().filter(|why| *why != STARTING) {
+        if let Some(reason) = standing.closed.as_deref()
+            && reason != STARTING
+        {
             p2p_runtime::error!(reason, "user services are closed until this node has the cluster's policy");
         }
         self.version.set(standing.enforced.as_ref().map_or(0, |stamp| stamp.version.cast_signed()));
@@ -279,7 +329,8 @@ impl PolicyKeeper {
 
     /// Notes that this node has held `revision`.
     async fn remember(self: &Arc<Self>, revision: &Arc<Revision>) {
-        let (keeper, revision) = (self.clone(), revision.clone());
+        let keeper = self.clone();
+        let revision = revision.clone();
         let note = move || {
             let roots = keeper.keyring.0.current().trust().pins();
             keeper.markers.write(&Marker { held: revision.content.version, roots });
@@ -307,7 +358,8 @@ impl PolicyKeeper {
         if stored.as_ref().is_some_and(|stored| Revision::order(stored) >= Revision::order(&revision.stamp)) {
             return Ok(());
         }
-        let (keeper, current) = (self.clone(), revision.clone());
+        let keeper = self.clone();
+        let current = revision.clone();
         let save = move || {
             keeper
                 .file
