@@ -15,6 +15,9 @@ use p2p_runtime::unix_ms;
 use prost::Message as _;
 use std::sync::Arc;
 
+/// The maximum number of members that a refusal names.
+const NAMED_MAX: usize = 10;
+
 /// The document of a new version.
 #[derive(Debug)]
 pub enum Change {
@@ -22,6 +25,22 @@ pub enum Change {
     Document(String),
     /// That of the version before the present one.
     Rollback,
+}
+
+impl Change {
+    /// The document that follows the version `held`. A rollback of the first version leaves a policy without rules.
+    fn into_document(self, held: Option<&Revision>) -> Result<String, Fault> {
+        match self {
+            Self::Document(document) => Ok(document),
+            Self::Rollback => {
+                let Some(held) = held else {
+                    return Err(refused("the cluster has no policy to roll back".to_owned()));
+                };
+                let previous = &held.content.previous_document;
+                Ok(if previous.is_empty() { format!("{NO_RULES}\n") } else { previous.clone() })
+            }
+        }
+    }
 }
 
 /// A valid signature, and what that depends on. Verifying it again would hash the whole document.
@@ -45,7 +64,6 @@ impl PolicyKeeper {
         base: u64,
         by: String,
     ) -> Result<Arc<Revision>, Fault> {
-        let refused = |why: String| Fault::new(Reason::Precondition, why);
         let mut stored = self.stored.lock().await;
         let view = self.gossip.view().borrow().clone();
         let HeldPolicy { current: held, offered, .. } = self.gossip.policy().borrow().0.clone();
@@ -58,34 +76,16 @@ impl PolicyKeeper {
             return Ok(held.clone());
         }
         if base != own || own != newest {
-            let mut fault = refused(format!(
-                "the policy is at version {newest}, but this change is based on version {base}; review it with `p2pctl policy diff`"
-            ));
-            fault.metadata = (newest > base).then(|| Box::new((CONFLICT, newest.to_string())));
-            return Err(fault);
+            return Err(stale_base(base, newest));
         }
-        let document = match (change, &held) {
-            (Change::Document(document), _) => document,
-            (Change::Rollback, Some(held)) if held.content.previous_document.is_empty() => {
-                format!("{NO_RULES}\n")
-            }
-            (Change::Rollback, Some(held)) => held.content.previous_document.clone(),
-            (Change::Rollback, None) => {
-                return Err(refused("the cluster has no policy to roll back".to_owned()));
-            }
-        };
-        let parse = move || review(&document).map(|parsed| (parsed.policy.feature(), document));
-        let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
-        let (feature, document) =
-            parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
-        // A member that cannot read the policy in force either must not keep an admin from taking access away.
-        if feature != V0_7_FEATURE || !needs_0_7(held.as_deref()).await? {
-            self.check_members(feature)?;
-        }
+        let document = change.into_document(held.as_deref())?;
+        let document = self.check_enforceable(document, held.as_deref()).await?;
+
+        // Above any version that only workers hold, such as one of a coordinator that has been lost.
+        let highest = own.max(announced(&view, |_| true)).max(offered).max(self.held_before.unwrap_or(0));
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
-            // Above any version that only workers hold, such as one of a coordinator that has been lost.
-            version: own.max(announced(&view, |_| true)).max(offered).max(self.held_before.unwrap_or(0)) + 1,
+            version: highest + 1,
             applied_at_ms: unix_ms(),
             applied_by: by,
             document,
@@ -105,29 +105,42 @@ impl PolicyKeeper {
         Ok(revision)
     }
 
+    /// Returns `document` if it has no mistakes, and the members can enforce it.
+    async fn check_enforceable(&self, document: String, held: Option<&Revision>) -> Result<String, Fault> {
+        let parse = move || review(&document).map(|parsed| (parsed.policy.feature(), document));
+        let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
+        let (feature, document) =
+            parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
+        // A member that cannot read the policy in force either must not keep an admin from taking access away.
+        if feature == V0_7_FEATURE && needs_0_7(held).await? {
+            return Ok(document);
+        }
+        self.check_members(feature)?;
+        Ok(document)
+    }
+
     /// Refuses a policy that needs `feature` while a member lacks it. An absent member may, unless it has said that it is
     /// permanent, which came with 0.7.0.
     fn check_members(&self, feature: &str) -> Result<(), Fault> {
         let view = &self.gossip.roll_call().view_without_retired();
-        let old: Vec<_> = Self::too_old(view, feature).take(10).collect();
-        let absent = self.gossip.roll_call().absent().into_iter().filter(|(_, member)| !member.is_permanent);
-        let absent: Vec<_> = absent.take(10).map(|(node, _)| node.to_string()).collect();
-        let why = if !old.is_empty() {
-            format!(
+        let old: Vec<_> = Self::too_old(view, feature).take(NAMED_MAX).collect();
+        if !old.is_empty() {
+            return Err(refused(format!(
                 "these members are too old to enforce this policy; upgrade them, `p2pctl cluster forget` those that are \
                  gone for good, or evict them: {}",
                 old.join(", ")
-            )
-        } else if feature == V0_7_FEATURE && !absent.is_empty() {
-            format!(
+            )));
+        }
+        let absent = self.gossip.roll_call().absent().into_iter().filter(|(_, member)| !member.is_permanent);
+        let absent: Vec<_> = absent.take(NAMED_MAX).map(|(node, _)| node.to_string()).collect();
+        if feature == V0_7_FEATURE && !absent.is_empty() {
+            return Err(refused(format!(
                 "these members have not been seen since this node started, and may be too old to enforce this policy; start \
                  them, or `p2pctl cluster forget` them: {}",
                 absent.join(", ")
-            )
-        } else {
-            return Ok(());
-        };
-        Err(Fault::new(Reason::Precondition, why))
+            )));
+        }
+        Ok(())
     }
 
     /// The members whose release lacks `feature`. Those that are down count, since they may return.
@@ -142,7 +155,8 @@ impl PolicyKeeper {
         old.map(|(node, _)| node.as_str())
     }
 
-    /// New nodes refuse a signature whose root was replaced, or whose signer was evicted.
+    /// At a coordinator, signs `current` again if its signature no longer counts. New nodes refuse a signature whose root was
+    /// replaced, or whose signer was evicted.
     pub(super) async fn sign_again(&self, current: &Revision, verified: &mut Option<Verified>) {
         let identity = self.keyring.0.current();
         let still_holds = |known: &Verified| {
@@ -155,14 +169,14 @@ impl PolicyKeeper {
         }
         let reason = match self.verify(current) {
             Ok(signer) => {
-                return *verified = Some(Verified { stamp: current.stamp.clone(), identity, signer });
+                *verified = Some(Verified { stamp: current.stamp.clone(), identity, signer });
+                return;
             }
             Err(reason) => reason,
         };
-        // Fails until this coordinator's own certificate counts.
-        if let Ok(revision) =
-            self.sign(current.signed.content.clone(), unix_ms().max(current.stamp.signed_at_ms + 1))
-        {
+        let signed_at_ms = unix_ms().max(current.stamp.signed_at_ms + 1);
+        // Signing fails until this coordinator's own certificate counts.
+        if let Ok(revision) = self.sign(current.signed.content.clone(), signed_at_ms) {
             p2p_runtime::info!(version = current.content.version, %reason, "signed the policy again");
             self.gossip.adopt_policy(revision).await;
         }
@@ -179,6 +193,21 @@ impl PolicyKeeper {
         revision
             .verify(self.gossip.cluster(), unix_ms(), &self.keyring, |node| self.revocations.is_evicted(node))
     }
+}
+
+fn refused(why: String) -> Fault {
+    Fault::new(Reason::Precondition, why)
+}
+
+/// The refusal of a change that is not based on the `newest` version. If `base` is older, the fault is marked as a conflict.
+fn stale_base(base: u64, newest: u64) -> Fault {
+    let mut fault = refused(format!(
+        "the policy is at version {newest}, but this change is based on version {base}; review it with `p2pctl policy diff`"
+    ));
+    if newest > base {
+        fault.metadata = Some(Box::new((CONFLICT, newest.to_string())));
+    }
+    fault
 }
 
 /// Whether the `held` policy has a key of 0.7.0.
