@@ -29,34 +29,41 @@ impl MarkerFiles {
 
     /// The highest version that this node has held in the cluster of `roots`; 0 if a marker is damaged. Blocks.
     pub(super) fn read(&self, roots: &[RootPin]) -> Option<u64> {
-        let read = |path: &PathBuf| match fs::read(path).map(|bytes| serde_json::from_slice::<Marker>(&bytes))
-        {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Ok(Ok(marker)) => marker.roots.iter().any(|root| roots.contains(root)).then_some(marker.held),
-            Ok(Err(_)) | Err(_) => Some(0),
-        };
-        self.0.iter().filter_map(read).max()
+        self.0.iter().filter_map(|path| read_copy(path, roots)).max()
     }
 
     /// Writes both copies in place: a torn one counts, too. Blocks.
     pub(super) fn write(&self, marker: &Marker) {
         for path in &self.0 {
-            let write = || -> io::Result<()> {
-                let bytes = serde_json::to_vec(marker)?;
-                if fs::read(path).is_ok_and(|known| known == bytes) {
-                    return Ok(());
-                }
-                let mut file =
-                    p2p_runtime::owner::open_or_create(File::options().write(true).truncate(true), path)?;
-                file.write_all(&bytes)?;
-                file.sync_all()
-            };
-            if let Err(error) = write() {
+            if let Err(error) = write_copy(path, marker) {
                 let path = path.display();
                 p2p_runtime::warn!(%error, %path, "cannot note that this node has held a policy; keep its state directory safe");
             }
         }
     }
+}
+
+/// The version in one copy; 0 if that is damaged, and `None` if it is missing or belongs to another cluster.
+fn read_copy(path: &Path, roots: &[RootPin]) -> Option<u64> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(_) => return Some(0),
+    };
+    let Ok(marker) = serde_json::from_slice::<Marker>(&bytes) else { return Some(0) };
+    let is_of_this_cluster = marker.roots.iter().any(|root| roots.contains(root));
+    if is_of_this_cluster { Some(marker.held) } else { None }
+}
+
+/// Writes one copy, unless it is up to date.
+fn write_copy(path: &Path, marker: &Marker) -> io::Result<()> {
+    let bytes = serde_json::to_vec(marker)?;
+    if fs::read(path).is_ok_and(|known| known == bytes) {
+        return Ok(());
+    }
+    let mut file = p2p_runtime::owner::open_or_create(File::options().write(true).truncate(true), path)?;
+    file.write_all(&bytes)?;
+    file.sync_all()
 }
 
 #[cfg(test)]
