@@ -287,8 +287,9 @@ impl Enrolment {
             return Ok(*before);
         }
         let may_reuse = self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
-        let hands_over =
-            hands_over(token) || (may_reuse && reuse::check_reusable(self, &store, &proven.node, now)?);
+        let hands_over = hands_over(token)
+            || (may_reuse
+                && reuse::check_reusable(self, &store, &proven.node, now)? == reuse::Name::HadHolder);
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
         let dialled = if proven.address == OUTBOUND_ONLY {

@@ -21,72 +21,122 @@ pub(super) const CUT_OFF: &str =
 /// Whether `node` is a worker that an admin has declared gone, so that any token may take its name.
 pub(super) fn is_forgotten(enrolment: &Enrolment, node: &NodeId, view: &View) -> bool {
     let epoch = match view.members.get(node) {
-        Some(member) => {
-            (member.role() == Role::Worker && member.state == MemberState::Left).then_some(member.epoch)
+        Some(member) if member.role() == Role::Worker && member.state == MemberState::Left => {
+            Some(member.epoch)
         }
+        Some(_) => None,
         None => enrolment.last_epoch(node),
     };
     epoch.is_some_and(|epoch| enrolment.revocations.is_forgotten(node, epoch))
 }
 
-/// Fails if `node` may still be in use. Returns whether it has had a holder, whose certificates must be voided. Every
-/// node stores that for good, so a new name must not cause it.
+/// The past of a name that a new host may take.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Name {
+    /// No host has had the name.
+    New,
+    /// The certificates of the former holder must be voided. Every node stores that for good, so a new name must not cause it.
+    HadHolder,
+}
+
+/// Fails if `node` may still be in use.
 pub(super) fn check_reusable(
     enrolment: &Enrolment,
     store: &TokenStore,
     node: &NodeId,
     now: UnixTime,
-) -> Result<bool, Refusal> {
-    let taken = |holder: &str| Refusal::NodeIdTaken { node: node.clone(), holder: holder.to_owned() };
+) -> Result<Name, Refusal> {
+    let taken = |holder: String| Refusal::NodeIdTaken { node: node.clone(), holder };
     let newest = store.newest(node);
     if newest.is_some_and(|newest| newest.coordinator) {
         return Err(Refusal::CoordinatorsId(node.clone()));
     }
     let view = enrolment.view.borrow().clone();
-    let member = view.members.get(node);
+    let member = view.members.get(node).map(|member| &**member);
+    // When the name was last given to a host, in Unix seconds; 0 if that is not known.
     let assigned = enrolment.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
-    match member {
-        _ if is_forgotten(enrolment, node, &view) => {}
-        _ if !member.is_some_and(|it| is_there(it)) && is_reserved(enrolment, store, node) => {
-            let why =
-                format!("its holder is permanent, and is expected back until `p2pctl cluster forget {node}`");
-            return Err(taken(&why));
+
+    if !is_forgotten(enrolment, node, &view) {
+        if !member.is_some_and(is_there) && is_reserved(enrolment, store, node) {
+            return Err(taken(format!(
+                "its holder is permanent, and is expected back until `p2pctl cluster forget {node}`"
+            )));
         }
-        Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
-        None if enrolment.workers.sighting(node).is_some_and(|seen| seen.has_left) => {}
-        None if enrolment.replication.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
-        // After a power failure, the holder may only be the last host to boot.
-        None if enrolment.replication.was_member_within(node, RESERVED_FOR) => {
-            return Err(taken("its holder was a member before this coordinator's recent start"));
+        if let Some(holder) = member {
+            check_departed(&view, node, holder, now).map_err(taken)?;
+        } else if check_unlisted(enrolment, store, &view, node, assigned).map_err(taken)? == Name::New {
+            return Ok(Name::New);
         }
-        None if assigned == 0 && newest.is_none() && enrolment.workers.sighting(node).is_none() => {
-            return Ok(false);
-        }
-        None if enrolment.replication.has_complete_view() => {}
-        None => return Err(taken(CUT_OFF)),
     }
-    let published = member.and_then(|it| certificate_of(it)).map(|it| it.held_since.as_secs());
-    let published = published.or_else(|| Some(enrolment.workers.sighting(node)?.held_since)).unwrap_or(0);
+    if is_about_to_start(enrolment, node, member, assigned, now) {
+        return Err(taken("another host has just joined with it".to_owned()));
+    }
+    Ok(Name::HadHolder)
+}
+
+/// Fails, with the reason, if a host that the view lacks may still hold the name `node`.
+fn check_unlisted(
+    enrolment: &Enrolment,
+    store: &TokenStore,
+    view: &View,
+    node: &NodeId,
+    assigned: u64,
+) -> Result<Name, String> {
+    let replication = &enrolment.replication;
+    if enrolment.workers.sighting(node).is_some_and(|seen| seen.has_left) {
+        return Ok(Name::HadHolder);
+    }
+    if replication.is_cut_off_from(node, view) {
+        return Err(CUT_OFF.to_owned());
+    }
+    // After a power failure, the holder may only be the last host to boot.
+    if replication.was_member_within(node, RESERVED_FOR) {
+        return Err("its holder was a member before this coordinator's recent start".to_owned());
+    }
+    if assigned == 0 && store.newest(node).is_none() && enrolment.workers.sighting(node).is_none() {
+        return Ok(Name::New);
+    }
+    if !replication.has_complete_view() {
+        return Err(CUT_OFF.to_owned());
+    }
+    Ok(Name::HadHolder)
+}
+
+/// Whether the name was `assigned` within [`RESERVED_FOR`] to a host that has not published its certificate yet.
+fn is_about_to_start(
+    enrolment: &Enrolment,
+    node: &NodeId,
+    member: Option<&MemberView>,
+    assigned: u64,
+    now: UnixTime,
+) -> bool {
+    let published = match member.and_then(certificate_of) {
+        Some(certificate) => certificate.held_since.as_secs(),
+        None => enrolment.workers.sighting(node).map_or(0, |seen| seen.held_since),
+    };
     // `held_since` is backdated like the start of a certificate.
     let backdated = Validity::lasting(now, enrolment.policy.ttl).not_before.as_secs();
-    if published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs() {
-        return Err(taken("another host has just joined with it"));
-    }
-    Ok(true)
+    published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs()
 }
 
 /// Whether `node` is expected, and known to be permanent. Without a mark of its join, a worker only assumes that it is.
 fn is_reserved(enrolment: &Enrolment, store: &TokenStore, node: &NodeId) -> bool {
-    let uses = store.tokens().iter().flat_map(|token| token.used.iter().map(move |used| (used, token)));
-    let last_join = uses.filter(|(used, _)| used.node_id == *node).max_by_key(|(used, _)| used.not_after);
-    let has_joined_by_name = last_join.is_some_and(|(_, token)| token.node_pattern.is_none());
-    enrolment.replication.gossip().is_some_and(|gossip| {
-        gossip.roll_call().with(|roll, _| {
-            roll.get(node).is_some_and(|it| it.is_permanent && (it.keeps_name || has_joined_by_name))
-        })
+    let Some(gossip) = enrolment.replication.gossip() else { return false };
+    let has_joined_by_name = has_joined_by_name(store, node);
+    gossip.roll_call().with(|roll, _| {
+        let Some(expected) = roll.get(node) else { return false };
+        expected.is_permanent && (expected.keeps_name || has_joined_by_name)
     })
 }
 
+/// Whether the last join of `node` at this coordinator used a token without a name pattern.
+fn has_joined_by_name(store: &TokenStore, node: &NodeId) -> bool {
+    let uses = store.tokens().iter().flat_map(|token| token.used.iter().map(move |used| (used, token)));
+    let last_join = uses.filter(|(used, _)| used.node_id == *node).max_by_key(|(used, _)| used.not_after);
+    last_join.is_some_and(|(_, token)| token.node_pattern.is_none())
+}
+
+/// Fails, with the reason, if the `holder` that the view lists may still be running, or may return soon.
 fn check_departed(view: &View, node: &NodeId, holder: &MemberView, now: UnixTime) -> Result<(), String> {
     let state = holder.state.word();
     let absent_seconds = now.as_secs().saturating_sub(holder.since_unix_ms / 1000);
