@@ -59,9 +59,20 @@ pub(super) struct Proven {
     has_pattern: bool,
 }
 
+/// What follows the verification of a request.
 pub(super) enum Step {
+    /// The key has redeemed the token before, and gets the same certificate.
     Again(Box<Use>),
+    /// The node gets a certificate if it can be reached.
     DialBack(Proven),
+}
+
+/// Whether a joining node may have the id that it asks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Free {
+    Yes,
+    /// Only if [`reuse::check_reusable`] agrees.
+    IfReusable,
 }
 
 impl Enrolment {
@@ -71,7 +82,8 @@ impl Enrolment {
     ///
     /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
     pub async fn enrol(self: &Arc<Self>, request: Request) -> Result<Enrolled, Refusal> {
-        let (from, node) = (request.from, shown(&request.node_id));
+        let from = request.from;
+        let node = shown(&request.node_id);
         let token = token_id(&request).map(|id| id.to_string()).unwrap_or_default();
         let result = self.enrol_charged(request).await;
         match &result {
@@ -140,7 +152,8 @@ impl Enrolment {
         if request.forwarded {
             return Err(Refusal::Forwarded);
         }
-        let (this, proving) = (self.clone(), request.clone());
+        let this = self.clone();
+        let proving = request.clone();
         let step = blocking(move || this.prove(&proving, UnixTime::now()));
         let proven = match step.await.map_err(|_| Refusal::Interrupted)?? {
             Step::Again(before) => return Ok((self.answer(*before), "again")),
@@ -215,7 +228,6 @@ impl Enrolment {
     }
 
     /// Fails if somebody else has the id, unless the token hands it over. A coordinator's id is never handed to a worker.
-    /// Returns whether [`reuse::check_reusable`] has the last word.
     fn check_free(
         &self,
         store: &TokenStore,
@@ -223,43 +235,71 @@ impl Enrolment {
         node: &NodeId,
         public_key: &[u8],
         now: UnixTime,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<Free, Refusal> {
         let taken = |holder: String| Err(Refusal::NodeIdTaken { node: node.clone(), holder });
         let view = self.view.borrow().clone();
         let member = view.members.get(node);
+        let is_own = *node == self.identity.current().spiffe().name;
         let is_coordinators = member.is_some_and(|member| member.role() == Role::Coordinator);
-        if *node == self.identity.current().spiffe().name
-            || (token.role != Role::Coordinator && is_coordinators)
-        {
+        if is_own || (token.role != Role::Coordinator && is_coordinators) {
             return Err(Refusal::CoordinatorsId(node.clone()));
         }
         // With a pattern, `check_reusable` decides once the view is up to date.
-        if token.replace || token.node_pattern.is_some() {
-            return Ok(token.node_pattern.is_some());
+        if token.node_pattern.is_some() {
+            return Ok(Free::IfReusable);
+        }
+        if token.replace {
+            return Ok(Free::Yes);
         }
         if token.role == Role::Worker && reuse::is_forgotten(self, node, &view) {
-            return Ok(true);
+            return Ok(Free::IfReusable);
         }
-        if let Some(member) = member.filter(|member| holds_id(member, now)) {
+        if let Some(member) = member
+            && holds_id(member, now)
+        {
             let until = until(member.records.signer.expires_at);
             return taken(format!(
                 "a member that is {} has a certificate until {until}",
                 member.state.word()
             ));
         }
-        let key = hash(public_key);
-        let used = store.issued_to(node).map(|used| (&used.key_sha256, used.not_after));
-        let newest = store.newest(node).map(|newest| (&newest.key_sha256, newest.not_after));
-        let seen = self.workers.sighting(node);
-        let mut issued = used.chain(newest).chain(seen.iter().map(|seen| (&seen.key_sha256, seen.not_after)));
-        match issued.find(|(holder, not_after)| *not_after >= now.as_secs() && **holder != key) {
-            Some((_, not_after)) => taken(format!(
-                "a node that joined with another key has a certificate until {}",
-                until(i64::try_from(not_after).unwrap_or(i64::MAX))
-            )),
-            None if self.replication.is_cut_off_from(node, &view) => taken(reuse::CUT_OFF.to_owned()),
-            None => Ok(false),
+        if let Some(not_after) = self.end_of_other_key(store, node, public_key, now) {
+            let until = until(i64::try_from(not_after).unwrap_or(i64::MAX));
+            return taken(format!("a node that joined with another key has a certificate until {until}"));
         }
+        if self.replication.is_cut_off_from(node, &view) {
+            return taken(reuse::CUT_OFF.to_owned());
+        }
+        Ok(Free::Yes)
+    }
+
+    /// The end, in Unix seconds, of a valid certificate of `node` for another key than `public_key`, if one was issued or seen
+    /// here.
+    fn end_of_other_key(
+        &self,
+        store: &TokenStore,
+        node: &NodeId,
+        public_key: &[u8],
+        now: UnixTime,
+    ) -> Option<u64> {
+        let key = hash(public_key);
+        let is_in_the_way = |holder: &Base64, not_after: u64| not_after >= now.as_secs() && *holder != key;
+        for used in store.issued_to(node) {
+            if is_in_the_way(&used.key_sha256, used.not_after) {
+                return Some(used.not_after);
+            }
+        }
+        if let Some(newest) = store.newest(node)
+            && is_in_the_way(&newest.key_sha256, newest.not_after)
+        {
+            return Some(newest.not_after);
+        }
+        if let Some(seen) = self.workers.sighting(node)
+            && is_in_the_way(&seen.key_sha256, seen.not_after)
+        {
+            return Some(seen.not_after);
+        }
+        None
     }
 
     /// Fails if the address that the new node advertises does not accept connections.
@@ -286,10 +326,12 @@ impl Enrolment {
             authority::check_same(&before, proven.ca_key.as_deref())?;
             return Ok(*before);
         }
-        let may_reuse = self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
-        let hands_over = hands_over(token)
-            || (may_reuse
-                && reuse::check_reusable(self, &store, &proven.node, now)? == reuse::Name::HadHolder);
+        let free = self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
+        let mut hands_over = hands_over(token);
+        if !hands_over && free == Free::IfReusable {
+            hands_over = reuse::check_reusable(self, &store, &proven.node, now)? == reuse::Name::HadHolder;
+        }
+
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
         let dialled = if proven.address == OUTBOUND_ONLY {
@@ -303,14 +345,17 @@ impl Enrolment {
         }
         let validity = Validity::lasting(now, self.policy.ttl);
         let held_since = self.held_since(&proven.node, hands_over, now);
-        let held_since = Some(held_since).filter(|since| *since > validity.not_before);
-        // As in the certificates that it will issue to itself: members can tell that it holds no root.
-        let vouchers = Vec::from_iter((token.role == Role::Coordinator).then(|| proven.node.clone()));
+        let held_since = if held_since > validity.not_before { Some(held_since) } else { None };
+        // A coordinator vouches for itself, as in the certificates that it will issue to itself. So members can tell that it
+        // holds no root.
+        let vouchers = if token.role == Role::Coordinator { vec![proven.node.clone()] } else { Vec::new() };
         let request = LeafRequest { spiffe, sans, grant, vouchers, validity };
         let (certificate, said) = certify(&ca, &request, held_since, &proven.public_key)?;
-        let own_ca = proven.ca_key.as_deref();
-        let own_ca = own_ca.map(|key| self.authority.certify_coordinator(&ca, &proven.node, key, now));
-        let own_ca = own_ca.transpose()?.map(|der| der.to_vec());
+        let own_ca = match &proven.ca_key {
+            Some(key) => Some(self.authority.certify_coordinator(&ca, &proven.node, key, now)?.to_vec()),
+            None => None,
+        };
+
         let redemption = Use::new(proven.node.clone(), &proven.public_key, &certificate, said.not_after)
             .with_authority(ca.chain(), own_ca);
         // Released during the handover, since others that wait for the store could hold up gossip.
@@ -327,12 +372,11 @@ impl Enrolment {
     /// within this very second, or with a clock that was ahead.
     fn held_since(&self, node: &NodeId, hands_over: bool, now: UnixTime) -> UnixTime {
         let announced = self.identity.bans().held_since(node);
-        let earliest = match hands_over {
-            true => {
-                let holder = self.published(node).map_or(0, |holder| holder.held_since.as_secs());
-                holder.max(announced).saturating_add(1)
-            }
-            false => announced,
+        let earliest = if hands_over {
+            let holder = self.published(node).map_or(0, |holder| holder.held_since.as_secs());
+            holder.max(announced).saturating_add(1)
+        } else {
+            announced
         };
         let latest = now.as_secs().saturating_add(AHEAD_MAX.as_secs());
         UnixTime::since_unix_epoch(Duration::from_secs(earliest.min(latest)))
