@@ -50,30 +50,16 @@ impl Authority {
         root.certify_coordinator_for(ttl, self.identity.current().cluster_id(), node, key, now)
     }
 
+    /// Certifies the CA of `coordinator` again, for the key that `proof` shows it to hold. Returns the chain.
     pub(super) fn reissue(
         &self,
         coordinator: &SpiffeId,
         proof: &[Vec<u8>],
         now: UnixTime,
     ) -> Result<Vec<Vec<u8>>, Fault> {
-        let denied =
-            |why: String| Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {why}"));
-        let identity = self.identity.current();
-        let peer =
-            identity.trust().verify(proof, Usage::Server, now).map_err(|error| denied(error.to_string()))?;
-        // Exactly these two: a path through another CA would prove nothing about this one.
-        if proof.len() != 2 {
-            return Err(denied("a proof consists of a certificate and the CA that issued it".to_owned()));
-        }
-        let own = proof.get(1).filter(|der| coordinator_of(der).as_ref() == Some(&coordinator.name));
-        let key = own.and_then(|der| ca_key_of(der));
-        // Whether the verified path leads through this CA. A voucher that the leaf itself names does not show that.
-        let proven = peer.vouchers.contains(&coordinator.name)
-            && PeerCertificate::parse(proof[0].as_ref()).is_ok_and(|leaf| leaf.vouchers.is_empty());
-        let key =
-            key.filter(|_| proven && peer.spiffe == *coordinator && coordinator.role == Role::Coordinator);
-        let key =
-            key.ok_or_else(|| denied("the certificate or its CA belongs to somebody else".to_owned()))?;
+        let key = self
+            .proven_ca_key(coordinator, proof, now)
+            .map_err(|why| Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {why}")))?;
         let ca = self.ca(now).map_err(|error| {
             Fault::new(Reason::Precondition, format!("this node has no usable CA: {error}"))
         })?;
@@ -81,6 +67,32 @@ impl Authority {
         let issued = issued.map_err(|error| Fault::new(Reason::Precondition, error.to_string()))?;
         p2p_runtime::info!(member = %coordinator.name, "reissued the CA of a coordinator");
         Ok(std::iter::once(&issued).chain(ca.chain()).map(|der| der.to_vec()).collect())
+    }
+
+    /// The public key of the CA of `coordinator`, if `proof` is a certificate of that coordinator, followed by that CA as its
+    /// issuer.
+    fn proven_ca_key(
+        &self,
+        coordinator: &SpiffeId,
+        proof: &[Vec<u8>],
+        now: UnixTime,
+    ) -> Result<Vec<u8>, String> {
+        const SOMEBODY_ELSES: &str = "the certificate or its CA belongs to somebody else";
+        let identity = self.identity.current();
+        let peer = identity.trust().verify(proof, Usage::Server, now).map_err(|error| error.to_string())?;
+        // Exactly these two: a path through another CA would prove nothing about this one.
+        let [leaf, ca] = proof else {
+            return Err("a proof consists of a certificate and the CA that issued it".to_owned());
+        };
+        let is_own_leaf = peer.spiffe == *coordinator && coordinator.role == Role::Coordinator;
+        let is_own_ca = coordinator_of(ca).as_ref() == Some(&coordinator.name);
+        // The verified path must lead through this CA. A voucher that the leaf itself names does not show that.
+        let leads_through_ca = peer.vouchers.contains(&coordinator.name)
+            && PeerCertificate::parse(leaf).is_ok_and(|leaf| leaf.vouchers.is_empty());
+        if !(is_own_leaf && is_own_ca && leads_through_ca) {
+            return Err(SOMEBODY_ELSES.to_owned());
+        }
+        ca_key_of(ca).ok_or_else(|| SOMEBODY_ELSES.to_owned())
     }
 }
 
