@@ -11,7 +11,7 @@ use p2p_core::{NodeId, Role, SpiffeId, grant::Grant};
 use p2p_identity::{CaError, JoinToken, TokenId, TokenSecret, UnixTime, join_token::MAX_ADDRESSES};
 use p2p_proto::v1::JoinTokenInfo;
 use p2p_runtime::error::{Fault, Reason};
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 /// The default validity of a join token.
 const DEFAULT_TTL: Duration = Duration::from_secs(60 * 60);
@@ -35,6 +35,39 @@ pub struct NewToken {
     pub replace: bool,
     /// The admin who creates it.
     pub created_by: SpiffeId,
+}
+
+impl NewToken {
+    fn fill_in_defaults(&mut self) {
+        if self.ttl.is_zero() {
+            self.ttl = DEFAULT_TTL;
+        }
+        self.uses = self.uses.max(1);
+    }
+
+    /// Fails, with the reason, if no token may have these properties.
+    fn check(&self) -> Result<(), String> {
+        match self.role {
+            Role::Worker | Role::Coordinator => {}
+            Role::Admin | Role::TokenSigner => {
+                let role = self.role;
+                return Err(format!(
+                    "join tokens are for workers and coordinators; the role cannot be {role}"
+                ));
+            }
+        }
+        if self.role == Role::Coordinator && self.uses > 1 {
+            return Err("a join token for a coordinator has one use".to_owned());
+        }
+        if self.ttl > MAX_TTL || self.uses > MAX_USES {
+            let days = MAX_TTL.as_secs() / 86_400;
+            return Err(format!("a join token is valid for at most {days}d and has at most {MAX_USES} uses"));
+        }
+        if self.node.is_some() && self.uses > 1 {
+            return Err("a join token for one node has one use".to_owned());
+        }
+        Ok(())
+    }
 }
 
 impl Enrolment {
@@ -71,58 +104,31 @@ impl Enrolment {
         blocking(move || this.create_now(new, Some(pattern), UnixTime::now())).await?
     }
 
+    /// Checks, makes and stores a token. Blocks on the disk.
     fn create_now(
         &self,
-        new: NewToken,
+        mut new: NewToken,
         node_pattern: Option<String>,
         now: UnixTime,
     ) -> Result<(JoinToken, JoinTokenInfo), Fault> {
         let identity = self.identity.current();
+        let own = &identity.spiffe().name;
         let ca = self.authority.ca(now).map_err(|why| self.not_here(&why))?;
-        let invalid = |what: String| Fault::new(Reason::InvalidArgument, what);
-        let ttl = if new.ttl.is_zero() { DEFAULT_TTL } else { new.ttl };
-        let uses = new.uses.max(1);
-        match new.role {
-            Role::Worker => {}
-            Role::Coordinator => {
-                ca.check_cas_below().map_err(|why| {
-                    let own = &identity.spiffe().name;
-                    Fault::new(Reason::Precondition, format!("{own} cannot admit coordinators: {why}"))
-                })?;
-            }
-            Role::Admin | Role::TokenSigner => {
-                return Err(invalid(format!(
-                    "join tokens are for workers and coordinators; the role cannot be {}",
-                    new.role
-                )));
-            }
+        if new.role == Role::Coordinator {
+            ca.check_cas_below().map_err(|why| {
+                Fault::new(Reason::Precondition, format!("{own} cannot admit coordinators: {why}"))
+            })?;
         }
-        if new.role == Role::Coordinator && uses > 1 {
-            return Err(invalid("a join token for a coordinator has one use".to_owned()));
-        }
-        if ttl > MAX_TTL || uses > MAX_USES {
-            let days = MAX_TTL.as_secs() / 86_400;
-            return Err(invalid(format!(
-                "a join token is valid for at most {days}d and has at most {MAX_USES} uses"
-            )));
-        }
-        if new.node.is_some() && uses > 1 {
-            return Err(invalid("a join token for one node has one use".to_owned()));
-        }
-        let expires = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + ttl);
-        // The address may have changed since the start.
-        let own = self.view.borrow().members.get(&identity.spiffe().name).and_then(|own| own.address);
-        let moved = own.filter(|own| !self.advertised.contains(own));
-        let addresses =
-            moved.as_ref().map_or(&self.advertised[..], std::slice::from_ref).iter().take(MAX_ADDRESSES);
+        new.fill_in_defaults();
+        new.check().map_err(|why| Fault::new(Reason::InvalidArgument, why))?;
+
+        let expires = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + new.ttl);
         let token = JoinToken {
             id: TokenId::new(random()?),
             secret: TokenSecret::new(random()?),
             pins: identity.trust().pins().into_iter().take(p2p_identity::join_token::MAX_PINS).collect(),
             cluster: identity.cluster_id().clone(),
-            coordinators: addresses
-                .map(|address| SeedAddress { host: SeedHost::Ip(address.ip()), port: address.port() })
-                .collect(),
+            coordinators: self.addresses_for_token(own),
             role: new.role,
             node: new.node.clone(),
             expires,
@@ -135,7 +141,7 @@ impl Enrolment {
             node_pattern,
             grant: new.grant.map(|grant| grant.globs()),
             replace: new.replace,
-            uses,
+            uses: new.uses,
             created_at: now.as_secs(),
             expires_at: expires.as_secs(),
             created_by: new.created_by.to_string(),
@@ -147,8 +153,22 @@ impl Enrolment {
         let info = stored.info(now);
         self.store().add(stored, now).map_err(store_fault)?;
         self.show_tokens();
-        p2p_runtime::info!(token.id = %token.id, by = %new.created_by, uses, "join token created");
+        p2p_runtime::info!(token.id = %token.id, by = %new.created_by, uses = new.uses, "join token created");
         Ok((token, info))
+    }
+
+    /// Where the bearer of a token finds this coordinator, `own`: at the addresses that it advertised at its start, unless it
+    /// has moved since.
+    fn addresses_for_token(&self, own: &NodeId) -> Vec<SeedAddress> {
+        let seed =
+            |address: &SocketAddr| SeedAddress { host: SeedHost::Ip(address.ip()), port: address.port() };
+        let present = self.view.borrow().members.get(own).and_then(|member| member.address);
+        if let Some(present) = present
+            && !self.advertised.contains(&present)
+        {
+            return vec![seed(&present)];
+        }
+        self.advertised.iter().take(MAX_ADDRESSES).map(seed).collect()
     }
 
     /// This coordinator's tokens, oldest first.
