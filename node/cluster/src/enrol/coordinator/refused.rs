@@ -61,25 +61,48 @@ impl RefusedRenewals {
         self.own = Some(OwnFailure { reason, public_key, is_refusal });
     }
 
+    /// The nodes whose renewal still needs an operator, each with the reason. This node comes first.
     pub(super) fn list(
         &self,
         identity: &NodeIdentity,
         view: &View,
         revocations: &Revocations,
     ) -> Vec<(NodeId, String)> {
-        let own_id = &identity.spiffe().name;
+        let mut listed = Vec::new();
+        if let Some(own) = &self.own
+            && own.needs_operator(identity, view)
+        {
+            listed.push((identity.spiffe().name.clone(), own.reason.clone()));
+        }
+        for (node, refused) in &self.others {
+            if refused.needs_operator(node, view, revocations) {
+                listed.push((node.clone(), refused.reason.clone()));
+            }
+        }
+        listed
+    }
+}
+
+impl Refused {
+    /// A refusal counts for [`REMEMBERED`], unless its node is evicted or has published a later certificate.
+    fn needs_operator(&self, node: &NodeId, view: &View, revocations: &Revocations) -> bool {
+        if self.at.elapsed() >= REMEMBERED || revocations.is_evicted(node) {
+            return false;
+        }
+        let published = view.members.get(node).and_then(|member| certificate_of(member));
+        published.is_none_or(|certificate| certificate.not_before.as_secs() <= self.newest)
+    }
+}
+
+impl OwnFailure {
+    /// A failure counts until this node has a new key, if it was a refusal or the node is alone.
+    fn needs_operator(&self, identity: &NodeIdentity, view: &View) -> bool {
+        if self.public_key != identity.certificate().public_key {
+            return false;
+        }
         // An evicted or replaced node gets no response, since every member refuses its handshakes.
-        let is_alone = !view.members.iter().any(|(node, it)| node != own_id && is_there(it));
-        let own = self.own.iter().filter(|own| {
-            own.public_key == identity.certificate().public_key && (own.is_refusal || is_alone)
-        });
-        let others = self.others.iter().filter(|(node, refused)| {
-            let published = view.members.get(*node).and_then(|member| certificate_of(member));
-            refused.at.elapsed() < REMEMBERED
-                && !revocations.is_evicted(node)
-                && published.is_none_or(|it| it.not_before.as_secs() <= refused.newest)
-        });
-        let others = others.map(|(node, refused)| (node.clone(), refused.reason.clone()));
-        own.map(|own| (own_id.clone(), own.reason.clone())).chain(others).collect()
+        let own = &identity.spiffe().name;
+        let is_alone = !view.members.iter().any(|(node, member)| node != own && is_there(member));
+        self.is_refusal || is_alone
     }
 }
