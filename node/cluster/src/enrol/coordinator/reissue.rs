@@ -200,8 +200,8 @@ impl Enrolment {
         };
         let window = self.policy.recover_window;
         if presented.not_after.as_secs().saturating_add(window.as_secs()) < now.as_secs() {
-            let (spiffe, ended) = (presented.spiffe, presented.not_after.as_secs());
-            return Err(Refusal::TooOld { spiffe, ended, window });
+            let ended = presented.not_after.as_secs();
+            return Err(Refusal::TooOld { spiffe: presented.spiffe, ended, window });
         }
         self.reissue(&presented, &public_key, request.from, NewerKey::MayBeInUse, now)
     }
@@ -246,9 +246,7 @@ impl Enrolment {
     }
 
     /// Fails unless `presented` is the newest certificate of its id that is known here or through gossip. Otherwise its
-    /// holder was replaced, or runs on a copy of old files. A newer certificate for the requesting key is fine: the
-    /// answer to an earlier request was lost. So is one of a former holder, who may have renewed it here before the
-    /// handover was known; and one that the same holder has lost.
+    /// holder was replaced, or runs on a copy of old files.
     fn check_newest(
         &self,
         issued: Option<&Newest>,
@@ -258,23 +256,58 @@ impl Enrolment {
     ) -> Result<(), Refusal> {
         let node = &presented.spiffe.name;
         let published = self.published(node).map(|certificate| Newest::of(&certificate));
-        let keys = [hash(&presented.public_key), hash(public_key)];
-        let handed_over = self.identity.bans().held_since(node);
-        let supersedes = |key: &Base64, not_before: u64, held_since: u64| {
-            let is_lost = matches!(newer_key, NewerKey::Lost(until) if not_before <= until)
-                && held_since <= presented.held_since.as_secs();
-            not_before > presented.not_before.as_secs()
-                && held_since >= handed_over
-                && !keys.contains(key)
-                && !is_lost
+        let claim = Claim {
+            presented,
+            keys: [hash(&presented.public_key), hash(public_key)],
+            handed_over: self.identity.bans().held_since(node),
+            newer_key,
         };
         // Between two hosts that each obtained the name, the operator decides by stopping one.
-        let seen = self.workers.sighting(node).filter(|it| it.held_since == presented.held_since.as_secs());
-        let is_superseded = seen.is_some_and(|it| supersedes(&it.key_sha256, it.not_before, it.held_since))
-            || issued
-                .into_iter()
-                .chain(&published)
-                .any(|it| supersedes(&it.key_sha256, it.not_before, it.held_since));
-        if is_superseded { Err(Refusal::Superseded(node.clone())) } else { Ok(()) }
+        if let Some(seen) = self.workers.sighting(node)
+            && seen.held_since == presented.held_since.as_secs()
+            && claim.is_superseded_by(&seen.key_sha256, seen.not_before, seen.held_since)
+        {
+            return Err(Refusal::Superseded(node.clone()));
+        }
+        for other in issued.into_iter().chain(&published) {
+            if claim.is_superseded_by(&other.key_sha256, other.not_before, other.held_since) {
+                return Err(Refusal::Superseded(node.clone()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A host's claim to be the present holder of its id.
+struct Claim<'a> {
+    presented: &'a PeerCertificate,
+    /// The hashes of the presented key and of the requesting key.
+    keys: [Base64; 2],
+    /// When the id was last handed over, in Unix seconds.
+    handed_over: u64,
+    newer_key: NewerKey,
+}
+
+impl Claim<'_> {
+    /// Whether another certificate of the id, with this `key` and these Unix times, defeats the claim.
+    fn is_superseded_by(&self, key: &Base64, not_before: u64, held_since: u64) -> bool {
+        if not_before <= self.presented.not_before.as_secs() {
+            return false;
+        }
+        // A former holder may have renewed its certificate before the handover was known.
+        if held_since < self.handed_over {
+            return false;
+        }
+        // The host has this key, so only the response to an earlier request was lost.
+        if self.keys.contains(key) {
+            return false;
+        }
+        match self.newer_key {
+            NewerKey::MayBeInUse => true,
+            NewerKey::Lost(until) => {
+                let is_lost = not_before <= until && held_since <= self.presented.held_since.as_secs();
+                !is_lost
+            }
+        }
     }
 }
