@@ -17,7 +17,7 @@
 use crate::gossip::RollCall;
 use p2p_auth::auth::not_coordinator;
 use p2p_core::{
-    Epoch, NodeId, Role,
+    ClusterId, Epoch, NodeId, Role,
     gossip::{MemberView, View, expected::ExpectedMembers, roll},
 };
 use p2p_identity::{
@@ -74,6 +74,30 @@ struct Running {
 enum Step {
     Spreading,
     Reissuing,
+}
+
+/// The progress of a rotation, and the file that stores it.
+#[derive(Debug)]
+struct Kept {
+    file: StateFile<RotationState>,
+    state: RotationState,
+}
+
+impl Kept {
+    fn save(&mut self, running: Option<Running>) -> Result<(), PersistError> {
+        let state = RotationState { running };
+        self.file.save(&state)?;
+        self.state = state;
+        Ok(())
+    }
+}
+
+/// The three bundles of a rotation, by their roots. The first root issues.
+#[derive(Clone, Copy)]
+enum Roots {
+    OldAndNew,
+    NewAndOld,
+    OnlyNew,
 }
 
 /// Why a rotation cannot continue. The call can be repeated.
@@ -135,7 +159,7 @@ pub struct Rotation {
     view: watch::Receiver<Arc<View>>,
     roll_call: OnceLock<Arc<RollCall>>,
     inherit: Box<Inherit>,
-    kept: Mutex<(StateFile<RotationState>, RotationState)>,
+    kept: Mutex<Kept>,
 }
 
 impl fmt::Debug for Rotation {
@@ -146,7 +170,7 @@ impl fmt::Debug for Rotation {
 
 /// `ca_rotation.json`, read at startup.
 #[derive(Debug)]
-pub struct RotationFile(StateFile<RotationState>, RotationState);
+pub struct RotationFile(Kept);
 
 impl RotationFile {
     /// Reads the file in `directory`.
@@ -164,7 +188,7 @@ impl RotationFile {
                 RotationState::default()
             }
         };
-        Ok(Self(file, state))
+        Ok(Self(Kept { file, state }))
     }
 }
 
@@ -177,7 +201,7 @@ impl Rotation {
         view: watch::Receiver<Arc<View>>,
         inherit: Box<Inherit>,
     ) -> Arc<Self> {
-        let kept = Mutex::new((file.0, file.1));
+        let kept = Mutex::new(file.0);
         Arc::new(Self { identity, anchors, view, roll_call: OnceLock::new(), inherit, kept })
     }
 
@@ -225,8 +249,9 @@ impl Rotation {
 
     /// Whether a rotation has not advanced for a day. One that is taking a step just now has.
     pub fn is_stalled(&self, now: UnixTime) -> bool {
-        let since = self.kept.try_lock().ok().and_then(|kept| Some(kept.1.running.as_ref()?.advanced_at));
-        since.is_some_and(|since| now.as_secs().saturating_sub(since) >= STALLED_SECONDS)
+        let Ok(kept) = self.kept.try_lock() else { return false };
+        let Some(running) = &kept.state.running else { return false };
+        now.as_secs().saturating_sub(running.advanced_at) >= STALLED_SECONDS
     }
 
     fn run_now(
@@ -240,60 +265,80 @@ impl Rotation {
             return Err(RotationError::NoCoordinator(identity.spiffe().name.clone()));
         }
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_known = |node: &&NodeId| {
-            let waits =
-                kept.1.running.as_ref().is_some_and(|running| running.waiting_for.contains_key(*node));
-            waits
-                || self.is_dismissed(node, Epoch(0))
-                || self.absent().contains_key(*node)
-                || self.view.borrow().members.contains_key(*node)
-        };
-        if action == Action::Begin
-            && let Some(node) = forced.iter().find(|node| !is_known(node))
-        {
-            return Err(RotationError::Unknown(node.clone()));
+        if action == Action::Begin {
+            if let Some(node) = forced.iter().find(|node| !self.is_known(node, &kept.state)) {
+                return Err(RotationError::Unknown(node.clone()));
+            }
+            if kept.state.running.is_none() {
+                self.begin(&mut kept, identity.cluster_id(), now)?;
+            }
         }
-        if kept.1.running.is_none() && action == Action::Begin {
-            let staged = files::stage(self.identity.files(), identity.cluster_id(), now)?;
-            let running = Running {
-                step: Step::Spreading,
-                serial: self.anchors.serial() + 1,
-                old_root: staged.old,
-                new_root: staged.new,
-                waiting_for: BTreeMap::new(),
-                advanced_at: now.as_secs(),
-                unknown: Map::new(),
-            };
-            save(&mut kept, Some(running))?;
-            p2p_runtime::info!(serial = self.anchors.serial() + 1, "rotation of the CA begun");
-        }
-        let Some(mut running) = kept.1.running.clone() else { return Ok(self.status(None, forced)) };
+        let Some(mut running) = kept.state.running.clone() else { return Ok(self.status(None, forced)) };
         if action == Action::Look {
             self.review(&mut running, now)?;
             return Ok(self.status(Some(&running), forced));
         }
+        self.advance(&mut kept, running, forced, now)
+    }
+
+    /// Whether `node` is or was a member, so that an admin may leave it behind.
+    fn is_known(&self, node: &NodeId, state: &RotationState) -> bool {
+        let is_awaited = state.running.as_ref().is_some_and(|running| running.waiting_for.contains_key(node));
+        is_awaited
+            || self.is_dismissed(node, Epoch(0))
+            || self.absent().contains_key(node)
+            || self.view.borrow().members.contains_key(node)
+    }
+
+    /// Stages a new root, and stores that a rotation has begun.
+    fn begin(&self, kept: &mut Kept, cluster: &ClusterId, now: UnixTime) -> Result<(), RotationError> {
+        let staged = files::stage(self.identity.files(), cluster, now)?;
+        let running = Running {
+            step: Step::Spreading,
+            serial: self.anchors.serial() + 1,
+            old_root: staged.old,
+            new_root: staged.new,
+            waiting_for: BTreeMap::new(),
+            advanced_at: now.as_secs(),
+            unknown: Map::new(),
+        };
+        kept.save(Some(running))?;
+        p2p_runtime::info!(serial = self.anchors.serial() + 1, "rotation of the CA begun");
+        Ok(())
+    }
+
+    /// Takes the remaining steps, until one has to wait for a member that is not `forced`.
+    fn advance(
+        &self,
+        kept: &mut Kept,
+        mut running: Running,
+        forced: &BTreeSet<NodeId>,
+        now: UnixTime,
+    ) -> Result<RotateCaStatus, RotationError> {
         if running.step == Step::Spreading {
-            self.put_in_force(&running, 0, now)?;
+            self.put_in_force(&running, Roots::OldAndNew, now)?;
             self.review(&mut running, now)?;
             if waits(&running, forced) {
-                save(&mut kept, Some(running.clone()))?;
+                kept.save(Some(running.clone()))?;
                 return Ok(self.status(Some(&running), forced));
             }
             running.step = Step::Reissuing;
             running.advanced_at = now.as_secs();
             running.waiting_for.clear();
-            save(&mut kept, Some(running.clone()))?;
+            kept.save(Some(running.clone()))?;
             p2p_runtime::info!("every member trusts the new root; it issues from now on");
         }
+
         self.reissue(&running, now)?;
         self.review(&mut running, now)?;
         if waits(&running, forced) {
-            save(&mut kept, Some(running.clone()))?;
+            kept.save(Some(running.clone()))?;
             return Ok(self.status(Some(&running), forced));
         }
+
         (self.inherit)(forced).map_err(RotationError::Inherit)?;
-        self.put_in_force(&running, 2, now)?;
-        save(&mut kept, None)?;
+        self.put_in_force(&running, Roots::OnlyNew, now)?;
+        kept.save(None)?;
         p2p_runtime::info!(
             serial = self.anchors.serial(),
             "rotation of the CA done; the old root is dropped"
@@ -304,7 +349,7 @@ impl Rotation {
     /// Makes the new root the issuing one, and reissues this coordinator's certificate.
     fn reissue(&self, running: &Running, now: UnixTime) -> Result<(), RotationError> {
         files::switch(self.identity.files(), running.serial)?;
-        self.put_in_force(running, 1, now)?;
+        self.put_in_force(running, Roots::NewAndOld, now)?;
         if let Some(bundle) = self.anchors.bundle() {
             let files = self.identity.files();
             let issued = self.identity.rewrite(now, |own| files::reissue_own(files, own, &bundle, now))?;
@@ -339,19 +384,23 @@ impl Rotation {
         Ok(())
     }
 
-    /// Signs and adopts the bundle `serial + ahead` of this rotation, unless it is already in force.
-    fn put_in_force(&self, running: &Running, ahead: u64, now: UnixTime) -> Result<(), RotationError> {
-        let serial = running.serial + ahead;
+    /// Signs and adopts the bundle of this rotation that has these `roots`, unless it is already in force.
+    fn put_in_force(&self, running: &Running, roots: Roots, now: UnixTime) -> Result<(), RotationError> {
+        let serial = match roots {
+            Roots::OldAndNew => running.serial,
+            Roots::NewAndOld => running.serial + 1,
+            Roots::OnlyNew => running.serial + 2,
+        };
         if self.anchors.serial() >= serial {
             return Ok(());
         }
         let root = |pem: &str| files::root(self.identity.files(), pem, running.serial);
-        let (old, new) = (RootKey::of(&root(&running.old_root)?)?, RootKey::of(&root(&running.new_root)?)?);
-        let (first, second) = (old.root().clone(), new.root().clone());
-        let roots = match ahead {
-            0 => vec![first, second],
-            1 => vec![second, first],
-            _ => vec![second],
+        let old = RootKey::of(&root(&running.old_root)?)?;
+        let new = RootKey::of(&root(&running.new_root)?)?;
+        let roots = match roots {
+            Roots::OldAndNew => vec![old.root().clone(), new.root().clone()],
+            Roots::NewAndOld => vec![new.root().clone(), old.root().clone()],
+            Roots::OnlyNew => vec![new.root().clone()],
         };
         let identity = self.identity.current();
         let bundle = Bundle::sign(identity.cluster_id(), serial, &roots, &[&old, &new])?;
@@ -399,16 +448,18 @@ impl Rotation {
             Some(Step::Spreading) => RotationStep::Spreading,
             Some(Step::Reissuing) => RotationStep::Reissuing,
         };
-        let waiting = running.map(|running| &running.waiting_for).into_iter().flatten();
-        let waiting = waiting.map(|(node, _)| node).filter(|node| !forced.contains(*node));
         let view = self.view.borrow().clone();
-        let away = waiting.clone().filter(|node| view.members.get(*node).is_none_or(|it| roll::is_gone(it)));
-        RotateCaStatus {
-            step: step.into(),
-            waiting_for: waiting.map(ToString::to_string).collect(),
-            away: away.map(ToString::to_string).collect(),
-            serial: self.anchors.serial(),
+        let mut waiting_for = Vec::new();
+        let mut away = Vec::new();
+        if let Some(running) = running {
+            for node in running.waiting_for.keys().filter(|node| !forced.contains(*node)) {
+                waiting_for.push(node.to_string());
+                if view.members.get(node).is_none_or(|member| roll::is_gone(member)) {
+                    away.push(node.to_string());
+                }
+            }
         }
+        RotateCaStatus { step: step.into(), waiting_for, away, serial: self.anchors.serial() }
     }
 }
 
@@ -419,16 +470,6 @@ fn waits(running: &Running, forced: &BTreeSet<NodeId>) -> bool {
 fn der(cert_pem: &str) -> Result<CertificateDer<'static>, RotationError> {
     let all = pem::certificates(cert_pem.as_bytes()).map_err(p2p_identity::CaError::from);
     Ok(all.map_err(StepError::from)?.swap_remove(0))
-}
-
-fn save(
-    kept: &mut (StateFile<RotationState>, RotationState),
-    running: Option<Running>,
-) -> Result<(), PersistError> {
-    let state = RotationState { running };
-    kept.0.save(&state)?;
-    kept.1 = state;
-    Ok(())
 }
 
 #[cfg(test)]
