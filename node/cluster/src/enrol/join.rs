@@ -101,20 +101,31 @@ pub async fn join_with_state(
     mut other_addresses: impl Iterator<Item = SocketAddr>,
 ) -> Result<(), JoinError> {
     joining.check(token, UnixTime::now())?;
-    let (preparing, redeemed) = (joining.clone(), token.clone());
+    let preparing = joining.clone();
+    let redeemed = token.clone();
     let key = tokio::task::spawn_blocking(move || preparing.prepare(&redeemed)).await??;
     p2p_runtime::info!(cluster = %token.cluster, token.id = %token.id, node = %joining.node, "joining with a token");
     let response = loop {
-        match ask(token, &joining.request(token, &key)).await {
+        let end = match ask(token, &joining.request(token, &key)).await {
             Ok(response) => break response,
-            Err(End::Unreachable(_)) if joining.next_address(&mut other_addresses) => {}
-            Err(End::Other(JoinError::Refused { message, .. }))
-                if joining.try_next_address(&message, &mut other_addresses) => {}
-            Err(End::Unreachable(error) | End::Other(error)) => return Err(error),
+            Err(end) => end,
+        };
+        // If the coordinator cannot connect to the advertised address, the node asks again with another of its own.
+        let has_next_address = match &end {
+            End::Unreachable(_) => joining.next_address(&mut other_addresses),
+            End::Other(JoinError::Refused { message, .. }) => {
+                joining.try_next_address(message, &mut other_addresses)
+            }
+            End::Other(_) => false,
+        };
+        if !has_next_address {
+            let (End::Unreachable(error) | End::Other(error)) = end;
+            return Err(error);
         }
     };
     let ephemeral = Joining::is_ephemeral(token, &response);
-    let (token, node) = (token.clone(), joining.node.clone());
+    let token = token.clone();
+    let node = joining.node.clone();
     let install = move || {
         // Before the certificate, with which the node would not join again.
         if let Some(path) = state {
@@ -133,16 +144,16 @@ async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRespons
     let mut pause = PAUSE_MIN;
     loop {
         let round = tokio::time::timeout_at(give_up, ask_each(token, request)).await;
-        let (last, least) = match round {
+        let retry = match round {
             Ok(Ok(enrolled)) => return Ok(enrolled),
             Ok(Err(Round::Over(error))) => return Err(error),
-            Ok(Err(Round::Again(last, least))) => (last, least),
+            Ok(Err(Round::Again(retry))) => retry,
             Err(_elapsed) => return Err(End::Other(JoinError::GaveUp { last: "no answer".to_owned() })),
         };
         let jitter = rand::random_range(0.75..1.25);
-        let wait = pause.mul_f64(jitter).max(least);
+        let wait = pause.mul_f64(jitter).max(retry.min_pause);
         if Instant::now() + wait >= give_up {
-            return Err(End::Other(JoinError::GaveUp { last }));
+            return Err(End::Other(JoinError::GaveUp { last: retry.last_error }));
         }
         tokio::time::sleep(wait).await;
         pause = (pause * 2).min(PAUSE_MAX);
@@ -151,8 +162,15 @@ async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRespons
 
 /// Why a round of all addresses failed.
 enum Round {
-    Again(String, Duration),
+    Again(Retry),
     Over(End),
+}
+
+/// A round that may be repeated.
+struct Retry {
+    last_error: String,
+    /// The longest pause that a coordinator has asked for.
+    min_pause: Duration,
 }
 
 /// Why the same request is not sent again.
@@ -162,12 +180,20 @@ enum End {
     Other(JoinError),
 }
 
+/// One round: tries each address of the token until a coordinator accepts or refuses for good. An untrusted peer ends the
+/// join only if all addresses lead to such peers.
 async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, Round> {
-    let mut last = ("no coordinator's host name could be resolved".to_owned(), Duration::ZERO);
-    let (mut untrusted, mut others) = (None, token.coordinators.is_empty());
+    let mut retry = Retry {
+        last_error: "no coordinator's host name could be resolved".to_owned(),
+        min_pause: Duration::ZERO,
+    };
+    let mut untrusted = None;
+    let mut may_succeed_later = false;
     for seed in &token.coordinators {
         let addresses = resolve(seed).await;
-        others |= addresses.is_empty();
+        if addresses.is_empty() {
+            may_succeed_later = true;
+        }
         for address in addresses {
             match ask_one(token, address, request).await {
                 Ok(enrolled) => return Ok(enrolled),
@@ -181,21 +207,25 @@ async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRe
                     p2p_runtime::error!(%address, error = %why, "not the coordinator of the join token; nothing was sent");
                     untrusted = Some(JoinError::Untrusted { address, why: Box::new(why) });
                 }
-                Err(Failed::Later(why, least)) => {
+                Err(Failed::Later(why, pause)) => {
                     p2p_runtime::warn!(%address, error = why, "coordinator not joined yet; trying again");
-                    others = true;
-                    last = (why, least.unwrap_or_default().max(last.1));
+                    may_succeed_later = true;
+                    retry.last_error = why;
+                    retry.min_pause = retry.min_pause.max(pause.unwrap_or_default());
                 }
             }
         }
     }
-    match untrusted {
-        Some(error) if !others => Err(Round::Over(End::Other(error))),
-        Some(error) => Err(Round::Again(format!("{}; {error}", last.0), last.1)),
-        None => Err(Round::Again(last.0, last.1)),
+    if let Some(error) = untrusted {
+        if !may_succeed_later {
+            return Err(Round::Over(End::Other(error)));
+        }
+        retry.last_error = format!("{}; {error}", retry.last_error);
     }
+    Err(Round::Again(retry))
 }
 
+/// Connects to `address`, and sends the request only if the peer is the token's coordinator.
 async fn ask_one(
     token: &JoinToken,
     address: SocketAddr,
