@@ -20,7 +20,7 @@ use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::{
     EnrollResponse, MemberState, RenewRequest, enrollment_service_client::EnrollmentServiceClient,
 };
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
@@ -177,22 +177,30 @@ impl Renewer {
     /// Why there is no new certificate.
     pub async fn ask(&self) -> Result<Renewal, RenewError> {
         let identity = self.identity.current();
-        let (files, node) = (self.identity.files().clone(), identity.spiffe().name.clone());
+        let files = self.identity.files().clone();
         if identity.spiffe().role == Role::Coordinator {
-            let (names, ttl) = (names(&identity, &self.names), self.ttl);
+            let names = names(&identity, &self.names);
+            let ttl = self.ttl;
             let own = move || own(&identity, &files, &names, ttl, UnixTime::now());
             return tokio::task::spawn_blocking(own).await?;
         }
+        let node = identity.spiffe().name.clone();
         let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&files, &node)).await??;
-        let addresses = self.addresses().await;
+        let candidates = self.candidates().await;
         if !identity.certificate().is_in_time(UnixTime::now()) {
-            let addresses: Vec<SocketAddr> = addresses.into_iter().map(|(_, address)| address).collect();
+            let addresses: Vec<SocketAddr> = candidates.iter().map(|candidate| candidate.address).collect();
             let answer = recover::ask(&identity, self.identity.files(), key.csr(), &addresses).await?;
             return Ok(Renewal { key, answer, how: How::Recovered });
         }
-        let request = RenewRequest { csr: key.csr().to_vec().into() };
+        let answer = self.renew_at_any(candidates, key.csr()).await?;
+        Ok(Renewal { key, answer, how: How::Renewed })
+    }
+
+    /// Asks the `candidates` in turn, until one issues a certificate for `csr`.
+    async fn renew_at_any(&self, candidates: Vec<Candidate>, csr: &[u8]) -> Result<Enrolled, RenewError> {
+        let request = RenewRequest { csr: csr.to_vec().into() };
         let mut tries = Tries::default();
-        for (node, address) in addresses {
+        for Candidate { node, address } in candidates {
             let dialled = match &node {
                 Some(node) => self.pool.get(node, address).await.map_err(|error| error.to_string()),
                 None => self.pool.get_any(address).await.map_err(|error| error.to_string()),
@@ -202,7 +210,7 @@ impl Renewer {
                 Err(why) => Err(Failed::Later(why)),
             };
             match answer {
-                Ok(answer) => return Ok(Renewal { key, answer, how: How::Renewed }),
+                Ok(answer) => return Ok(answer),
                 Err(failed) => tries.note(address, failed),
             }
         }
@@ -223,30 +231,47 @@ impl Renewer {
     }
 
     /// The addresses to try: live coordinators in random order, then the seeds.
-    async fn addresses(&self) -> Vec<(Option<NodeId>, SocketAddr)> {
-        let mut coordinators: Vec<(Option<NodeId>, SocketAddr)> = {
-            let view = self.view.borrow();
-            let members = view.members.iter().filter(|(_, member)| {
-                member.role() == Role::Coordinator && member.state == MemberState::Alive
-            });
-            members.filter_map(|(node, member)| Some((Some(node.clone()), member.address?))).collect()
-        };
-        if !coordinators.is_empty() {
-            let first = rand::random_range(0..coordinators.len());
-            coordinators.rotate_left(first);
+    async fn candidates(&self) -> Vec<Candidate> {
+        let mut candidates = self.live_coordinators();
+        if !candidates.is_empty() {
+            let first = rand::random_range(0..candidates.len());
+            candidates.rotate_left(first);
         }
         // The issuer of the present certificate comes first: evicting a coordinator bans everything that it issued, so
         // it should not also issue for nodes that it never enrolled.
-        coordinators.sort_by_key(|(node, _)| node.as_ref().is_none_or(|node| !self.issued_by(node)));
-        let mut known: BTreeSet<SocketAddr> = coordinators.iter().map(|(_, address)| *address).collect();
+        candidates.sort_by_key(|candidate| {
+            let is_issuer = candidate.node.as_ref().is_some_and(|node| self.issued_by(node));
+            Reverse(is_issuer)
+        });
+        let mut known: BTreeSet<SocketAddr> = candidates.iter().map(|candidate| candidate.address).collect();
         for address in resolve_all(&self.seeds).await {
             if known.insert(address) {
-                coordinators.push((None, address));
+                candidates.push(Candidate { node: None, address });
             }
         }
-        coordinators.truncate(ADDRESSES_MAX);
-        coordinators
+        candidates.truncate(ADDRESSES_MAX);
+        candidates
     }
+
+    fn live_coordinators(&self) -> Vec<Candidate> {
+        let mut live = Vec::new();
+        for (node, member) in &self.view.borrow().members {
+            if member.role() == Role::Coordinator
+                && member.state == MemberState::Alive
+                && let Some(address) = member.address
+            {
+                live.push(Candidate { node: Some(node.clone()), address });
+            }
+        }
+        live
+    }
+}
+
+/// An address at which a coordinator may renew the certificate.
+struct Candidate {
+    /// The coordinator; `None` for a seed.
+    node: Option<NodeId>,
+    address: SocketAddr,
 }
 
 /// Issues a coordinator's own new certificate, with the CA whose key it has.
@@ -305,8 +330,7 @@ pub(super) async fn answer(
     let answer = answer.map_err(|_elapsed| Failed::Later(format!("{address} did not answer in time")))?;
     let answer = answer.map_err(|status| failed(address, &status))?.into_inner();
     let bytes = |list: Vec<bytes::Bytes>| list.into_iter().map(Vec::from).collect();
-    let (chain, roots) = (bytes(answer.certificate_chain), bytes(answer.roots));
-    Ok(Enrolled { chain, roots, ca_chain: Vec::new() })
+    Ok(Enrolled { chain: bytes(answer.certificate_chain), roots: bytes(answer.roots), ca_chain: Vec::new() })
 }
 
 /// Why an attempt at one address failed.
