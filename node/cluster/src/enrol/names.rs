@@ -29,24 +29,28 @@ impl Names {
     /// `asked` that are valid and belong to nobody else, without duplicates. Returns the rejected ones as well, for the
     /// log.
     pub fn choose(&self, dialled: IpAddr, asked: &[String]) -> (Vec<San>, Vec<String>) {
-        let dialled = Some(San::from(dialled)).filter(|address| self.may_be_dialled_at(address));
-        let (mut chosen, mut refused) = (dialled.into_iter().collect::<BTreeSet<_>>(), Vec::new());
+        let mut chosen = BTreeSet::new();
+        let dialled = San::from(dialled);
+        if self.may_be_dialled_at(&dialled) {
+            chosen.insert(dialled);
+        }
+        let mut refused = Vec::new();
         let mut bytes = 0;
         for text in asked {
-            match text.parse() {
-                Ok(name) if chosen.contains(&name) => {}
-                Ok(name)
-                    if (is_local(&name) || !self.are_others(&name))
-                        && chosen.len() < MAX_NAMES
-                        && bytes + text.len() <= MAX_NAMES_LEN =>
-                {
+            if let Ok(name) = text.parse::<San>() {
+                if chosen.contains(&name) {
+                    continue;
+                }
+                let is_free = is_local(&name) || !self.are_others(&name);
+                let has_room = chosen.len() < MAX_NAMES && bytes + text.len() <= MAX_NAMES_LEN;
+                if is_free && has_room {
                     bytes += text.len();
                     chosen.insert(name);
+                    continue;
                 }
-                Ok(_) | Err(_) if refused.len() < MAX_NAMES => {
-                    refused.push(text.chars().take(64).collect());
-                }
-                Ok(_) | Err(_) => {}
+            }
+            if refused.len() < MAX_NAMES {
+                refused.push(text.chars().take(64).collect());
             }
         }
         (chosen.into_iter().collect(), refused)
@@ -56,8 +60,11 @@ impl Names {
     /// address if it belongs to nobody else and there is room.
     pub fn keep(&self, shown: &[San]) -> Vec<San> {
         let from = San::from(self.from);
-        let is_new = !shown.contains(&from) && !self.are_others(&from) && shown.len() < MAX_NAMES;
-        shown.iter().cloned().chain(is_new.then_some(from)).collect()
+        let mut names = shown.to_vec();
+        if !names.contains(&from) && !self.are_others(&from) && names.len() < MAX_NAMES {
+            names.push(from);
+        }
+        names
     }
 
     /// Several nodes may share an address. But an open port there does not prove that it is this node's, so the node
