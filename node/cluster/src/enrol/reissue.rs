@@ -47,7 +47,7 @@ impl CaKeeper {
         let mut trust = self.anchors.subscribe();
         let this = Arc::new(self);
         loop {
-            let pause = match this.clone().keep().await {
+            let mut pause = match this.clone().keep().await {
                 Ok(()) => LOOK,
                 Err(error) => {
                     p2p_runtime::warn!(
@@ -57,10 +57,10 @@ impl CaKeeper {
                     RETRY
                 }
             };
-            let key = this.identity.files().ca_key.clone();
-            let not_after = blocking(move || authority::issuer_not_after(&key)).await.ok().flatten();
-            let left = not_after.map(|at| schedule::left(at, UnixTime::now())).filter(|left| !left.is_zero());
-            let pause = left.map_or(pause, |left| schedule::retry_pause(left, rand::random()).min(pause));
+            // The checks become more frequent as the end of the CA approaches.
+            if let Some(left) = this.time_left().await {
+                pause = pause.min(schedule::retry_pause(left, rand::random()));
+            }
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 changed = trust.changed() => {
@@ -72,6 +72,15 @@ impl CaKeeper {
         }
     }
 
+    /// How long this coordinator's own CA remains valid; `None` if there is none, or it has expired.
+    async fn time_left(&self) -> Option<Duration> {
+        let key = self.identity.files().ca_key.clone();
+        let not_after = blocking(move || authority::issuer_not_after(&key)).await.ok().flatten()?;
+        let left = schedule::left(not_after, UnixTime::now());
+        if left.is_zero() { None } else { Some(left) }
+    }
+
+    /// Has the CA reissued, if that is due, by the first live coordinator that agrees.
     async fn keep(self: Arc<Self>) -> Result<(), String> {
         let text = |fault: Fault| fault.to_string();
         let this = self.clone();
@@ -99,16 +108,17 @@ impl CaKeeper {
         let own =
             OwnCa::load(self.identity.files(), identity.spiffe(), now).map_err(|error| error.to_string())?;
         self.metrics.renews(own.as_ref().map(OwnCa::renewal_time));
-        Ok(own.filter(|own| {
-            own.is_old(now) || self.anchors.bundle().is_some_and(|bundle| own.is_below_another(&bundle, now))
-        }))
+        let Some(own) = own else { return Ok(None) };
+        let is_due =
+            own.is_old(now) || self.anchors.bundle().is_some_and(|bundle| own.is_below_another(&bundle, now));
+        Ok(if is_due { Some(own) } else { None })
     }
 
     /// Updates the metric. It must not depend on whether the CA can be used: an expired one cannot.
     fn report_expiry(&self) {
         let is_coordinator = self.identity.current().spiffe().role == Role::Coordinator;
         let not_after = authority::issuer_not_after(&self.identity.files().ca_key);
-        self.metrics.expires(not_after.filter(|_| is_coordinator));
+        self.metrics.expires(if is_coordinator { not_after } else { None });
     }
 
     fn coordinators(&self) -> Vec<(NodeId, SocketAddr)> {
@@ -137,7 +147,8 @@ impl CaKeeper {
 
     /// Checks and writes the CA's new certificate, then reissues our own certificate if necessary.
     fn install(&self, own: &OwnCa, chain: &[Vec<u8>], now: UnixTime) -> Result<(), String> {
-        let (files, bundle) = (self.identity.files(), self.anchors.bundle());
+        let files = self.identity.files();
+        let bundle = self.anchors.bundle();
         let issued = self.identity.rewrite(now, |present| {
             authority::install(files, own, chain, &present.trust(), now)
                 .map_err(|error| error.to_string())?;
