@@ -49,7 +49,10 @@ impl Sighting {
     }
 
     pub(super) fn reported_by(coordinator: &NodeId, report: &GetNewestCertificateResponse) -> Option<Self> {
-        (report.key_sha256.len() == aws_lc_rs::digest::SHA256_OUTPUT_LEN).then(|| Self {
+        if report.key_sha256.len() != aws_lc_rs::digest::SHA256_OUTPUT_LEN {
+            return None;
+        }
+        Some(Self {
             key_sha256: Base64(report.key_sha256.to_vec()),
             not_before: report.not_before,
             not_after: report.not_after,
@@ -94,22 +97,27 @@ impl Sightings {
 
     /// Keeps `seen` unless a newer key is known. Returns whether that has changed anything.
     pub(super) fn note(&mut self, node: &NodeId, seen: Sighting, bans: &Bans) -> bool {
-        let is_news = |known: &Sighting| {
-            seen.not_before > known.not_before || (seen.key_sha256 == known.key_sha256 && seen != *known)
-        };
-        let is_news = seen.counts(node, bans) && self.get(node, bans).is_none_or(is_news);
-        if is_news {
-            self.0.insert(node.clone(), seen);
+        if !seen.counts(node, bans) {
+            return false;
         }
-        is_news
+        if let Some(known) = self.get(node, bans) {
+            let is_newer = seen.not_before > known.not_before;
+            let is_update = seen.key_sha256 == known.key_sha256 && seen != *known;
+            if !is_newer && !is_update {
+                return false;
+            }
+        }
+        self.0.insert(node.clone(), seen);
+        true
     }
 
     /// Drops certificates that expired before `forget_before`, and beyond the limit those that expire first.
     pub(super) fn trim(&mut self, forget_before: u64) {
         let mut ends: Vec<u64> = self.0.values().map(|sighting| sighting.not_after).collect();
         ends.sort_unstable();
-        let surplus = ends.into_iter().nth_back(MAX_NEWEST);
-        self.0
-            .retain(|_, sighting| sighting.not_after >= forget_before && Some(sighting.not_after) > surplus);
+        if let Some(last_surplus) = ends.into_iter().nth_back(MAX_NEWEST) {
+            self.0.retain(|_, sighting| sighting.not_after > last_surplus);
+        }
+        self.0.retain(|_, sighting| sighting.not_after >= forget_before);
     }
 }
