@@ -1,16 +1,18 @@
 //! What the cluster has, to compare with the names in a policy.
 
 use crate::{
-    config::policy::Inventory,
+    config::policy::{Inventory, Offered},
     rpc::{Parts, members},
     server::listener::users,
 };
 use p2p_core::{
     NodeId,
-    policy::{Labels, Policy},
+    gossip::View,
+    policy::{Labels, Policy, Workload},
 };
 use p2p_proto::v1::{
-    Coverage, FindUsersRequest, FindUsersResponse, MemberState, policy_service_client::PolicyServiceClient,
+    Coverage, FindUsersRequest, FindUsersResponse, MemberState, ServiceRecord,
+    policy_service_client::PolicyServiceClient,
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,58 +23,132 @@ const USERS_MAX: usize = 256;
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
 
-/// Also returns `CheckPolicyResponse.same_user`, and the number of members that did not look up their users.
-pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<String, String>, usize) {
+/// What the cluster has, as far as one policy names it.
+pub(super) struct Survey {
+    pub(super) inventory: Inventory,
+    /// The workloads that give their user as a number, each with a workload that gives the same user by name.
+    pub(super) same_user: BTreeMap<String, String>,
+    /// The number of members that did not look up their users.
+    pub(super) silent: usize,
+}
+
+/// What the hosts of a policy's workloads know of their users.
+struct Lookups {
+    by_node: Vec<(NodeId, FindUsersResponse)>,
+    silent: usize,
+}
+
+/// Reads nodes and services from the view, and asks the hosts of the workloads for their users.
+pub(super) async fn of(parts: &Parts, policy: &Policy) -> Survey {
     let view = parts.gossip.view().borrow().clone();
-    let members = || view.members.iter().filter(|(_, member)| !member.evicted);
-    let mut inventory =
-        Inventory { nodes: members().map(|(node, _)| node.clone()).collect(), ..Inventory::default() };
-    for (_, member) in members() {
+    let inventory = published(&view);
+    let lookups = look_up_users(parts, policy, &view).await;
+    let mut survey = Survey { inventory, same_user: BTreeMap::new(), silent: lookups.silent };
+    for (node, found) in &lookups.by_node {
+        survey.add_users(policy, node, found);
+    }
+    survey
+}
+
+impl Survey {
+    /// Notes which users `node` lacks, and which of its users a second workload gives as a number.
+    fn add_users(&mut self, policy: &Policy, node: &NodeId, found: &FindUsersResponse) {
+        for named in with_user_name(policy, node) {
+            if let Some(uid) = found.uids.get(&named.user)
+                && let Some(numbered) = policy.workload_of(node, *uid, None)
+            {
+                self.same_user.insert(numbered.to_string(), named.name.to_string());
+            }
+            if found.unknown.contains(&named.user) {
+                let nodes = self.inventory.missing_users.entry(named.user.clone()).or_default();
+                if nodes.len() < NAMED_MAX {
+                    nodes.push(node.clone());
+                }
+            }
+        }
+    }
+}
+
+/// The members that are not evicted, and their services.
+fn published(view: &View) -> Inventory {
+    let mut inventory = Inventory::default();
+    for (node, member) in &view.members {
+        if member.evicted {
+            continue;
+        }
+        inventory.nodes.push(node.clone());
         for (name, record) in &member.records.services {
             let offered = inventory.services.entry(name.clone()).or_default();
-            offered.methods.extend(record.methods.iter().map(|method| method.name.clone()));
-            offered.schemaless |= record.coverage() == Coverage::All;
-            let own = record.instances.iter().map(|instance| &instance.labels);
-            let with_node =
-                |own: &Labels| member.records.node.labels.clone().into_iter().chain(own.clone()).collect();
-            offered
-                .labels
-                .extend(own.chain(record.instances.is_empty().then_some(&record.labels)).map(with_node));
+            add_provider(offered, record, &member.records.node.labels);
         }
     }
-    let users_at = |node: &NodeId| -> Vec<String> {
-        let placed = policy.workloads.values().filter(|it| it.runs_on(node) && it.user_name().is_some());
-        placed.map(|workload| workload.user.clone()).collect()
+    inventory
+}
+
+/// Adds the methods and instances of one node's `record`. The labels of an instance override those of its node.
+fn add_provider(offered: &mut Offered, record: &ServiceRecord, node_labels: &Labels) {
+    offered.methods.extend(record.methods.iter().map(|method| method.name.clone()));
+    offered.schemaless |= record.coverage() == Coverage::All;
+    let over_node_labels = |own: &Labels| {
+        let mut labels = node_labels.clone();
+        labels.extend(own.clone());
+        labels
     };
+    // A record that lists no instances describes a single one.
+    if record.instances.is_empty() {
+        offered.labels.insert(over_node_labels(&record.labels));
+    }
+    for instance in &record.instances {
+        offered.labels.insert(over_node_labels(&instance.labels));
+    }
+}
+
+/// The workloads of `node` that give their user by name.
+fn with_user_name<'a>(policy: &'a Policy, node: &NodeId) -> Vec<&'a Workload> {
+    let workloads = policy.workloads.values();
+    workloads.filter(|workload| workload.runs_on(node) && workload.user_name().is_some()).collect()
+}
+
+fn user_names(policy: &Policy, node: &NodeId) -> Vec<String> {
+    with_user_name(policy, node).iter().map(|workload| workload.user.clone()).collect()
+}
+
+/// Has each live member, and this node, look up the users of its workloads. A host that is down counts as silent.
+async fn look_up_users(parts: &Parts, policy: &Policy, view: &View) -> Lookups {
     let here = &parts.facts.node;
-    let hosts =
-        members().filter(|(node, member)| *node != here && member.may_serve() && !users_at(node).is_empty());
+    let mut hosts = Vec::new();
+    let mut down = 0;
+    for (node, member) in &view.members {
+        if member.evicted || with_user_name(policy, node).is_empty() {
+            continue;
+        }
+        if node != here && member.may_serve() {
+            hosts.push(node.clone());
+        }
+        if member.state == MemberState::Down {
+            down += 1;
+        }
+    }
+
     let ask = |node: &NodeId, connection| {
         let mut request = FindUsersRequest::default();
-        request.names = users_at(node);
+        request.names = user_names(policy, node);
         async move { PolicyServiceClient::new(connection).find_users(request).await }
     };
-    let (asked, own) = tokio::join!(
-        members::ask(parts, hosts.map(|(node, _)| node.clone()).collect(), LOOKUP_TIMEOUT, ask),
-        tokio::time::timeout(LOOKUP_TIMEOUT, find_users(users_at(here))),
+    let (responses, own) = tokio::join!(
+        members::ask(parts, hosts, LOOKUP_TIMEOUT, ask),
+        tokio::time::timeout(LOOKUP_TIMEOUT, find_users(user_names(policy, here))),
     );
-    let down =
-        members().filter(|(node, member)| member.state == MemberState::Down && !users_at(node).is_empty());
-    let silent = members::count_silent(&asked) + down.count();
-    let found = asked.into_iter().filter_map(|(node, response)| Some((node, response.ok()?)));
-    let mut same_user = BTreeMap::new();
-    for (node, FindUsersResponse { unknown, uids }) in found.chain([(here.clone(), own.unwrap_or_default())])
-    {
-        for named in policy.workloads.values().filter(|it| it.runs_on(&node) && it.user_name().is_some()) {
-            let numbered = uids.get(&named.user).and_then(|uid| policy.workload_of(&node, *uid, None));
-            same_user.extend(numbered.map(|numbered| (numbered.to_string(), named.name.to_string())));
-        }
-        for user in users_at(&node).into_iter().filter(|user| unknown.contains(user)) {
-            let nodes = inventory.missing_users.entry(user).or_default();
-            nodes.extend((nodes.len() < NAMED_MAX).then(|| node.clone()));
+
+    let silent = members::count_silent(&responses) + down;
+    let mut by_node = Vec::new();
+    for (node, response) in responses {
+        if let Ok(found) = response {
+            by_node.push((node, found));
         }
     }
-    (inventory, same_user, silent)
+    by_node.push((here.clone(), own.unwrap_or_default()));
+    Lookups { by_node, silent }
 }
 
 /// Looks up `names` on this host.

@@ -12,6 +12,7 @@ use crate::{
     registry::{LocalService, ServiceError},
     schema::Schema,
 };
+use inventory::Survey;
 use p2p_cluster::policy::{PolicyKeeper, Version};
 use p2p_core::policy::{CONFLICT, HYPHENS_FEATURE, Revision};
 use p2p_proto::{
@@ -85,7 +86,7 @@ impl Policies {
         let document = tokio::task::spawn_blocking(move || review(&text)).await.map_err(Fault::internal)?;
         let document =
             document.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
-        let (inventory, same_user, silent) = inventory::of(&self.parts, &document.policy).await;
+        let Survey { inventory, same_user, silent } = inventory::of(&self.parts, &document.policy).await;
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
         warnings.extend(same_user.iter().map(|(one, other)| {
