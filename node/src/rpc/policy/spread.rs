@@ -12,7 +12,11 @@ use p2p_proto::v1::{
     AwaitPolicyRequest, PolicyInfo, PolicyStamp, policy_service_client::PolicyServiceClient,
 };
 use p2p_transport::lock;
-use std::{collections::HashMap, sync::Mutex, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 use tokio::sync::watch;
 
 /// The maximum number of members that a response names.
@@ -20,9 +24,18 @@ const NAMED_MAX: usize = 100;
 /// The time that each member adds to a timeout, for its handshake.
 const PER_MEMBER: Duration = Duration::from_millis(1);
 
-/// The digest that each member has last confirmed, and in which start.
+/// The version that each member has last confirmed.
 #[derive(Debug, Default)]
-pub(super) struct Confirmations(Mutex<HashMap<NodeId, (Epoch, Bytes)>>);
+pub(super) struct Confirmations {
+    by_node: Mutex<HashMap<NodeId, Confirmation>>,
+}
+
+#[derive(Clone, Debug)]
+struct Confirmation {
+    /// The start of the member in which it has confirmed.
+    epoch: Epoch,
+    digest: Bytes,
+}
 
 fn is_version(stamp: Option<&PolicyStamp>, digest: &Bytes) -> bool {
     stamp.is_some_and(|stamp| stamp.digest == digest)
@@ -40,7 +53,10 @@ pub(super) async fn await_here(
 ) -> bool {
     let follows = |enforced: &PolicyStamp| {
         let held = parts.gossip.policy().borrow().0.current.clone();
-        held.is_some_and(|held| held.lineage().skip_while(|it| *it != enforced.digest).any(|it| it == digest))
+        let Some(held) = held else { return false };
+        // The lineage runs from the newest version to the oldest.
+        let mut from_enforced = held.lineage().skip_while(|version| *version != enforced.digest);
+        from_enforced.any(|version| version == digest)
     };
     standing.wait_for(|standing| standing.enforced.as_ref().is_some_and(follows)).await.is_ok()
 }
@@ -54,14 +70,26 @@ fn lacking(
     members.filter(move |(node, member)| !member.evicted && !has_it(node, member))
 }
 
+/// How many live members have the version, and the names of those that lack it: `missing` if live, and else `absent`.
 fn counts(view: &View, has_it: impl Fn(&NodeId, &MemberView) -> bool) -> PolicyInfo {
-    let (missing, absent): (Vec<_>, Vec<_>) =
-        lacking(view, has_it).partition(|(_, member)| member.may_serve());
-    let names = |all: &[(&NodeId, _)]| all.iter().take(NAMED_MAX).map(|(node, _)| node.to_string()).collect();
-    let nodes = view.members.values().filter(|member| member.may_serve()).count();
-    let [nodes, enforced] =
-        [nodes, nodes.saturating_sub(missing.len())].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-    PolicyInfo { nodes, enforced, missing: names(&missing), absent: names(&absent), ..PolicyInfo::default() }
+    let mut missing = Vec::new();
+    let mut absent = Vec::new();
+    for (node, member) in lacking(view, has_it) {
+        if member.may_serve() {
+            missing.push(node);
+        } else {
+            absent.push(node);
+        }
+    }
+    let live = view.members.values().filter(|member| member.may_serve()).count();
+    let names = |nodes: &[&NodeId]| nodes.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    PolicyInfo {
+        nodes: u32::try_from(live).unwrap_or(u32::MAX),
+        enforced: u32::try_from(live.saturating_sub(missing.len())).unwrap_or(u32::MAX),
+        missing: names(&missing),
+        absent: names(&absent),
+        ..PolicyInfo::default()
+    }
 }
 
 /// The counts of members for a version that has lost to another. A record that may be out of date does not count.
@@ -70,9 +98,24 @@ pub(super) fn of_discarded(view: &View, digest: &Bytes) -> PolicyInfo {
 }
 
 impl Confirmations {
+    /// Whether `node` says in its record that it enforces the version with `digest`, or has confirmed that since its start.
     fn has(&self, node: &NodeId, member: &MemberView, digest: &Bytes) -> bool {
-        is_version(member.records.node.policy.as_ref(), digest)
-            || lock(&self.0).get(node).is_some_and(|(epoch, known)| *epoch == member.epoch && known == digest)
+        if is_version(member.records.node.policy.as_ref(), digest) {
+            return true;
+        }
+        let by_node = lock(&self.by_node);
+        by_node.get(node).is_some_and(|last| last.epoch == member.epoch && last.digest == digest)
+    }
+
+    /// Notes that `nodes` enforce the version with `digest`, and forgets the nodes that `view` lacks.
+    fn note(&self, view: &View, nodes: &[NodeId], digest: &Bytes) {
+        let mut by_node = lock(&self.by_node);
+        by_node.retain(|node, _| view.members.contains_key(node));
+        for node in nodes {
+            if let Some(member) = view.members.get(node) {
+                by_node.insert(node.clone(), Confirmation { epoch: member.epoch, digest: digest.clone() });
+            }
+        }
     }
 
     /// Gives the live members `timeout` to enforce the version with `digest`, and returns their counts.
@@ -83,37 +126,52 @@ impl Confirmations {
         digest: &Bytes,
         timeout: Duration,
     ) -> PolicyInfo {
-        let (mut views, here) = (parts.gossip.view(), &parts.facts.node);
+        let here = &parts.facts.node;
+        let mut views = parts.gossip.view();
         let view = views.borrow().clone();
         // A copy, since the count for a later version may replace the entries meanwhile.
-        let known = Self(Mutex::new(lock(&self.0).clone()));
+        let known = Self { by_node: Mutex::new(lock(&self.by_node).clone()) };
         let has_it = |node: &NodeId, member: &MemberView| known.has(node, member, digest);
-        let asked =
-            lacking(&view, has_it).filter(|(node, it)| *node != here && it.may_serve() && can_be_asked(it));
-        let asked: Vec<NodeId> = asked.map(|(node, _)| node.clone()).collect();
-        let timeout = timeout + PER_MEMBER * u32::try_from(asked.len()).unwrap_or(u32::MAX);
-        let ask = |_: &NodeId, connection| {
-            let mut request = AwaitPolicyRequest::default();
-            request.digest = digest.clone();
-            async move { PolicyServiceClient::new(connection).await_policy(request).await }
-        };
-        let older_ones =
-            views.wait_for(|view| lacking(view, has_it).all(|(_, it)| can_be_asked(it) || !it.may_serve()));
-        let (responses, is_here, _) = tokio::join!(
-            members::ask(parts, asked, timeout, ask),
-            tokio::time::timeout(timeout, await_here(parts, standing, digest)),
-            tokio::time::timeout(timeout, async { older_ones.await.is_ok() }),
-        );
-        let confirming =
-            responses.into_iter().filter_map(|(node, response)| response.is_ok().then_some(node));
-        let confirming: Vec<_> = confirming.chain((is_here == Ok(true)).then(|| here.clone())).collect();
-        for confirmations in [self, &known] {
-            let mut confirmed = lock(&confirmations.0);
-            confirmed.retain(|node, _| view.members.contains_key(node));
-            let entry = |node: NodeId| Some((node.clone(), (view.members.get(&node)?.epoch, digest.clone())));
-            confirmed.extend(confirming.iter().cloned().filter_map(entry));
+
+        let mut asked = Vec::new();
+        for (node, member) in lacking(&view, has_it) {
+            if node != here && member.may_serve() && can_be_asked(member) {
+                asked.push(node.clone());
+            }
         }
+        let timeout = timeout + PER_MEMBER * u32::try_from(asked.len()).unwrap_or(u32::MAX);
+        let (mut confirming, enforced_here, _) = tokio::join!(
+            await_members(parts, asked, digest, timeout),
+            tokio::time::timeout(timeout, await_here(parts, standing, digest)),
+            tokio::time::timeout(timeout, await_older_members(&mut views, has_it)),
+        );
+        if enforced_here == Ok(true) {
+            confirming.push(here.clone());
+        }
+
+        self.note(&view, &confirming, digest);
+        known.note(&view, &confirming, digest);
         let view = views.borrow().clone();
         counts(&view, has_it)
     }
+}
+
+/// Asks `nodes` to respond once they enforce the version with `digest`. Returns those that do so within `timeout`.
+async fn await_members(parts: &Parts, nodes: Vec<NodeId>, digest: &Bytes, timeout: Duration) -> Vec<NodeId> {
+    let ask = |_: &NodeId, connection| {
+        let mut request = AwaitPolicyRequest::default();
+        request.digest = digest.clone();
+        async move { PolicyServiceClient::new(connection).await_policy(request).await }
+    };
+    let responses = members::ask(parts, nodes, timeout, ask).await;
+    responses.into_iter().filter(|(_, response)| response.is_ok()).map(|(node, _)| node).collect()
+}
+
+/// Waits until each live member that is too old to be asked passes `has_it`, or gossip ends.
+async fn await_older_members(
+    views: &mut watch::Receiver<Arc<View>>,
+    has_it: impl Fn(&NodeId, &MemberView) -> bool + Copy,
+) {
+    let is_awaited = |member: &MemberView| member.may_serve() && !can_be_asked(member);
+    views.wait_for(|view| !lacking(view, has_it).any(|(_, member)| is_awaited(member))).await.ok();
 }
