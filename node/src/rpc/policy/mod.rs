@@ -1,4 +1,11 @@
 //! `p2p.v1.PolicyService`: reading, applying and explaining the cluster's policy.
+//!
+//! | file | question |
+//! |---|---|
+//! | `inventory` | Does the cluster have what a policy names? |
+//! | `signer` | Which coordinator signs a change? |
+//! | `spread` | Which members enforce a version? |
+//! | `explain` | What would happen to a call? |
 
 mod explain;
 mod inventory;
@@ -59,8 +66,9 @@ struct Policies {
 impl Policies {
     /// Describes the newest `revision`, after the members have had `timeout` to enforce it.
     async fn spread(&self, revision: &Revision, timeout: Duration) -> PolicyInfo {
-        let (standing, digest) = (self.keeper.standing(), &revision.stamp.digest);
-        info(revision, self.confirmations.count(&self.parts, standing, digest, timeout).await)
+        let digest = &revision.stamp.digest;
+        let counts = self.confirmations.count(&self.parts, self.keeper.standing(), digest, timeout).await;
+        info(revision, counts)
     }
 
     /// Has `change` signed, waits for the members, and reads it back.
@@ -72,8 +80,10 @@ impl Policies {
         let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
         let counts = self.confirmations.count(&self.parts, self.keeper.standing(), &digest, timeout).await;
         let held = self.parts.gossip.policy().borrow().0.current.clone();
-        if let Some(winner) =
-            held.filter(|it| it.content.version >= version && it.lineage().all(|it| it != digest))
+        // This change has lost if the version that is held now is at least as high, and does not descend from it.
+        if let Some(winner) = held
+            && winner.content.version >= version
+            && !winner.lineage().any(|ancestor| ancestor == digest)
         {
             let why = "a concurrent change at another coordinator has replaced this one; review it with `p2pctl policy diff`";
             let metadata = Some(Box::new((CONFLICT, winner.content.version.to_string())));
@@ -156,8 +166,8 @@ impl PolicyService for Policies {
         &self,
         request: Request<ApplyPolicyRequest>,
     ) -> Result<Response<PolicyInfo>, Status> {
-        let (by, (_, extensions, message)) =
-            (caller(request.extensions())?.proven().to_string(), request.into_parts());
+        let by = caller(request.extensions())?.proven().to_string();
+        let (_, extensions, message) = request.into_parts();
         let ApplyPolicyRequest { base_version, rollback, .. } = message;
         note(&extensions, || {
             format!("{} on version {base_version}", if rollback { "rollback" } else { "document" })
@@ -197,10 +207,10 @@ impl PolicyService for Policies {
         request: Request<AwaitPolicyRequest>,
     ) -> Result<Response<AwaitPolicyResponse>, Status> {
         // The call's deadline ends the wait.
-        match spread::await_here(&self.parts, self.keeper.standing(), &request.get_ref().digest).await {
-            true => Ok(Response::new(AwaitPolicyResponse {})),
-            false => Err(Fault::new(Reason::ShuttingDown, "this node is shutting down").to_status()),
+        if !spread::await_here(&self.parts, self.keeper.standing(), &request.get_ref().digest).await {
+            return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down").to_status());
         }
+        Ok(Response::new(AwaitPolicyResponse {}))
     }
 
     async fn find_users(
@@ -213,7 +223,10 @@ impl PolicyService for Policies {
 }
 
 fn timestamp(unix_ms: u64) -> Option<Timestamp> {
-    (unix_ms > 0).then(|| (UNIX_EPOCH + Duration::from_millis(unix_ms)).into())
+    if unix_ms == 0 {
+        return None;
+    }
+    Some((UNIX_EPOCH + Duration::from_millis(unix_ms)).into())
 }
 
 /// Adds `revision` to the `counts` of its members.
