@@ -7,6 +7,7 @@ use crate::{
     rpc::{Parts, members},
     server::{listener::users, local},
 };
+use p2p_auth::auth::PolicyState;
 use p2p_core::{
     MethodPath, NodeId, Principal, SpiffeId, TokenHolder,
     policy::{Allow, Decision, Policy, Requester, Rules, Workload},
@@ -22,6 +23,14 @@ const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node of a workload has, which asks the providers in turn.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Where a call enters this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    /// At a listener that turns each connection into a call of one service.
+    RawListener,
+    Other,
+}
+
 fn invalid(field: &str, error: impl Display) -> Fault {
     Fault::new(Reason::InvalidArgument, format!("{field}: {error}"))
 }
@@ -36,14 +45,19 @@ fn user_method(text: &str) -> Result<MethodPath, Fault> {
 }
 
 fn response(decision: &Result<Decision, Fault>, requester: &Requester<'_>) -> ExplainResponse {
-    ExplainResponse {
-        allowed: decision.as_ref().is_ok_and(|decision| decision.allowed),
-        reason: decision.as_ref().map_or_else(ToString::to_string, |decision| decision.reason(requester)),
-        ..ExplainResponse::default()
+    match decision {
+        Ok(decision) => ExplainResponse {
+            allowed: decision.allowed,
+            reason: decision.reason(requester),
+            ..ExplainResponse::default()
+        },
+        Err(fault) => {
+            ExplainResponse { allowed: false, reason: fault.to_string(), ..ExplainResponse::default() }
+        }
     }
 }
 
-/// For a call that enters at this node.
+/// Explains a call that enters at this node, made by the principal that the request names, or else by `caller`.
 pub(super) async fn at_entry(
     parts: &Parts,
     caller: &Caller,
@@ -54,7 +68,7 @@ pub(super) async fn at_entry(
         let requester = Requester { forwarded_by: None, ..caller.requester(path.as_str()) };
         return Ok(ExplainResponse {
             principal: caller.name(),
-            ..explain(parts, requester, &path, false).await
+            ..explain(parts, requester, &path, Entry::Other).await
         });
     }
     let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
@@ -62,43 +76,61 @@ pub(super) async fn at_entry(
     let who = as_meant(who, &policy);
     let workload = who.workload().and_then(|name| policy.workloads.get(name));
     // A node's question is not passed on, so there are no loops.
-    if let Some(workload) =
-        workload.filter(|it| !it.runs_on(&parts.facts.node) && caller.connection.peer().is_none())
+    let is_from_node = caller.connection.peer().is_some();
+    if let Some(workload) = workload
+        && !workload.runs_on(&parts.facts.node)
+        && !is_from_node
     {
         return Ok(at_home(parts, &policy, workload, &path).await);
     }
-    let user = local_user(parts, &who).await?;
-    let principal = who.example(parts.gossip.cluster());
-    let mut requester = match &user {
-        Some(user) => user.requester(path.as_str()),
-        None => Requester { workload: who.workload(), ..Requester::of(&principal) },
-    };
-    let is_raw = parts.running.in_force().listeners.iter().any(|it| is_raw_entry(it, &requester, &path));
-    if is_raw {
-        // Root is an operator only on the socket.
-        requester.principal = &Principal::Anonymous;
-    }
-    let mut response = explain(parts, requester, &path, is_raw).await;
-    let on_socket =
-        user.as_ref().filter(|_| is_raw && !response.allowed).map(|it| it.requester(path.as_str()));
-    if on_socket.is_some_and(|it| parts.router.auth().decide(&it, path.as_str()).is_ok_and(|it| it.allowed)) {
-        response.reason += "; but this node admits the user on its socket, as for `p2pctl services connect`";
-    }
-    match (&who, who.workload()) {
-        (_, Some(name)) if workload.is_none() => {
-            response.reason = format!("the policy declares no workload {name}")
+
+    let mut response = explain_as(parts, &who, &path).await?;
+    if let Some(name) = who.workload() {
+        if workload.is_none() {
+            response.reason = format!("the policy declares no workload {name}");
         }
-        (Allow::Subject(_), None) => response.reason += "; this is for a token with that subject",
-        _ => {}
+    } else if matches!(who, Allow::Subject(_)) {
+        response.reason += "; this is for a token with that subject";
     }
     Ok(ExplainResponse { principal: who.to_string(), ..response })
 }
 
+/// Explains a call that `who` makes at this node: through a raw listener if there is one for it, and else directly.
+async fn explain_as(parts: &Parts, who: &Allow, path: &MethodPath) -> Result<ExplainResponse, Fault> {
+    let user = local_user(parts, who).await?;
+    let principal = who.example(parts.gossip.cluster());
+    let requester = match &user {
+        Some(user) => user.requester(path.as_str()),
+        None => Requester { workload: who.workload(), ..Requester::of(&principal) },
+    };
+    let has_raw_listener =
+        parts.running.in_force().listeners.iter().any(|listener| is_raw_entry(listener, &requester, path));
+    if !has_raw_listener {
+        return Ok(explain(parts, requester, path, Entry::Other).await);
+    }
+
+    // Root is an operator only on the socket.
+    let at_listener = Requester { principal: &Principal::Anonymous, ..requester };
+    let mut response = explain(parts, at_listener, path, Entry::RawListener).await;
+    if !response.allowed && user.is_some() {
+        let on_socket = parts.router.auth().decide(&requester, path.as_str());
+        if on_socket.is_ok_and(|decision| decision.allowed) {
+            response.reason +=
+                "; but this node admits the user on its socket, as for `p2pctl services connect`";
+        }
+    }
+    Ok(response)
+}
+
 /// A bare name means the workload of that name, unless a rule lists it as the subject of a token.
 fn as_meant(who: Allow, policy: &Policy) -> Allow {
-    let is_workload = matches!(&who, Allow::Subject(name) if policy.workloads.contains_key(name.as_str()))
-        && !policy.access.entries().iter().any(|rule| rule.allow.contains(&who));
-    format!("workload:{who}").parse().ok().filter(|_| is_workload).unwrap_or(who)
+    let Allow::Subject(name) = &who else { return who };
+    let is_workload = policy.workloads.contains_key(name.as_str());
+    let is_listed = policy.access.entries().iter().any(|rule| rule.allow.contains(&who));
+    if !is_workload || is_listed {
+        return who;
+    }
+    format!("workload:{who}").parse().unwrap_or(who)
 }
 
 /// For a workload that does not run here: what the first of its live nodes says.
@@ -126,7 +158,7 @@ async fn at_home(parts: &Parts, policy: &Policy, workload: &Workload, path: &Met
         if by_policy.allowed { "may" } else { "may not" },
         by_policy.reason(&requester)
     );
-    ExplainResponse { principal, reason, ..explain(parts, requester, path, false).await }
+    ExplainResponse { principal, reason, ..explain(parts, requester, path, Entry::Other).await }
 }
 
 /// Whether `listener` turns connections into calls of `path` by `requester`.
@@ -142,78 +174,121 @@ fn is_raw_entry(listener: &Listener, requester: &Requester<'_>, path: &MethodPat
 
 /// The caller that `who` is on the socket, if it names a user of this host, or the workload of one.
 async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault> {
-    let auth = parts.router.auth();
-    let workload =
-        who.workload().and_then(|name| auth.cluster_policy().policy()?.workloads.get(name).cloned());
-    let uid = match (
-        who,
-        workload.filter(|workload| !workload.user.is_empty() && workload.runs_on(&parts.facts.node)),
-    ) {
-        (Allow::User(uid), _) => Some(*uid),
-        (_, Some(workload)) => users::uid_of(workload.user).await,
-        (_, None) => None,
-    };
-    let Some(uid) = uid else { return Ok(None) };
+    let Some(uid) = local_uid(parts, who).await else { return Ok(None) };
     let connection = local::connection_of_user(uid, parts.gossip.pool().identity()).await;
-    auth.authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
+    parts.router.auth().authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
 }
 
+async fn local_uid(parts: &Parts, who: &Allow) -> Option<u32> {
+    if let Allow::User(uid) = who {
+        return Some(*uid);
+    }
+    let name = who.workload()?;
+    let workload = parts.router.auth().cluster_policy().policy()?.workloads.get(name)?.clone();
+    if workload.user.is_empty() || !workload.runs_on(&parts.facts.node) {
+        return None;
+    }
+    users::uid_of(workload.user).await
+}
+
+/// The decision of this node and the call's route. If this node admits the call, adds what the chosen providers decide.
 async fn explain(
     parts: &Parts,
     requester: Requester<'_>,
     path: &MethodPath,
-    is_raw: bool,
+    entry: Entry,
 ) -> ExplainResponse {
-    let (here, state) = (&parts.facts.node, Arc::clone(&parts.router.auth().cluster_policy()));
+    let here = &parts.facts.node;
+    let state = Arc::clone(&parts.router.auth().cluster_policy());
     let route = state.route(Access::Authenticated, path.as_str());
-    let decision = parts.router.auth().decide(&requester, path.as_str());
-    let decision = if is_raw { decision.map(Decision::at_raw_listener) } else { decision };
+    let mut decision = parts.router.auth().decide(&requester, path.as_str());
+    if entry == Entry::RawListener {
+        decision = decision.map(Decision::at_raw_listener);
+    }
     let mut explained = ExplainResponse {
         node_id: here.to_string(),
         route: route.map(ToString::to_string).unwrap_or_default(),
         endpoints: parts.router.explain(path, route),
         ..response(&decision, &requester)
     };
-    let Some(decision) = decision.ok().filter(|decision| decision.allowed) else { return explained };
+    let Ok(decision) = decision else { return explained };
+    if !decision.allowed {
+        return explained;
+    }
+
     let needs_rule =
-        parts.router.registry().find(path.as_wire()).is_some_and(|it| it.protocol().needs_rule());
+        parts.router.registry().find(path.as_wire()).is_some_and(|method| method.protocol().needs_rule());
     let at_listener = decision.at_raw_listener();
     if needs_rule && !at_listener.allowed {
         explained.reason = format!("{}; but {}", explained.reason, at_listener.reason(&requester));
     }
-    let entry = SpiffeId::new(parts.gossip.cluster().clone(), parts.facts.role, here.clone());
-    let forwarded = requester.presented(decision.identity).forwarded(&entry);
-    let chosen = explained.endpoints.iter().filter(|it| it.chosen).filter_map(|it| it.node_id.parse().ok());
-    let chosen: BTreeSet<NodeId> = chosen.collect();
-    let request = request_for(&forwarded, path);
+
+    let own_id = SpiffeId::new(parts.gossip.cluster().clone(), parts.facts.role, here.clone());
+    let forwarded = requester.presented(decision.identity).forwarded(&own_id);
+    let providers = chosen_nodes(&explained);
+    let refusals = ask_providers(parts, &state, &providers, &forwarded, path).await;
+    add_refusals(&mut explained, &refusals, providers.len());
+    explained
+}
+
+/// The nodes to which the route may send the call.
+fn chosen_nodes(explained: &ExplainResponse) -> BTreeSet<NodeId> {
+    let chosen = explained.endpoints.iter().filter(|endpoint| endpoint.chosen);
+    chosen.filter_map(|endpoint| endpoint.node_id.parse().ok()).collect()
+}
+
+/// A provider that would refuse a call.
+struct Refusal {
+    node: NodeId,
+    reason: String,
+}
+
+/// Asks the `providers`, apart from this node, about the call of `forwarded`. Returns those that would refuse it.
+async fn ask_providers(
+    parts: &Parts,
+    state: &PolicyState,
+    providers: &BTreeSet<NodeId>,
+    forwarded: &Requester<'_>,
+    path: &MethodPath,
+) -> Vec<Refusal> {
+    let request = request_for(forwarded, path);
     let ask = |_: &NodeId, connection| {
         let request = request.clone();
         async move { PolicyServiceClient::new(connection).explain_forwarded(request).await }
     };
-    let others = chosen.iter().filter(|node| *node != here).cloned().collect();
+    let others = providers.iter().filter(|node| **node != parts.facts.node).cloned().collect();
     let mut refusals = Vec::new();
     for (node, asked) in members::ask(parts, others, PROVIDER_TIMEOUT, ask).await {
-        // Of a provider that is older or silent, only the policy is known.
-        let by_policy = |_| response(&state.decide(&Rules::default(), &forwarded, path.as_str()), &forwarded);
-        let ExplainResponse { allowed: false, reason, .. } = asked.unwrap_or_else(by_policy) else {
-            continue;
+        let verdict = match asked {
+            Ok(verdict) => verdict,
+            // Of a provider that is older or silent, only the policy is known.
+            Err(_) => response(&state.decide(&Rules::default(), forwarded, path.as_str()), forwarded),
         };
-        let rows = explained.endpoints.iter_mut().filter(|it| it.node_id == node.as_str() && it.chosen);
-        rows.for_each(|row| row.reason = format!("{}; it refuses the call", row.reason));
-        refusals.push(format!("{node} refuses it: {reason}"));
+        if !verdict.allowed {
+            refusals.push(Refusal { node, reason: verdict.reason });
+        }
     }
-    if let Some(first) = refusals.first() {
-        explained.allowed = refusals.len() < chosen.len();
-        explained.reason = format!("{}; but {first}", explained.reason);
+    refusals
+}
+
+/// Marks the endpoints that refuse the call, and gives the first reason. The call stays allowed unless all `providers` refuse.
+fn add_refusals(explained: &mut ExplainResponse, refusals: &[Refusal], providers: usize) {
+    let Some(first) = refusals.first() else { return };
+    explained.allowed = refusals.len() < providers;
+    explained.reason = format!("{}; but {} refuses it: {}", explained.reason, first.node, first.reason);
+    for endpoint in &mut explained.endpoints {
+        if endpoint.chosen && refusals.iter().any(|refusal| refusal.node.as_str() == endpoint.node_id) {
+            endpoint.reason += "; it refuses the call";
+        }
     }
-    explained
 }
 
 fn request_for(requester: &Requester<'_>, path: &MethodPath) -> ExplainForwardedRequest {
     let mut request = ExplainForwardedRequest::default();
     request.method = path.to_string();
     request.workload = requester.workload.unwrap_or_default().to_owned();
-    (request.in_scope, request.subject_vouched) = (requester.in_scope, requester.subject_vouched);
+    request.in_scope = requester.in_scope;
+    request.subject_vouched = requester.subject_vouched;
     match requester.principal {
         Principal::Anonymous => {}
         Principal::Certificate(id) => request.certificate = id.to_string(),
@@ -238,7 +313,7 @@ pub(super) fn at_provider(
         }
     };
     let requester = Requester {
-        workload: Some(request.workload.as_str()).filter(|name| !name.is_empty()),
+        workload: if request.workload.is_empty() { None } else { Some(request.workload.as_str()) },
         in_scope: request.in_scope,
         subject_vouched: request.subject_vouched,
         ..Requester::of(&principal)
