@@ -1,0 +1,111 @@
+//! What `RegistryService` does with user services. `list` shows those of the cluster, and `register` adds an upstream to this
+//! node. This file drains, disables and removes upstreams.
+
+mod list;
+mod register;
+
+pub(super) use list::list;
+pub(super) use register::register;
+
+use super::{Parts, permit::Permitted};
+use crate::{
+    config::InstanceName,
+    error::{Fault, Reason},
+    upstream::Selector,
+};
+use p2p_core::ServiceName;
+use p2p_proto::v1::{
+    CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
+    DeregisterServiceResponse, EndStreamsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
+};
+
+fn one(parts: &Parts, name: &ServiceName) -> Result<ServiceInfo, Fault> {
+    let found = list(parts).into_iter().find(|service| service.name == name.as_str());
+    found.ok_or_else(|| Fault::new(Reason::NotFound, format!("{name} was deregistered in the meantime")))
+}
+
+fn invalid(what: impl std::fmt::Display) -> Fault {
+    Fault::new(Reason::InvalidArgument, what.to_string())
+}
+
+fn name(text: &str) -> Result<ServiceName, Fault> {
+    ServiceName::or_pattern(text)
+        .map_err(|_| invalid("a name is package.Service or package.*, as in shop.Orders"))
+}
+
+/// Splits `NAME@INSTANCE`.
+fn with_instance(text: &str) -> Result<(&str, Option<InstanceName>), Fault> {
+    let Some((name, instance)) = text.split_once('@') else { return Ok((text, None)) };
+    Ok((name, Some(instance.parse().map_err(invalid)?)))
+}
+
+pub(super) fn selector(text: &str) -> Result<Selector, Fault> {
+    let (text, instance) = with_instance(text)?;
+    Ok(Selector { name: name(text)?, instance })
+}
+
+/// Removes a registration.
+pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<DeregisterServiceResponse, Fault> {
+    let selector = selector(service)?;
+    let in_flight = parts.upstreams.delete(selector.clone()).await?;
+    let configured = parts.upstreams.list().iter().any(|(_, upstream)| {
+        let is_instance = selector.instance.as_ref().is_none_or(|it| it.as_str() == upstream.instance);
+        upstream.configured && upstream.name == selector.name.as_str() && is_instance
+    });
+    Ok(DeregisterServiceResponse { in_flight, configured })
+}
+
+/// Says what would become of calls if some instances were drained.
+pub(super) fn check_drain(
+    parts: &Parts,
+    request: &Permitted<CheckDrainRequest>,
+) -> Result<CheckDrainResponse, Fault> {
+    let request = request.message();
+    Ok(parts.router.check_drain(&name(&request.name)?, &request.drained, &request.restored))
+}
+
+/// Ends the open streams of a service.
+pub(super) fn end_streams(parts: &Parts, request: &Permitted<EndStreamsRequest>) -> Result<u32, Fault> {
+    end_streams_of(parts, &selector(&request.message().name)?)
+}
+
+/// Enables, drains or disables a service.
+pub(super) async fn set_state(
+    parts: &Parts,
+    request: &Permitted<SetServiceStateRequest>,
+) -> Result<ServiceInfo, Fault> {
+    let request = request.message();
+    set_state_of(parts, selector(&request.name)?, request.state()).await
+}
+
+/// Does what a coordinator asks for on an admin's behalf.
+pub(super) async fn control(
+    parts: &Parts,
+    request: &Permitted<ControlServiceRequest>,
+) -> Result<ControlServiceResponse, Fault> {
+    let request = request.message();
+    let selector = selector(&request.name)?;
+    let ended = if request.end_streams { end_streams_of(parts, &selector)? } else { 0 };
+    let service = if request.state == i32::from(ServiceState::Unspecified) {
+        one(parts, &selector.name)?
+    } else {
+        set_state_of(parts, selector, request.state()).await?
+    };
+    Ok(ControlServiceResponse { service: Some(service), ended })
+}
+
+fn end_streams_of(parts: &Parts, selector: &Selector) -> Result<u32, Fault> {
+    let ended = parts.upstreams.end_streams(selector)?;
+    Ok(u32::try_from(ended).unwrap_or(u32::MAX))
+}
+
+async fn set_state_of(parts: &Parts, selector: Selector, state: ServiceState) -> Result<ServiceInfo, Fault> {
+    match state {
+        ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
+        ServiceState::Unspecified | ServiceState::NotServing => {
+            return Err(invalid("a service can be set to SERVING, DRAINING or DISABLED"));
+        }
+    }
+    parts.upstreams.change_state(selector.clone(), state).await?;
+    one(parts, &selector.name)
+}

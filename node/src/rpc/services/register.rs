@@ -1,0 +1,173 @@
+//! Registers an upstream at this node: parses the request, checks it, and reports the services that result.
+
+use super::{invalid, list, name, with_instance};
+use crate::{
+    config::{
+        HealthCheck, Labels, UpstreamConfig,
+        service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
+    },
+    error::Fault,
+    registry::Timeouts,
+    rpc::Parts,
+    upstream::{ClientCertificateFiles, Definition, Settings},
+};
+use p2p_core::ServiceName;
+use p2p_proto::v1::{RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest};
+use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
+
+/// Maximum lease: a hundred years, beyond which clocks may overflow.
+const MAX_LEASE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// Registers an upstream.
+pub(in crate::rpc) async fn register(
+    parts: &Parts,
+    request: RegisterUpstreamRequest,
+    switches: BTreeMap<String, bool>,
+    options: BTreeMap<String, String>,
+    by: String,
+) -> Result<RegisterServiceResponse, Fault> {
+    let RegisterUpstreamRequest { service, tls_cert_file, tls_key_file, namespace, health_url, .. } = request;
+    let service = service.unwrap_or_default();
+    let lease = Duration::from_secs(service.lease_seconds);
+    let mut definition = definition(service)?;
+    let settings = &mut definition.settings;
+    settings.set_switches(&switches).map_err(invalid)?;
+    settings.namespace = (!namespace.is_empty()).then(|| namespace.parse()).transpose().map_err(invalid)?;
+    settings.health_url =
+        (!health_url.is_empty()).then(|| health_url.parse()).transpose().map_err(invalid)?;
+    for (key, value) in &options {
+        settings.set_option(key, value).map_err(invalid)?;
+    }
+    if let Some(why) = settings.misplaced_option() {
+        return Err(invalid(why));
+    }
+    let uses_grpc = settings.health == HealthCheck::Grpc || settings.descriptors.is_some();
+    if let Some(why) = protocol_conflict(
+        settings.protocol,
+        definition.name.as_ref(),
+        uses_grpc,
+        settings.health_url.as_ref(),
+    ) {
+        return Err(invalid(why));
+    }
+    if settings.health_url.is_some() && settings.health != HealthCheck::Auto {
+        return Err(invalid("give either a health check or a health URL"));
+    }
+    if settings.uses_tls() != settings.ca_pem.is_some() {
+        return Err(invalid(
+            "an https upstream or health URL needs the certificate of its CA (--tls-ca), and an http one takes none",
+        ));
+    }
+    if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
+        let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
+        let ClientCertificateFiles { cert, key } = usable(files, settings).await?;
+        (settings.tls_cert, settings.tls_key) = (Some(cert), Some(key));
+    }
+    if lease > MAX_LEASE {
+        return Err(invalid("a lease is at most 36500d; 0 means for ever"));
+    }
+    if parts.running.in_force().listen_socket.is_some_and(|own| definition.settings.upstream.is_socket(&own))
+    {
+        return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
+    }
+    if parts.running.in_force().listeners.iter().any(|own| own.is(&definition.settings.upstream)) {
+        return Err(invalid("that is one of this node's own listeners; name the port of the service"));
+    }
+    let registered =
+        parts.upstreams.add(definition, by, Some(lease).filter(|lease| !lease.is_zero())).await?;
+    let mut services = list(parts);
+    services.retain(|service| {
+        let is_part =
+            |name: &ServiceName| service.upstreams.iter().any(|upstream| upstream.name == name.as_str());
+        registered.names.iter().any(is_part)
+    });
+    let service = services.first().cloned();
+    Ok(RegisterServiceResponse {
+        service,
+        services,
+        replaced: registered.replaced,
+        unchanged: !registered.changed,
+        warnings: registered.warnings,
+    })
+}
+
+async fn usable(files: ClientCertificateFiles, settings: &Settings) -> Result<ClientCertificateFiles, Fault> {
+    if !settings.uses_tls() {
+        return Err(invalid("a client certificate is for https upstreams and health URLs"));
+    }
+    if !files.cert.is_absolute() || !files.key.is_absolute() {
+        return Err(invalid("the client certificate and its key are absolute paths on the node's host"));
+    }
+    let read = tokio::task::spawn_blocking(move || files.read().map(|_| files)).await;
+    read.map_err(|_| Fault::internal("the client certificate could not be read"))?.map_err(invalid)
+}
+
+fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
+    let (text, instance) = with_instance(&request.name)?;
+    let name = (!text.is_empty()).then(|| name(text)).transpose()?;
+    let (address, protocol) = UpstreamTarget::decode(&request.upstream).map_err(invalid)?;
+    let health = match request.health.as_str() {
+        "" => HealthCheck::default(),
+        word => word.parse().map_err(invalid)?,
+    };
+    let health_interval = match request.health_interval_ms {
+        0 => HEALTH_INTERVAL,
+        ms => Duration::from_millis(ms),
+    };
+    if !HEALTH_INTERVALS.contains(&health_interval) {
+        return Err(invalid("the health interval is 100ms to 1h"));
+    }
+    let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
+    let mut entry = UpstreamConfig::at(address, protocol);
+    entry.reflection = !request.no_reflection;
+    (entry.health, entry.health_interval) = (health, health_interval);
+    entry.max_concurrent = NonZeroU32::new(request.max_concurrent);
+    entry.labels = Labels::try_from(request.labels).map_err(invalid)?;
+    let timeouts = Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms);
+    (entry.timeout, entry.stream_idle_timeout) = (timeouts.call, timeouts.stream_idle);
+    let settings = Settings::new(entry, some(request.file_descriptor_set), some(request.ca_pem));
+    Ok(Definition { name, instance: instance.unwrap_or_default(), settings })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::InstanceName;
+
+    fn request(name: &str) -> RegisterServiceRequest {
+        RegisterServiceRequest {
+            name: name.to_owned(),
+            upstream: "http://127.0.0.1:9000".to_owned(),
+            ..RegisterServiceRequest::default()
+        }
+    }
+
+    #[test]
+    fn empty_fields_of_a_registration_mean_the_defaults() {
+        let Definition { name, instance, settings } = definition(request("")).unwrap();
+        assert_eq!(name, None);
+        assert_eq!(instance, InstanceName::default());
+        assert_eq!(settings.health, HealthCheck::default());
+        assert_eq!(settings.health_interval, HEALTH_INTERVAL);
+        assert_eq!(settings.max_concurrent, None);
+        assert_eq!(settings.descriptors, None);
+        assert_eq!(settings.ca_pem, None);
+    }
+
+    #[test]
+    fn a_registration_may_name_only_its_instance() {
+        let Definition { name, instance, .. } = definition(request("@blue")).unwrap();
+        assert_eq!(name, None);
+        assert_eq!(instance.as_str(), "blue");
+    }
+
+    #[test]
+    fn the_health_interval_of_a_registration_is_bounded() {
+        for (health_interval_ms, is_valid) in
+            [(99, false), (100, true), (3_600_000, true), (3_600_001, false)]
+        {
+            let result = definition(RegisterServiceRequest { health_interval_ms, ..request("shop.Orders") });
+            assert_eq!(result.is_ok(), is_valid, "{health_interval_ms}");
+        }
+    }
+}
