@@ -8,90 +8,117 @@ use p2p_core::{NodeId, Protocol, balancer};
 use p2p_proto::v1::{
     CircuitState, ServiceInfo, ServiceInstance, ServiceProvider, ServiceRecord, ServiceState,
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 /// All user services, sorted by name.
 pub(in crate::rpc) fn list(parts: &Parts) -> Vec<ServiceInfo> {
     let registry = parts.router.registry();
-    let (here, table) = (registry.node(), registry.table());
-    let mut services: BTreeMap<String, ServiceInfo> = BTreeMap::new();
-    let mut add = |node: &NodeId, record: &ServiceRecord| {
-        let service = services
-            .entry(record.name.clone())
-            .or_insert_with(|| ServiceInfo { name: record.name.clone(), ..ServiceInfo::default() });
-        if service.methods.is_empty() {
-            let protocol = Protocol::of(record).filter(|protocol| !protocol.is_grpc());
-            service.protocol = protocol.map(Protocol::word).unwrap_or_default().into();
-            service.methods = record.methods.iter().map(|method| method.name.clone()).collect();
-        }
-        let sole = [ServiceInstance {
-            state: record.state,
-            labels: record.labels.clone(),
-            ..ServiceInstance::default()
-        }];
-        for instance in if record.instances.is_empty() { &sole[..] } else { &record.instances } {
-            let endpoint = match node == here {
-                true => registry.instance(&record.name, &instance.name),
-                false => table.services.get(record.name.as_str()).and_then(|nodes| nodes.get(node)).cloned(),
-            };
-            let serves = node == here || instance.state == record.state;
-            service.providers.push(provider(node, instance, endpoint.filter(|_| serves)));
-        }
-    };
+    let here = registry.node();
+    let table = registry.table();
+    let mut services = BTreeMap::new();
+
     // This node knows its own services before they appear in the view.
     for record in registry.records() {
-        add(here, &record);
+        let service = describe(&mut services, &record);
+        for instance in instances(&record).iter() {
+            let endpoint = registry.instance(&record.name, &instance.name);
+            service.providers.push(provider(here, instance, endpoint.as_deref()));
+        }
     }
     let view = parts.gossip.view();
-    for (node, member) in
-        view.borrow().members.iter().filter(|(node, member)| *node != here && member.may_serve())
-    {
+    for (node, member) in &view.borrow().members {
+        if node == here || !member.may_serve() {
+            continue;
+        }
         for record in member.records.services.values() {
-            add(node, record);
+            let service = describe(&mut services, record);
+            let of_node = table.services.get(record.name.as_str()).and_then(|nodes| nodes.get(node));
+            for instance in instances(record).iter() {
+                // Another node is one endpoint, which stands for those instances that share the state of its record.
+                let endpoint = if instance.state == record.state { of_node.map(Arc::as_ref) } else { None };
+                service.providers.push(provider(node, instance, endpoint));
+            }
         }
     }
     for (name, upstream) in parts.upstreams.list() {
-        let unknown = || ServiceInfo { name: name.to_string(), ..ServiceInfo::default() };
-        services.entry(name.to_string()).or_insert_with(unknown).upstreams.push(upstream);
+        entry(&mut services, name.as_str()).upstreams.push(upstream);
     }
-    let mut services: Vec<_> = services.into_values().collect();
-    for service in &mut services {
-        service.methods.sort();
-        service.upstream = service.upstreams.first().cloned();
-        service.providers.sort_by(|a, b| a.node_id.cmp(&b.node_id));
-        let serving = |provider: &&ServiceProvider| provider.state() == ServiceState::Serving;
-        let stands = service.providers.iter().find(serving).or(service.providers.first());
-        service.state = stands.map_or(ServiceState::NotServing, ServiceProvider::state).into();
-    }
-    services
+    services.into_values().map(finish).collect()
 }
 
-/// A provider of a service, with its circuit as this node sees it.
-fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<Arc<Provider>>) -> ServiceProvider {
-    let found = endpoint.as_ref();
+fn entry<'a>(services: &'a mut BTreeMap<String, ServiceInfo>, name: &str) -> &'a mut ServiceInfo {
+    services
+        .entry(name.to_owned())
+        .or_insert_with(|| ServiceInfo { name: name.to_owned(), ..ServiceInfo::default() })
+}
+
+/// Returns the service of `record`, which takes its protocol and methods from the first record that has methods.
+fn describe<'a>(
+    services: &'a mut BTreeMap<String, ServiceInfo>,
+    record: &ServiceRecord,
+) -> &'a mut ServiceInfo {
+    let service = entry(services, &record.name);
+    if service.methods.is_empty() {
+        service.protocol = match Protocol::of(record) {
+            Some(protocol) if !protocol.is_grpc() => protocol.word().to_owned(),
+            Some(_) | None => String::new(),
+        };
+        service.methods = record.methods.iter().map(|method| method.name.clone()).collect();
+    }
+    service
+}
+
+/// The instances of `record`. A record that lists none describes a single one.
+fn instances(record: &ServiceRecord) -> Cow<'_, [ServiceInstance]> {
+    if !record.instances.is_empty() {
+        return Cow::Borrowed(&record.instances);
+    }
+    let sole =
+        ServiceInstance { state: record.state, labels: record.labels.clone(), ..ServiceInstance::default() };
+    Cow::Owned(vec![sole])
+}
+
+/// Sorts the lists of `service`, and sets its state: serving if any provider is, and else that of the first provider.
+fn finish(mut service: ServiceInfo) -> ServiceInfo {
+    service.methods.sort();
+    service.providers.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+    service.upstream = service.upstreams.first().cloned();
+    let state = if service.providers.iter().any(|provider| provider.state() == ServiceState::Serving) {
+        ServiceState::Serving
+    } else {
+        service.providers.first().map_or(ServiceState::NotServing, ServiceProvider::state)
+    };
+    service.state = state.into();
+    service
+}
+
+/// A provider of a service, with the circuit of its `endpoint` as this node sees it.
+fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<&Provider>) -> ServiceProvider {
     let mut row = ServiceProvider {
         node_id: node.to_string(),
         instance: instance.name.clone(),
         state: instance.state,
         labels: instance.labels.clone(),
-        ejection: found
-            .and_then(|it| it.ejection())
-            .map_or_else(|| instance.ejection.clone(), |why| why.to_string()),
+        ejection: instance.ejection.clone(),
         ..ServiceProvider::default()
     };
-    let Some(Snapshot { circuit, in_flight, latency }) = found.map(|provider| provider.snapshot()) else {
-        return row;
-    };
-    let (state, left) = match circuit {
-        balancer::CircuitState::Closed => (CircuitState::Closed, Duration::ZERO),
-        balancer::CircuitState::Open { left } => (CircuitState::Open, left),
-        balancer::CircuitState::HalfOpen => (CircuitState::HalfOpen, Duration::ZERO),
-    };
-    row.circuit = state.into();
-    let condition =
-        found.map(|provider| provider.condition()).filter(|it| *it != balancer::Condition::Responsive);
-    row.condition = condition.map(balancer::Condition::word).unwrap_or_default().to_owned();
-    row.circuit_open_seconds = u32::try_from(left.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+    let Some(endpoint) = endpoint else { return row };
+    if let Some(why) = endpoint.ejection() {
+        row.ejection = why.to_string();
+    }
+    let Snapshot { circuit, in_flight, latency } = endpoint.snapshot();
+    match circuit {
+        balancer::CircuitState::Closed => row.circuit = CircuitState::Closed.into(),
+        balancer::CircuitState::HalfOpen => row.circuit = CircuitState::HalfOpen.into(),
+        balancer::CircuitState::Open { left } => {
+            row.circuit = CircuitState::Open.into();
+            row.circuit_open_seconds = u32::try_from(left.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+        }
+    }
+    let condition = endpoint.condition();
+    if condition != balancer::Condition::Responsive {
+        row.condition = condition.word().to_owned();
+    }
     row.in_flight = u32::try_from(in_flight).unwrap_or(u32::MAX);
     row.latency_ms = latency.map(|latency| latency.as_secs_f64() * 1000.0);
     row
