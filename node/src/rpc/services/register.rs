@@ -11,9 +11,12 @@ use crate::{
     rpc::Parts,
     upstream::{ClientCertificateFiles, Definition, Settings},
 };
+use bytes::Bytes;
 use p2p_core::ServiceName;
-use p2p_proto::v1::{RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest};
-use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
+use p2p_proto::v1::{
+    RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, UpstreamInfo,
+};
+use std::{collections::BTreeMap, fmt::Display, num::NonZeroU32, str::FromStr, time::Duration};
 
 /// Maximum lease: a hundred years, beyond which clocks may overflow.
 const MAX_LEASE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -32,22 +35,51 @@ pub(in crate::rpc) async fn register(
     let mut definition = definition(service)?;
     let settings = &mut definition.settings;
     settings.set_switches(&switches).map_err(invalid)?;
-    settings.namespace = (!namespace.is_empty()).then(|| namespace.parse()).transpose().map_err(invalid)?;
-    settings.health_url =
-        (!health_url.is_empty()).then(|| health_url.parse()).transpose().map_err(invalid)?;
+    settings.namespace = parse_optional(&namespace)?;
+    settings.health_url = parse_optional(&health_url)?;
     for (key, value) in &options {
         settings.set_option(key, value).map_err(invalid)?;
     }
+
+    check_settings(definition.name.as_ref(), settings)?;
+    if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
+        let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
+        let ClientCertificateFiles { cert, key } = usable(files, settings).await?;
+        settings.tls_cert = Some(cert);
+        settings.tls_key = Some(key);
+    }
+    if lease > MAX_LEASE {
+        return Err(invalid("a lease is at most 36500d; 0 means for ever"));
+    }
+    check_is_not_this_node(parts, settings)?;
+
+    let lease = if lease.is_zero() { None } else { Some(lease) };
+    let registered = parts.upstreams.add(definition, by, lease).await?;
+    let services = served_by(parts, &registered.names);
+    Ok(RegisterServiceResponse {
+        service: services.first().cloned(),
+        services,
+        replaced: registered.replaced,
+        unchanged: !registered.changed,
+        warnings: registered.warnings,
+    })
+}
+
+/// Parses a field of the request that may be empty.
+fn parse_optional<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, Fault> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    text.parse().map(Some).map_err(invalid)
+}
+
+/// Refuses settings that contradict each other, or the service's `name`.
+fn check_settings(name: Option<&ServiceName>, settings: &Settings) -> Result<(), Fault> {
     if let Some(why) = settings.misplaced_option() {
         return Err(invalid(why));
     }
     let uses_grpc = settings.health == HealthCheck::Grpc || settings.descriptors.is_some();
-    if let Some(why) = protocol_conflict(
-        settings.protocol,
-        definition.name.as_ref(),
-        uses_grpc,
-        settings.health_url.as_ref(),
-    ) {
+    if let Some(why) = protocol_conflict(settings.protocol, name, uses_grpc, settings.health_url.as_ref()) {
         return Err(invalid(why));
     }
     if settings.health_url.is_some() && settings.health != HealthCheck::Auto {
@@ -58,39 +90,30 @@ pub(in crate::rpc) async fn register(
             "an https upstream or health URL needs the certificate of its CA (--tls-ca), and an http one takes none",
         ));
     }
-    if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
-        let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
-        let ClientCertificateFiles { cert, key } = usable(files, settings).await?;
-        (settings.tls_cert, settings.tls_key) = (Some(cert), Some(key));
-    }
-    if lease > MAX_LEASE {
-        return Err(invalid("a lease is at most 36500d; 0 means for ever"));
-    }
-    if parts.running.in_force().listen_socket.is_some_and(|own| definition.settings.upstream.is_socket(&own))
-    {
-        return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
-    }
-    if parts.running.in_force().listeners.iter().any(|own| own.is(&definition.settings.upstream)) {
-        return Err(invalid("that is one of this node's own listeners; name the port of the service"));
-    }
-    let registered =
-        parts.upstreams.add(definition, by, Some(lease).filter(|lease| !lease.is_zero())).await?;
-    let mut services = list(parts);
-    services.retain(|service| {
-        let is_part =
-            |name: &ServiceName| service.upstreams.iter().any(|upstream| upstream.name == name.as_str());
-        registered.names.iter().any(is_part)
-    });
-    let service = services.first().cloned();
-    Ok(RegisterServiceResponse {
-        service,
-        services,
-        replaced: registered.replaced,
-        unchanged: !registered.changed,
-        warnings: registered.warnings,
-    })
+    Ok(())
 }
 
+/// Refuses an upstream at this node's own socket, or at one of its listeners.
+fn check_is_not_this_node(parts: &Parts, settings: &Settings) -> Result<(), Fault> {
+    let config = parts.running.in_force();
+    if config.listen_socket.is_some_and(|own| settings.upstream.is_socket(&own)) {
+        return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
+    }
+    if config.listeners.iter().any(|own| own.is(&settings.upstream)) {
+        return Err(invalid("that is one of this node's own listeners; name the port of the service"));
+    }
+    Ok(())
+}
+
+/// The services that have an upstream at this node under one of the registered `names`.
+fn served_by(parts: &Parts, names: &[ServiceName]) -> Vec<ServiceInfo> {
+    let is_registered = |upstream: &UpstreamInfo| names.iter().any(|name| upstream.name == name.as_str());
+    let mut services = list(parts);
+    services.retain(|service| service.upstreams.iter().any(is_registered));
+    services
+}
+
+/// Returns the `files` if the upstream takes a client certificate, and this node can read them.
 async fn usable(files: ClientCertificateFiles, settings: &Settings) -> Result<ClientCertificateFiles, Fault> {
     if !settings.uses_tls() {
         return Err(invalid("a client certificate is for https upstreams and health URLs"));
@@ -102,14 +125,12 @@ async fn usable(files: ClientCertificateFiles, settings: &Settings) -> Result<Cl
     read.map_err(|_| Fault::internal("the client certificate could not be read"))?.map_err(invalid)
 }
 
+/// Parses the fields of `RegisterService`. An empty field, or 0, means the default.
 fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     let (text, instance) = with_instance(&request.name)?;
-    let name = (!text.is_empty()).then(|| name(text)).transpose()?;
+    let name = if text.is_empty() { None } else { Some(name(text)?) };
     let (address, protocol) = UpstreamTarget::decode(&request.upstream).map_err(invalid)?;
-    let health = match request.health.as_str() {
-        "" => HealthCheck::default(),
-        word => word.parse().map_err(invalid)?,
-    };
+    let health: HealthCheck = parse_optional(&request.health)?.unwrap_or_default();
     let health_interval = match request.health_interval_ms {
         0 => HEALTH_INTERVAL,
         ms => Duration::from_millis(ms),
@@ -117,15 +138,18 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     if !HEALTH_INTERVALS.contains(&health_interval) {
         return Err(invalid("the health interval is 100ms to 1h"));
     }
-    let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
+    let timeouts = Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms);
+
     let mut entry = UpstreamConfig::at(address, protocol);
     entry.reflection = !request.no_reflection;
-    (entry.health, entry.health_interval) = (health, health_interval);
+    entry.health = health;
+    entry.health_interval = health_interval;
     entry.max_concurrent = NonZeroU32::new(request.max_concurrent);
     entry.labels = Labels::try_from(request.labels).map_err(invalid)?;
-    let timeouts = Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms);
-    (entry.timeout, entry.stream_idle_timeout) = (timeouts.call, timeouts.stream_idle);
-    let settings = Settings::new(entry, some(request.file_descriptor_set), some(request.ca_pem));
+    entry.timeout = timeouts.call;
+    entry.stream_idle_timeout = timeouts.stream_idle;
+    let if_given = |bytes: Bytes| if bytes.is_empty() { None } else { Some(bytes) };
+    let settings = Settings::new(entry, if_given(request.file_descriptor_set), if_given(request.ca_pem));
     Ok(Definition { name, instance: instance.unwrap_or_default(), settings })
 }
 
