@@ -43,13 +43,10 @@ impl CallService {
         let caller = caller(request.extensions())?;
         let headers = request.metadata().clone().into_headers();
         let CallRequest { method, node, payload } = request.into_inner();
-        let invalid = |what: String| Fault::new(Reason::InvalidArgument, what);
         let path = method_path(&self.0, &headers, &method)?;
-        let node: Option<NodeId> = match node.as_str() {
-            "" => None,
-            id => Some(id.parse().map_err(|error| invalid(format!("node {id:?}: {error}")))?),
-        };
+        let node = chosen_node(&node)?;
         let target = node.as_ref().map_or(Target::Any, Target::Node);
+
         let router = &self.0.router;
         p2p_auth::auth::rights::check_generic(&caller, CALL, path.as_str())?;
         let method = router.registry().resolve(path.as_wire())?;
@@ -57,7 +54,9 @@ impl CallService {
         let route = RouteSettings::of(router, &method);
         let (deadline, source) =
             router.deadline_as(StreamingKind::Unary, &method, &route, &headers, tokio::time::Instant::now());
-        let (limit, inherited) = (router.answer_limit(), &Inherited::of(&headers));
+        let limit = router.answer_limit();
+        let inherited = &Inherited::of(&headers);
+
         let mut act = generic_act(&self.0, path.as_str(), &caller);
         let note = act.as_ref().map(Act::note);
         let call = UnaryCall { method: &method, caller: &caller, target, deadline, limit, inherited, note };
@@ -65,30 +64,57 @@ impl CallService {
         let made = match payload {
             Some(Payload::Binary(message)) => {
                 let answer = router.call(call, &message).await;
-                answer.map(|answer| (answer.node, answer.result.map(CallResult::Binary)))
+                answer
+                    .map(|answer| Reply { node: answer.node, result: answer.result.map(CallResult::Binary) })
             }
-            Some(Payload::Json(json)) => {
-                let answer = router.call_json(call, &json).await;
-                answer.map(|(node, result)| (node, result.map(CallResult::Json)))
-            }
-            None => {
-                let answer = router.call_json(call, "{}").await;
-                answer.map(|(node, result)| (node, result.map(CallResult::Json)))
-            }
+            Some(Payload::Json(json)) => router.call_json(call, &json).await.map(Reply::of_json),
+            None => router.call_json(call, "{}").await.map(Reply::of_json),
         };
+
         let code = match &made {
-            Ok((_, Ok(_))) => Code::Ok,
-            Ok((_, Err(status))) => status.code(),
+            Ok(reply) => reply.code(),
             Err(fault) => fault.reason.row().code,
         };
         if let Some(act) = &mut act {
             act.ended(code_word(code));
         }
         method.metrics.called(code, started.elapsed());
-        let (node, result) = made.map_err(|fault| source.explain(fault))?;
-        let result = result.unwrap_or_else(|status| CallResult::Error(error(&status)));
-        Ok(CallResponse { result: Some(result), node: node.to_string() })
+        made.map(Reply::into_response).map_err(|fault| source.explain(fault))
     }
+}
+
+/// What a provider has responded: a message, or its own error.
+struct Reply {
+    node: NodeId,
+    result: Result<CallResult, Status>,
+}
+
+impl Reply {
+    fn of_json((node, result): (NodeId, Result<String, Status>)) -> Self {
+        Self { node, result: result.map(CallResult::Json) }
+    }
+
+    fn code(&self) -> Code {
+        match &self.result {
+            Ok(_) => Code::Ok,
+            Err(status) => status.code(),
+        }
+    }
+
+    fn into_response(self) -> CallResponse {
+        let result = self.result.unwrap_or_else(|status| CallResult::Error(error(&status)));
+        CallResponse { result: Some(result), node: self.node.to_string() }
+    }
+}
+
+/// Parses the node that a request names; `None` if any provider will do.
+fn chosen_node(id: &str) -> Result<Option<NodeId>, Fault> {
+    if id.is_empty() {
+        return Ok(None);
+    }
+    let node =
+        id.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("node {id:?}: {error}")))?;
+    Ok(Some(node))
 }
 
 /// Parses the method that a request names.
