@@ -6,7 +6,7 @@ use crate::{
     gossip::{Receipt, Revoke},
     identity::PeerCertificate,
 };
-use p2p_core::{NodeId, Principal, Role, gossip::MemberView, suggest};
+use p2p_core::{NodeId, Principal, Role, gossip::View, suggest};
 use p2p_proto::v1::{BanChanges, EvictRequest, EvictResponse, MemberState, ReadmitRequest, ReadmitResponse};
 
 /// Evicts a node, and waits until all alive members have enforced it.
@@ -35,7 +35,8 @@ pub(super) async fn evict(
         ));
     }
     let already = parts.revocations.is_evicted(&node);
-    let (banned_with, may_hold_root) = dependants(parts, &node);
+    let banned_with = dependants(&view, &node);
+    let may_hold_root = may_hold_root(parts, &view, &node);
     let (receipt, ban_changes) = say(parts, &node, false, &banned_with).await?;
     if !parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
@@ -56,23 +57,31 @@ pub(super) async fn evict(
     })
 }
 
-/// The members that are banned with a coordinator, and whether it may hold the key of a root.
-pub(super) fn dependants(parts: &Parts, node: &NodeId) -> (Vec<NodeId>, bool) {
-    let view = parts.gossip.view().borrow().clone();
-    let rests_on_it = |member: &MemberView| {
-        let certificate = PeerCertificate::parse_chain(&member.records.node.certificate_chain);
-        certificate.is_ok_and(|certificate| certificate.vouchers.contains(node))
-    };
-    let others =
-        view.members.iter().filter(|(other, member)| *other != node && member.state != MemberState::Left);
-    let with_it = others.filter(|(_, member)| rests_on_it(member)).map(|(other, _)| other.clone()).collect();
-    // A root issues a single certificate directly: to its holder, but also, at first, to a coordinator that joined.
-    let evicted = view.members.get(node);
-    let may_hold_root = !parts.enrolment.holds_root()
-        && evicted.is_some_and(|member| {
-            member.role() == Role::Coordinator && member.records.node.certificate_chain.len() == 1
-        });
-    (with_it, may_hold_root)
+/// The members that are banned with `coordinator`, because their certificates rest on its word. Those that have left do not
+/// count.
+pub(super) fn dependants(view: &View, coordinator: &NodeId) -> Vec<NodeId> {
+    let mut dependants = Vec::new();
+    for (node, member) in &view.members {
+        if node == coordinator || member.state == MemberState::Left {
+            continue;
+        }
+        if let Ok(certificate) = PeerCertificate::parse_chain(&member.records.node.certificate_chain)
+            && certificate.vouchers.contains(coordinator)
+        {
+            dependants.push(node.clone());
+        }
+    }
+    dependants
+}
+
+/// Whether `node` may hold the key of a root: it is a coordinator whose certificate the root has issued directly, and this
+/// node does not hold that key. The first certificate of a coordinator that joined looks the same.
+fn may_hold_root(parts: &Parts, view: &View, node: &NodeId) -> bool {
+    if parts.enrolment.holds_root() {
+        return false;
+    }
+    let Some(member) = view.members.get(node) else { return false };
+    member.role() == Role::Coordinator && member.records.node.certificate_chain.len() == 1
 }
 
 /// Readmits an evicted node.

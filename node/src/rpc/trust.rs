@@ -159,7 +159,8 @@ async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<Ke
     let named = |readmitted: bool| {
         statements.iter().filter(|it| it.readmitted == readmitted).map(|it| it.node_id.clone()).collect()
     };
-    let banned_with = names(&dependants(parts, &coordinator).0);
+    let view = parts.gossip.view().borrow().clone();
+    let banned_with = names(&dependants(&view, &coordinator));
     Ok(KeepBansResponse { evicted: named(false), reassigned: named(true), banned_with })
 }
 
