@@ -89,7 +89,9 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         return Err(Fault::new(Reason::Precondition, message));
     }
     let member = view.members.get(&node);
-    if let Some(member) = member.filter(|it| !matches!(it.state, MemberState::Down | MemberState::Left)) {
+    if let Some(member) = member
+        && !matches!(member.state, MemberState::Down | MemberState::Left)
+    {
         let message = format!(
             "{node} is {}; only a member that is down or has left can be forgotten",
             member.state.word()
@@ -97,7 +99,7 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         return Err(Fault::new(Reason::Precondition, message));
     }
     let listed = parts.gossip.roll_call().with(|roll, view| roll.last_epoch(view, &node));
-    let (elsewhere, silent) = last_epoch_elsewhere(parts, &node).await;
+    let Elsewhere { last_epoch: elsewhere, silent } = last_epoch_elsewhere(parts, &node).await;
     let known = member.map(|it| it.epoch).or(listed).or_else(|| parts.enrolment.last_epoch(&node));
     let Some(epoch) = known.or(elsewhere) else {
         let absent = parts.gossip.roll_call().absent();
@@ -106,8 +108,10 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
             if silent > 0 { format!(" ({silent} of the members did not respond)") } else { String::new() };
         return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{gap}{hint}")));
     };
-    let retire = Notice::Retire(node.clone(), listed.max(elsewhere).map_or(epoch, |last| last.max(epoch)));
-    let (receipt, too_old) = announce(parts, &[Notice::Forget(node.clone(), epoch), retire]).await?;
+    // The retirement covers every start that any member knows of.
+    let last_epoch = epoch.max(listed.unwrap_or(epoch)).max(elsewhere.unwrap_or(epoch));
+    let notices = [Notice::Forget(node.clone(), epoch), Notice::Retire(node.clone(), last_epoch)];
+    let (receipt, too_old) = announce(parts, &notices).await?;
     tracing::info!(member = %node, %by, "node forgotten");
     let too_old = too_old.into_iter().filter(|old| old != node.as_str()).collect();
     Ok(ForgetNodeResponse {
@@ -118,9 +122,15 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
     })
 }
 
-/// The highest epoch of `node` that a live member knows. This coordinator may have missed its last start, or all of them.
-/// Also returns the number of members that did not respond.
-async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> (Option<Epoch>, usize) {
+/// What the other live members know of a node.
+struct Elsewhere {
+    last_epoch: Option<Epoch>,
+    /// The number of members that did not respond.
+    silent: usize,
+}
+
+/// Asks the live members for the highest epoch of `node`. This coordinator may have missed its last start, or all of them.
+async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> Elsewhere {
     let view = parts.gossip.view().borrow().clone();
     let live = view.members.iter().filter(|(other, member)| member.serves() && **other != parts.facts.node);
     let ask = |_: &NodeId, connection| async {
@@ -134,16 +144,18 @@ async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> (Option<Epoch>, u
     let epochs =
         responses.into_iter().filter_map(|(_, response)| response.ok()?.epochs.remove(node.as_str()));
     // A running member could not refute a retirement that is too far ahead.
-    (epochs.map(Epoch).filter(|epoch| !epoch.is_too_far_ahead(p2p_runtime::unix_ms())).max(), silent)
+    let credible = epochs.map(Epoch).filter(|epoch| !epoch.is_too_far_ahead(p2p_runtime::unix_ms()));
+    Elsewhere { last_epoch: credible.max(), silent }
 }
 
 async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {
     coordinator_only(parts)?;
     let coordinator = node_id(coordinator)?;
     let own = &parts.facts.node;
-    let statements = match coordinator == *own {
-        true => Vec::new(),
-        false => parts.gossip.bans().await?.inherited(own, &coordinator, UnixTime::now().as_secs()),
+    let statements = if coordinator == *own {
+        Vec::new()
+    } else {
+        parts.gossip.bans().await?.inherited(own, &coordinator, UnixTime::now().as_secs())
     };
     if !dry_run {
         for batch in statements.chunks(MAX_ENTRIES) {
@@ -156,12 +168,18 @@ async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<Ke
             parts.gossip.enforce_everywhere(&segments, &[coordinator.clone()].into(), 0).await;
         }
     }
-    let named = |readmitted: bool| {
-        statements.iter().filter(|it| it.readmitted == readmitted).map(|it| it.node_id.clone()).collect()
-    };
+    let mut evicted = Vec::new();
+    let mut reassigned = Vec::new();
+    for statement in statements {
+        if statement.readmitted {
+            reassigned.push(statement.node_id);
+        } else {
+            evicted.push(statement.node_id);
+        }
+    }
     let view = parts.gossip.view().borrow().clone();
     let banned_with = names(&dependants(&view, &coordinator));
-    Ok(KeepBansResponse { evicted: named(false), reassigned: named(true), banned_with })
+    Ok(KeepBansResponse { evicted, reassigned, banned_with })
 }
 
 async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<RevokeAdminResponse, Fault> {
