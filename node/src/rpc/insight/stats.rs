@@ -9,6 +9,7 @@ use crate::rpc::{
 use p2p_cluster::policy::PolicyKeeper;
 use p2p_core::{
     NodeId, ServiceName,
+    gossip::View,
     policy::V0_7_FEATURE,
     stats::{
         EJECTED, FAILING, OVERLOADED, Table,
@@ -119,46 +120,82 @@ fn hangs(parts: &Parts, upstream: &UpstreamInfo) -> bool {
     upstream.hangs && !(has_url && lacks_key())
 }
 
-/// What this node finds wrong with an instance, apart from the results of calls.
-fn problem(
+/// What is wrong with an instance.
+#[derive(Default)]
+struct Problem {
+    /// [`FAILING`], [`EJECTED`] or [`OVERLOADED`].
+    kind: &'static str,
+    why: String,
+}
+
+/// What this node finds wrong with an instance, apart from the results of calls. The first problem that applies counts.
+fn problem(parts: &Parts, service: &ServiceInfo, provider: &ServiceProvider) -> Option<Problem> {
+    let own = own_upstream(parts, service, provider);
+    if let Some(upstream) = own {
+        if is_not_needed_yet(parts, service, upstream) {
+            return None;
+        }
+        if let Some(why) = why_failing(parts, upstream) {
+            return Some(Problem { kind: FAILING, why });
+        }
+    }
+    // This node ejects another as a whole, which proves nothing against each of its instances.
+    if !provider.ejection.is_empty() && (own.is_some() || is_sole_instance(service, provider)) {
+        return Some(Problem { kind: EJECTED, why: provider.ejection.clone() });
+    }
+    let why = why_overloaded(parts, service, provider, own)?;
+    Some(Problem { kind: OVERLOADED, why })
+}
+
+/// An upstream that is on standby or starting is no problem while its service has a provider.
+fn is_not_needed_yet(parts: &Parts, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
+    if !upstream.standby && !upstream.starting {
+        return false;
+    }
+    service.state() == ServiceState::Serving
+        || findings::has_provider(&members_as_routed(parts), &service.name, unix_seconds())
+}
+
+/// Whether `provider` is the only instance of `service` at its node.
+fn is_sole_instance(service: &ServiceInfo, provider: &ServiceProvider) -> bool {
+    service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1
+}
+
+/// An upstream is failing if it is unhealthy or hangs.
+fn why_failing(parts: &Parts, upstream: &UpstreamInfo) -> Option<String> {
+    if !upstream.healthy {
+        if upstream.advice.is_empty() {
+            return Some(upstream.problem.clone());
+        }
+        return Some(format!("{} ({})", upstream.problem, upstream.advice));
+    }
+    if hangs(parts, upstream) {
+        return Some("it responds to no request, and its callers give up".to_owned());
+    }
+    None
+}
+
+/// An instance is overloaded if its upstream at this node, `own`, does not respond or sheds calls, or if calls wait too long
+/// for it.
+fn why_overloaded(
     parts: &Parts,
     service: &ServiceInfo,
     provider: &ServiceProvider,
-) -> Option<(&'static str, String)> {
-    let own = own_upstream(parts, service, provider);
-    // This node ejects another as a whole, which proves nothing against each of its instances.
-    let is_sole = || service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1;
-    let has_provider = || {
-        service.state() == ServiceState::Serving
-            || findings::has_provider(&members_as_routed(parts), &service.name, unix_seconds())
-    };
-    match own {
-        Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
-        Some(upstream) if !upstream.healthy && !upstream.advice.is_empty() => {
-            Some((FAILING, format!("{} ({})", upstream.problem, upstream.advice)))
+    own: Option<&UpstreamInfo>,
+) -> Option<String> {
+    if let Some(upstream) = own {
+        if provider.condition == "unresponsive" {
+            return Some("its process does not respond".to_owned());
         }
-        Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
-        Some(upstream) if hangs(parts, upstream) => {
-            Some((FAILING, "it responds to no request, and its callers give up".to_owned()))
+        if sheds_calls(parts, service, upstream) {
+            return Some(format!("it is at its limit of {} concurrent calls", upstream.max_concurrent));
         }
-        _ if !provider.ejection.is_empty() && (own.is_some() || is_sole()) => {
-            Some((EJECTED, provider.ejection.clone()))
-        }
-        Some(_) if provider.condition == "unresponsive" => {
-            Some((OVERLOADED, "its process does not respond".to_owned()))
-        }
-        Some(upstream) if sheds_calls(parts, service, upstream) => {
-            Some((OVERLOADED, format!("it is at its limit of {} concurrent calls", upstream.max_concurrent)))
-        }
-        _ if has_lasting_line(parts, service, provider) => {
-            let here = &parts.facts.node;
-            Some((
-                OVERLOADED,
-                format!("for over a minute, calls have been waiting at {here} for its free places"),
-            ))
-        }
-        Some(_) | None => None,
     }
+    if has_lasting_line(parts, service, provider) {
+        let here = &parts.facts.node;
+        return Some(format!("for over a minute, calls have been waiting at {here} for its free places"));
+    }
+    None
 }
 
 /// What only this node knows to be wrong with it.
@@ -170,21 +207,38 @@ fn own_findings(parts: &Parts) -> Vec<Finding> {
     };
     let mut found: Vec<_> = cluster::own_problems(parts, &view).into_iter().map(impaired).collect();
     found.extend(crate::examine::policy::findings(parts));
+    found.extend(listener_findings(parts, &view));
+    findings::reported_by(here, &found)
+}
+
+/// The listeners of one service that have dropped data, then those whose service no member is known to have.
+fn listener_findings(parts: &Parts, view: &View) -> Vec<Finding> {
+    let here = parts.facts.node.as_str();
     let members = view.members.values().filter(|member| !member.evicted);
     let known = members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
     let absent = parts.gossip.roll_call().absent();
     let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
     let listeners = parts.running.in_force().listeners;
-    found.extend(listeners.iter().filter_map(|listener| {
-        let dropped = parts.router.insight().listener(listener.listen)?.recently_dropped()?;
-        Some(findings::of_dropped_data(here, listener.listen, listener.service.as_ref()?.as_str(), dropped))
-    }));
-    found.extend(listeners.iter().filter_map(|listener| {
-        let name = listener.service.as_ref()?;
-        let name = listener.namespace.as_ref().map_or(Ok(name.clone()), |it| it.service(name)).ok()?;
-        findings::of_listener(here, listener.listen, name.as_str(), known.clone())
-    }));
-    findings::reported_by(here, &found)
+
+    let mut found = Vec::new();
+    for listener in listeners.iter() {
+        if let Some(activity) = parts.router.insight().listener(listener.listen)
+            && let Some(dropped) = activity.recently_dropped()
+            && let Some(service) = &listener.service
+        {
+            found.push(findings::of_dropped_data(here, listener.listen, service.as_str(), dropped));
+        }
+    }
+    for listener in listeners.iter() {
+        let Some(service) = &listener.service else { continue };
+        let full_name = match &listener.namespace {
+            Some(namespace) => namespace.service(service),
+            None => Ok(service.clone()),
+        };
+        let Ok(full_name) = full_name else { continue };
+        found.extend(findings::of_listener(here, listener.listen, full_name.as_str(), known.clone()));
+    }
+    found
 }
 
 /// The calls that have entered here, this node's instances, and those that it avoids.
@@ -192,18 +246,20 @@ pub(super) fn of_node(parts: &Parts) -> Stats {
     let mut table = parts.router.insight().stats();
     for service in &services::list(parts) {
         for provider in &service.providers {
-            let (problem, why) = problem(parts, service, provider).unwrap_or_default();
+            let problem = problem(parts, service, provider);
             let state_seconds = state_seconds(parts, service, provider);
-            if !problem.is_empty() || state_seconds.is_some() {
-                let hangs = own_upstream(parts, service, provider).is_some_and(|it| hangs(parts, it));
-                table.add(&StatsRow {
-                    problem: problem.to_owned(),
-                    why,
-                    hangs,
-                    state_seconds,
-                    ..row_of(service, provider)
-                });
+            if problem.is_none() && state_seconds.is_none() {
+                continue;
             }
+            let Problem { kind, why } = problem.unwrap_or_default();
+            let hangs = own_upstream(parts, service, provider).is_some_and(|upstream| hangs(parts, upstream));
+            table.add(&StatsRow {
+                problem: kind.to_owned(),
+                why,
+                hangs,
+                state_seconds,
+                ..row_of(service, provider)
+            });
         }
     }
     let callers = parts.router.auth().callers();
