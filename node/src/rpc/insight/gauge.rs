@@ -43,12 +43,38 @@ impl Collector for FindingsGauge {
     }
 }
 
-/// If all nodes reported, each would ask every other.
+/// Every coordinator reports. While none is alive, the first live worker does, preferably one that is not outbound-only. If all
+/// nodes reported, each would ask every other.
 fn is_reporter(parts: &Parts) -> bool {
+    if parts.facts.role == Role::Coordinator {
+        return true;
+    }
     let view = parts.gossip.view().borrow().clone();
     let live = view.members.iter().filter(|(_, member)| member.may_serve());
-    let first = live.min_by_key(|(_, it)| (it.role() != Role::Coordinator, it.records.node.outbound_only));
-    parts.facts.role == Role::Coordinator || first.is_some_and(|(node, _)| *node == parts.facts.node)
+    if live.clone().any(|(_, member)| member.role() == Role::Coordinator) {
+        return false;
+    }
+    let first = live.min_by_key(|(_, member)| member.records.node.outbound_only);
+    first.is_some_and(|(node, _)| *node == parts.facts.node)
+}
+
+/// One round: sends the findings to the gauge, and lasts at least [`REFRESH_INTERVAL`]. A large cluster's members are asked in
+/// turn.
+async fn refresh_once(parts: &Parts, sender: &watch::Sender<Vec<Finding>>) {
+    let members = u32::try_from(parts.gossip.view().borrow().members.len()).unwrap_or(u32::MAX);
+    let interval = INTERVAL_PER_MEMBER * members;
+    // Members that have left or are down make a round shorter than its interval.
+    let rest = sleep(interval);
+    let pause = if interval > REFRESH_INTERVAL {
+        Some(INTERVAL_PER_MEMBER)
+    } else {
+        sleep(REFRESH_INTERVAL).await;
+        None
+    };
+    let found =
+        if is_reporter(parts) { super::stats::gather(parts, pause).await.findings } else { Vec::new() };
+    sender.send_replace(found);
+    rest.await;
 }
 
 /// Registers the gauge. The result refreshes it from the first scrape until the node stops, so no scrape waits for a member.
@@ -62,21 +88,7 @@ pub(crate) fn export_findings(parts: Parts, metrics: &Metrics) -> impl Future<Ou
         let refresh = async {
             scraped.notified().await;
             loop {
-                let members = u32::try_from(parts.gossip.view().borrow().members.len()).unwrap_or(u32::MAX);
-                let interval = INTERVAL_PER_MEMBER * members;
-                let pause = (interval > REFRESH_INTERVAL).then_some(INTERVAL_PER_MEMBER);
-                // Members that have left or are down make a round shorter than its interval.
-                let rest = sleep(interval);
-                if pause.is_none() {
-                    sleep(REFRESH_INTERVAL).await;
-                }
-                let found = if is_reporter(&parts) {
-                    super::stats::gather(&parts, pause).await.findings
-                } else {
-                    Vec::new()
-                };
-                sender.send_replace(found);
-                rest.await;
+                refresh_once(&parts, &sender).await;
             }
         };
         tokio::select! {
