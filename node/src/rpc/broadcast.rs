@@ -14,10 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use p2p_core::{
-    NodeId, Role,
-    gossip::{MemberView, View},
-};
+use p2p_core::{NodeId, Role, gossip::MemberView};
 use p2p_proto::v1::{
     BroadcastRequest, BroadcastResponse, MemberState, broadcast_request::Payload,
     broadcast_response::Result as NodeResult,
@@ -48,16 +45,16 @@ struct Filter {
 
 impl Filter {
     fn new(role: &str, labels: BTreeMap<String, String>) -> Result<Self, Fault> {
-        let role = match role {
-            "" => None,
-            word => Some(word.parse().ok().filter(|role: &Role| role.is_node()).ok_or_else(|| {
-                Fault::new(
-                    Reason::InvalidArgument,
-                    format!("{word:?} is not a node role; write coordinator or worker, or leave it out"),
-                )
-            })?),
-        };
-        Ok(Self { role, labels })
+        if role.is_empty() {
+            return Ok(Self { role: None, labels });
+        }
+        match role.parse::<Role>() {
+            Ok(role) if role.is_node() => Ok(Self { role: Some(role), labels }),
+            Ok(_) | Err(_) => Err(Fault::new(
+                Reason::InvalidArgument,
+                format!("{role:?} is not a node role; write coordinator or worker, or leave it out"),
+            )),
+        }
     }
 
     fn means(&self, member: &MemberView) -> bool {
@@ -75,8 +72,12 @@ impl Filter {
     }
 }
 
-/// An encoded message and, for JSON, the method that decodes the response.
-type Encoded = (Option<JsonMethod>, Bytes);
+/// The request, as it is sent.
+struct Encoded {
+    message: Bytes,
+    /// The method that decodes the response, if the caller has sent JSON.
+    json: Option<JsonMethod>,
+}
 
 /// A broadcast in progress.
 struct Broadcast {
@@ -105,8 +106,8 @@ pub(super) async fn broadcast(parts: &Parts, request: Request<BroadcastRequest>)
     router.check_generic(&method, &caller)?;
     parts.limits.charge_target(method.info.path.as_str(), BROADCAST, &caller)?;
     let mut act = generic_act(parts, method.info.path.as_str(), &caller);
-    let (started, end) = (Instant::now(), router.deadline(&method, &headers));
-    let end = end.unwrap_or_else(|| started + router.own_timeout());
+    let started = Instant::now();
+    let end = router.deadline(&method, &headers).unwrap_or_else(|| started + router.own_timeout());
     let room = router.begin_broadcast()?;
     let payload = payload.unwrap_or_else(|| Payload::Json("{}".to_owned()));
     let encoded = encode(parts, method.described(), &payload).await?;
@@ -155,11 +156,11 @@ pub(super) async fn broadcast(parts: &Parts, request: Request<BroadcastRequest>)
 
 async fn encode(parts: &Parts, method: &Method, payload: &Payload) -> Result<Encoded, Fault> {
     match payload {
-        Payload::Binary(message) => Ok((None, message.clone())),
+        Payload::Binary(message) => Ok(Encoded { message: message.clone(), json: None }),
         Payload::Json(text) => {
             let json = parts.router.json_method(method).await?;
             let message = json.encode(text)?;
-            Ok((Some(json), message))
+            Ok(Encoded { message, json: Some(json) })
         }
     }
 }
@@ -185,25 +186,28 @@ fn complete(
 /// Alive and suspect members that provide the method and match the filter. The suspect ones come last, because
 /// they may take all the time.
 fn targets(parts: &Parts, method: &Method, filter: &Filter) -> Vec<Arc<Provider>> {
-    let (view, own) = (parts.gossip.view().borrow().clone(), parts.router.registry().node());
+    let view = parts.gossip.view().borrow().clone();
+    let own = parts.router.registry().node();
     let providers: BTreeMap<_, _> =
         method.providers.iter().map(|provider| (&provider.node, provider)).collect();
-    let members =
-        [MemberState::Alive, MemberState::Suspect].into_iter().flat_map(|state| in_state(&view, state));
-    let provider = |(node, member): (&NodeId, &MemberView)| match node == own {
-        true => method
-            .local
-            .as_ref()
-            .and(member.address)
-            .map(|address| Arc::new(Provider::new(node.clone(), address))),
-        false => providers.get(node).copied().cloned(),
-    };
-    members.filter(|(_, member)| filter.means(member)).filter_map(provider).collect()
-}
-
-fn in_state(view: &View, state: MemberState) -> impl Iterator<Item = (&NodeId, &MemberView)> {
-    let members = view.members.iter().map(|(node, member)| (node, member.as_ref()));
-    members.filter(move |(_, member)| member.current && member.state == state)
+    let mut targets = Vec::new();
+    for state in [MemberState::Alive, MemberState::Suspect] {
+        for (node, member) in &view.members {
+            if !member.current || member.state != state || !filter.means(member) {
+                continue;
+            }
+            if node == own {
+                if method.local.is_some()
+                    && let Some(address) = member.address
+                {
+                    targets.push(Arc::new(Provider::new(node.clone(), address)));
+                }
+            } else if let Some(provider) = providers.get(node) {
+                targets.push(Arc::clone(provider));
+            }
+        }
+    }
+    targets
 }
 
 impl Broadcast {
@@ -252,7 +256,7 @@ impl Broadcast {
             ));
         }
         let other = Box::pin(self.encoded_for(&provider.node)).await?;
-        let (json, message) = other.as_ref().unwrap_or(&self.encoded);
+        let Encoded { message, json } = other.as_ref().unwrap_or(&self.encoded);
         let call = UnaryCall {
             method: &self.method,
             caller: &self.caller,
