@@ -135,20 +135,27 @@ pub(super) fn via(parts: &Parts, node: &NodeId, member: &MemberView) -> Vec<Stri
         return Vec::new();
     }
     let detour = parts.gossip.pool().relays().detours().borrow().get(node).map(ToString::to_string);
-    detour.map_or_else(|| relays(member), |relay| vec![relay])
+    match detour {
+        Some(relay) => vec![relay],
+        None => relays(member),
+    }
 }
 
 /// Where this node reaches an outbound-only member directly; empty if it does not.
 pub(super) fn local_address(parts: &Parts, node: &NodeId, member: &MemberView) -> String {
-    let address = parts.gossip.pool().relays().on_lan().borrow().get(node).map(ToString::to_string);
-    address.filter(|_| member.may_serve()).unwrap_or_default()
+    if !member.may_serve() {
+        return String::new();
+    }
+    parts.gossip.pool().relays().on_lan().borrow().get(node).map(ToString::to_string).unwrap_or_default()
 }
 
-/// Those that an outbound-only member lists. It may list anything.
+/// The relays that a live outbound-only member lists. A member may list anything, so only three valid names are shown.
 fn relays(member: &MemberView) -> Vec<String> {
-    let listed =
-        member.records.node.relays.iter().filter(|name| member.may_serve() && name.parse::<NodeId>().is_ok());
-    listed.take(3).cloned().collect()
+    if !member.may_serve() {
+        return Vec::new();
+    }
+    let valid = member.records.node.relays.iter().filter(|name| name.parse::<NodeId>().is_ok());
+    valid.take(3).cloned().collect()
 }
 
 fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
@@ -246,8 +253,9 @@ pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<(String, &'static 
              true` on a coordinator, and restart that",
         ));
     }
-    if let Some(address) =
-        own.and_then(|own| own.addresses.first()).filter(|_| parts.gossip.pool().is_undialable())
+    if let Some(own) = own
+        && let Some(address) = own.addresses.first()
+        && parts.gossip.pool().is_undialable()
     {
         problems.push((
             format!(
