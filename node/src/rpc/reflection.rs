@@ -58,20 +58,25 @@ struct Catalog {
 }
 
 impl Catalog {
-    /// The name under which `file` is served, if that is not its own.
+    /// The name under which `file` is served, if that is not its own. Of the files with one name, the first keeps it, and so do
+    /// its versions. Any other is named after the first service that has a version of it.
     fn alias(&self, file: &FileDescriptor) -> Option<String> {
-        let namesakes = self
-            .schemas
-            .iter()
-            .filter_map(|(service, schema)| Some((service, schema.pool().get_file_by_name(file.name())?)));
-        let (position, (service, _)) =
-            namesakes.enumerate().find(|(_, (_, other))| are_related(file, other))?;
-        (position > 0).then(|| format!("{service}/{}", file.name()))
+        let mut is_first = true;
+        for (service, schema) in &self.schemas {
+            let Some(namesake) = schema.pool().get_file_by_name(file.name()) else { continue };
+            if are_related(file, &namesake) {
+                return if is_first { None } else { Some(format!("{service}/{}", file.name())) };
+            }
+            is_first = false;
+        }
+        None
     }
 
     /// The file and all its imports, as they were encoded. Most clients would otherwise request the imports one by one.
     fn with_imports(&self, schema: &Schema, file: FileDescriptor) -> Vec<Bytes> {
-        let (mut aliases, mut queue, mut encoded) = (BTreeMap::new(), vec![file], Vec::new());
+        let mut aliases = BTreeMap::new();
+        let mut queue = vec![file];
+        let mut encoded = Vec::new();
         while let Some(file) = queue.pop() {
             if !aliases.contains_key(file.name()) {
                 aliases.insert(file.name().to_owned(), self.alias(&file));
@@ -102,8 +107,9 @@ impl Catalog {
 
 impl Session {
     fn of<T>(router: &Arc<Router>, request: &Request<T>, method: &str) -> Result<Self, Status> {
-        let restricted = Some(caller(request.extensions())?)
-            .filter(|it| !router.auth().allows(it, Access::Member, method));
+        let caller = caller(request.extensions())?;
+        let sees_all = router.auth().allows(&caller, Access::Member, method);
+        let restricted = if sees_all { None } else { Some(caller) };
         Ok(Self { router: router.clone(), restricted, namespace: namespace::of(request.metadata().as_ref()) })
     }
 
@@ -163,8 +169,10 @@ impl Session {
 
     async fn file(&self, name: &str) -> Result<Vec<Bytes>, Fault> {
         let catalog = self.all().await;
-        let mut having = catalog.schemas.iter().filter_map(|(_, schema)| schema.file(name));
-        if having.next().is_some_and(|file| having.any(|other| differ(file, other))) {
+        let mut namesakes = catalog.schemas.iter().filter_map(|(_, schema)| schema.file(name));
+        if let Some(first) = namesakes.next()
+            && namesakes.any(|other| differ(first, other))
+        {
             self.router.count_conflict();
         }
         catalog.first_file(&format!("file {name:?}"), |service, schema| {
@@ -253,9 +261,17 @@ fn file_of_symbol(schema: &Schema, symbol: &str) -> Option<FileDescriptor> {
     }
     // A method or field belongs to the symbol before its last dot.
     let (parent, member) = symbol.rsplit_once('.')?;
-    let method = pool.get_service_by_name(parent).filter(|s| s.methods().any(|m| m.name() == member));
-    let field = pool.get_message_by_name(parent).filter(|m| m.get_field_by_name(member).is_some());
-    method.map(|s| s.parent_file()).or_else(|| field.map(|m| m.parent_file()))
+    if let Some(service) = pool.get_service_by_name(parent)
+        && service.methods().any(|method| method.name() == member)
+    {
+        return Some(service.parent_file());
+    }
+    if let Some(message) = pool.get_message_by_name(parent)
+        && message.get_field_by_name(member).is_some()
+    {
+        return Some(message.parent_file());
+    }
+    None
 }
 
 macro_rules! serve {
