@@ -19,13 +19,17 @@ use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 use tonic::{Extensions, Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct Enrollment(pub(super) Arc<Enrolment>, pub(super) Arc<Rotation>, pub(super) Gossip);
+pub(super) struct Enrollment {
+    pub(super) enrolment: Arc<Enrolment>,
+    pub(super) rotation: Arc<Rotation>,
+    pub(super) gossip: Gossip,
+}
 
 impl Enrollment {
     /// A coordinator that was restored under a banned id meets nobody, so it would rotate alone and report success.
     async fn is_shut_out(&self) -> bool {
-        let is_alone = self.2.view().borrow().members.values().filter(|it| it.serves()).count() < 2;
-        is_alone && self.2.is_refused_as_evicted().await
+        let is_alone = self.gossip.view().borrow().members.values().filter(|it| it.serves()).count() < 2;
+        is_alone && self.gossip.is_refused_as_evicted().await
     }
 }
 
@@ -33,7 +37,8 @@ impl Enrollment {
 #[p2p_macros::without_self_bound]
 impl EnrollmentService for Enrollment {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
-        let (caller, note) = (caller(request.extensions())?, note_of(request.extensions()));
+        let caller = caller(request.extensions())?;
+        let note = note_of(request.extensions());
         let message = request.into_inner();
         let token = message.token_id.as_ref().try_into().ok().map(TokenId::new);
         let request = EnrolRequest {
@@ -48,15 +53,16 @@ impl EnrollmentService for Enrollment {
             ca_csr: message.ca_csr.into(),
         };
         let by = token.map(|id| format!("join token {id}"));
-        let mut response = answer(self.0.enrol(request).await, note, by)?;
+        let mut response = answer(self.enrolment.enrol(request).await, note, by)?;
         if let Some(token) = token {
-            response.get_mut().ephemeral = self.0.admits_ephemeral(token).await;
+            response.get_mut().ephemeral = self.enrolment.admits_ephemeral(token).await;
         }
         Ok(response)
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollResponse>, Status> {
-        let (caller, note) = (caller(request.extensions())?, note_of(request.extensions()));
+        let caller = caller(request.extensions())?;
+        let note = note_of(request.extensions());
         let message = request.into_inner();
         let request = enrol::RenewRequest {
             from: caller.connection.address,
@@ -67,12 +73,13 @@ impl EnrollmentService for Enrollment {
         let mut remark = None;
         let on_restored =
             || remark = Some("restored from a snapshot: its newer key is not in use".to_owned());
-        let result = self.0.renew_audited(request, on_restored).await;
+        let result = self.enrolment.renew_audited(request, on_restored).await;
         answer(result, note, remark)
     }
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<EnrollResponse>, Status> {
-        let (caller, note) = (caller(request.extensions())?, note_of(request.extensions()));
+        let caller = caller(request.extensions())?;
+        let note = note_of(request.extensions());
         let message = request.into_inner();
         let request = enrol::RecoverRequest {
             from: caller.connection.address,
@@ -81,7 +88,7 @@ impl EnrollmentService for Enrollment {
             csr: message.csr.into(),
             signature: message.signature.into(),
         };
-        answer(self.0.recover(request).await, note, None)
+        answer(self.enrolment.recover(request).await, note, None)
     }
 
     async fn create_join_token(
@@ -96,11 +103,12 @@ impl EnrollmentService for Enrollment {
             format!("role {}, node {}", or(&message.role, "worker"), or(&message.node_id, "any"))
         });
         let (_, extensions, mut message) = request.into_parts();
-        let pattern = message.node_id.contains('*').then(|| std::mem::take(&mut message.node_id));
+        let pattern =
+            if message.node_id.contains('*') { Some(std::mem::take(&mut message.node_id)) } else { None };
         let new = new_token(message, by).map_err(|fault| fault.to_status())?;
         let created = match pattern {
-            Some(pattern) => self.0.create_matching(new, &pattern).await,
-            None => self.0.create(new).await,
+            Some(pattern) => self.enrolment.create_matching(new, &pattern).await,
+            None => self.enrolment.create(new).await,
         };
         let (token, info) = created.map_err(|fault| fault.to_status())?;
         super::note_made(
@@ -114,7 +122,7 @@ impl EnrollmentService for Enrollment {
         &self,
         _request: Request<ListJoinTokensRequest>,
     ) -> Result<Response<ListJoinTokensResponse>, Status> {
-        let tokens = self.0.list().await.map_err(|fault| fault.to_status())?;
+        let tokens = self.enrolment.list().await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(ListJoinTokensResponse { tokens }))
     }
 
@@ -125,7 +133,7 @@ impl EnrollmentService for Enrollment {
         let by = admin(request.extensions())?;
         note(request.extensions(), || format!("join token {}", request.get_ref().id));
         let id = request.into_inner().id.parse().map_err(|error| invalid("id", error).to_status())?;
-        let info = self.0.revoke(id, by).await.map_err(|fault| fault.to_status())?;
+        let info = self.enrolment.revoke(id, by).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(RevokeJoinTokenResponse { info: Some(info) }))
     }
 
@@ -150,7 +158,7 @@ impl EnrollmentService for Enrollment {
                        backup on a fresh host, and give `p2pctl init --node` a new id";
             return Err(Fault::new(Reason::Precondition, why).to_status());
         }
-        let status = self.1.run(action, forced).await.map_err(|fault| fault.to_status())?;
+        let status = self.rotation.run(action, forced).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(status))
     }
 
@@ -163,7 +171,7 @@ impl EnrollmentService for Enrollment {
             return Err(Fault::internal("an anonymous caller reached a method for nodes").to_status());
         };
         let proof = request.into_inner().proof.into_iter().map(Vec::from).collect();
-        let chain = self.0.reissue_ca(coordinator, proof).await.map_err(|fault| fault.to_status())?;
+        let chain = self.enrolment.reissue_ca(coordinator, proof).await.map_err(|fault| fault.to_status())?;
         let ca_certificate_chain = chain.into_iter().map(Into::into).collect();
         Ok(Response::new(ReissueCaResponse { ca_certificate_chain }))
     }
@@ -218,9 +226,10 @@ fn new_token(message: CreateJoinTokenRequest, created_by: SpiffeId) -> Result<Ne
         id => Some(id.parse().map_err(|error| invalid("node_id", error))?),
     };
     let globs = message.allow_services;
-    let grant = match globs.is_empty() {
-        true => None,
-        false => Some(Grant::parse(&globs).map_err(|error| invalid("allow_services", error))?),
+    let grant = if globs.is_empty() {
+        None
+    } else {
+        Some(Grant::parse(&globs).map_err(|error| invalid("allow_services", error))?)
     };
     let ttl = Duration::from_secs(message.ttl_seconds);
     Ok(NewToken { role, node, grant, ttl, uses: message.uses, replace: message.replace, created_by })

@@ -174,11 +174,11 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
         .max_decoding_message_size(MAX_REGISTRATION_BYTES);
     let system = SystemServiceServer::new(system::System::new(parts.clone()));
-    let enrollment = EnrollmentServiceServer::new(enrollment::Enrollment(
-        parts.enrolment.clone(),
-        parts.rotation.clone(),
-        parts.gossip.clone(),
-    ))
+    let enrollment = EnrollmentServiceServer::new(enrollment::Enrollment {
+        enrolment: parts.enrolment.clone(),
+        rotation: parts.rotation.clone(),
+        gossip: parts.gossip.clone(),
+    })
     .max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let join_tokens = p2p_proto::v1::join_token_service_server::JoinTokenServiceServer::new(
         join_token::JoinTokens(parts.enrolment.clone()),
