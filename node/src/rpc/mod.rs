@@ -239,11 +239,11 @@ fn root_coordinator_only(parts: &Parts) -> Result<(), Fault> {
 /// Begins an audit log entry if a generic call of the method `path` by `caller` is an audited act. Begin it before the call,
 /// because the caller may not wait for the end. The stack records calls that are not generic.
 pub(crate) fn generic_act(parts: &Parts, path: &str, caller: &Caller) -> Option<Act> {
-    let audited = parts.audit.is_on() && is_audited(path);
-    audited.then(|| {
-        let entry = audit_entry(path, &caller.connection, caller.address, Some(caller));
-        Act::begin(&parts.audit, entry)
-    })
+    if !parts.audit.is_on() || !is_audited(path) {
+        return None;
+    }
+    let entry = audit_entry(path, &caller.connection, caller.address, Some(caller));
+    Some(Act::begin(&parts.audit, entry))
 }
 
 /// Notes for the audit log what an act concerns; never a secret.
@@ -272,15 +272,18 @@ fn caller(extensions: &Extensions) -> Result<Arc<Caller>, Status> {
 /// speak for any other.
 fn calling_node(extensions: &Extensions) -> Result<(NodeId, Arc<Caller>), Status> {
     let caller = caller(extensions)?;
-    let node = caller.connection.peer().filter(|_| caller.forwarded_by.is_none()).cloned();
-    let node =
-        node.ok_or_else(|| Status::permission_denied("only a node may call this, over its own connection"))?;
-    Ok((node, caller))
+    if caller.forwarded_by.is_none()
+        && let Some(node) = caller.connection.peer().cloned()
+    {
+        return Ok((node, caller));
+    }
+    Err(Status::permission_denied("only a node may call this, over its own connection"))
 }
 
 /// The certificate of the node that calls over its own connection.
 fn calling_peer(extensions: &Extensions) -> Result<SpiffeId, Status> {
-    match &calling_node(extensions)?.1.connection.principal {
+    let (_, caller) = calling_node(extensions)?;
+    match &caller.connection.principal {
         Principal::Certificate(id) => Ok(id.clone()),
         Principal::Anonymous | Principal::Token(_) => {
             Err(Fault::internal("a node without a certificate").to_status())
@@ -290,21 +293,19 @@ fn calling_peer(extensions: &Extensions) -> Result<SpiffeId, Status> {
 
 /// Refuses all but a coordinator, over its own connection. It acts for an admin, which a stolen worker must not.
 fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
-    match calling_peer(extensions)?.role == Role::Coordinator {
-        true => Ok(()),
-        false => Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status()),
+    if calling_peer(extensions)?.role != Role::Coordinator {
+        return Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status());
     }
+    Ok(())
 }
 
 /// Also refuses a coordinator that has joined. It cannot make an admin, so its word that one has asked counts for nothing.
 fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
     from_coordinator(extensions)?;
-    match caller(extensions)?.connection.certificate.as_deref().is_some_and(crate::auth::has_joined) {
-        true => {
-            Err(Fault::new(Reason::Denied, "a coordinator that has joined may not call this").to_status())
-        }
-        false => Ok(()),
+    if caller(extensions)?.connection.certificate.as_deref().is_some_and(crate::auth::has_joined) {
+        return Err(Fault::new(Reason::Denied, "a coordinator that has joined may not call this").to_status());
     }
+    Ok(())
 }
 
 #[cfg(test)]
