@@ -26,9 +26,12 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
     let evidence = parts.gossip.why(node.clone()).await;
     let view = parts.gossip.view().borrow().clone();
     let member = view.members.get(&node);
-    // Failure detection may know a node whose records have not arrived.
-    let newest = evidence.last().map(|newest| (newest.to, newest.unix_ms));
-    let Some((state, since)) = member.map(|member| (member.state, member.since_unix_ms)).or(newest) else {
+    let (state, since) = if let Some(member) = member {
+        (member.state, member.since_unix_ms)
+    } else if let Some(newest) = evidence.last() {
+        // Failure detection may know a node whose records have not arrived.
+        (newest.to, newest.unix_ms)
+    } else {
         let known = view.members.keys().map(NodeId::as_str);
         let fault = Fault::new(Reason::NotFound, format!("{} knows no node {name}", parts.facts.node));
         return Err(fault.suggesting(suggest::nearest(name, known)));
@@ -52,11 +55,10 @@ fn why_missing(
     parts: &Parts,
     NodeInfo { node_id, state, last_change, outbound_only, .. }: NodeInfo,
 ) -> WhyResponse {
-    let reason = match state == i32::from(MemberState::Left) {
-        true => "it has stopped in order, and has not been heard of since",
-        false => {
-            "it was a member before this node's start, or is down for over a day, and has not been heard of since"
-        }
+    let reason = if state == i32::from(MemberState::Left) {
+        "it has stopped in order, and has not been heard of since"
+    } else {
+        "it was a member before this node's start, or is down for over a day, and has not been heard of since"
     };
     let evidence = vec![Evidence {
         at: last_change,

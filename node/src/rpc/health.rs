@@ -129,8 +129,11 @@ impl health_server::Health for Health {
                 let is_restarting = parts.router.registry().is_restarting(&service);
                 let status = serving_in(&parts, namespace.as_ref(), &service, at_listener)
                     .unwrap_or(ServingStatus::ServiceUnknown);
-                if last.replace(status) != Some(status) && sender.send(Ok(answer(status))).await.is_err() {
-                    return;
+                if last != Some(status) {
+                    last = Some(status);
+                    if sender.send(Ok(answer(status))).await.is_err() {
+                        return;
+                    }
                 }
                 let running = parts.shutdown.phase() == Phase::Running;
                 tokio::select! {

@@ -35,9 +35,10 @@ impl PeerService for PeerCalls {
         }
         let opener = Opener::client(&caller.connection);
         // Its calls come from the same address as the stream, which a proxy may have reported.
-        let connection = match caller.connection.address == caller.address {
-            true => caller.connection.clone(),
-            false => Arc::new(caller.connection.from_address(caller.address)),
+        let connection = if caller.connection.address == caller.address {
+            caller.connection.clone()
+        } else {
+            Arc::new(caller.connection.from_address(caller.address))
         };
         self.0.accept(opener, connection, request.into_inner()).map(Response::new)
     }

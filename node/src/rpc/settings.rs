@@ -49,11 +49,14 @@ pub(super) async fn reload(parts: &Parts, dry_run: bool) -> Result<ReloadRespons
 
 /// The outcome of a reload, for the audit log.
 pub(super) fn outcome(answer: &ReloadResponse, dry_run: bool) -> String {
-    match (dry_run, answer.accepted) {
-        (true, _) => "a dry run".to_owned(),
-        (false, false) => "refused".to_owned(),
-        (false, true) if answer.applied.is_empty() => "nothing applied".to_owned(),
-        (false, true) => format!("applied {}", answer.applied.join(", ")),
+    if dry_run {
+        "a dry run".to_owned()
+    } else if !answer.accepted {
+        "refused".to_owned()
+    } else if answer.applied.is_empty() {
+        "nothing applied".to_owned()
+    } else {
+        format!("applied {}", answer.applied.join(", "))
     }
 }
 

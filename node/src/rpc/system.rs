@@ -61,7 +61,8 @@ impl System {
     }
 
     fn traffic(&self) -> NodeTraffic {
-        let (calls, gossip) = (self.parts.router.registry().calls(), self.parts.gossip.cost());
+        let calls = self.parts.router.registry().calls();
+        let gossip = self.parts.gossip.cost();
         NodeTraffic {
             calls: calls.ended,
             calls_failed: calls.failed,
@@ -102,7 +103,8 @@ impl SystemService for System {
         &self,
         _request: Request<GetMetricsRequest>,
     ) -> Result<Response<GetMetricsResponse>, Status> {
-        let (readings, started) = (self.readings.clone(), self.parts.facts.started_at);
+        let readings = self.readings.clone();
+        let started = self.parts.facts.started_at;
         // Reads /proc.
         let read = tokio::task::spawn_blocking(move || read(&readings, started)).await;
         let answer = read.map_err(Fault::internal).and_then(|answer| answer.map_err(Fault::internal));

@@ -10,10 +10,12 @@ pub(crate) use stats::of_cluster;
 
 use super::{Parts, from_root_coordinator, root_coordinator_only};
 use futures_util::stream::BoxStream;
+use p2p_core::Epoch;
 use p2p_proto::v1::{
     FindUnexpectedRequest, FindUnexpectedResponse, GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest,
     TapResponse, insight_service_server::InsightService,
 };
+use std::collections::BTreeMap;
 use tonic::{Code, Request, Response, Status};
 
 #[derive(Debug)]
@@ -25,7 +27,8 @@ type Responses = BoxStream<'static, Result<TapResponse, Status>>;
 #[p2p_macros::without_self_bound]
 impl InsightService for Insights {
     async fn get_stats(&self, request: Request<GetStatsRequest>) -> Result<Response<Stats>, Status> {
-        let (mut stats, wanted) = (of_cluster(&self.0).await, request.into_inner().service);
+        let mut stats = of_cluster(&self.0).await;
+        let wanted = request.into_inner().service;
         stats.rows.retain(|row| match wanted.strip_suffix('*') {
             Some(package) => row.service.starts_with(package),
             None => wanted.is_empty() || row.service == wanted,
@@ -47,8 +50,15 @@ impl InsightService for Insights {
         let roll_call = self.0.gossip.roll_call();
         let names = request.into_inner().node_ids;
         let epochs = roll_call.with(|roll, view| {
-            let known = |name: &String| Some((name.clone(), roll.last_epoch(view, &name.parse().ok()?)?.0));
-            names.iter().filter_map(known).collect()
+            let mut epochs = BTreeMap::new();
+            for name in &names {
+                if let Ok(node) = name.parse()
+                    && let Some(Epoch(epoch)) = roll.last_epoch(view, &node)
+                {
+                    epochs.insert(name.clone(), epoch);
+                }
+            }
+            epochs
         });
         Ok(Response::new(FindUnexpectedResponse { node_ids: roll_call.unexpected(names), epochs }))
     }
@@ -70,8 +80,8 @@ impl InsightService for Insights {
 
 /// Why a member's calls are missing.
 fn why(status: &Status) -> String {
-    match status.code() == Code::Unimplemented {
-        true => "its release is too old".to_owned(),
-        false => status.message().chars().take(200).collect(),
+    if status.code() == Code::Unimplemented {
+        return "its release is too old".to_owned();
     }
+    status.message().chars().take(200).collect()
 }

@@ -43,7 +43,8 @@ pub(super) async fn of_cluster(parts: &Parts, request: TapRequest) -> Result<Res
 
 /// Keeps a task for each live member. Each of the first holds `opening` until its first attempt has ended.
 async fn follow_members(parts: Parts, request: TapRequest, sender: Sender, opening: mpsc::Sender<()>) {
-    let (mut tasks, mut opening) = (BTreeMap::new(), Some(opening));
+    let mut tasks = BTreeMap::new();
+    let mut opening = Some(opening);
     loop {
         let view = parts.gossip.view().borrow().clone();
         tasks.retain(|node, _| view.members.contains_key(node));
@@ -88,7 +89,8 @@ async fn follow(
         drop(opening.take());
         let forward = async {
             let mut responses = opened?.into_inner();
-            if std::mem::take(&mut is_missing) {
+            if is_missing {
+                is_missing = false;
                 send(Event::Notice(format!("The calls that enter at {node} are shown again."))).await;
             }
             while let Some(response) = responses.message().await? {
@@ -105,7 +107,8 @@ async fn follow(
             Ok(Status::unavailable("it has ended the stream"))
         };
         let status = forward.await.unwrap_or_else(|status: Status| status);
-        if !std::mem::replace(&mut is_missing, true) {
+        if !is_missing {
+            is_missing = true;
             send(Event::Notice(format!("The calls that enter at {node} are missing: {}.", why(&status))))
                 .await;
         }
