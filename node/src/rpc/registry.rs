@@ -170,13 +170,11 @@ impl RegistryService for Methods {
         let request = Permitted::check(request)?;
         let node_id = &request.message().node_id;
         let is_own = self.0.facts.role == Role::Coordinator && node_id == self.0.facts.node.as_str();
-        let allowed = if is_own { coordinator_only(&self.0) } else { root_coordinator_only(&self.0) };
-        allowed.map_err(|fault| fault.to_status())?;
-        let node = self.member(node_id).map_err(|fault| fault.to_status())?;
         if is_own {
-            let response = services::control(&self.0, &request).await.map_err(|fault| fault.to_status())?;
-            return Ok(Response::new(response));
+            return self.control_here(&request).await.map(Response::new).map_err(|fault| fault.to_status());
         }
+        root_coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
+        let node = self.member(node_id).map_err(|fault| fault.to_status())?;
         let mut member = RegistryServiceClient::new(super::members::connect(&self.0, &node).await?);
         let response = member.control_node_service(request.message().clone()).await?;
         Ok(Response::new(response.into_inner()))
@@ -212,6 +210,16 @@ fn controlled(request: &ControlServiceRequest) -> String {
 }
 
 impl Methods {
+    /// Controls a service of this coordinator. No other member has to accept its word, so it need not hold the root.
+    async fn control_here(
+        &self,
+        request: &Permitted<ControlServiceRequest>,
+    ) -> Result<ControlServiceResponse, Fault> {
+        coordinator_only(&self.0)?;
+        self.member(&request.message().node_id)?;
+        services::control(&self.0, request).await
+    }
+
     fn member(&self, node_id: &str) -> Result<NodeId, Fault> {
         if let Ok(node) = node_id.parse::<NodeId>()
             && self.0.gossip.view().borrow().members.contains_key(&node)
@@ -225,31 +233,33 @@ impl Methods {
     /// without it, callers that have no .proto file could not use the token. Likewise for a workload.
     fn may_read(&self, caller: &Caller, service: &str) -> Result<(), Fault> {
         let router = &self.0.router;
-        let is_callable = || {
-            let table = router.registry().table();
-            let mut methods = table.methods.values().filter(|method| method.info.path.service() == service);
-            methods.any(|method| may_see(router, caller, method))
+        let may_call = match caller.token() {
+            Some(token) => token.scope.reaches(service),
+            None => {
+                let table = router.registry().table();
+                let mut methods =
+                    table.methods.values().filter(|method| method.info.path.service() == service);
+                methods.any(|method| may_see(router, caller, method))
+            }
         };
-        if caller.token().map_or_else(is_callable, |token| token.scope.reaches(service)) {
+        if may_call {
             return Ok(());
         }
-        router.auth().authorize(caller, Access::Member, GET_DESCRIPTORS, GET_DESCRIPTORS).map_err(|fault| {
-            match caller.token() {
-                // Does not reveal whether the service exists.
-                Some(_) => Fault::new(
-                    Reason::Denied,
-                    format!(
-                        "this token's scope includes neither a method of {service} nor {GET_DESCRIPTORS}"
-                    ),
-                ),
-                None if caller.workload().is_some() => Fault::new(
-                    Reason::Denied,
-                    format!("{} may call no method of {service} that has a schema", caller.name()),
-                ),
-                None => fault,
-            }
-        })
+        let as_member = router.auth().authorize(caller, Access::Member, GET_DESCRIPTORS, GET_DESCRIPTORS);
+        as_member.map_err(|fault| schema_refusal(caller, service, fault))
     }
+}
+
+/// Words the `refusal` of a schema for a token or a workload. The text does not reveal whether the service exists.
+fn schema_refusal(caller: &Caller, service: &str, refusal: Fault) -> Fault {
+    let why = if caller.token().is_some() {
+        format!("this token's scope includes neither a method of {service} nor {GET_DESCRIPTORS}")
+    } else if caller.workload().is_some() {
+        format!("{} may call no method of {service} that has a schema", caller.name())
+    } else {
+        return refusal;
+    };
+    Fault::new(Reason::Denied, why)
 }
 
 /// The method of `service` whose descriptors are requested, or else the one that describes the service.
