@@ -123,3 +123,54 @@ fn nonsense_of_another_node_stays_bounded() {
     assert_eq!((&*row.name, row.calls_per_second, row.errors.len()), (OTHERS, 0.0, ERRORS_MAX));
     assert!(row.why.len() <= TEXT_MAX);
 }
+
+/// The names of the rows with a problem, after 100 quick requests of an HTTP service and the `slow` ones.
+fn http_problems(slow: &[[&str; 3]]) -> Vec<String> {
+    let mut table = Table::new(9);
+    let quick = ["GET", "w1", "web"];
+    table.update(Key { service: "s", names: quick }, |row| row.http = true);
+    (0..100).for_each(|_| count(&mut table, "s", quick, 2, None));
+    slow.iter().for_each(|names| count(&mut table, "s", *names, 900, None));
+    table.into_report().into_iter().filter(|row| !row.problem.is_empty()).map(|row| row.name).collect()
+}
+
+#[test]
+fn no_caller_of_an_http_service_is_slow() {
+    assert_eq!(http_problems(&[["GET", "w1", "batch"]; 4]), [""; 0]);
+}
+
+#[test]
+fn no_http_instance_is_slow_if_the_fastest_has_slow_requests() {
+    let mut slow = vec![["GET", "w2", "web"]; 4];
+    assert_eq!(http_problems(&slow), ["", "w2"]);
+    slow.push(["GET", "w1", "web"]);
+    assert_eq!(http_problems(&slow), [""; 0]);
+}
+
+/// The judged row of an instance with 4 slow calls that end with `status`, whose node has `reported` a problem.
+fn judged_after_report(reported: &str, status: Option<&str>) -> [String; 2] {
+    let mut table = Table::new(9);
+    (0..100).for_each(|_| count(&mut table, "s", ["get", "w1", "web"], 2, None));
+    (0..4).for_each(|_| count(&mut table, "s", ["get", "w2", "web"], 900, status));
+    let [service, by, name, problem, why] = ["s", "instance", "w2", reported, "reported"].map(str::to_owned);
+    table.add(&StatsRow { service, by, name, problem, why, ..StatsRow::default() });
+    let row = table.into_report().into_iter().find(|row| row.name == "w2").unwrap();
+    [row.problem, row.why]
+}
+
+#[test]
+fn a_failed_check_outranks_failed_calls() {
+    assert_eq!(judged_after_report(FAILING, Some("INTERNAL")), [FAILING, "reported"]);
+}
+
+#[test]
+fn failed_calls_outrank_an_ejection() {
+    let why = "100% of 4 calls failed, most with INTERNAL; it is ejected";
+    assert_eq!(judged_after_report(EJECTED, Some("INTERNAL")), [FAILING, why]);
+}
+
+#[test]
+fn an_ejection_outranks_slow_calls() {
+    assert_eq!(judged_after_report("", None)[0], SLOW);
+    assert_eq!(judged_after_report(EJECTED, None), [EJECTED, "reported"]);
+}

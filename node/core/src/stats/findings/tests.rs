@@ -251,3 +251,35 @@ fn a_node_is_cut_off_if_none_of_several_members_responds() {
     assert_eq!(found(&[Alive, Alive], 2), NONE);
     assert_eq!(found(&[Down, Left], 1), NONE);
 }
+
+#[test]
+fn a_failing_service_names_its_sole_instance_without_repeating_the_figures() {
+    let rows = rows(&[(5, &[["Get", "w1", "web", "INTERNAL"]])]);
+    let found = of_cluster(&[], &rows, &BTreeSet::new(), Vec::new(), 0);
+    let predicate = "is failing: 100% of 5 calls failed, most with INTERNAL; the instance w1 is failing";
+    assert_eq!(found.len(), 1);
+    assert_eq!(found[0].what, format!("it {predicate}"));
+    assert_eq!(found[0].summary, format!("{SERVICE} {predicate}"));
+}
+
+#[test]
+fn denied_callers_are_a_finding_only_for_a_provided_service_that_nobody_uses() {
+    let mut rows = rows(&[(5, &[["Get", NOWHERE, "web", "PERMISSION_DENIED"]])]);
+    assert_eq!(calls::all_denied(&rows, &BTreeSet::new()).len(), 0);
+    rows.push(instance("w1", "serving", false));
+    assert_eq!(calls::all_denied(&rows, &BTreeSet::new()).len(), 1);
+    assert_eq!(calls::all_denied(&rows, &[SERVICE.to_owned()].into()).len(), 0);
+    rows.push(StatsRow { in_flight: 1, ..instance("w2", "serving", false) });
+    assert_eq!(calls::all_denied(&rows, &BTreeSet::new()).len(), 0);
+}
+
+#[test]
+fn a_missing_provider_leaves_a_failed_check_to_the_finding_about_its_instance() {
+    let members = [host(MemberState::Alive, Some("not_serving"))];
+    let alone = members::without_provider(&members, &[], 0).remove(0);
+    assert_eq!(alone.what, "it has no provider: w1 fails the health check");
+    let failing = Kind::InstanceFailing.of_service(SERVICE, String::new(), "", String::new());
+    let explained = members::without_provider(&members, &[failing], 0).remove(0);
+    assert_eq!(explained.what, "it has no provider");
+    assert_eq!(explained.summary, alone.summary);
+}
