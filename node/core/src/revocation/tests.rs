@@ -409,3 +409,30 @@ fn unknown_kinds_of_a_newer_release_are_carried_along() {
     let map: BTreeMap<ClusterId, usize> = [(cluster(), store.len())].into();
     assert_eq!(map.values().sum::<usize>(), 1);
 }
+
+#[test]
+fn no_fold_spans_a_number_that_is_missing_here() {
+    let mut store = store();
+    for number in (1..=32).chain(34..=65) {
+        assert_eq!(merge(&mut store, seal("c", 7, (number, number), vec![token(number, 0)])), Ok(true));
+    }
+    assert_eq!(fold(&mut store, "c", START_MS), 2);
+    assert_eq!(merge(&mut store, seal("c", 7, (33, 33), vec![token(33, 0)])), Ok(true));
+}
+
+#[test]
+fn a_fold_may_leave_out_only_what_has_expired() {
+    let mut store = store();
+    append(&mut store, "c", vec![token("short", NOW + 5)]);
+    append(&mut store, "c", vec![token("long", 0)]);
+    let folded = seal("c", START_MS, (1, 2), vec![token("long", 0)]);
+    assert!(store.contradicts(&node("c"), &folded, NOW));
+    assert!(!store.contradicts(&node("c"), &folded, NOW + 5 + EXPIRY_GRACE.as_secs()));
+}
+
+#[test]
+fn a_part_of_a_held_segment_is_no_contradiction() {
+    let mut store = store();
+    append(&mut store, "c", vec![token("a", 0), token("b", 0)]);
+    assert!(!store.contradicts(&node("c"), &seal("c", START_MS, (2, 2), vec![token("x", 0)]), NOW));
+}
