@@ -296,6 +296,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_third_relay_is_added_only_for_lack_of_one_in_the_own_zone() {
+        let (own, mut own_view) = member(0, 0);
+        Arc::make_mut(&mut own_view.records).node.outbound_only = true;
+        let mut members = vec![(own.clone(), own_view), member(1, 1), member(2, 1), member(3, 1)];
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut homes = Homes::default();
+        let mut choose_all = |view: View| -> Vec<NodeId> {
+            std::iter::from_fn(|| homes.next(Moment::default(), &view, &own, &mut rng)).collect()
+        };
+        assert_eq!(choose_all(View::from_iter(members.clone())).len(), HOMES);
+        members.extend([member(4, 0), member(5, 0)]);
+        let added = choose_all(View::from_iter(members));
+        assert_eq!(added.len(), 1);
+        assert!(["n4", "n5"].contains(&added[0].as_str()));
+    }
+
     proptest! {
         #[test]
         fn the_nearest_relay_is_first_and_another_zone_is_tried_too(zones in vec(0..3u8, 3..20), seed in any::<u64>()) {

@@ -121,3 +121,48 @@ fn only_the_keys_of_a_lost_instance_move_and_the_order_of_instances_is_irrelevan
         [5, 50].map(|weight| spread(&[("b", 95), ("g", weight)], &[("b1", true), ("g1", true)], true));
     assert!(small.iter().zip(&large).all(|(small, large)| small == large || *large == Some("g1")));
 }
+
+#[test]
+fn an_audit_forgives_a_denial_but_no_false_claim_of_a_workload() {
+    let policy = Policy { audit: true, ..policy(&["billing"], None) };
+    let decide = |who: &str| {
+        let decision =
+            as_caller(&who.parse().unwrap(), &cluster(), |caller| policy.decide_typical(caller, "shop.A/B"));
+        (decision.allowed, decision.audited)
+    };
+    assert_eq!(decide("billing"), (true, false));
+    assert_eq!(decide("admin"), (true, true));
+    assert_eq!(decide("anonymous"), (false, true));
+    assert_eq!(decide("workload:unknown"), (false, false));
+}
+
+#[test]
+fn an_open_rule_hides_a_certificate_that_an_untrusted_node_claims() {
+    let identity = |audit, forwarder: &str| {
+        let policy = Policy { audit, ..policy(&["anonymous"], None) };
+        let forwarder: SpiffeId = format!("spiffe://{}/{forwarder}", cluster()).parse().unwrap();
+        as_caller(&Allow::Admin, &cluster(), |caller| {
+            policy.identity(&Requester { forwarded_by: Some(&forwarder), ..*caller }, "shop.A/B")
+        })
+    };
+    assert_eq!(identity(false, "worker/w1"), ActsAs::Anonymous);
+    assert_eq!(identity(false, "coordinator/c1"), ActsAs::Own);
+    assert_eq!(identity(true, "worker/w1"), ActsAs::Own);
+}
+
+#[test]
+fn a_route_is_shown_with_each_of_its_settings() {
+    assert_eq!(Route { line: 3, ..Route::default() }.to_string(), "line 3 of the policy");
+    let route = Route {
+        line: 3,
+        split: vec![Subset { labels: [("v".to_owned(), "2".to_owned())].into(), weight: 5 }],
+        timeout: Some(std::time::Duration::from_secs(1)),
+        idempotent: Some(false),
+        hash_on: Some("user".to_owned()),
+        queue_timeout: Some(std::time::Duration::from_secs(2)),
+        long_poll: Some(true),
+    };
+    let settings =
+        "{v=2} with weight 5; hash on user; timeout 1s; not idempotent; queue timeout 2s; long poll";
+    assert_eq!(route.to_string(), format!("line 3 of the policy: {settings}"));
+}
