@@ -160,4 +160,23 @@ mod tests {
         assert_eq!(renewed.ca_pem, Some(bundle.into_bytes()));
         assert_eq!(renewed.identity.expect("a pair").cert_pem, new.cert.pem().as_bytes());
     }
+
+    #[test]
+    fn a_token_that_may_write_replaces_only_another_that_may() {
+        use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+        let directory = tempfile::tempdir().expect("a directory");
+        let token = |scope: &str| {
+            let claims = URL_SAFE_NO_PAD.encode(serde_json::json!({ "scope": scope }).to_string());
+            format!("header.{claims}.{}", "s".repeat(SIGNATURE_LEN))
+        };
+        let replaces = |new: &str, old: Option<&str>| {
+            let old = old.map(|scope| token(scope).parse().expect("a token"));
+            write(directory.path(), "token", &token(new), &ConnectOptions { token: old, ..anonymous() })
+                .is_some()
+        };
+        assert!(!replaces("p2p.policy/*", None));
+        assert!(!replaces("p2p.policy/*", Some("shop.*")));
+        assert!(replaces("p2p.policy/*", Some("p2p.deploy.shop/*")));
+        assert!(replaces("shop.*", Some("p2p.policy/*")));
+    }
 }
