@@ -39,6 +39,26 @@ const RECENT_SLOTS: u64 = 2;
 /// The limit of rows in each slot of a window.
 const SLOT_ROWS_MAX: usize = 512;
 
+/// What a row counts the calls of. The order is that of [`DIMENSIONS`].
+#[derive(Clone, Copy, Debug)]
+enum Dimension {
+    Service,
+    Method,
+    Instance,
+    Caller,
+}
+
+impl Dimension {
+    fn includes(self, row: &StatsRow) -> bool {
+        row.by == DIMENSIONS[self as usize]
+    }
+}
+
+/// Whether `row` is that of a real instance, and not of the calls that have reached none.
+fn is_instance(row: &StatsRow) -> bool {
+    Dimension::Instance.includes(row) && row.name != NOWHERE
+}
+
 /// The rows in which a call counts.
 #[derive(Clone, Copy, Debug)]
 pub struct Key<'a> {

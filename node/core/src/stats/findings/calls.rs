@@ -6,7 +6,7 @@ use super::{
     quoted,
 };
 use crate::stats::{
-    EJECTED, FAILING, NOWHERE, OVERLOADED, SLOW,
+    EJECTED, FAILING, NOWHERE, OVERLOADED, SLOW, is_instance,
     verdict::{CALLS_MIN, Context, count},
 };
 use p2p_proto::v1::{Finding, NodeInfo, ServiceState, StatsRow};
@@ -25,10 +25,6 @@ fn by_service(rows: &[StatsRow]) -> BTreeMap<&str, Vec<&StatsRow>> {
     services
 }
 
-fn is_instance(row: &StatsRow) -> bool {
-    row.by == "instance" && row.name != NOWHERE
-}
-
 /// The failing services and troubled instances in judged `rows`.
 pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
     let gone: BTreeSet<_> =
@@ -43,7 +39,7 @@ pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
         for row in rows {
             let kind = match (row.by.as_str(), row.problem.as_str()) {
                 // Its problem may be only that of an instance which callers no longer reach.
-                ("service", FAILING) if Context::of(rows).failure(row).is_some() => Kind::ServiceFailing,
+                ("service", FAILING) if Context::of(rows).is_failing(row) => Kind::ServiceFailing,
                 _ if !is_instance(row) || !is_in_use(row) => continue,
                 (_, FAILING) => Kind::InstanceFailing,
                 (_, OVERLOADED) => Kind::InstanceOverloaded,
