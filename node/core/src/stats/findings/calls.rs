@@ -6,7 +6,7 @@ use super::{
     quoted,
 };
 use crate::stats::{
-    EJECTED, FAILING, NOWHERE, OVERLOADED, SLOW, is_instance,
+    Dimension, EJECTED, FAILING, NOWHERE, OVERLOADED, SLOW, is_instance,
     verdict::{CALLS_MIN, Context, count},
 };
 use p2p_proto::v1::{Finding, NodeInfo, ServiceState, StatsRow};
@@ -29,29 +29,49 @@ fn by_service(rows: &[StatsRow]) -> BTreeMap<&str, Vec<&StatsRow>> {
 pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
     let gone: BTreeSet<_> =
         members.iter().filter(|it| !is_running(it)).map(|it| it.node_id.as_str()).collect();
-    let is_present = |row: &StatsRow| !row.name.split('/').next().is_some_and(|node| gone.contains(node));
-    let is_in_use = |row: &StatsRow| !is_withdrawn(&row.state) && is_present(row);
     let mut findings = Vec::new();
     for rows in by_service(rows).values() {
-        let published = rows.iter().copied().filter(|row| is_instance(row) && !row.state.is_empty());
-        let instances: Vec<_> = published.filter(|row| is_present(row)).collect();
+        let is_present = |row: &StatsRow| is_instance(row) && !gone.contains(node_of(row));
+        // An instance that no node publishes has no state.
+        let instances: Vec<_> =
+            rows.iter().copied().filter(|row| is_present(row) && !row.state.is_empty()).collect();
         findings.extend(hung(&instances));
         for row in rows {
-            let kind = match (row.by.as_str(), row.problem.as_str()) {
-                // Its problem may be only that of an instance which callers no longer reach.
-                ("service", FAILING) if Context::of(rows).is_failing(row) => Kind::ServiceFailing,
-                _ if !is_instance(row) || !is_in_use(row) => continue,
-                (_, FAILING) => Kind::InstanceFailing,
-                (_, OVERLOADED) => Kind::InstanceOverloaded,
-                (_, EJECTED) => Kind::InstanceEjected,
-                (_, SLOW) => Kind::InstanceSlow,
-                _ => continue,
-            };
-            let drained = (kind == Kind::ServiceFailing).then(|| drained(row, &instances)).flatten();
-            findings.push(drained.unwrap_or_else(|| finding(kind, row)));
+            if is_failing_service(row, rows) {
+                findings.push(drained(row, &instances).unwrap_or_else(|| finding(Kind::ServiceFailing, row)));
+            } else if is_present(row)
+                && !is_withdrawn(&row.state)
+                && let Some(kind) = kind_of_instance(row)
+            {
+                findings.push(finding(kind, row));
+            }
         }
     }
     findings
+}
+
+/// The node in the name of an instance, which is `NODE` or `NODE/INSTANCE`.
+fn node_of(instance: &StatsRow) -> &str {
+    match instance.name.split_once('/') {
+        Some((node, _)) => node,
+        None => &instance.name,
+    }
+}
+
+/// Whether `row` is the total of a service whose own calls fail. The problem of a total may also be only that of an instance
+/// which callers no longer reach.
+fn is_failing_service(row: &StatsRow, rows: &[&StatsRow]) -> bool {
+    Dimension::Service.includes(row) && row.problem == FAILING && Context::of(rows).is_failing(row)
+}
+
+fn kind_of_instance(row: &StatsRow) -> Option<Kind> {
+    match row.problem.as_str() {
+        FAILING => Some(Kind::InstanceFailing),
+        OVERLOADED => Some(Kind::InstanceOverloaded),
+        EJECTED => Some(Kind::InstanceEjected),
+        SLOW => Some(Kind::InstanceSlow),
+        _ => None,
+    }
 }
 
 fn is_serving(row: &StatsRow) -> bool {
@@ -61,30 +81,33 @@ fn is_serving(row: &StatsRow) -> bool {
 /// The finding if all of a service's `instances` that get calls hang.
 fn hung(instances: &[&StatsRow]) -> Option<Finding> {
     // Once its backlog is full, a hung server also fails the check of its port.
-    let service = &instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?.service;
-    instances.iter().all(|row| row.hangs || !is_serving(row)).then(|| {
-        let fix = RESTART_SERVER.to_owned();
-        Kind::ServiceHung.of_service(service, "it hangs".to_owned(), "its callers time out", fix)
-    })
+    let hanging = instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?;
+    if instances.iter().any(|row| is_serving(row) && !row.hangs) {
+        return None;
+    }
+    let fix = RESTART_SERVER.to_owned();
+    Some(Kind::ServiceHung.of_service(&hanging.service, "it hangs".to_owned(), "its callers time out", fix))
 }
 
 /// The finding about a failing `service`, if an operator has left none of its `instances` serving.
 fn drained(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
     let withdrawn = instances.iter().filter(|row| is_withdrawn(&row.state)).take(NAMED_MAX);
     let states: Vec<_> = withdrawn.map(|row| format!("{} is {}", row.name, row.state)).collect();
-    (!states.is_empty() && !instances.iter().any(|row| is_serving(row))).then(|| {
-        Kind::ServiceFailing.of_service(
-            &service.service,
-            format!("it is failing because no instance is in service: {}", states.join(", ")),
-            "it is still called, and those calls fail",
-            format!(
-                "`p2pctl services enable {}` on the host of an instance; or stop its callers",
-                quoted(&service.service)
-            ),
-        )
-    })
+    if states.is_empty() || instances.iter().any(|row| is_serving(row)) {
+        return None;
+    }
+    Some(Kind::ServiceFailing.of_service(
+        &service.service,
+        format!("it is failing because no instance is in service: {}", states.join(", ")),
+        "it is still called, and those calls fail",
+        format!(
+            "`p2pctl services enable {}` on the host of an instance; or stop its callers",
+            quoted(&service.service)
+        ),
+    ))
 }
 
+/// Puts the problem of a judged `row` into words.
 fn finding(kind: Kind, row: &StatsRow) -> Finding {
     let StatsRow { by, name, problem, why, .. } = row;
     let service = quoted(&row.service);
@@ -113,28 +136,41 @@ pub fn admitted_in(rows: &[StatsRow]) -> impl Iterator<Item = &String> {
     rows.iter().filter(|row| is_instance(row) && row.calls > 0).map(|row| &row.service)
 }
 
-/// A denied caller beside an admitted one is the rules at work.
+/// The provided services whose callers are all denied. A denied caller beside an admitted one is the rules at work.
 pub(super) fn all_denied(rows: &[StatsRow], admitted: &BTreeSet<String>) -> Vec<Finding> {
     let names = rows.iter().filter(|row| is_instance(row)).map(|row| row.service.as_str());
     let provided: BTreeSet<_> = names.filter_map(|name| crate::ServiceName::or_pattern(name).ok()).collect();
-    let locked = |(service, rows): (&str, Vec<&StatsRow>)| {
-        let denied = count(rows.iter().find(|row| row.by == "instance" && row.name == NOWHERE)?, DENIED);
+    let mut findings = Vec::new();
+    for (service, rows) in by_service(rows) {
+        let denied = denied_calls(&rows);
         let is_used =
             admitted.contains(service) || rows.iter().any(|row| is_instance(row) && row.in_flight > 0);
+        if denied < CALLS_MIN || is_used {
+            continue;
+        }
         // Callers can make up names.
-        let exists = || provided.iter().any(|name| name.includes(service));
-        (denied >= CALLS_MIN && !is_used && exists()).then(|| {
-            Kind::AllDenied.of_service(
-                service,
-                format!("it has only denied callers: {denied} calls were denied in the last minute"),
-                "the access rules in force may lock out a program that needs it",
-                format!(
-                    "`p2pctl services stats {} --by caller` names them, and `p2pctl rpc explain` the rule. If they are \
-                     locked out on purpose, stop them; otherwise grant them access with `p2pctl policy allow`",
-                    quoted(service)
-                ),
-            )
-        })
-    };
-    by_service(rows).into_iter().filter_map(locked).collect()
+        if provided.iter().any(|name| name.includes(service)) {
+            findings.push(locked_out(service, denied));
+        }
+    }
+    findings
+}
+
+/// The number of calls of one service that were denied before they reached an instance.
+fn denied_calls(rows: &[&StatsRow]) -> u64 {
+    let unrouted = rows.iter().find(|row| Dimension::Instance.includes(row) && row.name == NOWHERE);
+    unrouted.map_or(0, |row| count(row, DENIED))
+}
+
+fn locked_out(service: &str, denied: u64) -> Finding {
+    Kind::AllDenied.of_service(
+        service,
+        format!("it has only denied callers: {denied} calls were denied in the last minute"),
+        "the access rules in force may lock out a program that needs it",
+        format!(
+            "`p2pctl services stats {} --by caller` names them, and `p2pctl rpc explain` the rule. If they are \
+             locked out on purpose, stop them; otherwise grant them access with `p2pctl policy allow`",
+            quoted(service)
+        ),
+    )
 }
