@@ -57,16 +57,14 @@ pub fn of_members(members: &[NodeInfo], unix_seconds: i64) -> impl Iterator<Item
 /// The finding if all `others` of `node` are `silent`, each for its reason. With only one, that is as likely the other's fault.
 pub fn cut_off(node: &str, others: usize, silent: &[(&str, &str)]) -> Option<Finding> {
     let [(first, reason), _, ..] = silent else { return None };
-    (silent.len() == others).then(|| {
-        Kind::CutOff.finding(
-            node,
-            format!("it reaches none of the {others} other members ({first}: {reason})"),
-            "it can call only its own services, and cannot tell which members are really down",
-            "run `p2pctl doctor` on another host; if the other nodes are down, start them; if they see each other, repair the \
-             network or the firewall of this one"
-                .to_owned(),
-        )
-    })
+    if silent.len() != others {
+        return None;
+    }
+    let what = format!("it reaches none of the {others} other members ({first}: {reason})");
+    let why = "it can call only its own services, and cannot tell which members are really down";
+    let fix = "run `p2pctl doctor` on another host; if the other nodes are down, start them; if they see each other, repair the \
+               network or the firewall of this one";
+    Some(Kind::CutOff.finding(node, what, why, fix.to_owned()))
 }
 
 fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
@@ -113,62 +111,85 @@ pub fn has_provider(members: &[NodeInfo], service: &str, unix_seconds: i64) -> b
     hosts.any(|member| provision(member, service, unix_seconds) == Provision::Serving)
 }
 
-/// The services that no member serves. The findings `of_calls` go on to say why their instances fail.
+/// A member that publishes a service.
+struct Host<'a> {
+    node: &'a str,
+    provision: Provision,
+}
+
+fn hosts_by_service(members: &[NodeInfo], unix_seconds: i64) -> BTreeMap<&str, Vec<Host<'_>>> {
+    let mut services = BTreeMap::<&str, Vec<_>>::new();
+    for member in members.iter().filter(|it| !it.evicted) {
+        for service in &member.services {
+            let host = Host { node: &member.node_id, provision: provision(member, service, unix_seconds) };
+            services.entry(service).or_default().push(host);
+        }
+    }
+    services
+}
+
+fn any_is(hosts: &[Host<'_>], provision: Provision) -> bool {
+    hosts.iter().any(|host| host.provision == provision)
+}
+
+/// The services that no member serves, unless that is planned. The findings `of_calls` go on to say why their instances fail.
 pub(super) fn without_provider(
     members: &[NodeInfo],
     of_calls: &[Finding],
     unix_seconds: i64,
 ) -> Vec<Finding> {
-    let mut services = BTreeMap::<&str, Vec<_>>::new();
-    for member in members.iter().filter(|it| !it.evicted) {
-        for service in &member.services {
-            services
-                .entry(service)
-                .or_default()
-                .push((&member.node_id, provision(member, service, unix_seconds)));
-        }
-    }
+    let services = hosts_by_service(members, unix_seconds);
     let (served, unserved): (Vec<_>, Vec<_>) =
-        services.into_iter().partition(|(_, hosts)| hosts.iter().any(|(_, it)| *it == Provision::Serving));
+        services.into_iter().partition(|(_, hosts)| any_is(hosts, Provision::Serving));
     let served = served.iter().filter_map(|(name, _)| ServiceName::or_pattern(name).ok());
-    let patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
+    let served_patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
     let failing = of_calls.iter().filter(|it| Kind::named(&it.check) == Some(Kind::InstanceFailing));
-    let explained: BTreeSet<&str> = failing.map(|it| it.service.as_str()).collect();
+    let with_failing_instance: BTreeSet<&str> = failing.map(|it| it.service.as_str()).collect();
+
     let mut findings = Vec::new();
     for (service, hosts) in unserved {
-        let is_withdrawn = hosts.iter().any(|(_, it)| *it == Provision::Withdrawn);
-        let reasons = hosts.iter().filter_map(|(node, provision)| match provision {
-            Provision::Unhealthy => Some(format!("{node} fails the health check")),
-            Provision::Lost(why) => Some(format!("{node} {why}")),
-            Provision::Left if !is_withdrawn => Some(format!("{node} has left")),
-            Provision::Left | Provision::Withdrawn | Provision::Serving => None,
-        });
-        let reasons: Vec<_> = reasons.take(NAMED_MAX).collect();
-        if reasons.is_empty() || patterns.iter().any(|pattern| pattern.includes(service)) {
+        let reasons = unplanned_reasons(&hosts);
+        if reasons.is_empty() || served_patterns.iter().any(|pattern| pattern.includes(service)) {
             continue;
         }
-        let fix = if hosts.iter().any(|(_, it)| *it == Provision::Unhealthy) {
-            format!(
-                "{START_SERVER}; if it is off on purpose, `p2pctl services drain {0}` on its host; if it is retired, \
-                 `p2pctl services deregister {0}` there",
-                quoted(service)
-            )
-        } else {
-            let node = if let [(only, _)] = hosts[..] { only } else { "NODE" };
-            format!(
-                "start its host and the node there; if a host is gone for good, `p2pctl cluster forget {node}`"
-            )
-        };
+        let fix = fix_for_no_provider(service, &hosts);
         let mut found =
             Kind::NoProvider.of_service(service, "it has no provider".to_owned(), "its calls fail", fix);
         let reasons = format!(": {}", reasons.join(", "));
         found.summary += &reasons;
-        if !explained.contains(service) || hosts.iter().any(|(_, it)| *it != Provision::Unhealthy) {
+        let is_explained = with_failing_instance.contains(service)
+            && hosts.iter().all(|host| host.provision == Provision::Unhealthy);
+        if !is_explained {
             found.what += &reasons;
         }
         findings.push(found);
     }
     findings
+}
+
+/// Why the first few of `hosts` do not serve, apart from those for which that is planned. A host that has left counts as
+/// planned if an operator has withdrawn the service at another.
+fn unplanned_reasons(hosts: &[Host<'_>]) -> Vec<String> {
+    let is_withdrawn = any_is(hosts, Provision::Withdrawn);
+    let reasons = hosts.iter().filter_map(|Host { node, provision }| match provision {
+        Provision::Unhealthy => Some(format!("{node} fails the health check")),
+        Provision::Lost(why) => Some(format!("{node} {why}")),
+        Provision::Left if !is_withdrawn => Some(format!("{node} has left")),
+        Provision::Left | Provision::Withdrawn | Provision::Serving => None,
+    });
+    reasons.take(NAMED_MAX).collect()
+}
+
+fn fix_for_no_provider(service: &str, hosts: &[Host<'_>]) -> String {
+    if any_is(hosts, Provision::Unhealthy) {
+        return format!(
+            "{START_SERVER}; if it is off on purpose, `p2pctl services drain {0}` on its host; if it is retired, \
+             `p2pctl services deregister {0}` there",
+            quoted(service)
+        );
+    }
+    let node = if let [only] = hosts { only.node } else { "NODE" };
+    format!("start its host and the node there; if a host is gone for good, `p2pctl cluster forget {node}`")
 }
 
 /// The finding about a listener of `node`, unless its `service` is among the `known`.
