@@ -27,6 +27,7 @@ const FINDINGS_MAX: usize = 256;
 const REPORTED_MAX: usize = 16;
 /// The maximum length of a text in them, in bytes.
 const TEXT_MAX: usize = 600;
+const CRITICAL: &str = "critical";
 
 /// The kind of a finding, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,6 +146,18 @@ impl Kind {
         }
     }
 
+    /// Whether a node is believed if it reports this kind about itself.
+    fn is_self_reported(self) -> bool {
+        matches!(
+            self,
+            Self::NodeImpaired
+                | Self::ListenerDropsData
+                | Self::ListenerWithoutService
+                | Self::Policy
+                | Self::Provider
+        )
+    }
+
     fn of_service(self, service: &str, what: String, why: &str, fix: String) -> Finding {
         Finding { service: service.to_owned(), ..self.finding(service, what, why, fix) }
     }
@@ -152,13 +165,11 @@ impl Kind {
 
 /// "critical" if a finding of this `check` means that callers are hurt, otherwise "warning".
 pub fn severity(check: &str) -> &'static str {
-    match matches!(
+    let hurts_callers = matches!(
         Kind::named(check),
         Some(Kind::CutOff | Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing | Kind::ServiceHung)
-    ) {
-        true => "critical",
-        false => "warning",
-    }
+    );
+    if hurts_callers { CRITICAL } else { "warning" }
 }
 
 /// `word` as one argument of a command that is suggested to the user.
@@ -172,43 +183,61 @@ pub fn quoted(word: &str) -> String {
 
 /// The credible part of what `node` reports: a few warnings about itself.
 pub fn reported_by(node: &str, findings: &[Finding]) -> Vec<Finding> {
-    let cut = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].replace(char::is_control, " ");
-    let credible = findings.iter().filter(|it| it.subject == node).filter_map(|it| {
-        let kind = Kind::named(&it.check).filter(|kind| {
-            matches!(
-                kind,
-                Kind::NodeImpaired
-                    | Kind::ListenerDropsData
-                    | Kind::ListenerWithoutService
-                    | Kind::Policy
-                    | Kind::Provider
-            )
-        })?;
-        let service = ServiceName::or_pattern(&it.service).map(|name| name.to_string()).unwrap_or_default();
-        Some(Finding { service, ..kind.finding(node, cut(&it.what), &cut(&it.why), cut(&it.fix)) })
-    });
+    let credible = findings.iter().filter_map(|finding| sanitized(node, finding));
     credible.take(REPORTED_MAX).collect()
+}
+
+/// `finding` with bounded texts and the severity of its kind; `None` unless `node` may report it.
+fn sanitized(node: &str, finding: &Finding) -> Option<Finding> {
+    let kind = Kind::named(&finding.check)?;
+    if finding.subject != node || !kind.is_self_reported() {
+        return None;
+    }
+    let cut = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].replace(char::is_control, " ");
+    let service = ServiceName::or_pattern(&finding.service).map(|name| name.to_string()).unwrap_or_default();
+    Some(Finding { service, ..kind.finding(node, cut(&finding.what), &cut(&finding.why), cut(&finding.fix)) })
 }
 
 /// Lets the finding that a service fails absorb those that say the same of its calls and instances, and name the first few.
 fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
     findings.sort_by_cached_key(|it| (it.service.clone(), Kind::named(&it.check)));
-    findings.dedup_by(|next, first| {
-        let is_absorbed = next.service == first.service
-            && first.severity == "critical"
-            && !matches!(Kind::named(&next.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
-        if is_absorbed && next.severity != "critical" && first.what.len() + next.what.len() < TEXT_MAX {
-            // A sole instance has the same figures as its service.
-            let figures = first.what.split("; ").next().and_then(|it| it.find(": ").map(|at| &it[at..]));
-            let news = figures.map_or_else(|| next.what.clone(), |figures| next.what.replace(figures, ""));
-            first.what = format!("{}; {news}", first.what);
-            if Kind::named(&first.check) == Some(Kind::ServiceFailing) {
-                first.summary = format!("{}; {news}", first.summary);
-            }
+    let mut kept: Vec<Finding> = Vec::new();
+    for finding in findings {
+        match kept.last_mut() {
+            Some(cause) if absorbs(cause, &finding) => mention(cause, &finding),
+            Some(_) | None => kept.push(finding),
         }
-        is_absorbed
-    });
-    findings
+    }
+    kept
+}
+
+/// A critical finding absorbs the less urgent ones of its service, except those about slowness and hangs.
+fn absorbs(cause: &Finding, other: &Finding) -> bool {
+    let stands_alone = matches!(Kind::named(&other.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
+    cause.service == other.service && cause.severity == CRITICAL && !stands_alone
+}
+
+/// Appends the text of an `absorbed` warning to that of its `cause`, while there is room.
+fn mention(cause: &mut Finding, absorbed: &Finding) {
+    if absorbed.severity == CRITICAL || cause.what.len() + absorbed.what.len() >= TEXT_MAX {
+        return;
+    }
+    // A sole instance has the same figures as its service.
+    let news = match figures(&cause.what) {
+        Some(figures) => absorbed.what.replace(figures, ""),
+        None => absorbed.what.clone(),
+    };
+    cause.what = format!("{}; {news}", cause.what);
+    if Kind::named(&cause.check) == Some(Kind::ServiceFailing) {
+        cause.summary = format!("{}; {news}", cause.summary);
+    }
+}
+
+/// The first clause of `what` from its colon on, such as ": 9% of 100 calls failed, most with INTERNAL".
+fn figures(what: &str) -> Option<&str> {
+    let clause = what.split("; ").next()?;
+    let colon = clause.find(": ")?;
+    Some(&clause[colon..])
 }
 
 /// The list, the most urgent first. `rows` are the cluster's judged statistics, `admitted` the services to which the access rules
@@ -241,7 +270,9 @@ pub fn of_cut_off_node(
     let others =
         members.iter().filter(|it| it.node_id != node && !it.evicted && it.state() != MemberState::Left);
     // Late responses alone may be due to load.
-    others.clone().find(|it| it.state() == MemberState::Down)?;
+    if !others.clone().any(|it| it.state() == MemberState::Down) {
+        return None;
+    }
     let silent: Vec<_> = silent.iter().map(|(member, why)| (member.as_str(), why.as_str())).collect();
     let found = cut_off(node, others.count(), &silent)?;
     Some(completed(vec![found], members, reported.to_vec(), unix_seconds))
