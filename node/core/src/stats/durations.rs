@@ -32,12 +32,15 @@ pub fn bound(bucket: usize) -> u64 {
 /// The duration in seconds that `share` of the calls did not exceed: the middle of its bucket.
 pub(super) fn quantile(buckets: &BTreeMap<u32, u64>, share: f64) -> Option<f64> {
     let mut left = buckets.values().map(|count| *count as f64).sum::<f64>() * share;
-    let (bucket, _) = buckets.iter().find(|(_, count)| {
-        left -= **count as f64;
-        left <= 0.0
-    })?;
-    let bucket = *bucket as usize;
-    Some((bucket.checked_sub(1).map_or(0, bound) + bound(bucket)) as f64 / 2e6)
+    for (bucket, count) in buckets {
+        left -= *count as f64;
+        if left <= 0.0 {
+            let bucket = *bucket as usize;
+            let start = if bucket == 0 { 0 } else { bound(bucket - 1) };
+            return Some((start + bound(bucket)) as f64 / 2e6);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

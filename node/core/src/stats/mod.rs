@@ -74,6 +74,7 @@ type Rows = [BTreeMap<String, StatsRow>; DIMENSIONS.len()];
 #[derive(Clone, Debug)]
 pub struct Table {
     services: BTreeMap<String, Rows>,
+    /// The number of rows with a name of their own, by dimension.
     named: [usize; DIMENSIONS.len()],
     limit: usize,
 }
@@ -88,9 +89,11 @@ fn entry<'a, T: Default>(
     if map.contains_key(name) {
         return map.get_mut(name).expect("it is there");
     }
-    let has_room = *count < limit && name.len() <= TEXT_MAX;
-    *count += usize::from(has_room);
-    map.entry(if has_room { name } else { OTHERS }.to_owned()).or_default()
+    if *count >= limit || name.len() > TEXT_MAX {
+        return map.entry(OTHERS.to_owned()).or_default();
+    }
+    *count += 1;
+    map.entry(name.to_owned()).or_default()
 }
 
 impl Table {
@@ -143,6 +146,7 @@ fn rows_of(service: String, rows: Rows) -> impl Iterator<Item = StatsRow> {
     named.map(move |(by, (name, row))| StatsRow { service: service.clone(), by: by.to_owned(), name, ..row })
 }
 
+/// Adds up two rows. Whatever another node has put into `from`, the sum stays bounded.
 fn add(to: &mut StatsRow, from: &StatsRow) {
     let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
     add(&mut to.calls, from.calls);
@@ -162,30 +166,60 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     to.tcp |= from.tcp;
     to.http |= from.http;
     to.hangs |= from.hangs;
-    for (to, from) in [(&mut to.errors, &from.errors), (&mut to.earlier_errors, &from.earlier_errors)] {
-        for (status, count) in from.iter().filter(|(status, _)| status.len() <= TEXT_MAX) {
-            if to.len() < ERRORS_MAX || to.contains_key(status) {
-                add(to.entry(status.clone()).or_default(), *count);
-            }
-        }
-    }
+    add_errors(&mut to.errors, &from.errors);
+    add_errors(&mut to.earlier_errors, &from.earlier_errors);
     for (bucket, count) in from.durations.range(..durations::BUCKETS as u32) {
         add(to.durations.entry(*bucket).or_default(), *count);
     }
-    for (to, from) in
-        [(&mut to.state, &from.state), (&mut to.problem, &from.problem), (&mut to.why, &from.why)]
-    {
-        if to.is_empty() {
-            *to = from[..from.floor_char_boundary(TEXT_MAX)].to_owned();
+    fill_if_empty(&mut to.state, &from.state);
+    fill_if_empty(&mut to.problem, &from.problem);
+    fill_if_empty(&mut to.why, &from.why);
+}
+
+fn add_errors(to: &mut BTreeMap<String, u64>, from: &BTreeMap<String, u64>) {
+    for (status, count) in from {
+        let has_room = to.len() < ERRORS_MAX || to.contains_key(status);
+        if has_room && status.len() <= TEXT_MAX {
+            let sum = to.entry(status.clone()).or_default();
+            *sum = sum.saturating_add(*count);
         }
+    }
+}
+
+fn fill_if_empty(to: &mut String, from: &str) {
+    if to.is_empty() {
+        *to = from[..from.floor_char_boundary(TEXT_MAX)].to_owned();
     }
 }
 
 /// The tables of the last 50 to 60 seconds.
 #[derive(Debug, Default)]
 pub struct Window {
-    /// Each with its number since the clock's origin.
-    slots: [Option<(u64, Table)>; SLOTS],
+    slots: [Option<Slot>; SLOTS],
+}
+
+/// The calls of one period of [`SLOT`].
+#[derive(Clone, Debug)]
+struct Slot {
+    /// The number of the period since the clock's origin.
+    number: u64,
+    table: Table,
+}
+
+impl Slot {
+    /// Its rows. Unless the slot is among the newest at `now`, their counts also appear as the earlier ones.
+    fn into_rows(self, now: Moment) -> impl Iterator<Item = StatsRow> {
+        let is_earlier = self.number + RECENT_SLOTS <= slot_at(now);
+        self.table.into_rows().map(move |mut row| {
+            if is_earlier {
+                row.earlier_calls = row.calls;
+                row.earlier_failed = row.failed;
+                row.earlier_errors = row.errors.clone();
+                row.earlier_slow = verdict::slow_calls(&row);
+            }
+            row
+        })
+    }
 }
 
 fn slot_at(now: Moment) -> u64 {
@@ -203,8 +237,8 @@ impl Window {
     pub fn at(&mut self, now: Moment) -> &mut Table {
         let number = slot_at(now);
         let slot = &mut self.slots[(number % SLOTS as u64) as usize];
-        slot.take_if(|(of, _)| *of < number);
-        &mut slot.get_or_insert_with(|| (number, Table::new(SLOT_ROWS_MAX))).1
+        slot.take_if(|old| old.number < number);
+        &mut slot.get_or_insert_with(|| Slot { number, table: Table::new(SLOT_ROWS_MAX) }).table
     }
 
     /// A copy of its rows, with their rates. The clock's origin is when counting began.
@@ -212,19 +246,9 @@ impl Window {
         let first = slot_at(now).saturating_sub(SLOTS as u64 - 1);
         let began = Moment::at(Duration::from_secs(first * SLOT.as_secs()));
         let seconds = now.since(began).as_secs_f64().max(1.0);
-        let slots = self.slots.iter().flatten().filter(|(number, _)| *number >= first);
-        let tables: Vec<_> = slots.cloned().collect();
-        let rows = tables.into_iter().flat_map(move |(number, table)| {
-            table.into_rows().map(move |mut row| {
-                if number + RECENT_SLOTS <= slot_at(now) {
-                    row.earlier_calls = row.calls;
-                    row.earlier_failed = row.failed;
-                    row.earlier_errors = row.errors.clone();
-                    row.earlier_slow = verdict::slow_calls(&row);
-                }
-                row
-            })
-        });
+        let slots: Vec<_> =
+            self.slots.iter().flatten().filter(|slot| slot.number >= first).cloned().collect();
+        let rows = slots.into_iter().flat_map(move |slot| slot.into_rows(now));
         let relative = move |stamp: i64| stamp.saturating_sub(Self::stamp(now));
         rows.map(move |row| StatsRow {
             calls_per_second: row.calls as f64 / seconds,
