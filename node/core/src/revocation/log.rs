@@ -1,9 +1,9 @@
 //! This coordinator's own log.
 
 use super::{
-    MAX_ENTRIES, MAX_LOGS, MAX_OF_SIGNER, MAX_SKEW, SegmentHeading, SegmentRefusal, Segments, has_expired,
+    MAX_ENTRIES, MAX_LOGS, MAX_OF_SIGNER, MAX_SKEW, SegmentRefusal, Segments, has_expired,
     segment::{Author, read},
-    store::Held,
+    store::{Held, Log, Span},
 };
 use crate::{Epoch, NodeId, record::Keyring};
 use bytes::Bytes;
@@ -34,27 +34,32 @@ impl Segments {
         self.check_room(own, log, &entries)?;
         let mut made = Vec::new();
         for run in entries.chunks(MAX_ENTRIES) {
-            let highest =
-                self.logs.get(&(own.clone(), log)).and_then(|log| log.covered.highest()).unwrap_or(0);
-            let (first, last) = (highest + 1, highest + run.len() as u64);
-            made.push(self.keep(&author, log, (first, last), run.to_vec())?);
-            self.untold.get_or_insert(first);
+            let highest = self.logs.get(&(own.clone(), log)).map_or(0, Log::highest);
+            let span = Span { first: highest + 1, last: highest + run.len() as u64 };
+            made.push(self.keep(&author, log, span, run.to_vec())?);
+            self.untold.get_or_insert(span.first);
         }
         Ok(made)
     }
 
-    fn latest_log(&self, own: &NodeId) -> Option<u64> {
-        self.logs.keys().filter(|(signer, _)| signer == own).map(|(_, log)| *log).max()
+    /// The log in which `own` signs at present, and its number.
+    fn present_log(&self, own: &NodeId) -> Option<(u64, &Log)> {
+        self.logs_of(own).last()
     }
 
+    fn latest_log(&self, own: &NodeId) -> Option<u64> {
+        self.present_log(own).map(|(number, _)| number)
+    }
+
+    /// Signs a segment and stores it.
     fn keep(
         &mut self,
         author: &Author<'_>,
         log: u64,
-        (first, last): (u64, u64),
+        span: Span,
         entries: Vec<Revocation>,
     ) -> Result<Arc<RevocationSegment>, SegmentRefusal> {
-        let segment = author.seal(log, first, last, entries);
+        let segment = author.seal(log, span.first, span.last, entries);
         // Do not keep what others would refuse.
         let (heading, entries) = read(&segment, &self.cluster)?;
         self.insert(&heading, segment.clone(), &entries);
@@ -74,10 +79,8 @@ impl Segments {
         let cluster = self.cluster.clone();
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
         let mut made = Vec::new();
-        for (number, runs) in self.foldable(own, is_void) {
-            for run in runs {
-                made.push(self.keep(&author, number, run.range, run.entries)?);
-            }
+        for run in self.foldable(own, is_void) {
+            made.push(self.keep(&author, run.log, run.span, run.entries)?);
         }
         Ok(made)
     }
@@ -94,45 +97,48 @@ impl Segments {
     ) -> Result<Vec<Arc<RevocationSegment>>, SegmentRefusal> {
         let cluster = self.cluster.clone();
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
-        let logs = self.logs.iter().filter(|((signer, _), _)| signer == own);
-        // Always the whole log, because its age is that of its earliest signature.
         let latest = author.unix_s.saturating_add(MAX_SKEW.as_secs());
-        let is_old = |held: &Held| held.segment.certificate_chain != chain || held.issued_at > latest;
-        let old = logs.filter(|(_, log)| log.held.values().any(is_old));
-        let old: Vec<(u64, (u64, u64), Arc<RevocationSegment>)> = old
-            .flat_map(|((_, number), log)| {
-                log.held.iter().map(move |(range, held)| (*number, *range, held.segment.clone()))
-            })
-            .collect();
+        let is_outdated = |held: &Held| held.segment.certificate_chain != chain || held.issued_at > latest;
+        let mut due = Vec::new();
+        for (number, log) in self.logs_of(own) {
+            // A log is always signed as a whole, because its age is that of its earliest signature.
+            if log.held.values().any(is_outdated) {
+                due.extend(log.held.values().map(|held| (number, held.segment.clone())));
+            }
+        }
         let mut made = Vec::new();
-        for (number, range, segment) in old {
-            let (_, entries) = read(&segment, &self.cluster)?;
-            made.push(self.keep(&author, number, range, entries)?);
+        for (number, segment) in due {
+            let (heading, entries) = read(&segment, &self.cluster)?;
+            made.push(self.keep(&author, number, Span::of(&heading), entries)?);
         }
         Ok(made)
     }
 
-    fn foldable(&self, own: &NodeId, is_void: &dyn Fn(&Revocation) -> bool) -> Vec<(u64, Vec<Run>)> {
-        let logs = self.logs.iter().filter(|((signer, _), _)| signer == own);
-        let crowded =
-            logs.filter(|(_, log)| log.held.values().filter(|held| held.entries < FULL).count() >= FOLD_AT);
-        crowded
-            .map(|((_, number), log)| {
-                let mut runs: Vec<Run> = Vec::new();
-                for (range, held) in &log.held {
-                    let Ok((_, entries)) = read(&held.segment, &self.cluster) else { continue };
-                    let live: Vec<Revocation> = entries.into_iter().filter(|entry| !is_void(entry)).collect();
-                    // All numbers in between have expired.
-                    let joins = |run: &&mut Run| log.covered.covers(run.range.0, range.0);
-                    match runs.last_mut().filter(joins).filter(|run| run.takes(live.len())) {
-                        Some(run) => run.extend(*range, live),
-                        None => runs.push(Run { range: *range, segments: 1, entries: live }),
-                    }
-                }
-                runs.retain(|run| run.segments > 1);
-                (*number, runs)
-            })
-            .collect()
+    /// The runs of several segments, in those of `own`'s logs that have many small ones.
+    fn foldable(&self, own: &NodeId, is_void: &dyn Fn(&Revocation) -> bool) -> Vec<Run> {
+        let mut runs = Vec::new();
+        for (number, log) in self.logs_of(own) {
+            let small = log.held.values().filter(|held| held.entries < FULL).count();
+            if small >= FOLD_AT {
+                runs.extend(self.runs_in(number, log, is_void));
+            }
+        }
+        runs.retain(|run| run.segments > 1);
+        runs
+    }
+
+    /// Divides the segments of a log into runs, each as long as possible.
+    fn runs_in(&self, number: u64, log: &Log, is_void: &dyn Fn(&Revocation) -> bool) -> Vec<Run> {
+        let mut runs: Vec<Run> = Vec::new();
+        for (&span, held) in &log.held {
+            let Ok((_, mut live)) = read(&held.segment, &self.cluster) else { continue };
+            live.retain(|entry| !is_void(entry));
+            match runs.last_mut() {
+                Some(run) if run.reaches(span, log) && run.takes(live.len()) => run.extend(span, live),
+                Some(_) | None => runs.push(Run { log: number, span, segments: 1, entries: live }),
+            }
+        }
+        runs
     }
 
     /// Notes that others may now know everything that was signed here.
@@ -144,49 +150,61 @@ impl Segments {
     /// log was set back, and others would take new segments with these numbers for old copies. Anybody can claim this, again
     /// after each start. So it counts once per process, and only while most of the room for `own`'s revocations is free.
     pub fn is_set_back(&self, own: &NodeId, theirs: &RevocationPositions) -> bool {
-        let logs: Vec<_> = self.logs.iter().filter(|((signer, _), _)| signer == own).collect();
-        let Some(((_, present), log)) = logs.last().filter(|_| !self.reopened) else { return false };
-        let told = self.untold.map_or_else(|| log.covered.highest().unwrap_or(0), |first| first - 1);
-        let theirs = theirs.logs.iter().filter(|log| log.log == *present && log.signer == own.as_str());
-        let is_beyond = theirs.flat_map(|log| &log.held).any(|range| range.last > told);
-        let entries: usize = logs.iter().map(|(_, log)| log.entries).sum();
-        is_beyond && logs.len() <= MAX_LOGS / 2 && entries <= MAX_OF_SIGNER / 4
+        if self.reopened || !self.has_room_to_reopen(own) {
+            return false;
+        }
+        let Some((number, present)) = self.present_log(own) else { return false };
+        let last_told = match self.untold {
+            Some(first_untold) => first_untold - 1,
+            None => present.highest(),
+        };
+        let theirs = theirs.logs.iter().filter(|log| log.log == number && log.signer == own.as_str());
+        theirs.flat_map(|log| &log.held).any(|range| range.last > last_told)
+    }
+
+    /// Whether `own` uses at most half of its logs, and a quarter of its revocations.
+    fn has_room_to_reopen(&self, own: &NodeId) -> bool {
+        let entries: usize = self.logs_of(own).map(|(_, log)| log.entries).sum();
+        self.logs_of(own).count() <= MAX_LOGS / 2 && entries <= MAX_OF_SIGNER / 4
     }
 
     /// Whether a segment in this coordinator's own name is not among those that it knows to have signed, although it uses
-    /// the same numbers, or later ones: as after a restored backup. Later numbers count only until everything was signed
-    /// again in a new log; otherwise two processes with one name would go on with that for ever. A segment that contains
-    /// everything known under its numbers is no contradiction: small segments were folded into it, and a crash came before
-    /// it reached the disk. Nor is anything in an earlier log: this coordinator signs nothing there any more, and signing the
-    /// present log again would not change what others hold in that one.
+    /// the same numbers, or later ones: as after a restored backup.
     pub fn contradicts(&self, own: &NodeId, segment: &RevocationSegment, unix_s: u64) -> bool {
-        let Ok((theirs, entries)) = read(segment, &self.cluster) else { return false };
-        let SegmentHeading { signer, log, first, last, .. } = &theirs;
-        if signer != own {
+        let Ok((theirs, their_entries)) = read(segment, &self.cluster) else { return false };
+        if theirs.signer != *own {
             return false;
         }
-        let present = self.latest_log(own);
-        let held = present.and_then(|present| self.logs.get(&(own.clone(), present)));
-        let known = present.map(|present| (present, held.and_then(|log| log.covered.highest()).unwrap_or(0)));
-        if !self.reopened && Some((*log, *last)) > known {
+        // Later numbers count only until everything was signed again in a new log; otherwise two processes with one name
+        // would go on with that for ever.
+        let later_numbers_count = !self.reopened;
+        let Some((number, present)) = self.present_log(own) else { return later_numbers_count };
+        if later_numbers_count && (theirs.log, theirs.last) > (number, present.highest()) {
             return true;
         }
-        let Some(present) = held.filter(|_| present == Some(*log)) else { return false };
-        present.held.iter().any(|((held_first, held_last), held)| {
-            let overlaps = held_first <= last && held_last >= first;
-            let same = held_first == first && held_last == last;
-            let folded_here = held_first <= first && held_last >= last && !same;
-            let folded_there = held_first >= first && held_last <= last && !same;
-            let other_words = || {
-                read(&held.segment, &self.cluster).is_ok_and(|(_, held)| match folded_there {
-                    true => held
-                        .iter()
-                        .any(|entry| !has_expired(entry.expires_at, unix_s) && !entries.contains(entry)),
-                    false => held != entries,
-                })
+        // This coordinator signs nothing in an earlier log any more, and signing the present one again would not change what
+        // others hold there.
+        if theirs.log != number {
+            return false;
+        }
+        let their_span = Span::of(&theirs);
+        for (&span, held) in &present.held {
+            // A held segment that exceeds theirs has replaced it in a fold.
+            if !span.overlaps(their_span) || span.exceeds(their_span) {
+                continue;
+            }
+            let Ok((_, entries)) = read(&held.segment, &self.cluster) else { continue };
+            let agrees = if their_span.exceeds(span) {
+                // Small segments were folded into theirs, and a crash came before that reached the disk.
+                is_folded_into(&entries, &their_entries, unix_s)
+            } else {
+                entries == their_entries
             };
-            overlaps && !folded_here && other_words()
-        })
+            if !agrees {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether `own`'s log was opened while the clock was so far ahead that others refuse everything in it.
@@ -226,21 +244,34 @@ impl Segments {
     }
 }
 
+/// Whether `folded` has every entry of `part` that has not expired.
+fn is_folded_into(part: &[Revocation], folded: &[Revocation], unix_s: u64) -> bool {
+    part.iter().all(|entry| has_expired(entry.expires_at, unix_s) || folded.contains(entry))
+}
+
 /// Consecutive segments that become one.
 struct Run {
-    range: (u64, u64),
+    /// The number of their log.
+    log: u64,
+    span: Span,
     segments: usize,
     entries: Vec<Revocation>,
 }
 
 impl Run {
+    /// Whether all numbers between this run and the `next` segment of `log` have expired. A folded segment replaces all that
+    /// lie within it, so it must not span one that this node has never seen.
+    fn reaches(&self, next: Span, log: &Log) -> bool {
+        log.covered.covers(self.span.first, next.first)
+    }
+
     /// Whether a segment with `live` remaining entries is small enough to be folded, and fits into this run.
     fn takes(&self, live: usize) -> bool {
         live < FULL && self.entries.len() + live <= MAX_ENTRIES
     }
 
-    fn extend(&mut self, (_, last): (u64, u64), live: Vec<Revocation>) {
-        self.range.1 = last;
+    fn extend(&mut self, next: Span, live: Vec<Revocation>) {
+        self.span.last = next.last;
         self.segments += 1;
         self.entries.extend(live);
     }

@@ -14,6 +14,28 @@ use std::{
     sync::Arc,
 };
 
+/// The numbers of a segment, inclusive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Span {
+    pub(super) first: u64,
+    pub(super) last: u64,
+}
+
+impl Span {
+    pub(super) fn of(heading: &SegmentHeading) -> Self {
+        Self { first: heading.first, last: heading.last }
+    }
+
+    pub(super) fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && self.last >= other.first
+    }
+
+    /// Whether it has all numbers of `other`, and more.
+    pub(super) fn exceeds(self, other: Self) -> bool {
+        self != other && self.first <= other.first && self.last >= other.last
+    }
+}
+
 /// A stored segment.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
@@ -27,8 +49,8 @@ pub(super) struct Held {
 /// A log of a coordinator.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
-    /// The segments by first and last number. None lies within another.
-    pub(super) held: BTreeMap<(u64, u64), Held>,
+    /// The segments by their numbers. None lies within another.
+    pub(super) held: BTreeMap<Span, Held>,
     /// All numbers that are held or have expired.
     pub(super) covered: Ranges,
     /// The number of revocations in all held segments.
@@ -39,8 +61,26 @@ pub(super) struct Log {
 
 impl Log {
     /// Whether a single held segment covers all these numbers.
-    fn contains(&self, first: u64, last: u64) -> bool {
-        self.held.range(..=(first, u64::MAX)).any(|((_, held_last), _)| *held_last >= last)
+    fn contains(&self, span: Span) -> bool {
+        let mut begun = self.held.range(..=Span { first: span.first, last: u64::MAX });
+        begun.any(|(held, _)| held.last >= span.last)
+    }
+
+    /// The highest number that is held or has expired; 0 if there is none.
+    pub(super) fn highest(&self) -> u64 {
+        self.covered.highest().unwrap_or(0)
+    }
+
+    /// Drops the segments that lie within `span`.
+    fn remove_within(&mut self, span: Span) {
+        let starts = Span { first: span.first, last: 0 }..=Span { first: span.last, last: u64::MAX };
+        let begun_within = self.held.range(starts).map(|(held, _)| *held);
+        let within: Vec<Span> = begun_within.filter(|held| held.last <= span.last).collect();
+        for held in within {
+            if let Some(removed) = self.held.remove(&held) {
+                self.entries -= removed.entries;
+            }
+        }
     }
 
     /// The time of the earliest signature among segments that had not expired at `unix_s`; 0 if there are none.
@@ -114,7 +154,7 @@ impl Segments {
         let (heading, entries) = read(&segment, &self.cluster)?;
         // After a crash, folded segments may exist beside the one that they were folded into.
         let log = self.logs.get(&(heading.signer.clone(), heading.log));
-        if log.is_some_and(|log| log.contains(heading.first, heading.last)) {
+        if log.is_some_and(|log| log.contains(Span::of(&heading))) {
             return Ok(None);
         }
         self.insert(&heading, segment, &entries);
@@ -125,17 +165,24 @@ impl Segments {
     /// expired here.
     fn knows(&self, heading: &SegmentHeading) -> bool {
         let Some(log) = self.logs.get(&(heading.signer.clone(), heading.log)) else { return false };
-        if let Some(same) = log.held.get(&(heading.first, heading.last)) {
+        let span = Span::of(heading);
+        if let Some(same) = log.held.get(&span) {
             return same.issued_at >= heading.issued_at;
         }
-        if log.contains(heading.first, heading.last) {
+        if log.contains(span) {
             return true;
         }
-        let overlapped =
-            log.held.keys().any(|(first, last)| *first <= heading.last && *last >= heading.first);
-        !overlapped && log.covered.covers(heading.first, heading.last)
+        let overlapped = log.held.keys().any(|held| held.overlaps(span));
+        !overlapped && log.covered.covers(span.first, span.last)
     }
 
+    /// The logs of `signer` with their numbers, in ascending order.
+    pub(super) fn logs_of(&self, signer: &NodeId) -> impl Iterator<Item = (u64, &Log)> {
+        let logs = self.logs.iter().filter(move |((other, _), _)| other == signer);
+        logs.map(|((_, number), log)| (*number, log))
+    }
+
+    /// Checks that a further segment with `entries` fits into the log of `signer` with the number `log`.
     pub(super) fn check_room(
         &self,
         signer: &NodeId,
@@ -143,31 +190,35 @@ impl Segments {
         entries: &[Revocation],
     ) -> Result<(), SegmentRefusal> {
         let full = |what| Err(SegmentRefusal::Full { named: signer.clone(), what });
-        let of_signer = || self.logs.iter().filter(|((other, _), _)| other == signer);
-        let held: usize = of_signer().map(|(_, log)| log.entries).sum();
-        // Evictions find room when nothing else does: if a thief has filled it, an eviction must empty it.
-        let evicts = entries.iter().all(|entry| matches!(entry.what, Some(What::Node(_))));
-        let (at_most, in_all) = match evicts {
-            true => (MAX_OF_SIGNER + RESERVED, usize::MAX),
-            false => (MAX_OF_SIGNER, MAX_REVOCATIONS),
-        };
-        if held + entries.len() > at_most || self.entries() + entries.len() > in_all {
+        if !self.has_room_for_entries(signer, entries) {
             return full("number of revocations");
         }
         match self.logs.get(&(signer.clone(), log)) {
             Some(log) if log.held.len() >= MAX_SEGMENTS => full("number of segments"),
-            Some(_) => Ok(()),
-            None => {
-                let signers: BTreeSet<&NodeId> = self.logs.keys().map(|(signer, _)| signer).collect();
-                let logs = of_signer().count();
-                if logs >= MAX_LOGS || (logs == 0 && signers.len() >= MAX_SIGNERS) {
-                    return full("number of logs");
-                }
-                Ok(())
-            }
+            None if !self.has_room_for_log(signer) => full("number of logs"),
+            Some(_) | None => Ok(()),
         }
     }
 
+    fn has_room_for_entries(&self, signer: &NodeId, entries: &[Revocation]) -> bool {
+        let of_signer: usize = self.logs_of(signer).map(|(_, log)| log.entries).sum();
+        // Evictions find room when nothing else does: if a thief has filled it, an eviction must empty it.
+        if entries.iter().all(|entry| matches!(entry.what, Some(What::Node(_)))) {
+            return of_signer + entries.len() <= MAX_OF_SIGNER + RESERVED;
+        }
+        of_signer + entries.len() <= MAX_OF_SIGNER && self.entries() + entries.len() <= MAX_REVOCATIONS
+    }
+
+    fn has_room_for_log(&self, signer: &NodeId) -> bool {
+        let logs = self.logs_of(signer).count();
+        if logs > 0 {
+            return logs < MAX_LOGS;
+        }
+        let signers: BTreeSet<&NodeId> = self.logs.keys().map(|(signer, _)| signer).collect();
+        signers.len() < MAX_SIGNERS
+    }
+
+    /// Stores a segment in place of those that lie within it.
     pub(super) fn insert(
         &mut self,
         heading: &SegmentHeading,
@@ -175,24 +226,17 @@ impl Segments {
         entries: &[Revocation],
     ) {
         let log = self.logs.entry((heading.signer.clone(), heading.log)).or_default();
-        log.covered.add(heading.first, heading.last);
-        let within: Vec<(u64, u64)> = log
-            .held
-            .range((heading.first, 0)..=(heading.last, u64::MAX))
-            .map(|(range, _)| *range)
-            .filter(|(_, last)| *last <= heading.last)
-            .collect();
-        for range in within {
-            log.entries -= log.held.remove(&range).map_or(0, |held| held.entries);
-        }
-        let expires_at = match entries.iter().any(|entry| entry.expires_at == 0) {
-            true => 0,
-            false => entries.iter().map(|entry| entry.expires_at).max().unwrap_or(1),
-        };
+        let span = Span::of(heading);
+        log.covered.add(span.first, span.last);
+        log.remove_within(span);
         log.entries += entries.len();
-        let issued_at = heading.issued_at;
-        let held = Held { segment: Arc::new(segment), entries: entries.len(), issued_at, expires_at };
-        log.held.insert((heading.first, heading.last), held);
+        let held = Held {
+            segment: Arc::new(segment),
+            entries: entries.len(),
+            issued_at: heading.issued_at,
+            expires_at: last_expiry(entries),
+        };
+        log.held.insert(span, held);
     }
 
     pub(super) fn remove_log(&mut self, signer: &NodeId, log: u64) -> Vec<Arc<RevocationSegment>> {
@@ -203,12 +247,18 @@ impl Segments {
     /// The segments held under the numbers of `segment` whose contents differ from it.
     pub fn instead_of(&self, segment: &RevocationSegment) -> Vec<Arc<RevocationSegment>> {
         let Ok((heading, entries)) = read(segment, &self.cluster) else { return Vec::new() };
-        let log = self.logs.get(&(heading.signer, heading.log));
-        let held = log.into_iter().flat_map(|log| log.held.iter());
-        held.filter(|((first, last), _)| *first <= heading.last && *last >= heading.first)
-            .filter(|(_, held)| read(&held.segment, &self.cluster).is_ok_and(|(_, held)| held != entries))
-            .map(|(_, held)| held.segment.clone())
-            .collect()
+        let span = Span::of(&heading);
+        let Some(log) = self.logs.get(&(heading.signer, heading.log)) else { return Vec::new() };
+        let mut others = Vec::new();
+        for (held_span, held) in &log.held {
+            if held_span.overlaps(span)
+                && let Ok((_, held_entries)) = read(&held.segment, &self.cluster)
+                && held_entries != entries
+            {
+                others.push(held.segment.clone());
+            }
+        }
+        others
     }
 
     /// When the newest of the segments was signed, in Unix seconds.
@@ -223,7 +273,9 @@ impl Segments {
             let entries = &mut log.entries;
             log.held.retain(|_, held| {
                 let gone = has_expired(held.expires_at, unix_s);
-                *entries -= if gone { held.entries } else { 0 };
+                if gone {
+                    *entries -= held.entries;
+                }
                 !gone
             });
         }
@@ -234,13 +286,14 @@ impl Segments {
     /// are gone, and new ones need the room.
     pub fn forget_empty(&mut self, own: &NodeId, unix_s: u64) {
         self.logs.retain(|(signer, _), log| {
-            log.empty_since = match (log.held.is_empty(), log.empty_since) {
-                (false, _) => 0,
-                (true, 0) => unix_s,
-                (true, since) => since,
-            };
-            let end = log.empty_since.saturating_add(EMPTY_KEPT.as_secs());
-            signer == own || !log.held.is_empty() || unix_s < end
+            if !log.held.is_empty() {
+                log.empty_since = 0;
+                return true;
+            }
+            if log.empty_since == 0 {
+                log.empty_since = unix_s;
+            }
+            signer == own || unix_s < log.empty_since.saturating_add(EMPTY_KEPT.as_secs())
         });
     }
 
@@ -288,26 +341,21 @@ impl Segments {
         let asks = theirs.reply_wanted;
         // A node whose clock is behind still counts what has just expired here.
         let latest = unix_s.saturating_sub(MAX_SKEW.as_secs());
-        let theirs: BTreeMap<(NodeId, u64), (Ranges, u64)> = theirs
-            .logs
-            .iter()
-            .take(MAX_SIGNERS * MAX_LOGS)
-            .filter_map(|log| {
-                let held = Ranges::from_wire(&log.held);
-                Some(((log.signer.parse().ok()?, log.log), (held, log.signed_since)))
-            })
-            .collect();
+        let their_logs = read_positions(theirs);
+        let nothing = TheirLog::default();
         let mut lacking = Vec::new();
         for (id, log) in &self.logs {
-            let known = theirs.get(id);
+            let known = their_logs.get(id).unwrap_or(&nothing);
             // All of ours was signed later than some of theirs, with a certificate that they may need to convince others.
-            let anew =
-                asks && known.is_some_and(|(_, since)| *since != 0 && log.signed_since(latest) > *since);
-            let lacks =
-                |range: &(u64, u64)| anew || known.is_none_or(|(known, _)| !known.covers(range.0, range.1));
-            let mut segments = log.held.iter().filter(|(range, _)| lacks(range)).peekable();
-            if segments.peek().is_some() && self.is_trusted(log, unix_s, keyring) {
-                lacking.extend(segments.map(|(_, held)| held.segment.clone()));
+            let sends_all = asks && known.signed_since != 0 && log.signed_since(latest) > known.signed_since;
+            let mut segments = Vec::new();
+            for (span, held) in &log.held {
+                if sends_all || !known.covered.covers(span.first, span.last) {
+                    segments.push(held.segment.clone());
+                }
+            }
+            if !segments.is_empty() && self.is_trusted(log, unix_s, keyring) {
+                lacking.append(&mut segments);
             }
         }
         lacking
@@ -321,4 +369,32 @@ impl Segments {
             !matches!(self.verify(&held.segment, unix_s, keyring), Err(SegmentRefusal::Untrusted { .. }))
         })
     }
+}
+
+/// When the last of `entries` expires; 0 for never. A segment without entries has expired long ago.
+fn last_expiry(entries: &[Revocation]) -> u64 {
+    if entries.iter().any(|entry| entry.expires_at == 0) {
+        return 0;
+    }
+    entries.iter().map(|entry| entry.expires_at).max().unwrap_or(1)
+}
+
+/// What another node says that it has of a log.
+#[derive(Default)]
+struct TheirLog {
+    covered: Ranges,
+    /// See [`Log::signed_since`].
+    signed_since: u64,
+}
+
+/// The logs in `positions` by signer and number, without the malformed ones.
+fn read_positions(positions: &RevocationPositions) -> BTreeMap<(NodeId, u64), TheirLog> {
+    let mut logs = BTreeMap::new();
+    for position in positions.logs.iter().take(MAX_SIGNERS * MAX_LOGS) {
+        let Ok(signer) = position.signer.parse::<NodeId>() else { continue };
+        let log =
+            TheirLog { covered: Ranges::from_wire(&position.held), signed_since: position.signed_since };
+        logs.insert((signer, position.log), log);
+    }
+    logs
 }
