@@ -22,22 +22,16 @@ impl Segments {
         // Evicted coordinators come last: a thief may have filled their logs.
         gone.sort_by_key(|signer| bans.banned().contains(*signer));
         let mut known: HashSet<Revocation> = self.revoked_by(own).collect();
-        let room = (MAX_OF_SIGNER.saturating_sub(known.len()))
-            .min(MAX_REVOCATIONS.saturating_sub(self.entries()))
-            / 2;
+        let own_room = MAX_OF_SIGNER.saturating_sub(known.len());
+        let shared_room = MAX_REVOCATIONS.saturating_sub(self.entries());
+        let room = own_room.min(shared_room) / 2;
         let mut orphaned = Vec::new();
         for signer in gone {
-            let counts = |entry: &Revocation| match &entry.what {
-                Some(What::Node(node)) => {
-                    let overruled = bans.is_overruled(signer, node) || bans.is_overruled(own, node);
-                    !overruled && !bans.banned().contains(signer) && node.node_id != own.as_str()
+            for entry in self.revoked_by(signer) {
+                if is_inherited(&entry, signer, own, bans, unix_s) && known.insert(entry.clone()) {
+                    orphaned.push(entry);
                 }
-                // This signature would give weight to those of a coordinator that may not revoke admins.
-                Some(What::Token(_)) if matches!(Notice::of(entry), Some(Notice::RevokeAdmin(..))) => false,
-                Some(What::Token(_) | What::Subject(_)) | None => !has_expired(entry.expires_at, unix_s),
-            };
-            let entries = self.revoked_by(signer).filter(counts);
-            orphaned.extend(entries.filter(|entry| known.insert(entry.clone())));
+            }
         }
         let over = orphaned.len().saturating_sub(room);
         orphaned.truncate(room);
@@ -45,8 +39,20 @@ impl Segments {
     }
 
     fn revoked_by(&self, signer: &NodeId) -> impl Iterator<Item = Revocation> {
-        let logs = self.logs.iter().filter(move |((other, _), _)| other == signer);
-        let read = logs.flat_map(|(_, log)| log.held.values()).map(|held| read(&held.segment, &self.cluster));
-        read.filter_map(Result::ok).flat_map(|(_, entries)| entries)
+        let held = self.logs_of(signer).flat_map(|(_, log)| log.held.values());
+        held.filter_map(|held| read(&held.segment, &self.cluster).ok()).flat_map(|(_, entries)| entries)
+    }
+}
+
+/// Whether `own` signs an `entry` of `signer` again: only if it is still in force, and `own` may state it.
+fn is_inherited(entry: &Revocation, signer: &NodeId, own: &NodeId, bans: &Bans, unix_s: u64) -> bool {
+    match &entry.what {
+        Some(What::Node(eviction)) => {
+            let is_overruled = bans.is_overruled(signer, eviction) || bans.is_overruled(own, eviction);
+            !is_overruled && !bans.banned().contains(signer) && eviction.node_id != own.as_str()
+        }
+        // This signature would give weight to those of a coordinator that may not revoke admins.
+        Some(What::Token(_)) if matches!(Notice::of(entry), Some(Notice::RevokeAdmin(..))) => false,
+        Some(What::Token(_) | What::Subject(_)) | None => !has_expired(entry.expires_at, unix_s),
     }
 }
