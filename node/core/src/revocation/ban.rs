@@ -5,12 +5,23 @@ use crate::NodeId;
 use p2p_proto::v1::{BanChanges, NodeEviction};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// What one coordinator has said about one node: an eviction or a readmission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Ban {
     counter: u64,
     readmitted: bool,
     worker: bool,
     held_since: u64,
+}
+
+impl Ban {
+    /// Combines two statements of one coordinator. The higher counter wins, then an eviction, then that of a non-worker. The
+    /// later reassignment holds whichever wins.
+    fn merged_with(&self, other: &Self) -> Self {
+        let rank = |ban: &Self| (ban.counter, !ban.readmitted, !ban.worker);
+        let winner = if rank(self) >= rank(other) { self } else { other };
+        Self { held_since: self.held_since.max(other.held_since), ..*winner }
+    }
 }
 
 /// The outcome of all statements.
@@ -20,6 +31,14 @@ struct Decided {
     held_since: BTreeMap<NodeId, u64>,
     /// Coordinators whose statements do not count.
     mute: BTreeSet<NodeId>,
+}
+
+impl Decided {
+    /// Whether `other` lacks the ban of `node`, or the latest reassignment of its id.
+    fn is_lifted_in(&self, other: &Self, node: &NodeId) -> bool {
+        let is_unbanned = self.banned.contains(node) && !other.banned.contains(node);
+        is_unbanned || self.held_since.get(node) > other.held_since.get(node)
+    }
 }
 
 /// Decides who is banned, from all evictions and readmissions.
@@ -50,12 +69,12 @@ impl Bans {
         }
         let NodeEviction { counter, readmitted, worker, held_since, .. } = *eviction;
         let by = self.said.entry(node).or_default();
-        let rank = |ban: &Ban| (ban.counter, !ban.readmitted, !ban.worker);
         let said = Ban { counter, readmitted, worker, held_since };
         let known = by.get(signer);
-        let held_since = known.map_or(0, |known| known.held_since).max(held_since);
-        let newest = known.filter(|known| rank(known) >= rank(&said)).cloned().unwrap_or(said);
-        let newest = Ban { held_since, ..newest };
+        let newest = match known {
+            Some(known) => known.merged_with(&said),
+            None => said,
+        };
         if known != Some(&newest) {
             by.insert(signer.clone(), newest);
             self.undecided = true;
@@ -65,8 +84,16 @@ impl Bans {
     /// Decides who is banned, from all statements so far. This examines every node that was ever evicted, so call it once
     /// for many statements. If the banned nodes or [`Self::held_since`] have changed, returns who was banned before.
     pub fn decide(&mut self) -> Option<BTreeSet<NodeId>> {
-        let decided = std::mem::take(&mut self.undecided).then(|| self.decided())?;
-        (decided != self.decided).then(|| std::mem::replace(&mut self.decided, decided).banned)
+        if !self.undecided {
+            return None;
+        }
+        self.undecided = false;
+        let decided = self.decided();
+        if decided == self.decided {
+            return None;
+        }
+        let before = std::mem::replace(&mut self.decided, decided);
+        Some(before.banned)
     }
 
     /// The banned nodes.
@@ -107,54 +134,59 @@ impl Bans {
     /// What `own` must state at `unix_s` so that the evictions and reassignments of `coordinator` outlast its eviction,
     /// which may have happened already.
     pub fn inherited(&self, own: &NodeId, coordinator: &NodeId, unix_s: u64) -> Vec<NodeEviction> {
+        // The bans as they are while the statements of `coordinator` count.
         let mut with = self.clone();
         with.said.retain(|node, _| node != own && node != coordinator);
         with.decided = with.decided();
-        let mut without = with.clone();
+
         // The coordinators that it has evicted stay out, so their statements cannot stand in for its own.
-        let counts = |signer: &NodeId| signer != coordinator && !with.decided.mute.contains(signer);
-        without.said.values_mut().for_each(|by| by.retain(|signer, _| counts(signer)));
-        let is_lifted = |node: &NodeId, without: &Decided| {
-            (with.banned().contains(node) && !without.banned.contains(node))
-                || with.held_since().get(node) > without.held_since.get(node)
-        };
-        let statement = |node: &NodeId| NodeEviction {
-            node_id: node.to_string(),
-            counter: self.next_counter(node),
-            readmitted: !with.banned().contains(node),
-            at: unix_s,
-            held_since: with.held_since().get(node).copied().unwrap_or(0),
-            worker: with.was_worker(node),
-        };
+        let mut without = with.clone();
+        for by in without.said.values_mut() {
+            by.retain(|signer, _| signer != coordinator && !with.decided.mute.contains(signer));
+        }
+
         let mut unstated: Vec<&NodeId> = with.said.keys().collect();
         let mut statements = Vec::new();
         // A statement may readmit a coordinator, whose own then lift further bans.
         loop {
             let decided = without.decided();
-            let due: Vec<_> =
-                unstated.extract_if(.., |node| is_lifted(node, &decided)).map(statement).collect();
-            if due.is_empty() {
+            let lifted: Vec<_> =
+                unstated.extract_if(.., |node| with.decided.is_lifted_in(&decided, node)).collect();
+            if lifted.is_empty() {
                 return statements;
             }
-            due.iter().for_each(|it| without.hear(own, it));
-            statements.extend(due);
+            for node in lifted {
+                let statement = NodeEviction {
+                    node_id: node.to_string(),
+                    counter: self.next_counter(node),
+                    readmitted: !with.banned().contains(node),
+                    at: unix_s,
+                    held_since: with.held_since().get(node).copied().unwrap_or(0),
+                    worker: with.was_worker(node),
+                };
+                without.hear(own, &statement);
+                statements.push(statement);
+            }
         }
     }
 
     /// What has changed since `before` for other nodes than `except`.
     pub fn changes(&self, before: &Self, except: &NodeId) -> BanChanges {
-        let names = |has_changed: &dyn Fn(&NodeId) -> bool| {
-            self.said
-                .keys()
-                .filter(|node| *node != except && has_changed(node))
-                .map(NodeId::to_string)
-                .collect()
-        };
-        BanChanges {
-            readmitted: names(&|node| before.banned().contains(node) && !self.banned().contains(node)),
-            former_holders: names(&|node| self.held_since().get(node) < before.held_since().get(node)),
-            evicted_again: names(&|node| !before.banned().contains(node) && self.banned().contains(node)),
+        let mut changes = BanChanges::default();
+        for node in self.said.keys().filter(|node| *node != except) {
+            let was_banned = before.banned().contains(node);
+            let is_banned = self.banned().contains(node);
+            if was_banned && !is_banned {
+                changes.readmitted.push(node.to_string());
+            }
+            if !was_banned && is_banned {
+                changes.evicted_again.push(node.to_string());
+            }
+            if self.held_since().get(node) < before.held_since().get(node) {
+                changes.former_holders.push(node.to_string());
+            }
         }
+        changes
     }
 
     /// Whether `node` is banned according to all coordinators except `mute`.
@@ -182,7 +214,22 @@ impl Bans {
         said.filter(move |(signer, _)| !mute.contains(*signer)).map(|(_, ban)| ban)
     }
 
+    /// The outcome of the statements of all coordinators that count.
     fn decided(&self) -> Decided {
+        let mute = self.mute_coordinators();
+        let banned = self.said.keys().filter(|node| self.banned_without(node, &mute)).cloned().collect();
+        let mut held_since = BTreeMap::new();
+        for node in self.said.keys() {
+            let latest = self.said_of(node, &mute).map(|ban| ban.held_since).max().unwrap_or(0);
+            if latest > 0 {
+                held_since.insert(node.clone(), latest);
+            }
+        }
+        Decided { banned, held_since, mute }
+    }
+
+    /// The coordinators whose statements do not count.
+    fn mute_coordinators(&self) -> BTreeSet<NodeId> {
         let coordinators: BTreeSet<NodeId> = self.said.values().flat_map(BTreeMap::keys).cloned().collect();
         // A coordinator that nobody bans counts for certain, and those that it bans do not. This is repeated until nothing
         // changes. The remaining ones ban each other in a circle, and all of them count.
@@ -207,12 +254,7 @@ impl Bans {
             certain.extend(safe);
             mute.extend(fallen);
         }
-        let banned = self.said.keys().filter(|node| self.banned_without(node, &mute)).cloned().collect();
-        let held_since = self.said.keys().filter_map(|node| {
-            let latest = self.said_of(node, &mute).map(|ban| ban.held_since).max()?;
-            (latest > 0).then(|| (node.clone(), latest))
-        });
-        Decided { banned, held_since: held_since.collect(), mute }
+        mute
     }
 }
 
