@@ -37,7 +37,13 @@ type Version = Option<(u64, SystemTime)>;
 #[derive(Clone, Debug)]
 pub(crate) struct Follower {
     files: CredentialFiles,
-    last_read: Option<([Version; 4], Instant)>,
+    last_read: Option<LastRead>,
+}
+
+#[derive(Clone, Debug)]
+struct LastRead {
+    versions: [Version; 4],
+    at: Instant,
 }
 
 impl Follower {
@@ -49,40 +55,62 @@ impl Follower {
     pub(crate) fn poll(&mut self, current: &ConnectOptions) -> Option<ConnectOptions> {
         let CredentialFiles { ca, cert, key, token } = &self.files;
         let versions = [ca, cert, key, token].map(|path| path.as_deref().and_then(version));
-        if self.last_read.is_some_and(|(known, at)| known == versions && at.elapsed() < REREAD_INTERVAL) {
+        if let Some(last) = &self.last_read
+            && last.versions == versions
+            && last.at.elapsed() < REREAD_INTERVAL
+        {
             return None;
         }
-        self.last_read = Some((versions, Instant::now()));
+        self.last_read = Some(LastRead { versions, at: Instant::now() });
 
-        // One by one, so that a broken file does not hold back the others.
-        let mut renewed = None;
-        let token = token.as_deref().and_then(read_token);
-        // A connection that began with a weaker token may lead to a worker.
-        let token =
-            token.filter(|new| !new.may_write() || current.token.as_ref().is_some_and(Token::may_write));
-        if token.is_some() && token != current.token {
-            renewed = Some(ConnectOptions { token, ..current.clone() });
+        // The credentials are taken one by one, so that a broken file does not hold back the others.
+        let mut renewed = self.with_new_token(current);
+        if let Some(options) = self.with_new_ca(renewed.as_ref().unwrap_or(current)) {
+            renewed = Some(options);
         }
-        let mut try_tls = |change: &dyn Fn(&mut ConnectOptions)| {
-            let mut options = renewed.as_ref().unwrap_or(current).clone();
-            change(&mut options);
-            if client_config(&options).is_ok() {
-                renewed = Some(options);
-            }
-        };
-        let ca_pem = ca.as_deref().and_then(read_certificates);
-        if ca_pem.is_some() && ca_pem != current.ca_pem {
-            try_tls(&|options| options.ca_pem.clone_from(&ca_pem));
-        }
-        if let Some(cert_pem) = cert.as_deref().and_then(read_certificates)
-            && current.identity.as_ref().is_none_or(|known| known.cert_pem != cert_pem)
-            && let Some(key_pem) = key.as_deref().and_then(read)
-        {
-            let identity = Identity { cert_pem, key_pem };
-            try_tls(&|options| options.identity = Some(identity.clone()));
+        if let Some(options) = self.with_new_identity(renewed.as_ref().unwrap_or(current)) {
+            renewed = Some(options);
         }
         renewed
     }
+
+    /// `options` with the token in the file, if that is new. A token that may write replaces only another that may: no worker
+    /// may see it, and a connection that began with a weaker token may lead to a worker.
+    fn with_new_token(&self, options: &ConnectOptions) -> Option<ConnectOptions> {
+        let token = read_token(self.files.token.as_deref()?)?;
+        if options.token.as_ref() == Some(&token) {
+            return None;
+        }
+        if token.may_write() && !options.token.as_ref().is_some_and(Token::may_write) {
+            return None;
+        }
+        Some(ConnectOptions { token: Some(token), ..options.clone() })
+    }
+
+    /// `options` with the CA certificates in the file, if they are new and usable.
+    fn with_new_ca(&self, options: &ConnectOptions) -> Option<ConnectOptions> {
+        let ca_pem = read_certificates(self.files.ca.as_deref()?)?;
+        if options.ca_pem.as_ref() == Some(&ca_pem) {
+            return None;
+        }
+        if_usable(ConnectOptions { ca_pem: Some(ca_pem), ..options.clone() })
+    }
+
+    /// `options` with the certificate and the key in the files, if the certificate is new and the key belongs to it.
+    fn with_new_identity(&self, options: &ConnectOptions) -> Option<ConnectOptions> {
+        let cert_pem = read_certificates(self.files.cert.as_deref()?)?;
+        if options.identity.as_ref().is_some_and(|known| known.cert_pem == cert_pem) {
+            return None;
+        }
+        let key_pem = read(self.files.key.as_deref()?)?;
+        if_usable(ConnectOptions { identity: Some(Identity { cert_pem, key_pem }), ..options.clone() })
+    }
+}
+
+/// `options`, if they yield a TLS configuration.
+fn if_usable(options: ConnectOptions) -> Option<ConnectOptions> {
+    client_config(&options).ok()?;
+    Some(options)
 }
 
 fn version(path: &Path) -> Version {
@@ -91,14 +119,21 @@ fn version(path: &Path) -> Version {
 }
 
 fn read(path: &Path) -> Option<Vec<u8>> {
+    let metadata = fs::metadata(path).ok()?;
     // A pipe, as from `<(command)`, yields its contents once, and may block after that.
-    fs::metadata(path).ok().filter(|file| file.is_file() && file.len() <= MAX_FILE_BYTES)?;
+    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+        return None;
+    }
     Some(p2p_transport::text::decode(&fs::read(path).ok()?))
 }
 
 /// `None` if the file ends within a certificate.
 fn read_certificates(path: &Path) -> Option<Vec<u8>> {
-    read(path).filter(|pem| CertificateDer::pem_slice_iter(pem).all(|certificate| certificate.is_ok()))
+    let pem = read(path)?;
+    if CertificateDer::pem_slice_iter(&pem).any(|certificate| certificate.is_err()) {
+        return None;
+    }
+    Some(pem)
 }
 
 /// `None` if the file ends within the token.
@@ -106,7 +141,10 @@ fn read_token(path: &Path) -> Option<Token> {
     let text = String::from_utf8(read(path)?).ok()?;
     // "Bearer" may precede it.
     let token = text.split_whitespace().next_back()?;
-    token.split('.').nth(2).filter(|signature| signature.len() >= SIGNATURE_LEN)?;
+    let signature = token.split('.').nth(2)?;
+    if signature.len() < SIGNATURE_LEN {
+        return None;
+    }
     token.parse().ok()
 }
 
