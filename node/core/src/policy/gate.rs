@@ -49,7 +49,7 @@ impl<'a> Requester<'a> {
         }
     }
 
-    /// The same in a policy, which ignores a subject that nobody vouches for.
+    /// [`Self::is`] by the rules of a policy, which ignores a subject that nobody vouches for.
     fn is_strictly(&self, who: &Allow) -> bool {
         let is_subject = matches!(who, Allow::Subject(_)) && who.workload().is_none();
         (self.subject_vouched || !is_subject) && self.is(who)
@@ -153,24 +153,31 @@ pub enum ActsAs {
 }
 
 impl Rule {
-    /// Every node is trusted about itself.
+    /// Whether the node that forwarded a call is believed about the caller's certificate. Every node is trusted about itself.
     fn trusts_forwarder(&self, requester: &Requester<'_>) -> bool {
-        let (Principal::Certificate(claimed), Some(node)) = (requester.principal, requester.forwarded_by)
-        else {
+        let Principal::Certificate(claimed) = requester.principal else { return true };
+        let Some(forwarder) = requester.forwarded_by else { return true };
+        if claimed == forwarder {
             return true;
-        };
-        let listed = |via: &Vec<_>| super::any_matches(via, &node.name);
-        claimed == node || self.via.as_ref().map_or(node.role == Role::Coordinator, listed)
+        }
+        match &self.via {
+            Some(via) => super::any_matches(via, &forwarder.name),
+            None => forwarder.role == Role::Coordinator,
+        }
+    }
+
+    fn admits_anybody(&self) -> bool {
+        self.allow.contains(&Allow::Anonymous)
     }
 
     fn verdict(&self, requester: &Requester<'_>, default: Verdict) -> Verdict {
-        if !self.allow.iter().any(|who| requester.is_strictly(who) && !who.is_others_by_default()) {
-            if self.allow.iter().any(Allow::is_others_by_default) {
-                default
-            } else {
-                Verdict::Denied(self.line)
-            }
-        } else if self.trusts_forwarder(requester) || self.allow.contains(&Allow::Anonymous) {
+        let is_listed =
+            self.allow.iter().any(|who| requester.is_strictly(who) && !who.is_others_by_default());
+        if !is_listed {
+            let leaves_others_to_default = self.allow.iter().any(Allow::is_others_by_default);
+            return if leaves_others_to_default { default } else { Verdict::Denied(self.line) };
+        }
+        if self.trusts_forwarder(requester) || self.admits_anybody() {
             Verdict::Allowed(self.line)
         } else {
             Verdict::UntrustedForwarder(self.line)
@@ -183,23 +190,38 @@ impl Policy {
     pub fn verdict(&self, requester: &Requester<'_>, path: &str) -> Verdict {
         let matches = self.access.matches(path);
         let default = if self.default_deny { Verdict::DeniedByDefault } else { Verdict::Unruled };
-        let denial =
-            matches.other_case.iter().map(|rule| rule.verdict(requester, default)).find(|it| it.denies());
-        denial.unwrap_or_else(|| matches.exact.map_or(default, |rule| rule.verdict(requester, default)))
+        // Some servers ignore letter case, so a rule for another spelling can deny the call, but not allow it.
+        for rule in &matches.other_case {
+            let verdict = rule.verdict(requester, default);
+            if verdict.denies() {
+                return verdict;
+            }
+        }
+        match matches.exact {
+            Some(rule) => rule.verdict(requester, default),
+            None => default,
+        }
     }
 
     /// The identity with which a call of `path` goes on.
     pub fn identity(&self, requester: &Requester<'_>, path: &str) -> ActsAs {
-        let is_local_workload = requester.workload.is_some() && requester.forwarded_by.is_none();
-        let is_claim =
-            requester.forwarded_by.is_some() && matches!(requester.principal, Principal::Certificate(_));
-        let is_open =
-            |rule: &Rule| rule.allow.contains(&Allow::Anonymous) && !rule.trusts_forwarder(requester);
-        match self.audit {
-            true if is_local_workload && self.verdict(requester, path).denies() => ActsAs::WithoutWorkload,
-            false if is_claim && self.access.find(path).is_some_and(is_open) => ActsAs::Anonymous,
-            true | false => ActsAs::Own,
+        let is_forwarded = requester.forwarded_by.is_some();
+        if self.audit {
+            let is_local_workload = requester.workload.is_some() && !is_forwarded;
+            if is_local_workload && self.verdict(requester, path).denies() {
+                return ActsAs::WithoutWorkload;
+            }
+            return ActsAs::Own;
         }
+        let is_claim = is_forwarded && matches!(requester.principal, Principal::Certificate(_));
+        if is_claim
+            && let Some(rule) = self.access.find(path)
+            && rule.admits_anybody()
+            && !rule.trusts_forwarder(requester)
+        {
+            return ActsAs::Anonymous;
+        }
+        ActsAs::Own
     }
 
     /// The decision of a node without its own `access`. A workload calls at one of its nodes.
@@ -210,13 +232,13 @@ impl Policy {
         Gate { policy: Some((self, &node)), access: &Rules::default() }.decide(requester, path)
     }
 
+    /// Whether the workload `name` runs at the node where the call entered, as the caller's user or behind its bridge.
     fn places(&self, name: &str, requester: &Requester<'_>, node: &NodeId) -> bool {
+        let Some(workload) = self.workloads.get(name) else { return false };
         let entry = requester.forwarded_by.map_or(node, |entry| &entry.name);
-        self.workloads.get(name).is_some_and(|workload| {
-            workload.runs_on(entry)
-                && requester.uid.is_none_or(|uid| workload.runs_as(uid, requester.user_name))
-                && requester.bridge.is_none_or(|bridge| workload.is_behind(bridge))
-        })
+        workload.runs_on(entry)
+            && requester.uid.is_none_or(|uid| workload.runs_as(uid, requester.user_name))
+            && requester.bridge.is_none_or(|bridge| workload.is_behind(bridge))
     }
 }
 
@@ -255,40 +277,55 @@ pub struct Decision {
 impl Gate<'_> {
     /// Decides about a call of `path`, a method of a user service.
     pub fn decide(&self, requester: &Requester<'_>, path: &str) -> Decision {
-        let is_placed = |name| self.policy.is_some_and(|(policy, node)| policy.places(name, requester, node));
-        let (verdict, identity) = match self.policy {
-            _ if !requester.workload.is_none_or(is_placed) => (Verdict::NotPlaced, ActsAs::Own),
-            None => (Verdict::Unruled, ActsAs::Own),
-            Some((policy, _)) => match policy.identity(requester, path) {
-                ActsAs::Anonymous => {
-                    (policy.verdict(&requester.presented(ActsAs::Anonymous), path), ActsAs::Anonymous)
-                }
-                identity @ (ActsAs::Own | ActsAs::WithoutWorkload) => {
-                    (policy.verdict(requester, path), identity)
-                }
-            },
-        };
+        let (verdict, identity) = self.ask_policy(requester, path);
+        let only_audits = self.policy.is_some_and(|(policy, _)| policy.audit);
         // A false claim of a workload is refused in any mode, or the service would see it.
-        let audited =
-            verdict.denies() && verdict != Verdict::NotPlaced && self.policy.is_some_and(|(it, _)| it.audit);
+        let audited = only_audits && verdict.denies() && verdict != Verdict::NotPlaced;
         // An audited call is treated as without a policy, where there are no workloads.
         let requester = requester.presented(if audited { ActsAs::WithoutWorkload } else { identity });
         let own = self.own_rule(&requester, path);
-        let allowed = match (own, verdict) {
-            _ if verdict.denies() && !audited => false,
-            (OwnRule::Refuses(_), _) => false,
-            (OwnRule::Lists(_), _) | (OwnRule::None, Verdict::Allowed(_)) => true,
-            (OwnRule::None, _) => requester.is(&Allow::Authenticated),
+
+        let passes_policy = audited || !verdict.denies();
+        let passes_node = match own {
+            OwnRule::Refuses(_) => false,
+            OwnRule::Lists(_) => true,
+            // A caller that no rule lists needs credentials.
+            OwnRule::None => matches!(verdict, Verdict::Allowed(_)) || requester.is(&Allow::Authenticated),
         };
-        Decision { allowed, audited, identity, verdict, own, needs_rule: false }
+        Decision { allowed: passes_policy && passes_node, audited, identity, verdict, own, needs_rule: false }
     }
 
+    /// What the policy says, whatever its mode, and the identity with which the call would go on.
+    fn ask_policy(&self, requester: &Requester<'_>, path: &str) -> (Verdict, ActsAs) {
+        let Some((policy, node)) = self.policy else {
+            // Only a policy places workloads.
+            let verdict = if requester.workload.is_some() { Verdict::NotPlaced } else { Verdict::Unruled };
+            return (verdict, ActsAs::Own);
+        };
+        if let Some(workload) = requester.workload
+            && !policy.places(workload, requester, node)
+        {
+            return (Verdict::NotPlaced, ActsAs::Own);
+        }
+        let identity = policy.identity(requester, path);
+        let verdict = match identity {
+            ActsAs::Anonymous => policy.verdict(&requester.presented(identity), path),
+            ActsAs::Own | ActsAs::WithoutWorkload => policy.verdict(requester, path),
+        };
+        (verdict, identity)
+    }
+
+    /// Every rule that matches `path` in any letter case must list the caller.
     fn own_rule(&self, requester: &Requester<'_>, path: &str) -> OwnRule {
         let matches = self.access.matches(path);
-        let mut rules = matches.other_case.iter().chain(&matches.exact);
-        match rules.find(|rule| !rule.allow.iter().any(|who| requester.is(who))) {
-            Some(rule) => OwnRule::Refuses(rule.line),
-            None => matches.exact.map_or(OwnRule::None, |rule| OwnRule::Lists(rule.line)),
+        for rule in matches.other_case.iter().chain(&matches.exact) {
+            if !rule.allow.iter().any(|who| requester.is(who)) {
+                return OwnRule::Refuses(rule.line);
+            }
+        }
+        match matches.exact {
+            Some(rule) => OwnRule::Lists(rule.line),
+            None => OwnRule::None,
         }
     }
 }
@@ -324,7 +361,18 @@ impl Decision {
         if is_token && !requester.in_scope && !self.allowed {
             return "this token's scope does not include the method".to_owned();
         }
-        let policy = match self.verdict {
+        let policy = self.policy_reason(requester);
+        if self.verdict.denies() && !self.audited {
+            return policy;
+        }
+        let audit = if self.audited { ", but the policy only audits" } else { "" };
+        format!("{policy}{audit}{}", self.own_reason(requester))
+    }
+
+    /// What the policy says, in words.
+    fn policy_reason(&self, requester: &Requester<'_>) -> String {
+        let is_token = matches!(requester.principal, Principal::Token(_));
+        match self.verdict {
             Verdict::Unruled => "no policy rule lists the caller".to_owned(),
             Verdict::Allowed(line) => format!("the rule in line {line} of the policy lists the caller"),
             Verdict::Denied(line) if is_token && !requester.subject_vouched => format!(
@@ -345,10 +393,12 @@ impl Decision {
             Verdict::NotPlaced => {
                 "the policy does not place this workload on the node where the call entered".to_owned()
             }
-        };
-        let audit = if self.audited { ", but the policy only audits" } else { "" };
-        let own = match (self.own, self.verdict) {
-            _ if self.verdict.denies() && !self.audited => String::new(),
+        }
+    }
+
+    /// What the node makes of a call that the policy lets pass, as the end of that sentence.
+    fn own_reason(&self, requester: &Requester<'_>) -> String {
+        match (self.own, self.verdict) {
             (OwnRule::Lists(number), _) => format!("; rule {number} of the node's `access` lists the caller"),
             (OwnRule::Refuses(number), _) => {
                 format!("; rule {number} of the node's `access` does not list the caller")
@@ -359,7 +409,6 @@ impl Decision {
                 ", and without a policy its user has no credentials".to_owned()
             }
             (OwnRule::None, _) => ", so the caller needs credentials".to_owned(),
-        };
-        format!("{policy}{audit}{own}")
+        }
     }
 }
