@@ -79,6 +79,22 @@ impl Subset {
             .iter()
             .all(|(name, value)| instance.labels.iter().find_map(|it| it.get(name)) == Some(value))
     }
+
+    /// Its score in the weighted rendezvous for `seed`; the highest wins.
+    fn score(&self, seed: u64) -> f64 {
+        let labels = self.labels.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
+        // The upper 52 bits of the hash become a number strictly between 0 and 1.
+        let uniform = ((hash(seed, labels) >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
+        f64::from(self.weight) / -uniform.ln()
+    }
+}
+
+/// An instance in the rendezvous for a key. The greatest wins, and the fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    is_healthy: bool,
+    rank: u64,
+    index: usize,
 }
 
 impl Route {
@@ -107,16 +123,25 @@ impl Route {
 
     /// Divides `instances` among the subsets.
     pub fn arrange(&self, instances: &[Instance<'_>]) -> Subsets {
-        let those = |is_in: &dyn Fn(&Instance<'_>) -> bool| -> Vec<usize> {
-            (0..instances.len()).filter(|at| is_in(&instances[*at])).collect()
-        };
         if self.split.is_empty() {
-            return Subsets { members: vec![those(&|_| true)], eligible: those(&|_| true) };
+            let all: Vec<usize> = (0..instances.len()).collect();
+            return Subsets { members: vec![all.clone()], eligible: all };
         }
-        Subsets {
-            members: self.split.iter().map(|subset| those(&|it| subset.contains(it))).collect(),
-            eligible: those(&|it| self.split.iter().any(|subset| subset.weight > 0 && subset.contains(it))),
+        let mut members = vec![Vec::new(); self.split.len()];
+        let mut eligible = Vec::new();
+        for (index, instance) in instances.iter().enumerate() {
+            let mut has_weight = false;
+            for (number, subset) in self.split.iter().enumerate() {
+                if subset.contains(instance) {
+                    members[number].push(index);
+                    has_weight |= subset.weight > 0;
+                }
+            }
+            if has_weight {
+                eligible.push(index);
+            }
         }
+        Subsets { members, eligible }
     }
 
     /// The subsets that get calls: those with a weight and a healthy instance, or else with any instance.
@@ -125,12 +150,13 @@ impl Route {
     }
 
     fn usable_of(&self, subsets: &Subsets, is_healthy: impl Fn(usize) -> bool) -> Vec<usize> {
-        let with = |wanted: &dyn Fn(usize) -> bool| -> Vec<usize> {
-            let has =
-                |at: &usize| self.split[*at].weight > 0 && subsets.members[*at].iter().copied().any(wanted);
-            (0..self.split.len()).filter(has).collect()
-        };
-        Some(with(&is_healthy)).filter(|usable| !usable.is_empty()).unwrap_or_else(|| with(&|_| true))
+        let weighted = (0..self.split.len()).filter(|at| self.split[*at].weight > 0);
+        let healthy: Vec<usize> =
+            weighted.clone().filter(|at| subsets.members[*at].iter().copied().any(&is_healthy)).collect();
+        if !healthy.is_empty() {
+            return healthy;
+        }
+        weighted.filter(|at| !subsets.members[*at].is_empty()).collect()
     }
 
     /// The subset for a call whose `hash_on` header is `key`; `None` if no instance is eligible. A provider passes the subset
@@ -144,16 +170,22 @@ impl Route {
         rng: &mut impl Rng,
     ) -> Option<usize> {
         let usable = self.usable_of(subsets, is_healthy);
-        let seed = key.map_or_else(|| rng.random(), |key| hash(0, [key]));
-        let score = |at: &usize| {
-            let Subset { labels, weight } = &self.split[*at];
-            let place =
-                hash(seed, labels.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]));
-            f64::from(*weight) / -(((place >> 12) as f64 + 0.5) / (1_u64 << 52) as f64).ln()
+        let seed = match key {
+            Some(key) => hash(0, [key]),
+            None => rng.random(),
         };
-        let draw = || usable.iter().copied().max_by(|one, other| score(one).total_cmp(&score(other)));
-        let subset = drawn.filter(|drawn| usable.contains(drawn)).or_else(draw);
-        (!subsets.eligible.is_empty()).then(|| subset.unwrap_or(0))
+        if subsets.eligible.is_empty() {
+            return None;
+        }
+        if let Some(drawn) = drawn
+            && usable.contains(&drawn)
+        {
+            return Some(drawn);
+        }
+        let score = |at: &usize| self.split[*at].score(seed);
+        let best = usable.into_iter().max_by(|one, other| score(one).total_cmp(&score(other)));
+        // Without a split, all instances are in subset 0.
+        Some(best.unwrap_or(0))
     }
 
     /// The one among the `members` of a subset that gets `key`: a healthy one, if there is any. `names` returns the node and
@@ -164,15 +196,17 @@ impl Route {
         names: impl Fn(usize) -> [&'a str; 2],
         is_healthy: impl Fn(usize) -> bool,
     ) -> Option<usize> {
-        let (seed, mut best) = (hash(0, [key]), None);
-        for &at in members {
-            let rank = hash(seed, names(at).map(str::as_bytes));
-            // Health costs more to look up, and matters for few.
-            if Some((true, rank, at)) > best {
-                best = best.max(Some((is_healthy(at), rank, at)));
+        let seed = hash(0, [key]);
+        let mut best = None;
+        for &index in members {
+            let rank = hash(seed, names(index).map(str::as_bytes));
+            let if_healthy = Candidate { is_healthy: true, rank, index };
+            // Health costs more to look up, and matters only for an instance that could win.
+            if Some(if_healthy) > best {
+                best = best.max(Some(Candidate { is_healthy: is_healthy(index), ..if_healthy }));
             }
         }
-        best.map(|(.., at)| at)
+        best.map(|best| best.index)
     }
 
     /// [`Self::arrange`], [`Self::draw`] and [`Self::place`] for a single call.
@@ -183,7 +217,8 @@ impl Route {
         drawn: Option<usize>,
         rng: &mut impl Rng,
     ) -> Option<Selection> {
-        let (mut subsets, is_healthy) = (self.arrange(instances), |at: usize| instances[at].healthy);
+        let mut subsets = self.arrange(instances);
+        let is_healthy = |at: usize| instances[at].healthy;
         let subset = self.draw(&subsets, is_healthy, key, drawn, rng)?;
         let mut preferred = subsets.members.swap_remove(subset);
         if let Some(key) = key {
@@ -214,24 +249,29 @@ impl fmt::Display for Subset {
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<_> =
-            (self.split.iter().map(|subset| format!("{subset} with weight {}", subset.weight)))
-                .chain(self.hash_on.iter().map(|header| format!("hash on {header}")))
-                .chain(self.timeout.map(|timeout| format!("timeout {timeout:?}")))
-                .chain(
-                    self.idempotent.map(|idempotent| {
-                        if idempotent { "idempotent" } else { "not idempotent" }.to_owned()
-                    }),
-                )
-                .chain(self.queues_for().map(|timeout| format!("queue timeout {timeout:?}")))
-                .chain(self.is_long_poll().then(|| "long poll".to_owned()))
-                .collect();
-        write!(
-            f,
-            "line {} of the policy{}{}",
-            self.line,
-            if parts.is_empty() { "" } else { ": " },
-            parts.join("; ")
-        )
+        let mut parts = Vec::new();
+        for subset in &self.split {
+            parts.push(format!("{subset} with weight {}", subset.weight));
+        }
+        if let Some(header) = &self.hash_on {
+            parts.push(format!("hash on {header}"));
+        }
+        if let Some(timeout) = self.timeout {
+            parts.push(format!("timeout {timeout:?}"));
+        }
+        if let Some(idempotent) = self.idempotent {
+            parts.push(if idempotent { "idempotent" } else { "not idempotent" }.to_owned());
+        }
+        if let Some(timeout) = self.queues_for() {
+            parts.push(format!("queue timeout {timeout:?}"));
+        }
+        if self.is_long_poll() {
+            parts.push("long poll".to_owned());
+        }
+        write!(f, "line {} of the policy", self.line)?;
+        if !parts.is_empty() {
+            write!(f, ": {}", parts.join("; "))?;
+        }
+        Ok(())
     }
 }
