@@ -8,11 +8,24 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug)]
 pub struct Rules<T> {
     entries: Vec<T>,
-    /// By the start of the paths that a glob matches (`a.b.`, `a.b.C/`, `a.b.C/D`), in lower case: each spelling of it, with
-    /// its first entry. The order of the map is never seen.
-    index: HashMap<Box<str>, Vec<(Box<str>, usize)>>,
+    /// By the start of the paths that a glob matches (`a.b.`, `a.b.C/`, `a.b.C/D`), in lower case: each spelling of it.
+    /// The order of the map is never seen.
+    index: HashMap<Box<str>, Vec<Spelling>>,
     /// The lengths of those starts, so that a lookup tries no others.
     lengths: Vec<usize>,
+}
+
+/// The start of the paths that a glob matches, in the letter case of an entry.
+#[derive(Clone, Debug)]
+struct Spelling {
+    start: Box<str>,
+    /// The index of the first entry that spells it so.
+    entry: usize,
+}
+
+/// Whether the first `length` bytes of `path` could be the start of a glob: nothing, a package, a service or all of it.
+fn is_boundary(path: &str, length: usize) -> bool {
+    length == path.len() || matches!(path.as_bytes().get(..length), Some([] | [.., b'.' | b'/']))
 }
 
 impl<T> Default for Rules<T> {
@@ -42,8 +55,8 @@ impl<T> Rules<T> {
                 self.lengths.push(start.len());
             }
             let spellings = self.index.entry(start.to_ascii_lowercase().into()).or_default();
-            if spellings.iter().all(|(known, _)| **known != *start) {
-                spellings.push((start.into(), at));
+            if spellings.iter().all(|known| *known.start != *start) {
+                spellings.push(Spelling { start: start.into(), entry: at });
             }
         }
     }
@@ -56,16 +69,18 @@ impl<T> Rules<T> {
         let mut lower = smallvec::SmallVec::<[u8; 128]>::from_slice(path.as_bytes());
         lower.make_ascii_lowercase();
         let lower = str::from_utf8(&lower).expect("only ASCII letters have changed");
-        let is_boundary = |end: &usize| {
-            *end == path.len() || matches!(path.as_bytes().get(..*end), Some([] | [.., b'.' | b'/']))
-        };
-        let (mut exact, mut other_case) = (usize::MAX, Vec::new());
-        for end in self.lengths.iter().copied().filter(is_boundary) {
-            let spellings = self.index.get(&lower[..end]).map_or(&[][..], Vec::as_slice);
+        // No entry has this index, and every entry comes before it.
+        let mut exact = usize::MAX;
+        let mut other_case = Vec::new();
+        for &length in &self.lengths {
+            if !is_boundary(path, length) {
+                continue;
+            }
+            let Some(spellings) = self.index.get(&lower[..length]) else { continue };
             // Whoever names both spellings tells them apart.
-            match spellings.iter().find(|(start, _)| **start == path[..end]) {
-                Some((_, at)) => exact = exact.min(*at),
-                None => other_case.extend(spellings.iter().map(|(_, at)| *at)),
+            match spellings.iter().find(|spelling| *spelling.start == path[..length]) {
+                Some(same) => exact = exact.min(same.entry),
+                None => other_case.extend(spellings.iter().map(|spelling| spelling.entry)),
             }
         }
         other_case.retain(|at| *at < exact);
@@ -92,19 +107,30 @@ impl<T> Rules<T> {
 
     /// The services and the patterns, such as `shop.*`, that entries name as a whole.
     pub fn services(&self) -> impl Iterator<Item = String> {
-        self.index.values().flatten().filter_map(|(start, _)| match start.strip_suffix('/') {
-            Some(service) => Some(service.to_owned()),
-            None => start.ends_with('.').then(|| format!("{start}*")),
+        self.starts().filter_map(|start| {
+            if start.ends_with('.') {
+                return Some(format!("{start}*"));
+            }
+            start.strip_suffix('/').map(str::to_owned)
         })
     }
 
     /// What entries name, as the argument of a command: `shop.Orders`, `shop.Orders/Get` or `shop.*`. Sorted.
     pub fn names(&self) -> BTreeSet<String> {
-        let starts = self.index.values().flatten().map(|(start, _)| &**start);
-        let methods =
-            starts.filter(|start| start.split_once('/').is_some_and(|(_, method)| !method.is_empty()));
-        let with_services = methods.flat_map(|path| path.split('/').take(1).chain([path]));
-        self.services().chain(with_services.map(str::to_owned)).collect()
+        let mut names: BTreeSet<String> = self.services().collect();
+        for start in self.starts() {
+            if let Some((service, method)) = start.split_once('/')
+                && !method.is_empty()
+            {
+                names.insert(service.to_owned());
+                names.insert(start.to_owned());
+            }
+        }
+        names
+    }
+
+    fn starts(&self) -> impl Iterator<Item = &str> {
+        self.index.values().flatten().map(|spelling| &*spelling.start)
     }
 
     pub(super) fn has_hyphens(&self) -> bool {
