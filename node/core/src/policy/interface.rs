@@ -33,18 +33,12 @@ impl InterfaceGlob {
 
     /// Why it does not stand for the containers of one project, with the remedy; `None` if it may.
     pub fn objection(&self) -> Option<&'static str> {
-        let is_id = |id: &str| id.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
-        let matches_generated =
-            |start: &str| "br-".starts_with(start) || start.strip_prefix("br-").is_some_and(is_id);
-        let is_numbered = |prefix: &str| {
-            self.0.trim_end_matches('*').strip_prefix(prefix).is_some_and(|it| it.parse::<u32>().is_ok())
-        };
-        if self.0.strip_prefix("br-").is_some_and(|id| id.len() == 12 && is_id(id)) {
+        if self.is_made_up_by_docker() {
             Some(
                 "Docker makes up this name anew at each `compose up`; name the bridge with the network's option \
                  com.docker.network.bridge.name, and run `compose down` before the next `up`",
             )
-        } else if self.0.strip_suffix('*').is_some_and(matches_generated) {
+        } else if self.covers_names_made_up_by_docker() {
             Some(
                 "this also matches names that Docker makes up for other projects; end the name with a hyphen, as in br-db-*",
             )
@@ -52,7 +46,7 @@ impl InterfaceGlob {
             Some(
                 "all containers without a network of their own share this bridge; give the project a network with a named bridge",
             )
-        } else if NUMBERED_BRIDGES.into_iter().any(is_numbered) {
+        } else if self.is_numbered_by_podman() {
             Some(
                 "Podman gives this name to the next new network once it is free; name the bridge with `podman network create \
                  --interface-name`",
@@ -61,6 +55,28 @@ impl InterfaceGlob {
             None
         }
     }
+
+    /// Whether it is `br-` and 12 hexadecimal digits.
+    fn is_made_up_by_docker(&self) -> bool {
+        let Some(id) = self.0.strip_prefix("br-") else { return false };
+        id.len() == 12 && is_lower_hex(id)
+    }
+
+    /// Whether it ends with a star, and such a name could begin with the text before that.
+    fn covers_names_made_up_by_docker(&self) -> bool {
+        let Some(start) = self.0.strip_suffix('*') else { return false };
+        "br-".starts_with(start) || start.strip_prefix("br-").is_some_and(is_lower_hex)
+    }
+
+    fn is_numbered_by_podman(&self) -> bool {
+        let name = self.0.trim_end_matches('*');
+        let mut suffixes = NUMBERED_BRIDGES.into_iter().filter_map(|prefix| name.strip_prefix(prefix));
+        suffixes.any(|suffix| suffix.parse::<u32>().is_ok())
+    }
+}
+
+fn is_lower_hex(text: &str) -> bool {
+    text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 impl FromStr for InterfaceGlob {
@@ -70,7 +86,7 @@ impl FromStr for InterfaceGlob {
         let is_name = (1..=NAME_MAX).contains(&literal.len())
             && !literal.starts_with('-')
             && literal.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        is_name.then(|| Self(text.into())).ok_or(InvalidInterface)
+        if is_name { Ok(Self(text.into())) } else { Err(InvalidInterface) }
     }
 }
 
