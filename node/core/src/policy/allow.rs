@@ -95,13 +95,13 @@ impl FromStr for Allow {
 }
 
 fn spiffe_glob(text: &str) -> Result<SpiffeGlob, InvalidAllow> {
-    // Any valid name will do, as only the rest is used.
-    let (whole, any) = match text.strip_suffix("/*") {
-        Some(rest) => (format!("{rest}/x"), true),
-        None => (text.to_owned(), false),
-    };
-    let id: SpiffeId = whole.parse().map_err(|_| InvalidAllow::Spiffe)?;
-    Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: (!any).then_some(id.name) })
+    if let Some(without_name) = text.strip_suffix("/*") {
+        // Any valid name will do, as only the rest is used.
+        let id: SpiffeId = format!("{without_name}/x").parse().map_err(|_| InvalidAllow::Spiffe)?;
+        return Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: None });
+    }
+    let id: SpiffeId = text.parse().map_err(|_| InvalidAllow::Spiffe)?;
+    Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: Some(id.name) })
 }
 
 /// Has the form of a subject, so that nodes of 0.2.0 accept a policy with it. They deny the others.

@@ -15,10 +15,13 @@ impl NameGlob {
     /// Whether it matches all of `name`.
     pub fn matches(&self, name: &str) -> bool {
         let mut parts = self.0.split('*');
-        let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
+        let Some(mut rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
         let Some(last) = parts.next_back() else { return rest.is_empty() };
-        let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
-        rest.is_some_and(|rest| rest.ends_with(last))
+        for part in parts {
+            let Some((_, after)) = rest.split_once(part) else { return false };
+            rest = after;
+        }
+        rest.ends_with(last)
     }
 
     /// Whether it matches every name that `other` matches. Only a star matches the stars in the text of `other`.
@@ -28,7 +31,7 @@ impl NameGlob {
 
     /// Whether some name matches both. If both have a star, only their ends can conflict.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let Some(((head, tail), (other_head, other_tail))) = self.ends().zip(other.ends()) else {
+        let (Some((head, tail)), Some((other_head, other_tail))) = (self.ends(), other.ends()) else {
             return self.covers(other) || other.covers(self);
         };
         (head.starts_with(other_head) || other_head.starts_with(head))
@@ -37,7 +40,9 @@ impl NameGlob {
 
     /// The text before the first star, and that after the last.
     fn ends(&self) -> Option<(&str, &str)> {
-        Some((self.0.split_once('*')?.0, self.0.rsplit_once('*')?.1))
+        let (head, _) = self.0.split_once('*')?;
+        let (_, tail) = self.0.rsplit_once('*')?;
+        Some((head, tail))
     }
 }
 

@@ -87,7 +87,10 @@ impl Workload {
 
     /// Its user, if that is given by name.
     pub fn user_name(&self) -> Option<&str> {
-        Some(self.user.as_str()).filter(|user| !user.is_empty() && user.parse::<u32>().is_err())
+        if self.user.is_empty() || self.user.parse::<u32>().is_ok() {
+            return None;
+        }
+        Some(&self.user)
     }
 
     /// Whether its containers are on the bridge `name`.
@@ -97,11 +100,9 @@ impl Workload {
 
     /// Whether a container could belong to both this workload and `other`.
     pub fn shares_bridge_with(&self, other: &Self) -> bool {
-        self.interface
-            .as_ref()
-            .zip(other.interface.as_ref())
-            .is_some_and(|(own, theirs)| own.overlaps(theirs))
-            && self.shares_node_with(other)
+        let Some(own) = &self.interface else { return false };
+        let Some(theirs) = &other.interface else { return false };
+        own.overlaps(theirs) && self.shares_node_with(other)
     }
 
     /// Whether some node may speak for both this workload and `other`.
@@ -111,7 +112,10 @@ impl Workload {
 
     /// Whether it runs as this user.
     pub fn runs_as(&self, uid: u32, name: Option<&str>) -> bool {
-        !self.user.is_empty() && self.user.parse().map_or(name == Some(&self.user), |own: u32| own == uid)
+        match self.user.parse::<u32>() {
+            Ok(own) => own == uid,
+            Err(_) => !self.user.is_empty() && name == Some(&self.user),
+        }
     }
 }
 
@@ -166,7 +170,8 @@ impl Policy {
 
     /// The line of the entry by which `node` may not provide `service`, whatever the mode.
     pub fn excludes(&self, node: &NodeId, service: &str) -> Option<u64> {
-        self.providers_of(service).filter(|entry| !any_matches(&entry.nodes, node)).map(|entry| entry.line)
+        let entry = self.providers_of(service)?;
+        if any_matches(&entry.nodes, node) { None } else { Some(entry.line) }
     }
 
     /// The workload of a user at `node`; of several, the first by name.

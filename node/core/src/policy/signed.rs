@@ -47,9 +47,11 @@ pub struct Revision {
 impl Revision {
     /// Decodes it without verifying it.
     pub fn decode(signed: SignedPolicy, keyring: &dyn Keyring) -> Result<Self, PolicyRefusal> {
-        let fits = signed.content.len() <= 2 * MAX_DOCUMENT_BYTES + 4096;
-        let content = fits.then(|| PolicyContent::decode(signed.content.clone()).ok()).flatten();
-        let content = content.ok_or(PolicyRefusal::Malformed)?;
+        // The content has the previous document, too.
+        if signed.content.len() > 2 * MAX_DOCUMENT_BYTES + 4096 {
+            return Err(PolicyRefusal::Malformed);
+        }
+        let content = PolicyContent::decode(signed.content.clone()).map_err(|_| PolicyRefusal::Malformed)?;
         let stamp = PolicyStamp {
             version: content.version,
             applied_at_ms: content.applied_at_ms,
@@ -132,9 +134,9 @@ impl Revision {
 
     /// Whether it is known to have been written without knowledge of `older`.
     pub fn conflicts_with(&self, older: &Self) -> bool {
-        let ancestors = || self.content.ancestors.chunks(DIGEST_BYTES);
+        let ancestors = self.content.ancestors.chunks(DIGEST_BYTES).len();
         let remembers =
-            ancestors().len() < ANCESTORS || self.content.version - older.content.version <= ANCESTORS as u64;
+            ancestors < ANCESTORS || self.content.version - older.content.version <= ANCESTORS as u64;
         remembers && !self.lineage().any(|digest| *digest == older.stamp.digest)
     }
 }
