@@ -114,29 +114,71 @@ pub fn towards_preferring(
     is_preferred: impl Fn(&NodeId) -> bool,
     rng: &mut impl Rng,
 ) -> Vec<NodeId> {
-    let Some(member) = view.members.get(target).filter(|member| !member.evicted) else { return Vec::new() };
-    let mut rank =
-        |relay: &NodeId| (locality(view, own, target, relay), (!is_preferred(relay), rng.random::<u32>()));
-    if member.records.node.outbound_only {
-        let mut listed: Vec<_> = listed(view, member)
-            .map(|(node, relay)| ((node != own, !usable(node), !relay.serves(), rank(node)), node))
-            .collect();
-        listed.sort();
-        return listed.into_iter().map(|(_, node)| node.clone()).collect();
+    let Some(member) = view.members.get(target) else { return Vec::new() };
+    if member.evicted {
+        return Vec::new();
     }
+    let mut rank_of = |relay: &NodeId| Rank {
+        locality: locality(view, own, target, relay),
+        is_not_preferred: !is_preferred(relay),
+        lot: rng.random(),
+    };
+
+    if member.records.node.outbound_only {
+        let mut ranked = Vec::new();
+        for (node, relay) in listed(view, member) {
+            let rank = ListedRank {
+                is_other_node: node != own,
+                is_unusable: !usable(node),
+                is_not_serving: !relay.serves(),
+                rank: rank_of(node),
+            };
+            ranked.push((rank, node));
+        }
+        ranked.sort();
+        return ranked.into_iter().map(|(_, node)| node.clone()).collect();
+    }
+
     if !member.may_serve() || !has(member, TUNNEL) {
         return Vec::new();
     }
-    let relays =
-        view.members.iter().filter(|(node, relay)| offers(relay, RELAY) && *node != own && *node != target);
-    let mut ranked: Vec<_> =
-        relays.filter(|(node, _)| usable(node)).map(|(node, _)| (rank(node), node)).collect();
-    ranked.sort_unstable();
-    // The last one is from elsewhere, because a whole zone may have lost its link to the target.
-    if let Some(&((tried, _), _)) = ranked.get(TRIED_MAX - 2) {
-        ranked[TRIED_MAX - 1..].sort_unstable_by_key(|((locality, random), _)| (*locality == tried, *random));
+    let mut ranked = Vec::new();
+    for (node, relay) in view.members.iter() {
+        if offers(relay, RELAY) && node != own && node != target && usable(node) {
+            ranked.push((rank_of(node), node));
+        }
     }
+    ranked.sort_unstable();
+    take_last_try_from_elsewhere(&mut ranked);
     ranked.into_iter().take(TRIED_MAX).map(|(_, node)| node.clone()).collect()
+}
+
+/// The place of a relay in a dial. The least is tried first, and the fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    locality: Locality,
+    is_not_preferred: bool,
+    /// A random number that breaks ties.
+    lot: u32,
+}
+
+/// The place of a relay that an outbound-only node lists, compared like [`Rank`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListedRank {
+    is_other_node: bool,
+    is_unusable: bool,
+    is_not_serving: bool,
+    rank: Rank,
+}
+
+/// Gives the last try of a dial to a relay with another locality than the one before, because a whole zone may have lost its
+/// link to the target.
+fn take_last_try_from_elsewhere(ranked: &mut [(Rank, &NodeId)]) {
+    let last_try = TRIED_MAX - 1;
+    let Some(&(before, _)) = ranked.get(last_try - 1) else { return };
+    ranked[last_try..].sort_unstable_by_key(|(rank, _)| {
+        (rank.locality == before.locality, rank.is_not_preferred, rank.lot)
+    });
 }
 
 /// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left. With another relay, it
@@ -161,9 +203,17 @@ pub fn tunnel_lasts(
 #[derive(Debug, Default)]
 pub struct Homes {
     chosen: Vec<NodeId>,
-    /// Relays that have failed: until when they are avoided, and for how long they were.
-    failed: BTreeMap<NodeId, (Moment, Duration)>,
+    failed: BTreeMap<NodeId, Avoided>,
+    /// No relay is chosen before this.
     next_at: Moment,
+}
+
+/// A relay that has failed.
+#[derive(Debug)]
+struct Avoided {
+    until: Moment,
+    /// For how long it was last avoided.
+    backoff: Duration,
 }
 
 impl Homes {
@@ -173,32 +223,41 @@ impl Homes {
         self.reset_backoff_after_stop(now, view);
         let is_near = |relay: &NodeId| locality(view, own, own, relay) == Locality::OwnZone;
         let lacks_near = is_near(own) && !self.chosen.iter().any(is_near);
-        if self.chosen.len() >= HOMES + usize::from(lacks_near) || now < self.next_at {
+        let wanted = if lacks_near { HOMES + 1 } else { HOMES };
+        if self.chosen.len() >= wanted || now < self.next_at {
             return None;
         }
-        self.failed.retain(|_, (until, _)| now.since(*until) < BACKOFF_MAX);
-        let zone = view.members.get(own).map(|member| &member.records.node.zone);
-        let is_free = |node: &NodeId| {
-            !self.chosen.contains(node) && self.failed.get(node).is_none_or(|(until, _)| now >= *until)
-        };
-        let relays = view.members.iter().filter(|(node, member)| offers(member, RELAY) && is_free(node));
-        let relays = relays.filter(|(node, _)| self.chosen.len() < HOMES || is_near(node));
+        self.failed.retain(|_, avoided| now.since(avoided.until) < BACKOFF_MAX);
+
+        let must_be_near = self.chosen.len() >= HOMES;
+        let candidates = view.members.iter().filter(|(node, member)| {
+            offers(member, RELAY) && self.is_free(node, now) && (!must_be_near || is_near(node))
+        });
+        let own_zone = view.members.get(own).map(|member| &member.records.node.zone);
         // One that has not failed comes first, so that a zone without a working relay holds up nobody.
-        let rank = |(node, member): &(&NodeId, &Arc<MemberView>)| {
-            (self.failed.contains_key(*node), Some(&member.records.node.zone) != zone, rng.random::<u32>())
-        };
-        let relay = relays.min_by_key(rank)?.0.clone();
+        let (relay, _) = candidates.min_by_key(|(node, member)| {
+            let has_failed = self.failed.contains_key(*node);
+            let is_elsewhere = Some(&member.records.node.zone) != own_zone;
+            (has_failed, is_elsewhere, rng.random::<u32>())
+        })?;
+
         self.chosen.push(relay.clone());
         if !self.failed.is_empty() {
             // Otherwise the nodes that have lost both relays would open two connections each at once.
             self.next_at = now + SPREAD_URGENT.mul_f64(rng.random());
         }
-        Some(relay)
+        Some(relay.clone())
+    }
+
+    /// Whether `relay` is neither chosen already nor avoided.
+    fn is_free(&self, relay: &NodeId, now: Moment) -> bool {
+        let is_avoided = self.failed.get(relay).is_some_and(|avoided| now < avoided.until);
+        !self.chosen.contains(relay) && !is_avoided
     }
 
     /// A relay that has left on purpose is needed as soon as it is back, however often it restarts.
     fn reset_backoff_after_stop(&mut self, now: Moment, view: &View) {
-        for (relay, (until, backoff)) in &mut self.failed {
+        for (relay, Avoided { until, backoff }) in &mut self.failed {
             if view.members.get(relay).is_some_and(|member| member.state == MemberState::Left) {
                 *until = now.min(*until);
                 *backoff = BACKOFF;
@@ -209,10 +268,13 @@ impl Homes {
     /// Records that the connection to `relay` has failed or ended.
     pub fn ended(&mut self, now: Moment, relay: &NodeId, rng: &mut impl Rng) {
         self.chosen.retain(|chosen| chosen != relay);
-        let backoff = self.failed.get(relay).map_or(BACKOFF, |(_, last)| (*last * 2).min(BACKOFF_MAX));
-        self.failed.insert(relay.clone(), (now + backoff, backoff));
-        self.next_at =
-            now + if self.chosen.is_empty() { SPREAD_URGENT } else { SPREAD }.mul_f64(rng.random());
+        let backoff = match self.failed.get(relay) {
+            Some(last) => (last.backoff * 2).min(BACKOFF_MAX),
+            None => BACKOFF,
+        };
+        self.failed.insert(relay.clone(), Avoided { until: now + backoff, backoff });
+        let spread = if self.chosen.is_empty() { SPREAD_URGENT } else { SPREAD };
+        self.next_at = now + spread.mul_f64(rng.random());
     }
 }
 
