@@ -36,13 +36,19 @@ pub struct WindowEstimator {
     window: u32,
     /// Whether the window rests only on one long round trip, which may as well be due to a busy host.
     guessed: bool,
-    /// The shortest recent round trip, and when it was measured. Longer ones include time in queues.
-    round_trip: Option<(Duration, Moment)>,
+    /// The shortest recent round trip. Longer ones include time in queues.
+    round_trip: Option<RoundTrip>,
     /// The data since the last ping or its response.
     received: u64,
     ping_sent: Option<Moment>,
     pause: Duration,
     next_sample: Moment,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RoundTrip {
+    took: Duration,
+    measured: Moment,
 }
 
 impl Default for WindowEstimator {
@@ -67,9 +73,10 @@ impl WindowEstimator {
 
     /// Records that the connection, which began at the zero of its clock, has completed its first round trip.
     pub fn established(&mut self, now: Moment) {
-        self.round_trip = Some((now.elapsed(), now));
+        self.round_trip = Some(RoundTrip { took: now.elapsed(), measured: now });
         if now.elapsed() >= LONG_LINK {
-            (self.window, self.guessed) = (WINDOW_LONG_LINK, true);
+            self.window = WINDOW_LONG_LINK;
+            self.guessed = true;
         }
     }
 
@@ -98,31 +105,56 @@ impl WindowEstimator {
     pub fn pong_received(&mut self, now: Moment) {
         let Some(sent) = self.ping_sent.take() else { return };
         let took = now.since(sent).max(Duration::from_micros(1));
-        let recent =
-            self.round_trip.filter(|(shortest, at)| *shortest < took && now.since(*at) < ROUND_TRIP_EXPIRY);
-        let (shortest, _) = *self.round_trip.insert(recent.unwrap_or((took, now)));
         let received = std::mem::take(&mut self.received);
-        let product = u128::from(received) * shortest.as_micros() / took.as_micros();
-        // A receiver returns window in steps, so a sender is already slowed at two thirds of it.
-        let wanted = (3 * product).min(WINDOW_MAX.into());
-        let wanted = u32::try_from(wanted).unwrap_or(WINDOW_MAX).next_power_of_two();
-        if self.guessed && took < LONG_LINK {
-            (self.window, self.guessed) = (WINDOW_BASE, false);
-        } else if took >= LONG_LINK
-            && self.window < WINDOW_LONG_LINK
-            && received >= u64::from(self.window / 4)
-        {
-            // The route may have become longer, which the shortest round trip shows only when it expires.
-            (self.window, self.guessed) = (WINDOW_LONG_LINK, true);
-        }
+        let shortest = self.update_shortest_round_trip(now, took);
+        self.update_guess(took, received);
+
+        let wanted = window_for(received, took, shortest);
         if wanted > self.window {
+            self.window = wanted;
             self.guessed = false;
-            (self.window, self.pause, self.next_sample) = (wanted, PAUSE_MIN, now);
+            self.pause = PAUSE_MIN;
+            self.next_sample = now;
         } else {
             self.next_sample = now + self.pause;
             self.pause = PAUSE_MAX.min(2 * self.pause);
         }
     }
+
+    /// Records a round trip, and returns the shortest one that has not expired.
+    fn update_shortest_round_trip(&mut self, now: Moment, took: Duration) -> Duration {
+        if let Some(shortest) = self.round_trip
+            && shortest.took < took
+            && now.since(shortest.measured) < ROUND_TRIP_EXPIRY
+        {
+            return shortest.took;
+        }
+        self.round_trip = Some(RoundTrip { took, measured: now });
+        took
+    }
+
+    /// A short round trip refutes the guess that the link is long, and a long one under load suggests it.
+    fn update_guess(&mut self, took: Duration, received: u64) {
+        let is_long = took >= LONG_LINK;
+        let is_loaded = received >= u64::from(self.window / 4);
+        if self.guessed && !is_long {
+            self.window = WINDOW_BASE;
+            self.guessed = false;
+        } else if is_long && is_loaded && self.window < WINDOW_LONG_LINK {
+            // The route may have become longer, which the shortest round trip shows only when it expires.
+            self.window = WINDOW_LONG_LINK;
+            self.guessed = true;
+        }
+    }
+}
+
+/// The window for a link that has delivered `received` bytes while a ping `took` its time: three times the bandwidth-delay
+/// product, as a power of two.
+fn window_for(received: u64, took: Duration, shortest_round_trip: Duration) -> u32 {
+    let product = u128::from(received) * shortest_round_trip.as_micros() / took.as_micros();
+    // A receiver returns window in steps, so a sender is already slowed at two thirds of it.
+    let wanted = (3 * product).min(WINDOW_MAX.into());
+    u32::try_from(wanted).unwrap_or(WINDOW_MAX).next_power_of_two()
 }
 
 /// The largest window that any stream may have while `held` bytes of the `budget` are in use. Always a power of two.
