@@ -24,14 +24,14 @@ impl Default for Grants {
 impl Grants {
     /// Records that the caller has read `part`. If a grant is due, returns the window that the response should have.
     pub fn read(&mut self, part: &[u8]) -> Option<u32> {
-        let announced =
-            || part.first_chunk().map_or(0, |[_, length @ ..]: &[u8; 5]| u32::from_be_bytes(*length));
-        let first_message = *self.first_message.get_or_insert_with(announced);
+        let first_message = *self.first_message.get_or_insert_with(|| announced_length(part));
         self.used += cost(part.len());
         self.read += part.len();
+        if self.used < CREDIT / 2 {
+            return None;
+        }
         let keeps_up = self.read >= self.window as usize / 2;
-        (self.used >= CREDIT / 2)
-            .then(|| if keeps_up { first_message.max(4 * self.window) } else { self.window })
+        if keeps_up { Some(first_message.max(4 * self.window)) } else { Some(self.window) }
     }
 
     /// Moves the window toward `window`, and returns the credit to grant. A window shrinks only by what was read.
@@ -48,6 +48,12 @@ impl Grants {
     pub fn extra(&self) -> u32 {
         self.window - CREDIT
     }
+}
+
+/// The length in the prefix of the gRPC message with which `part` begins; 0 if it is shorter than a prefix.
+fn announced_length(part: &[u8]) -> u32 {
+    let Some([_compressed, length @ ..]) = part.first_chunk::<5>() else { return 0 };
+    u32::from_be_bytes(*length)
 }
 
 #[cfg(test)]
