@@ -27,15 +27,16 @@ pub struct Comparison {
     pub purged_there: BTreeSet<NodeId>,
 }
 
-/// Purged owners by place, so that others do not send them.
-struct Purged(Vec<(u64, NodeId, Version)>);
+/// A purged owner. Digests name it, so that others do not send it.
+struct Purged {
+    place: u64,
+    owner: NodeId,
+    floor: Version,
+}
 
-impl Purged {
-    fn of(store: &Store, keyring: &dyn Keyring) -> Self {
-        // An owner that may return is wanted, so it is left out.
-        let floors = store.floors().iter().filter(|(_, (.., hash))| *hash == ANY);
-        Self(floors.map(|(owner, version)| (place_of(owner, keyring), owner.clone(), *version)).collect())
-    }
+/// Whether `version` is the floor of a purged owner that may not return.
+fn is_purged((.., hash): Version) -> bool {
+    hash == ANY
 }
 
 fn range(prefix: Prefix, content: Content) -> DigestRange {
@@ -68,23 +69,35 @@ impl Store {
     /// The first message to a node that was just met. If this store has few owners, it names them all, so that the other can
     /// send the rest at once.
     pub fn opening(&mut self, keyring: &dyn Keyring) -> Digest {
-        match self.entries(Prefix::ROOT, &Purged::of(self, keyring)) {
+        match self.entries(Prefix::ROOT, &self.purged(keyring)) {
             Some(entries) => Digest { ranges: vec![range(Prefix::ROOT, entries)], ..Digest::default() },
             None => self.digest(keyring),
         }
     }
 
+    /// The purged owners. One that may return is wanted, so it is left out.
+    fn purged(&self, keyring: &dyn Keyring) -> Vec<Purged> {
+        let floors = self.floors().iter().filter(|(_, floor)| is_purged(**floor));
+        floors
+            .map(|(owner, floor)| Purged {
+                place: place_of(owner, keyring),
+                owner: owner.clone(),
+                floor: *floor,
+            })
+            .collect()
+    }
+
     /// The entries of a range with few owners: the states that are held, and the purged owners, which are not wanted.
-    fn entries(&self, prefix: Prefix, purged: &Purged) -> Option<Content> {
+    fn entries(&self, prefix: Prefix, purged: &[Purged]) -> Option<Content> {
         let held = self.tree.few(prefix)?;
         let held = held.iter().filter_map(|owner| Some(entry(owner, self.owners.get(owner)?.version())));
-        let purged = purged.0.iter().filter(|(place, ..)| prefix.contains(*place));
-        let purged = purged.map(|(_, owner, version)| entry(owner, *version));
+        let purged = purged.iter().filter(|purged| prefix.contains(purged.place));
+        let purged = purged.map(|purged| entry(&purged.owner, purged.floor));
         Some(Content::Entries(DigestEntries { entries: held.chain(purged).collect() }))
     }
 
     /// Describes a range one level deeper.
-    fn detail(&mut self, prefix: Prefix, purged: &Purged, keyring: &dyn Keyring) -> DigestRange {
+    fn detail(&mut self, prefix: Prefix, purged: &[Purged], keyring: &dyn Keyring) -> DigestRange {
         let content = self.entries(prefix, purged).unwrap_or_else(|| {
             let hashes = prefix.parts().flat_map(|part| self.tree.hash(part, &self.owners, keyring));
             Content::Parts(hashes.collect::<Vec<u8>>().into())
@@ -95,12 +108,11 @@ impl Store {
     /// Compares this store with another's digest. Malformed ranges are skipped.
     pub fn compare(&mut self, theirs: &Digest, keyring: &dyn Keyring) -> Comparison {
         let mut comparison = Comparison::default();
-        let (purged, mut seen) = (Purged::of(self, keyring), BTreeSet::new());
+        let purged = self.purged(keyring);
+        let mut seen = BTreeSet::new();
         for range in theirs.ranges.iter().take(MAX_RANGES) {
-            let (Some(prefix), Some(content)) = (Prefix::new(range.depth, range.digits), &range.content)
-            else {
-                continue;
-            };
+            let Some(prefix) = Prefix::new(range.depth, range.digits) else { continue };
+            let Some(content) = &range.content else { continue };
             // Honest nodes never ask twice, and an answer costs more than a question.
             if prefix.and_above().any(|above| seen.contains(&above)) {
                 continue;
@@ -113,17 +125,7 @@ impl Store {
                     }
                 }
                 Content::Parts(hashes) => {
-                    let (hashes, rest) = hashes.as_chunks::<{ size_of::<Hash>() }>();
-                    if hashes.len() as u64 != PARTS || !rest.is_empty() {
-                        continue;
-                    }
-                    for (part, hash) in prefix.parts().zip(hashes) {
-                        if comparison.ranges.len() < MAX_DETAILS
-                            && self.tree.hash(part, &self.owners, keyring) != *hash
-                        {
-                            comparison.ranges.push(self.detail(part, &purged, keyring));
-                        }
-                    }
+                    self.compare_parts(prefix, hashes, &purged, keyring, &mut comparison)
                 }
                 Content::Entries(entries) => self.compare_entries(prefix, &entries.entries, &mut comparison),
             }
@@ -131,6 +133,27 @@ impl Store {
         comparison
     }
 
+    /// Describes in detail each part of a range whose hash differs from `theirs`.
+    fn compare_parts(
+        &mut self,
+        prefix: Prefix,
+        theirs: &[u8],
+        purged: &[Purged],
+        keyring: &dyn Keyring,
+        comparison: &mut Comparison,
+    ) {
+        let (hashes, rest) = theirs.as_chunks::<{ size_of::<Hash>() }>();
+        if hashes.len() as u64 != PARTS || !rest.is_empty() {
+            return;
+        }
+        for (part, hash) in prefix.parts().zip(hashes) {
+            if comparison.ranges.len() < MAX_DETAILS && self.tree.hash(part, &self.owners, keyring) != *hash {
+                comparison.ranges.push(self.detail(part, purged, keyring));
+            }
+        }
+    }
+
+    /// Notes for each owner in a range which side has the newer state.
     fn compare_entries(&self, prefix: Prefix, theirs: &[DigestEntry], comparison: &mut Comparison) {
         let theirs: BTreeMap<NodeId, Version> =
             theirs.iter().take(MAX_OWNERS).filter_map(read_entry).collect();
@@ -139,12 +162,12 @@ impl Store {
             let there = theirs.get(owner).copied();
             if there < ours {
                 comparison.newer_here.insert(owner.clone());
-            } else if there.is_some_and(|(.., hash)| hash == ANY) {
+            } else if there.is_some_and(is_purged) {
                 comparison.purged_there.insert(owner.clone());
             }
         }
         for (owner, version) in &theirs {
-            if Some(*version) > self.full_version(owner) && version.2 != ANY {
+            if Some(*version) > self.full_version(owner) && !is_purged(*version) {
                 comparison.newer_there.insert(owner.clone());
             }
         }
