@@ -229,10 +229,14 @@ impl Heading {
         }
         let raw = RawHeading::decode(state.manifest.clone()).map_err(|_| Refusal::Malformed("manifest"))?;
         let text = |bytes| str::from_utf8(bytes).map_err(|_| Refusal::Malformed("manifest"));
-        let (theirs, owner) = (text(&raw.cluster_id)?, text(&raw.owner)?);
+        let theirs = text(&raw.cluster_id)?;
+        let owner = text(&raw.owner)?;
         if theirs != cluster.as_str() {
-            let (owner, theirs, ours) = (owner.to_owned(), theirs.to_owned(), cluster.clone());
-            return Err(Refusal::Cluster { owner, theirs, ours });
+            return Err(Refusal::Cluster {
+                owner: owner.to_owned(),
+                theirs: theirs.to_owned(),
+                ours: cluster.clone(),
+            });
         }
         let owner: NodeId = owner.parse().map_err(|_| Refusal::Malformed("owner"))?;
         Ok(Self { owner, epoch: Epoch(raw.epoch), sequence: raw.sequence })
@@ -298,33 +302,54 @@ impl Heading {
         let mut services = BTreeMap::new();
         for record in &state.records {
             if record.kind() == RecordKind::Node {
-                // From `Bytes`, so that its certificates are not copied.
-                let mut body =
-                    NodeRecord::decode(record.body.clone()).map_err(|_| Refusal::Malformed("node record"))?;
-                body.certificate_chain.shrink_to_fit();
-                body.addresses.shrink_to_fit();
-                body.features.shrink_to_fit();
-                if record.name != self.owner.as_str() || node.replace(body).is_some() {
+                let is_repeated = node.replace(self.decode_node(record)?).is_some();
+                if is_repeated {
                     return Err(Refusal::Malformed("node record"));
                 }
             } else if is_service(record) {
-                let body =
-                    ServiceRecord::decode(&*record.body).map_err(|_| Refusal::Malformed("service record"))?;
-                if body.methods.len() > MAX_METHODS {
-                    return Err(self.too_large("methods of one service"));
-                }
-                let name =
-                    ServiceName::or_pattern(&record.name).ok().filter(|_| record.kind == kind_of(&body));
-                // A later release may use this kind for further names and protocols.
-                if record.kind == EXTENDED_SERVICE && (name.is_none() || Protocol::of(&body).is_none()) {
-                    continue;
-                }
-                let name = name.ok_or(Refusal::Malformed("service name"))?;
-                if body.name != record.name || services.insert(name, body).is_some() {
+                let Some((name, body)) = self.decode_service(record)? else { continue };
+                let is_repeated = services.insert(name, body).is_some();
+                if is_repeated {
                     return Err(Refusal::Malformed("service record"));
                 }
             }
         }
         Ok((node.ok_or(Refusal::Malformed("no node record"))?, services))
+    }
+
+    /// Decodes the node record, which must bear the owner's name.
+    fn decode_node(&self, record: &Record) -> Result<NodeRecord, Refusal> {
+        if record.name != self.owner.as_str() {
+            return Err(Refusal::Malformed("node record"));
+        }
+        // From `Bytes`, so that its certificates are not copied.
+        let mut body =
+            NodeRecord::decode(record.body.clone()).map_err(|_| Refusal::Malformed("node record"))?;
+        body.certificate_chain.shrink_to_fit();
+        body.addresses.shrink_to_fit();
+        body.features.shrink_to_fit();
+        Ok(body)
+    }
+
+    /// Decodes a service record, whose name and kind must fit its body. Returns `None` if only a later release can read it.
+    fn decode_service(&self, record: &Record) -> Result<Option<(ServiceName, ServiceRecord)>, Refusal> {
+        let body = ServiceRecord::decode(&*record.body).map_err(|_| Refusal::Malformed("service record"))?;
+        if body.methods.len() > MAX_METHODS {
+            return Err(self.too_large("methods of one service"));
+        }
+        // A later release may use this kind for further names and protocols.
+        let is_extended = record.kind == EXTENDED_SERVICE;
+        let name = match ServiceName::or_pattern(&record.name) {
+            Ok(name) if record.kind == kind_of(&body) => name,
+            Ok(_) | Err(_) if is_extended => return Ok(None),
+            Ok(_) | Err(_) => return Err(Refusal::Malformed("service name")),
+        };
+        if is_extended && Protocol::of(&body).is_none() {
+            return Ok(None);
+        }
+        if body.name != record.name {
+            return Err(Refusal::Malformed("service record"));
+        }
+        Ok(Some((name, body)))
     }
 }
