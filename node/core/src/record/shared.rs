@@ -1,9 +1,9 @@
 //! One copy of each service record. The providers of a service mostly publish the same one.
 
-use super::RecordView;
+use super::{RecordView, manifest::is_service};
 use crate::ServiceName;
 use bytes::Bytes;
-use p2p_proto::v1::{OwnerState, ServiceRecord};
+use p2p_proto::v1::{OwnerState, Record, ServiceRecord};
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
@@ -26,29 +26,37 @@ impl SharedServices {
     /// Replaces the services of a verified `state`, and of its `view`, with known copies.
     pub(super) fn share(&mut self, state: &mut OwnerState, view: &mut RecordView) {
         for record in &mut state.records {
-            let is_service = super::manifest::is_service(record);
-            let shown = view.services.get_key_value(record.name.as_str()).filter(|_| is_service);
-            let Some((name, decoded)) = shown else { continue };
-            if let Some((body, (name, known))) = self.records.get_key_value(&record.body)
-                && let Some(known) = known.upgrade()
-            {
-                record.body = body.clone();
-                // An insertion alone would keep the old key.
-                view.services.remove(name);
-                view.services.insert(name.clone(), known);
-            } else if self
-                .records
-                .insert(record.body.clone(), (name.clone(), Arc::downgrade(decoded)))
-                .is_none()
-            {
-                self.bytes += record.body.len() + OVERHEAD;
+            if is_service(record) {
+                self.share_record(record, view);
             }
         }
         if self.bytes > self.sweep_above {
-            self.records.retain(|_, (_, decoded)| decoded.strong_count() > 0);
-            self.bytes = self.records.keys().map(|body| body.len() + OVERHEAD).sum();
-            self.sweep_above = 2 * self.bytes + UNUSED_BYTES;
+            self.drop_unused();
         }
+    }
+
+    /// Replaces one service with the known copy. If there is none, this one becomes it.
+    fn share_record(&mut self, record: &mut Record, view: &mut RecordView) {
+        let Some((name, decoded)) = view.services.get_key_value(record.name.as_str()) else { return };
+        if let Some((body, (name, known))) = self.records.get_key_value(&record.body)
+            && let Some(known) = known.upgrade()
+        {
+            record.body = body.clone();
+            // An insertion alone would keep the old key.
+            view.services.remove(name);
+            view.services.insert(name.clone(), known);
+            return;
+        }
+        let replaced = self.records.insert(record.body.clone(), (name.clone(), Arc::downgrade(decoded)));
+        if replaced.is_none() {
+            self.bytes += record.body.len() + OVERHEAD;
+        }
+    }
+
+    fn drop_unused(&mut self) {
+        self.records.retain(|_, (_, decoded)| decoded.strong_count() > 0);
+        self.bytes = self.records.keys().map(|body| body.len() + OVERHEAD).sum();
+        self.sweep_above = 2 * self.bytes + UNUSED_BYTES;
     }
 }
 

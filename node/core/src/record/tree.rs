@@ -116,10 +116,11 @@ impl Tree {
     pub(super) fn set(&mut self, owner: &NodeId, compared: bool, keyring: &dyn Keyring) {
         let place = place_of(owner, keyring);
         let leaf = (place, Some(owner.clone()));
-        match compared {
-            true => self.leaves.insert(leaf),
-            false => self.leaves.remove(&leaf),
-        };
+        if compared {
+            self.leaves.insert(leaf);
+        } else {
+            self.leaves.remove(&leaf);
+        }
         for depth in 0..=MAX_DEPTH {
             self.known.remove(&Prefix::of(place, depth));
         }
