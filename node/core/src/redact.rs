@@ -49,6 +49,7 @@ impl<T: AsRef<str>> fmt::Debug for Redacted<T> {
     }
 }
 
+/// Where the user and the password of a URL are, with or without a scheme.
 fn user_info(text: &str) -> Option<std::ops::Range<usize>> {
     let (before, host) = text.rsplit_once('@')?;
     let start = match before.split_once("://") {
@@ -63,15 +64,27 @@ fn user_info(text: &str) -> Option<std::ops::Range<usize>> {
 
 /// The offset from which everything may be secret.
 fn secret_tail(text: &str) -> Option<usize> {
-    let query = text.find([':', '/']).and_then(|url| Some(url + text[url..].find(['?', '#', ';'])? + 1));
+    [after_keyword(text), token_start(text), query_start(text)].into_iter().flatten().min()
+}
+
+/// The offset after the first of [`KEYWORDS`], in any letter case.
+fn after_keyword(text: &str) -> Option<usize> {
     let lower = text.to_ascii_lowercase();
-    let keywords = KEYWORDS.iter().filter_map(|keyword| Some(lower.find(keyword)? + keyword.len()));
-    let is_token = |start: &usize| {
-        let encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
-        text[*start..].bytes().take_while(encoded).count() >= TOKEN_MIN
-    };
-    let tokens = TOKEN_PREFIXES.iter().filter_map(|prefix| text.find(prefix)).filter(is_token);
-    keywords.chain(tokens).chain(query).min()
+    KEYWORDS.iter().filter_map(|keyword| Some(lower.find(keyword)? + keyword.len())).min()
+}
+
+/// The offset of the first token: one of [`TOKEN_PREFIXES`] that begins a long run of encoded characters.
+fn token_start(text: &str) -> Option<usize> {
+    let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+    let starts = TOKEN_PREFIXES.iter().filter_map(|prefix| text.find(prefix));
+    starts.filter(|start| text[*start..].bytes().take_while(is_encoded).count() >= TOKEN_MIN).min()
+}
+
+/// The offset after the `?`, `#` or `;` that ends the path of a URL.
+fn query_start(text: &str) -> Option<usize> {
+    let url = text.find([':', '/'])?;
+    let separator = text[url..].find(['?', '#', ';'])?;
+    Some(url + separator + 1)
 }
 
 /// Redacts each word of a finished message, such as a library's error. A URL in quotes counts as one word.
@@ -79,15 +92,23 @@ pub fn message(text: &str) -> String {
     let mut redacted = String::new();
     let mut rest = text;
     while let Some(word) = rest.split_inclusive(char::is_whitespace).next() {
-        let quote = word.chars().next().filter(|first| matches!(first, '"' | '\'') && word.contains("://"));
-        let closing = quote.and_then(|quote| Some(rest[1..].find([quote, '\n'])? + 1));
-        let (word, after) = rest.split_at(closing.unwrap_or(0).max(word.len()));
+        let length = closing_quote(word, rest).unwrap_or(0).max(word.len());
+        let (word, after) = rest.split_at(length);
         let value = word.trim_end().trim_end_matches(['"', '\'', '`', ')', ']', '}', ',', '.', ':', ';']);
         redacted += &Redacted(value).to_string();
         redacted += &word[value.len()..];
         rest = after;
     }
     redacted
+}
+
+/// If `word`, the first of `text`, opens a URL in quotes: the offset at which these close, or else the line ends.
+fn closing_quote(word: &str, text: &str) -> Option<usize> {
+    let quote = word.chars().next()?;
+    if !matches!(quote, '"' | '\'') || !word.contains("://") {
+        return None;
+    }
+    Some(text[1..].find([quote, '\n'])? + 1)
 }
 
 #[cfg(test)]
