@@ -74,10 +74,15 @@ impl Scope {
     pub fn check_rights(&self) -> Result<(), MixedRights> {
         let writes = |glob: &MethodGlob| Right::of(glob).is_some_and(Right::writes);
         let only_issues = |glob: &MethodGlob| glob.whole_service().is_none() && glob.matches(ISSUE_TOKEN);
-        match self.globs().iter().find(|glob| !writes(glob) && !only_issues(glob)) {
-            Some(other) if self.globs().iter().any(writes) => Err(MixedRights(other.clone())),
-            Some(_) | None => Ok(()),
+        if !self.globs().iter().any(writes) {
+            return Ok(());
         }
+        for glob in self.globs() {
+            if !writes(glob) && !only_issues(glob) {
+                return Err(MixedRights(glob.clone()));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -54,6 +54,15 @@ impl MethodGlob {
         self.reaches(service) && self.method.as_deref().is_none_or(|own| own == method)
     }
 
+    fn matches_in_any_case(&self, service: &str, method: &str) -> bool {
+        let reaches = match &self.service {
+            Glob::Exactly(name) => name.as_str().eq_ignore_ascii_case(service),
+            Glob::Below(package) => is_below_in_any_case(service, package.as_str()) && !is_reserved(service),
+            Glob::All => !is_reserved(service),
+        };
+        reaches && self.method.as_deref().is_none_or(|own| own.eq_ignore_ascii_case(method))
+    }
+
     /// The service, if the glob is `package.Service/*`.
     pub(crate) fn whole_service(&self) -> Option<&ServiceName> {
         match &self.service {
@@ -79,6 +88,11 @@ impl MethodGlob {
         let named = matches!(self.service, Glob::Exactly(_)) || !reserved;
         named && self.service.covers(&other.service) && (self.method.is_none() || self.method == other.method)
     }
+}
+
+fn is_below_in_any_case(service: &str, package: &str) -> bool {
+    let Some((start, rest)) = service.split_at_checked(package.len()) else { return false };
+    start.eq_ignore_ascii_case(package) && rest.starts_with('.')
 }
 
 impl FromStr for MethodGlob {
@@ -149,20 +163,7 @@ impl Scope {
     #[doc(hidden)]
     pub fn matches_in_any_case(&self, path: &str) -> bool {
         let Some((service, method)) = path.split_once('/') else { return false };
-        self.0.iter().any(|glob| {
-            let reaches = match &glob.service {
-                Glob::Exactly(name) => name.as_str().eq_ignore_ascii_case(service),
-                Glob::Below(package) => {
-                    service.split_at_checked(package.as_str().len()).is_some_and(|(start, rest)| {
-                        start.eq_ignore_ascii_case(package.as_str())
-                            && rest.starts_with('.')
-                            && !is_reserved(service)
-                    })
-                }
-                Glob::All => !is_reserved(service),
-            };
-            reaches && glob.method.as_deref().is_none_or(|own| own.eq_ignore_ascii_case(method))
-        })
+        self.0.iter().any(|glob| glob.matches_in_any_case(service, method))
     }
 
     /// Whether any glob matches a method of `service`.
