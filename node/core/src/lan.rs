@@ -20,11 +20,15 @@ pub fn address(
     member: &NodeRecord,
     distance: impl FnOnce(IpAddr) -> Distance,
 ) -> Option<SocketAddr> {
-    let address = member.local_address.parse().ok().filter(|it| member.outbound_only && is_usable(*it))?;
+    let address: SocketAddr = member.local_address.parse().ok()?;
+    if !member.outbound_only || !is_usable(address) {
+        return None;
+    }
+    let is_same_zone = !own.zone.is_empty() && own.zone == member.zone;
     match distance(address.ip().to_canonical()) {
-        Distance::Own => None,
         Distance::OnLink => Some(address),
-        Distance::Routed => (!own.zone.is_empty() && own.zone == member.zone).then_some(address),
+        Distance::Routed if is_same_zone => Some(address),
+        Distance::Own | Distance::Routed => None,
     }
 }
 

@@ -40,7 +40,7 @@ impl FromStr for Namespace {
     fn from_str(text: &str) -> Result<Self, InvalidNamespace> {
         let is_valid =
             text.len() <= 63 && crate::method::is_identifier(text) && !["p2p", "grpc"].contains(&text);
-        is_valid.then(|| Self(text.into())).ok_or(InvalidNamespace)
+        if is_valid { Ok(Self(text.into())) } else { Err(InvalidNamespace) }
     }
 }
 

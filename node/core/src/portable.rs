@@ -23,8 +23,9 @@ pub fn escape(glob: &str) -> String {
 
 /// The reverse of [`escape`].
 pub fn unescape(glob: &str) -> String {
-    let plain = glob.strip_prefix(PACKAGE).map(|rest| rest.replace("_h", "-").replace("_u", "_"));
-    plain.filter(|plain| needs_escape(plain)).unwrap_or_else(|| glob.to_owned())
+    let Some(escaped) = glob.strip_prefix(PACKAGE) else { return glob.to_owned() };
+    let plain = escaped.replace("_h", "-").replace("_u", "_");
+    if needs_escape(&plain) { plain } else { glob.to_owned() }
 }
 
 #[cfg(test)]

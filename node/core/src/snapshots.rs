@@ -18,8 +18,15 @@ pub trait Keyed: Clone {
 #[derive(Debug)]
 pub struct Snapshots<T: Keyed> {
     current: Arc<T>,
-    /// The snapshot before, and where it differs.
-    spare: Option<(Arc<T>, BTreeSet<T::Key>)>,
+    spare: Option<Spare<T, T::Key>>,
+}
+
+/// The snapshot before the current one.
+#[derive(Debug)]
+struct Spare<T, K> {
+    snapshot: Arc<T>,
+    /// The entries in which it differs.
+    missed: BTreeSet<K>,
 }
 
 impl<T: Keyed + Default> Default for Snapshots<T> {
@@ -37,18 +44,24 @@ impl<T: Keyed> Snapshots<T> {
     /// The collection, for changes to the entries at `keys` only. No snapshot sees them.
     pub fn edit(&mut self, keys: impl IntoIterator<Item = T::Key>) -> &mut T {
         if Arc::get_mut(&mut self.current).is_none() {
-            let caught_up = self.spare.take().and_then(|(mut spare, missed)| {
-                let entries = Arc::get_mut(&mut spare)?;
-                missed.iter().for_each(|key| entries.copy_entry(&self.current, key));
-                Some(spare)
-            });
-            let next = caught_up.unwrap_or_else(|| Arc::new(T::clone(&self.current)));
-            self.spare = Some((std::mem::replace(&mut self.current, next), BTreeSet::new()));
+            let next = self.take_spare_caught_up().unwrap_or_else(|| Arc::new(T::clone(&self.current)));
+            let previous = std::mem::replace(&mut self.current, next);
+            self.spare = Some(Spare { snapshot: previous, missed: BTreeSet::new() });
         }
-        if let Some((_, missed)) = &mut self.spare {
-            missed.extend(keys);
+        if let Some(spare) = &mut self.spare {
+            spare.missed.extend(keys);
         }
         Arc::make_mut(&mut self.current)
+    }
+
+    /// Takes the older copy and brings it up to date; `None` if there is none, or a reader still holds it.
+    fn take_spare_caught_up(&mut self) -> Option<Arc<T>> {
+        let Spare { mut snapshot, missed } = self.spare.take()?;
+        let entries = Arc::get_mut(&mut snapshot)?;
+        for key in &missed {
+            entries.copy_entry(&self.current, key);
+        }
+        Some(snapshot)
     }
 
     /// Drops the older copy, and with it the entries that only it has. The next change copies the collection.

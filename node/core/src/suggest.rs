@@ -11,19 +11,25 @@ pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     let length = name.chars().count();
     let limit = (length / 3).max(2);
     let mut pairs = 0;
-    candidates
-        .into_iter()
-        .map(|candidate| (candidate.chars().count(), candidate))
+    let mut best = None;
+    let mut best_distance = limit + 1;
+    for candidate in candidates {
+        let characters = candidate.chars().count();
         // The distance is at least the difference in length.
-        .filter(|(characters, _)| characters.abs_diff(length) <= limit)
-        .take_while(|(characters, _)| {
-            pairs += characters * length;
-            pairs <= PAIRS_MAX
-        })
-        .map(|(_, candidate)| (strsim::damerau_levenshtein(name, candidate), candidate))
-        .filter(|(distance, _)| *distance <= limit)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, candidate)| candidate)
+        if characters.abs_diff(length) > limit {
+            continue;
+        }
+        pairs += characters * length;
+        if pairs > PAIRS_MAX {
+            break;
+        }
+        let distance = strsim::damerau_levenshtein(name, candidate);
+        if distance < best_distance {
+            best = Some(candidate);
+            best_distance = distance;
+        }
+    }
+    best
 }
 
 #[cfg(test)]

@@ -212,7 +212,11 @@ impl Pump {
     /// Records that it has sent `signal`.
     pub fn sent(&mut self, signal: Signal) {
         match signal {
-            Signal::End => self.has_aborted = std::mem::replace(&mut self.progress.sent.has_ended, true),
+            Signal::End => {
+                // A second end is an abort.
+                self.has_aborted = self.progress.sent.has_ended;
+                self.progress.sent.has_ended = true;
+            }
             Signal::Marker => self.outbound.is_marked = true,
             Signal::Close(ending) => {
                 self.outbound.is_closed = true;

@@ -67,9 +67,12 @@ pub fn seal(message: Bytes, threshold: Option<usize>) -> GossipFrame {
 /// [`seal`] for a receiver that has `dictionary`.
 pub(super) fn seal_after(dictionary: &[u8], message: Bytes, threshold: Option<usize>) -> GossipFrame {
     let compresses = threshold.is_some_and(|threshold| message.len() > threshold);
-    let length = u32::try_from(message.len()).ok().filter(|_| message.len() <= MAX_FRAME);
+    let length = message.len();
     let plain = GossipFrame { payload: message, ..GossipFrame::default() };
-    let Some(uncompressed_length) = length.filter(|_| compresses) else { return plain };
+    if !compresses || length > MAX_FRAME {
+        return plain;
+    }
+    let uncompressed_length = u32::try_from(length).expect("MAX_FRAME fits into 32 bits");
     let lz4 = lz4::compress(&plain.payload, dictionary).into();
     let compressed = GossipFrame { payload: Bytes::new(), lz4, uncompressed_length };
     if compressed.encoded_len() < plain.encoded_len() { compressed } else { plain }
