@@ -38,10 +38,23 @@ impl AsRef<Connection> for Open {
     }
 }
 
+/// The connection for new calls, also after it has ended.
+#[derive(Debug)]
+struct Current {
+    open: Open,
+    last_call: Instant,
+}
+
+impl Current {
+    /// Whether its node has closed it for being idle, which is no reason for doubt.
+    fn was_closed_as_idle(&self) -> bool {
+        self.open.connection.going_away().is_some_and(|at| at - self.last_call >= IDLE)
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
-    /// The connection for new calls, also after it has ended, and the time of its last call.
-    current: Option<(Open, Instant)>,
+    current: Option<Current>,
     /// Entries in doubt, the most recent at the end.
     doubted: Vec<usize>,
     /// When an entry last came into doubt, or preferred entries were last asked.
@@ -65,7 +78,7 @@ impl State {
     }
 
     fn entry(&self) -> Option<usize> {
-        self.current.as_ref().map(|(open, _)| open.entry)
+        self.current.as_ref().map(|current| current.open.entry)
     }
 }
 
@@ -98,10 +111,8 @@ impl Entries {
 
     fn inheriting(options: Arc<ConnectOptions>, earlier: &[Arc<Dialler>]) -> Result<Self, ConnectError> {
         let endpoints = std::iter::once(&options.endpoint).chain(&options.others);
-        let tls = match endpoints.clone().all(Endpoint::is_plain) {
-            true => None,
-            false => Some(client_config(&options)?),
-        };
+        let all_plain = endpoints.clone().all(Endpoint::is_plain);
+        let tls = if all_plain { None } else { Some(client_config(&options)?) };
         let diallers = endpoints
             .map(|endpoint| Arc::new(Dialler::new(endpoint.clone(), tls.clone()).inherit(earlier)))
             .collect();
@@ -132,14 +143,17 @@ impl Entries {
     }
 
     fn dial(&self, entry: usize) -> impl Future<Output = Result<Open, ConnectError>> + Send + use<> {
-        let (dialler, options) = (self.diallers[entry].clone(), self.options.clone());
+        let dialler = self.diallers[entry].clone();
+        let options = self.options.clone();
         async move { Ok(Open { connection: dialler.dial(&options).await?, stream: Arc::default(), entry }) }
     }
 
     /// Opens a new connection to an entry, if the entry reports that it serves `service`.
     fn ask(&self, entry: usize, service: &str) -> impl Future<Output = Result<Open, ()>> + Send + use<> {
-        let (dialled, service) = (self.dial(entry), service.to_owned());
-        let (dialler, options) = (self.diallers[entry].clone(), self.options.clone());
+        let dialled = self.dial(entry);
+        let service = service.to_owned();
+        let dialler = self.diallers[entry].clone();
+        let options = self.options.clone();
         async move {
             let open = dialled.await.map_err(drop)?;
             let serves =
@@ -152,11 +166,12 @@ impl Entries {
     /// Records a call to `path`. At most once per [`LOOK_BACK`], asks the entries preferred to the present one whether they
     /// serve its service, and moves new calls to the first that does.
     pub(super) fn note_call(pool: &Arc<Pool<Self>>, path: &str) {
-        let (this, now) = (pool.connector(), Instant::now());
+        let this = pool.connector();
+        let now = Instant::now();
         let mut state = lock(&this.state);
-        let Some((current, used)) = &mut state.current else { return };
-        *used = now;
-        let earlier = 0..current.entry;
+        let Some(current) = &mut state.current else { return };
+        current.last_call = now;
+        let earlier = 0..current.open.entry;
         if earlier.is_empty() || state.looked.is_some_and(|at| now - at < LOOK_BACK) {
             return;
         }
@@ -178,7 +193,7 @@ impl Entries {
     /// Abandons the connection `gone`, unless it was replaced already.
     pub(super) fn leave(pool: &Pool<Self>, gone: &Open) {
         let mut state = lock(&pool.connector().state);
-        if state.current.take_if(|(open, _)| open.connection.is(&gone.connection)).is_some() {
+        if state.current.take_if(|current| current.open.connection.is(&gone.connection)).is_some() {
             state.doubt(gone.entry);
         }
         pool.remove(&gone.connection);
@@ -193,26 +208,28 @@ impl Connector for Entries {
     async fn connect(&self, (): ()) -> Result<Open, ConnectError> {
         let order = {
             let mut state = lock(&self.state);
-            if let Some((ended, used)) = state.current.take()
-                && ended.connection.going_away().is_none_or(|at| at - used < IDLE)
+            if let Some(ended) = state.current.take()
+                && !ended.was_closed_as_idle()
             {
-                state.doubt(ended.entry);
+                state.doubt(ended.open.entry);
             }
             state.order(self.len())
         };
         let tries = order.iter().map(|entry| self.dial(*entry)).collect();
         let open = first_of(tries, HEAD_START).await;
         let open = open.map_err(|errors| errors.into_iter().next().unwrap_or(ConnectError::NoCa))?;
-        // Those before it had their chance.
+        // The entries before the one that answered have had their chance.
         let mut state = lock(&self.state);
-        order.into_iter().take_while(|entry| *entry != open.entry).for_each(|passed| state.doubt(passed));
+        for passed in order.into_iter().take_while(|entry| *entry != open.entry) {
+            state.doubt(passed);
+        }
         Ok(open)
     }
 
     fn added(pool: &Arc<Pool<Self>>, open: &Open) {
         let mut state = lock(&pool.connector().state);
         state.doubted.retain(|doubted| *doubted != open.entry);
-        state.current = Some((open.clone(), Instant::now()));
+        state.current = Some(Current { open: open.clone(), last_call: Instant::now() });
         pool.retain(|other| other.connection.is(&open.connection));
     }
 }
