@@ -145,14 +145,17 @@ impl Channel {
             return pool.clone();
         }
         let Shared { pool, follower } = &mut *self.write();
-        let options = follower.as_mut().and_then(|follower| follower.poll(&pool.connector().options));
-        if let Some(Ok(entries)) = options.map(|options| pool.connector().renewed(options)) {
+        if let Some(follower) = follower
+            && let Some(options) = follower.poll(&pool.connector().options)
+            && let Ok(entries) = pool.connector().renewed(options)
+        {
             *pool = Pool::new(entries);
         }
         pool.clone()
     }
 }
 
+/// Sends a call to the present node, and to the next as long as it was provably not processed.
 async fn call(pool: Arc<Pool<Entries>>, mut request: Request<Body>) -> Result<Response<Body>, Status> {
     let entries = pool.connector();
     if let Some(token) = &entries.options.token {

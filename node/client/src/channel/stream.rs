@@ -15,7 +15,7 @@ use p2p_transport::{
 use std::{
     collections::HashSet,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
@@ -153,23 +153,24 @@ impl CachedStream {
         }
         *state = State::Opening;
         drop(state);
-        let (slot, connection) = (Arc::downgrade(self), connection());
-        tokio::spawn(async move {
-            let opened = connection.open().await;
-            let Some(slot) = slot.upgrade() else { return };
-            let (now, frames) = match opened {
-                Some((stream, frames)) => (State::Open(stream.clone()), Some((stream, frames))),
-                None => (State::Failed(Instant::now()), None),
-            };
-            *lock(&slot.0) = now;
-            // Released, so that the stream ends with the connection.
-            drop(slot);
-            if let Some((PeerStream(entry), frames)) = frames {
-                run(&entry, frames).await;
-            }
-        });
+        tokio::spawn(open_and_run(Arc::downgrade(self), connection()));
         None
     }
+}
+
+/// Opens a stream, puts the outcome into `slot`, and reads the stream to its end.
+async fn open_and_run(slot: Weak<CachedStream>, connection: Authorized) {
+    let opened = connection.open().await;
+    let Some(slot) = slot.upgrade() else { return };
+    let Some((stream, frames)) = opened else {
+        *lock(&slot.0) = State::Failed(Instant::now());
+        return;
+    };
+    *lock(&slot.0) = State::Open(stream.clone());
+    // The slot is released, so that the stream ends with the connection.
+    drop(slot);
+    let PeerStream(entry) = stream;
+    run(&entry, frames).await;
 }
 
 /// A connection to a node, as a service for generated clients.
@@ -205,10 +206,14 @@ impl Authorized {
             Some((hello, frames))
         };
         let (hello, frames) = tokio::time::timeout(HELLO_TIMEOUT, greeted).await.ok()??;
-        let asking = Asking::new(&peer, hello.calls_max, queue).with_features(&hello.features);
-        let (closing, over, made) = (AtomicBool::new(false), AtomicBool::new(false), AtomicU64::new(0));
-        let streaming = Mutex::default();
-        Some((PeerStream(Arc::new(Entry { asking, closing, over, made, streaming })), frames))
+        let entry = Entry {
+            asking: Asking::new(&peer, hello.calls_max, queue).with_features(&hello.features),
+            closing: AtomicBool::new(false),
+            over: AtomicBool::new(false),
+            made: AtomicU64::new(0),
+            streaming: Mutex::default(),
+        };
+        Some((PeerStream(Arc::new(entry)), frames))
     }
 }
 
@@ -241,16 +246,17 @@ impl tower::Service<Request<Body>> for Authorized {
 async fn run(entry: &Arc<Entry>, mut frames: Streaming<PeerFrame>) {
     let _read = Read(entry);
     let mut looks = tokio::time::interval(IDLE_MAX);
-    let mut made = None;
+    let mut made_before = None;
     loop {
         let read = tokio::select! {
             biased;
             read = frames.message() => read,
             _ = looks.tick() => {
-                let now = entry.made.load(Ordering::Relaxed);
-                if made.replace(now) == Some(now) && entry.asking.is_idle() {
+                let made = entry.made.load(Ordering::Relaxed);
+                if made_before == Some(made) && entry.asking.is_idle() {
                     entry.close();
                 }
+                made_before = Some(made);
                 continue;
             }
         };
