@@ -57,7 +57,8 @@ pub(super) fn read(encoded: &Bytes, comments: Comments) -> Result<Contents, Sche
     if files.len() > MAX_FILES {
         return Err(SchemaError::TooMany { what: "files", limit: MAX_FILES });
     }
-    let (mut protos, mut originals) = (Vec::with_capacity(files.len()), BTreeMap::new());
+    let mut protos = Vec::with_capacity(files.len());
+    let mut originals = BTreeMap::new();
     for file in files {
         let mut proto = FileDescriptorProto::decode(file.clone()).map_err(unreadable)?;
         if comments == Comments::Drop {
@@ -111,10 +112,14 @@ fn settle_imports(files: &mut [FileDescriptorProto]) -> Result<(), SchemaError> 
     let mut exports: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); files.len()];
     let mut count = 0;
     for at in order {
-        let own: BTreeSet<usize> = imports[at].iter().flat_map(|(to, _)| exports[*to].clone()).collect();
-        let public = imports[at].iter().filter(|(_, public)| *public);
-        let mut exported: BTreeSet<usize> = public.flat_map(|(to, _)| exports[*to].clone()).collect();
-        exported.insert(at);
+        let mut own = BTreeSet::<usize>::new();
+        let mut exported = BTreeSet::from([at]);
+        for import in &imports[at] {
+            own.extend(&exports[import.file]);
+            if import.is_public {
+                exported.extend(&exports[import.file]);
+            }
+        }
         count += own.len() + exported.len();
         if count > MAX_IMPORTS {
             return Err(SchemaError::TooMany { what: "imports", limit: MAX_IMPORTS });
@@ -128,17 +133,27 @@ fn settle_imports(files: &mut [FileDescriptorProto]) -> Result<(), SchemaError> 
     Ok(())
 }
 
-/// The imports of each file by index, and whether they are public. Missing files are left out.
-fn imports_of(files: &[FileDescriptorProto]) -> Vec<Vec<(usize, bool)>> {
+/// An import of one file of a set by another.
+struct Import {
+    /// The index of the imported file.
+    file: usize,
+    is_public: bool,
+}
+
+/// The imports of each file. Missing files are left out.
+fn imports_of(files: &[FileDescriptorProto]) -> Vec<Vec<Import>> {
     let index: BTreeMap<&str, usize> = files.iter().enumerate().map(|(at, file)| (file.name(), at)).collect();
-    files
-        .iter()
-        .map(|file| {
-            let public = |at| i32::try_from(at).is_ok_and(|at| file.public_dependency.contains(&at));
-            let imports = file.dependency.iter().enumerate();
-            imports.filter_map(|(at, name)| Some((*index.get(name.as_str())?, public(at)))).collect()
-        })
-        .collect()
+    let mut all = Vec::with_capacity(files.len());
+    for file in files {
+        let mut imports = Vec::new();
+        for (at, name) in file.dependency.iter().enumerate() {
+            let Some(&imported) = index.get(name.as_str()) else { continue };
+            let is_public = i32::try_from(at).is_ok_and(|at| file.public_dependency.contains(&at));
+            imports.push(Import { file: imported, is_public });
+        }
+        all.push(imports);
+    }
+    all
 }
 
 /// The indices of `files`, ordered so that each file follows its imports, and otherwise as given. A cycle is an error.
@@ -146,15 +161,12 @@ pub fn imports_first(files: &[FileDescriptorProto]) -> Result<Vec<usize>, Schema
     in_order(&imports_of(files), files)
 }
 
-fn in_order(
-    imports: &[Vec<(usize, bool)>],
-    files: &[FileDescriptorProto],
-) -> Result<Vec<usize>, SchemaError> {
+fn in_order(imports: &[Vec<Import>], files: &[FileDescriptorProto]) -> Result<Vec<usize>, SchemaError> {
     importers_last(imports).map_err(|at| SchemaError::ImportCycle(files[at].name().to_owned()))
 }
 
 /// The indices of the files, ordered so that each file follows its imports. The error is a file in a cycle.
-fn importers_last(imports: &[Vec<(usize, bool)>]) -> Result<Vec<usize>, usize> {
+fn importers_last(imports: &[Vec<Import>]) -> Result<Vec<usize>, usize> {
     #[derive(Clone, Copy, PartialEq)]
     enum Seen {
         Not,
@@ -164,7 +176,8 @@ fn importers_last(imports: &[Vec<(usize, bool)>]) -> Result<Vec<usize>, usize> {
     let mut seen = vec![Seen::Not; imports.len()];
     let mut order = Vec::with_capacity(imports.len());
     for start in 0..imports.len() {
-        // Not recursive, since a chain of imports may be as long as there are files.
+        // The search keeps its own stack, since a chain of imports may be as long as there are files. Each step has a file,
+        // and the number of its next import.
         let mut path = vec![(start, 0)];
         while let Some((at, next)) = path.pop() {
             if next == 0 {
@@ -178,7 +191,7 @@ fn importers_last(imports: &[Vec<(usize, bool)>]) -> Result<Vec<usize>, usize> {
                     seen[at] = Seen::Done;
                     order.push(at);
                 }
-                Some((to, _)) => {
+                Some(Import { file: to, .. }) => {
                     path.push((at, next + 1));
                     match seen[*to] {
                         Seen::Open => return Err(*to),
