@@ -14,6 +14,7 @@ pub(crate) const ANY: &str = "google.protobuf.Any";
 const EMPTY: &str = "google.protobuf.Empty";
 pub(crate) const NOTHING: &str = "nothing.invalid/google.protobuf.Empty";
 
+/// Adds the well-known types that `pool` lacks, if it has an `Any` that could hold them.
 pub(crate) fn add_well_known(pool: &mut DescriptorPool) {
     if pool.get_message_by_name(ANY).is_none() {
         return;
@@ -21,7 +22,8 @@ pub(crate) fn add_well_known(pool: &mut DescriptorPool) {
     let global = DescriptorPool::global();
     for name in ["duration", "empty", "field_mask", "struct", "timestamp", "wrappers"] {
         let name = format!("google/protobuf/{name}.proto");
-        if let Some(file) = global.get_file_by_name(&name).filter(|_| pool.get_file_by_name(&name).is_none())
+        if pool.get_file_by_name(&name).is_none()
+            && let Some(file) = global.get_file_by_name(&name)
         {
             // It fails if the schema has these types under another file name.
             pool.add_file_descriptor_proto(file.file_descriptor_proto().clone()).ok();
@@ -39,31 +41,33 @@ pub(crate) fn unpack(any: &prost_types::Any, pool: &DescriptorPool) -> Option<Dy
 pub(crate) fn rename(message: &mut DynamicMessage, from: &str, to: &str) {
     let descriptor = message.descriptor();
     if descriptor.full_name() != ANY {
-        return message.fields_mut().for_each(|(_, value)| rename_in(value, from, to));
+        for (_, value) in message.fields_mut() {
+            rename_in(value, from, to);
+        }
+        return;
     }
     let Ok(any) = message.transcode_to::<prost_types::Any>() else { return };
-    let changed = match unpack(&any, descriptor.parent_pool()) {
-        _ if any.type_url == from && any.value.is_empty() => ("type_url", Value::String(to.to_owned())),
-        Some(mut inside) => {
-            rename(&mut inside, from, to);
-            ("value", Value::Bytes(inside.encode_to_vec().into()))
-        }
-        None => return,
-    };
-    // A schema may have declared another message under this name.
-    message.try_set_field_by_name(changed.0, changed.1).ok();
+    // Setting a field fails if a schema has declared another message under this name.
+    if any.type_url == from && any.value.is_empty() {
+        message.try_set_field_by_name("type_url", Value::String(to.to_owned())).ok();
+    } else if let Some(mut inside) = unpack(&any, descriptor.parent_pool()) {
+        rename(&mut inside, from, to);
+        message.try_set_field_by_name("value", Value::Bytes(inside.encode_to_vec().into())).ok();
+    }
 }
 
 fn rename_in(value: &mut Value, from: &str, to: &str) {
     if let Some(message) = value.as_message_mut() {
         rename(message, from, to);
+    } else if let Some(list) = value.as_list_mut() {
+        for value in list {
+            rename_in(value, from, to);
+        }
+    } else if let Some(map) = value.as_map_mut() {
+        for value in map.values_mut() {
+            rename_in(value, from, to);
+        }
     }
-    value.as_list_mut().into_iter().flatten().for_each(|value| rename_in(value, from, to));
-    value
-        .as_map_mut()
-        .into_iter()
-        .flat_map(|map| map.values_mut())
-        .for_each(|value| rename_in(value, from, to));
 }
 
 /// Turns prost-reflect's JSON into the standard one. Within strings, the quotes would be escaped.

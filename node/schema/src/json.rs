@@ -16,18 +16,31 @@ const MAX_DEPTH: usize = 100;
 /// Encodes the proto3 JSON of a request. Unknown fields are refused, since they are usually typos. The error names the field, in
 /// its message and as the metadata `field`.
 pub fn encode_json(message: &MessageDescriptor, json: &str) -> Result<Bytes, Fault> {
-    let parsed = parse(message, json).or_else(|fault| {
-        // Only an `Any` has fields that can be missing.
-        let is_missing =
-            ["expected '@type' field", "expected 'value' field"].iter().any(|it| fault.message.contains(it));
-        let value = is_missing.then(|| serde_json::from_str(json).ok()).flatten();
-        let mut value = value.ok_or(fault)?;
-        any::from_standard(&mut value, message);
-        let mut parsed = parse(message, &value.to_string())?;
-        any::rename(&mut parsed, any::NOTHING, "");
-        Ok::<_, Fault>(parsed)
-    });
-    Ok(parsed?.encode_to_vec().into())
+    let parsed = match parse(message, json) {
+        Ok(parsed) => parsed,
+        Err(fault) if lacks_field_of_any(&fault) => {
+            let Ok(value) = serde_json::from_str(json) else { return Err(fault) };
+            parse_with_standard_any(message, value)?
+        }
+        Err(fault) => return Err(fault),
+    };
+    Ok(parsed.encode_to_vec().into())
+}
+
+/// Only an `Any` has fields that can be missing.
+fn lacks_field_of_any(fault: &Fault) -> bool {
+    fault.message.contains("expected '@type' field") || fault.message.contains("expected 'value' field")
+}
+
+/// Parses JSON with the kinds of `Any` that prost-reflect lacks.
+fn parse_with_standard_any(
+    message: &MessageDescriptor,
+    mut json: serde_json::Value,
+) -> Result<DynamicMessage, Fault> {
+    any::from_standard(&mut json, message);
+    let mut parsed = parse(message, &json.to_string())?;
+    any::rename(&mut parsed, any::NOTHING, "");
+    Ok(parsed)
 }
 
 fn parse(message: &MessageDescriptor, json: &str) -> Result<DynamicMessage, Fault> {
@@ -46,17 +59,22 @@ fn field_of(path: &serde_path_to_error::Path, error: &serde_json::Error) -> Opti
     let path = path.to_string();
     // A question mark stands for an unknown part of the path.
     let path = path.split('?').next().unwrap_or_default().trim_end_matches('.');
-    let inside = (!path.is_empty() && path != ".").then(|| path.to_owned());
     // The path ends before an unknown field, but prost-reflect's message names it.
-    let text = error.to_string();
-    let unknown = text.split_once("unrecognized field name '").and_then(|(_, rest)| rest.split_once('\''));
-    match (inside, unknown) {
-        (Some(path), Some((name, _))) if path.rsplit('.').next() != Some(name) => {
-            Some(format!("{path}.{name}"))
-        }
-        (None, Some((name, _))) => Some(name.to_owned()),
-        (path, _) => path,
+    let unknown = unknown_field(error);
+    if path.is_empty() {
+        return unknown;
     }
+    match unknown {
+        Some(name) if path.rsplit('.').next() != Some(name.as_str()) => Some(format!("{path}.{name}")),
+        Some(_) | None => Some(path.to_owned()),
+    }
+}
+
+fn unknown_field(error: &serde_json::Error) -> Option<String> {
+    let text = error.to_string();
+    let (_, rest) = text.split_once("unrecognized field name '")?;
+    let (name, _) = rest.split_once('\'')?;
+    Some(name.to_owned())
 }
 
 fn misfit(message: &MessageDescriptor, field: Option<String>, error: &serde_json::Error) -> Fault {
@@ -114,10 +132,15 @@ fn nests_deeper(message: &DynamicMessage, levels: usize) -> bool {
 }
 
 fn holds_deeper(value: &Value, levels: usize) -> bool {
-    let one = value.as_message().is_some_and(|message| nests_deeper(message, levels));
-    let mut list = value.as_list().into_iter().flatten();
-    let mut map = value.as_map().into_iter().flat_map(|map| map.values());
-    one || list.any(|value| holds_deeper(value, levels)) || map.any(|value| holds_deeper(value, levels))
+    if let Some(message) = value.as_message() {
+        nests_deeper(message, levels)
+    } else if let Some(list) = value.as_list() {
+        list.iter().any(|value| holds_deeper(value, levels))
+    } else if let Some(map) = value.as_map() {
+        map.values().any(|value| holds_deeper(value, levels))
+    } else {
+        false
+    }
 }
 
 /// Decodes the message in an `Any`.
