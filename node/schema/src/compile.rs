@@ -32,28 +32,39 @@ impl From<protox::Error> for CompileError {
 ///
 /// The first mistake found.
 pub fn compile(files: &[PathBuf], import_paths: &[PathBuf]) -> Result<Vec<u8>, CompileError> {
-    let existing = |path: &Path| {
-        let found = path.metadata().and_then(|_| absolute(path));
-        found.map_err(|error| CompileError(format!("cannot read {}: {error}", path.display())))
-    };
     let mut roots = import_paths.iter().map(|path| existing(path)).collect::<Result<Vec<_>, _>>()?;
-    let mut names = Vec::new();
+    let mut paths = Vec::new();
     for file in files {
-        let below_root = || roots.iter().map(|root| root.join(file)).find(|path| path.exists());
-        let path = existing(file).or_else(|error| below_root().ok_or(error))?;
-        let below = |root: &PathBuf| {
-            path.strip_prefix(root).ok().filter(|rest| !rest.starts_with("..")).map(Path::to_owned)
-        };
-        let name = roots.iter().find_map(below);
-        if name.is_none() {
-            roots.extend(path.parent().map(Path::to_owned));
+        let path = locate(file, &roots)?;
+        if !roots.iter().any(|root| is_below(&path, root))
+            && let Some(directory) = path.parent()
+        {
+            roots.push(directory.to_owned());
         }
-        names.push(path);
+        paths.push(path);
     }
     roots.push(PathBuf::from("."));
     let mut compiler = protox::Compiler::new(roots)?;
-    compiler.include_imports(true).include_source_info(true).open_files(names)?;
+    compiler.include_imports(true).include_source_info(true).open_files(paths)?;
     Ok(compiler.encode_file_descriptor_set())
+}
+
+/// The absolute form of `path`, which must exist.
+fn existing(path: &Path) -> Result<PathBuf, CompileError> {
+    let found = path.metadata().and_then(|_| absolute(path));
+    found.map_err(|error| CompileError(format!("cannot read {}: {error}", path.display())))
+}
+
+/// The path of `file`: as it is given, or else below the first of `roots` that has it.
+fn locate(file: &Path, roots: &[PathBuf]) -> Result<PathBuf, CompileError> {
+    match existing(file) {
+        Ok(path) => Ok(path),
+        Err(error) => roots.iter().map(|root| root.join(file)).find(|path| path.exists()).ok_or(error),
+    }
+}
+
+fn is_below(path: &Path, root: &Path) -> bool {
+    path.strip_prefix(root).is_ok_and(|rest| !rest.starts_with(".."))
 }
 
 #[cfg(test)]

@@ -50,21 +50,30 @@ struct Options {
 /// The methods of `service`.
 pub(super) fn methods(encoded: &[u8], service: &ServiceName) -> Result<Vec<MethodInfo>, SchemaError> {
     let set = FileDescriptorSet::decode(encoded).map_err(unreadable)?;
-    let is_it = |file: &File, found: &Service| match file.package.as_str() {
-        "" => found.name == service.as_str(),
-        package => {
-            let rest = service.as_str().strip_prefix(package).and_then(|rest| rest.strip_prefix('.'));
-            rest == Some(&found.name)
-        }
-    };
-    let found = set.file.iter().find_map(|file| file.service.iter().find(|found| is_it(file, found)));
-    let methods = found.ok_or_else(|| SchemaError::NoService(service.clone()))?.method.iter();
-    let info = |method: &Method| {
-        let path = MethodPath::new(service, &method.name);
-        let path = path.map_err(|_| SchemaError::Method(service.clone()))?;
-        Ok(MethodInfo { path, streaming: streaming(method), idempotency: idempotency(method) })
-    };
-    methods.map(info).collect()
+    let found = find(&set, service.as_str()).ok_or_else(|| SchemaError::NoService(service.clone()))?;
+    let mut methods = Vec::new();
+    for method in &found.method {
+        let path =
+            MethodPath::new(service, &method.name).map_err(|_| SchemaError::Method(service.clone()))?;
+        methods.push(MethodInfo { path, streaming: streaming(method), idempotency: idempotency(method) });
+    }
+    Ok(methods)
+}
+
+/// The first service in `set` with this full name.
+fn find<'a>(set: &'a FileDescriptorSet, full_name: &str) -> Option<&'a Service> {
+    set.file.iter().find_map(|file| {
+        let name = name_within(&file.package, full_name)?;
+        file.service.iter().find(|service| service.name == name)
+    })
+}
+
+/// `full_name` without `package`, if it lies in it.
+fn name_within<'a>(package: &str, full_name: &'a str) -> Option<&'a str> {
+    if package.is_empty() {
+        return Some(full_name);
+    }
+    full_name.strip_prefix(package)?.strip_prefix('.')
 }
 
 fn streaming(method: &Method) -> StreamingKind {

@@ -41,8 +41,14 @@ pub fn rename(file: &Bytes, alias: impl Fn(&str) -> Option<String>) -> Bytes {
     let Ok(mut decoded) = File::decode(file.clone()) else { return file.clone() };
     let names =
         [&mut decoded.name].into_iter().chain(&mut decoded.dependency).chain(&mut decoded.option_dependency);
-    let renamed = names.filter_map(|name| alias(name).map(|alias| *name = alias)).count();
-    if renamed == 0 { file.clone() } else { decoded.encode_to_vec().into() }
+    let mut has_changed = false;
+    for name in names {
+        if let Some(alias) = alias(name) {
+            *name = alias;
+            has_changed = true;
+        }
+    }
+    if has_changed { decoded.encode_to_vec().into() } else { file.clone() }
 }
 
 #[cfg(test)]
