@@ -704,4 +704,33 @@ mod tests {
         }
         assert!(both("br-0123456789ab", "db-1").unwrap().warnings(None)[0].contains("bridge.name"));
     }
+
+    #[test]
+    fn a_workload_that_cannot_be_told_apart_is_refused() {
+        for (workloads, why) in [
+            ("a: {nodes: []}", "workload \"a\" needs nodes"),
+            ("a: {nodes: [web], user: 'x y'}", "needs the name or id of a Unix user"),
+            ("a: {nodes: [web], user: 'uid:7'}", "needs the name or id of a Unix user"),
+            ("a: {nodes: ['web-*'], user: x}, b: {nodes: [web-1], user: x}", "b and a have the same user"),
+            ("'a b': {nodes: [web]}", "is no name of a workload"),
+        ] {
+            let mistakes = parse(&format!("workloads: {{{workloads}}}")).unwrap_err().0;
+            assert!(mistakes.len() == 1 && mistakes[0].contains(why), "{workloads}: {mistakes:?}");
+        }
+        assert!(parse("workloads: {a: {nodes: [web], user: x}, b: {nodes: [db], user: x}}").is_ok());
+    }
+
+    #[test]
+    fn a_wrong_key_of_a_route_is_one_mistake() {
+        for (key, why) in [
+            ("timeout: 0s", "expected a timeout above 0"),
+            ("hash_on: grpc-timeout", "a metadata key of your own"),
+            ("hash_on: 'x y'", "a metadata key of your own"),
+            ("split: [{labels: {a: b}, weight: 0}]", "a split has up to"),
+            ("split: [{labels: {a: b}, weight: 0}, {labels: {a: c}, weight: x}]", "a whole number"),
+        ] {
+            let mistakes = parse(&format!("routes: [{{methods: [a.*], {key}}}]")).unwrap_err().0;
+            assert!(mistakes.len() == 1 && mistakes[0].contains(why), "{key}: {mistakes:?}");
+        }
+    }
 }

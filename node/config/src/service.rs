@@ -636,4 +636,38 @@ mod tests {
         let twice = "{name: a.B, upstream: 'http://h:1'}\n  - {name: a.B, upstream: 'http://h:2'}";
         assert!(read(twice).expect_err("refused").contains("listed twice"));
     }
+
+    #[test]
+    fn the_first_contradiction_of_a_service_is_reported() {
+        for (fields, why) in [
+            ("upstream: 'tcp://h:1', health: grpc", "upstream needs one name"),
+            ("name: db, upstream: 'tcp://h:1', health: grpc", "upstream has neither a schema"),
+            ("name: a.*, upstream: 'http://h:1', protocol: http, health: grpc", "HTTP service needs one"),
+            ("name: api, upstream: 'http://h:1', protocol: http, proto: a.proto", "HTTP service has neither"),
+            ("name: shop-api, upstream: 'http://h:1', health_url: /up", "has no hyphens"),
+            ("name: a.B, upstream: 'http://h:1', health_url: /up, health_interval: 1ms", "a path alone"),
+            ("name: a.B, upstream: 'https://h:1', health_interval: 1ms", "100ms to 1h"),
+            ("name: a.B, upstream: 'http://h:1', tls_cert: c", "give both tls_cert and tls_key"),
+            ("name: a.B, upstream: 'http://h:1', tls_cert: c, tls_key: k", "tls_cert is for https"),
+            ("name: a.B, upstream: 'http://h:1', health: tcp, health_url: 'http://h/'", "either health or"),
+            ("name: a.B, upstream: 'http://h:1', share_connections: true, fence: false", "is for `protocol"),
+        ] {
+            let error = read(&format!("{{{fields}}}")).expect_err(fields);
+            assert!(error.contains(why), "{fields}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_upstream_is_shown_after_the_keys_that_name_the_service() {
+        let entry = read(
+            "{check_bodies: false, protocol: http, upstream: 'http://h:1', namespace: shop, \
+             instance: blue, name: api}",
+        );
+        let shown = entry.expect("fine").show();
+        let keys: Vec<_> = shown.as_mapping().expect("a mapping").keys().filter_map(Value::as_str).collect();
+        assert_eq!(
+            keys.join(" "),
+            "name instance namespace upstream protocol health health_interval labels check_bodies"
+        );
+    }
 }

@@ -277,4 +277,17 @@ mod tests {
             assert_eq!(review(&document).unwrap().warnings(Some(&inventory())), [""; 0], "{document}");
         }
     }
+
+    #[test]
+    fn a_method_of_an_http_service_is_a_verb_in_capitals() {
+        let verbs = Protocol::Http.fixed_methods().unwrap().iter().map(ToString::to_string);
+        let api = Offered { methods: verbs.collect(), ..Offered::default() };
+        let services = [(ServiceName::or_pattern("api").unwrap(), api)].into();
+        let inventory = Inventory { services, ..Inventory::default() };
+        for method in ["*", "GET", "PROPFIND"] {
+            assert_eq!(inventory.unknown_method("api", method), None, "{method}");
+        }
+        assert!(inventory.unknown_method("api", "get").unwrap().ends_with("did you mean GET?"));
+        assert!(inventory.unknown_method("api", "propfind").unwrap().ends_with("is no common one"));
+    }
 }

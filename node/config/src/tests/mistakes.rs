@@ -90,6 +90,27 @@ fn rules_between_keys_name_a_key_that_was_set() {
 }
 
 #[test]
+fn keys_that_exclude_each_other_are_refused() {
+    for (text, why) in [
+        ("ephemeral: true\ncoordinator_mode: true", "only a worker can be ephemeral"),
+        ("outbound_only: true\ncoordinator_mode: true", "it cannot be outbound-only"),
+        ("outbound_only: true\nadvertise_addresses: [10.0.0.5]", "remove advertise_addresses"),
+        ("public_key_file: key.pem", "set both public_cert_file and public_key_file"),
+    ] {
+        let found = errors(text);
+        assert!(found.lines().count() == 1 && found.contains(why), "{text}: {found}");
+    }
+}
+
+#[test]
+fn a_number_beyond_its_limit_is_refused() {
+    assert!(errors("call_threads: 25").ends_with("found 25, expected at most 24"));
+    assert!(errors("buffer_max_bytes: 16777215").ends_with("expected at least 16777216"));
+    assert!(errors("member_absent_after: 9s").ends_with("expected a duration of at least 10s"));
+    valid("call_threads: 24\nbuffer_max_bytes: 16777216\nmember_absent_after: 10s\n");
+}
+
+#[test]
 fn rules_between_keys_let_through_what_they_should() {
     valid("https_enabled: false\nbind_address: 127.0.0.1\n");
     valid("https_enabled: false\nbind_address: '::1'\n");
