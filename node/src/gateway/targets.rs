@@ -102,4 +102,17 @@ mod tests {
         assert_eq!(found, ["h:1", "h:2", "h:3"]);
         assert_eq!(targets(&[]), json!([]), "a list, not null");
     }
+
+    #[test]
+    fn an_outbound_only_node_is_scraped_through_a_live_node_if_possible_its_relay() {
+        let hidden =
+            NodeInfo { outbound_only: true, via: vec!["b".to_owned()], ..node("n", MemberState::Alive, &[]) };
+        for (state_of_relay, address) in [(MemberState::Alive, "h:2"), (MemberState::Down, "h:1")] {
+            let other = node("a", MemberState::Alive, &["h:1"]);
+            let groups = targets(&[hidden.clone(), other, node("b", state_of_relay, &["h:2"])]);
+            assert_eq!(groups[0]["targets"][0], address);
+            assert_eq!(groups[0]["labels"]["instance"], "n");
+            assert_eq!(groups[0]["labels"]["__param_node"], "n");
+        }
+    }
 }
