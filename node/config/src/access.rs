@@ -276,4 +276,17 @@ mod tests {
             assert!(error.contains(why), "{rule}: {error}");
         }
     }
+
+    #[test]
+    fn each_class_of_system_methods_opens_to_its_own_callers_only() {
+        for (method, fine, refused, why) in [
+            ("RpcService/Call", "authenticated", "anonymous", "admins only"),
+            ("AuthService/IssueToken", "token", "authenticated", "admins only"),
+            ("SystemService/Reload", "uid:7", "token", "only admins and uid"),
+        ] {
+            let rule = |who: &str| read(&format!("{{methods: [p2p.v1.{method}], allow: [admin, '{who}']}}"));
+            assert!(rule(fine).is_ok(), "{method}");
+            assert!(rule(refused).expect_err(method).contains(why), "{method}");
+        }
+    }
 }

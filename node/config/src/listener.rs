@@ -267,4 +267,17 @@ mod tests {
             assert!(error.contains(why), "{entry}: {error}");
         }
     }
+
+    #[test]
+    fn a_protocol_that_does_not_fit_the_other_keys_is_refused() {
+        for (fields, why) in [
+            ("service: p2p.v1.X", "the node's own"),
+            ("protocol: http", "this protocol needs a service"),
+            ("service: a, protocol: grpc", "protocol is tcp or http"),
+            ("service: a, hosts: [a.example], allowed_origins: ['*']", "hosts is for HTTP"),
+        ] {
+            let error = read(&format!("listeners: [{{listen: 1, {fields}}}]")).unwrap_err();
+            assert!(error.contains(why), "{fields}: {error}");
+        }
+    }
 }
