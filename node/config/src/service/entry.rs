@@ -1,6 +1,6 @@
 //! The table of a service's settings. It yields the type of an entry of `services:`, its keys, defaults, reading and showing.
 //!
-//! A row under `switches` is all that a new on/off setting needs: `p2pctl services register`, its request and the stored
+//! A row under `@switches` is all that a new on/off setting needs: `p2pctl services register`, its request and the stored
 //! registration carry those by name. `options.rs` does the same for the newer rows. The others have fields of their own there,
 //! which were released.
 
@@ -18,6 +18,8 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU32, path::PathBuf, str::FromS
 
 /// Maximum number of .proto files, and of import paths, in an entry.
 const MAX_PATHS: usize = 256;
+/// The keys that say which service an entry is. They are shown first.
+const NAMING_KEYS: [&str; 3] = ["name", "instance", "namespace"];
 
 /// An on/off setting of a service.
 #[derive(Debug)]
@@ -32,11 +34,19 @@ pub struct Switch {
     pub help: &'static str,
 }
 
+/// Generates [`UpstreamConfig`], `KEYS` and [`SWITCHES`] from the table below.
+///
+/// A setting is `key: Type = default, read: function, show: function;`. `read` converts a YAML value to the type. `show`
+/// converts it back, or returns null to leave the key out. A switch is `key = default`, followed by whether only HTTP services
+/// may change it, and by its flag and help in `p2pctl services register`.
 macro_rules! settings {
     (
-        $($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, $read:expr, $show:expr;)+
+        $($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, read: $read:expr, show: $show:expr;)+
         @switches
-        $($(#[$about:meta])+ $switch:ident = $is_on:literal, http_only: $http_only:literal, $flag:literal, $help:literal;)+
+        $(
+            $(#[$about:meta])+
+            $switch:ident = $is_on:literal, http_only: $http_only:literal, flag: $flag:literal, help: $help:literal;
+        )+
     ) => {
         /// An entry of `services:`.
         #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,11 +107,13 @@ macro_rules! settings {
 
             /// The mistake if a switch is set that means nothing for the protocol.
             pub(super) fn misplaced_switch(&self) -> Option<&'static str> {
-                let rules = [$((
-                    $http_only && self.$switch != $is_on,
-                    concat!(stringify!($switch), " is for `protocol: http`"),
-                ),)+];
-                rules.into_iter().find_map(|(is_set, why)| (is_set && self.protocol != Protocol::Http).then_some(why))
+                if self.protocol == Protocol::Http {
+                    return None;
+                }
+                $(if $http_only && self.$switch != $is_on {
+                    return Some(concat!(stringify!($switch), " is for `protocol: http`"));
+                })+
+                None
             }
         }
     };
@@ -109,59 +121,59 @@ macro_rules! settings {
 
 settings! {
     /// A service or package pattern; `None` for each service that the descriptors or reflection list.
-    name: Option<ServiceName> = None, service_name, show_text;
+    name: Option<ServiceName> = None, read: service_name, show: show_text;
     /// Which of the service's processes on this host it is.
-    instance: InstanceName = InstanceName::default(), from_text, show_instance;
+    instance: InstanceName = InstanceName::default(), read: from_text, show: show_instance;
     /// The namespace that keeps it apart from services of the same name.
-    namespace: Option<Namespace> = None, some_text, show_text;
+    namespace: Option<Namespace> = None, read: some_text, show: show_text;
     /// A file with its `FileDescriptorSet`.
-    descriptors: Option<PathBuf> = None, some, Setting::show;
+    descriptors: Option<PathBuf> = None, read: some, show: Setting::show;
     /// Its .proto files, in place of `descriptors`.
-    proto: Vec<PathBuf> = Vec::new(), paths, show_paths;
+    proto: Vec<PathBuf> = Vec::new(), read: paths, show: show_paths;
     /// The directories in which their imports are searched.
-    import_paths: Vec<PathBuf> = Vec::new(), paths, show_paths;
+    import_paths: Vec<PathBuf> = Vec::new(), read: paths, show: show_paths;
     /// Whether its reflection is used if there are no descriptors.
-    reflection: bool = true, Setting::read, show_if_off;
+    reflection: bool = true, read: Setting::read, show: show_if_off;
     /// How its health is checked.
-    health: HealthCheck = HealthCheck::Auto, from_text, show_health;
+    health: HealthCheck = HealthCheck::Auto, read: from_text, show: show_health;
     /// Replaces the check that `health` names. If it fails, a gRPC or TCP server gets no call, and its streams end; see `fence`.
-    health_url: Option<HealthUrl> = None, some_text, show_text;
+    health_url: Option<HealthUrl> = None, read: some_text, show: show_text;
     /// The interval of the checks.
-    health_interval: Duration = HEALTH_INTERVAL, Setting::read, Setting::show;
+    health_interval: Duration = HEALTH_INTERVAL, read: Setting::read, show: Setting::show;
     /// How long a check may take.
     #[doc(hidden)]
-    health_timeout: Duration = HEALTH_TIMEOUT, Setting::read, show_health_timeout;
+    health_timeout: Duration = HEALTH_TIMEOUT, read: Setting::read, show: show_health_timeout;
     /// The `Host` in requests for `health_url`, in place of its address.
     #[doc(hidden)]
-    health_host: Option<HealthHost> = None, some_text, show_text;
+    health_host: Option<HealthHost> = None, read: some_text, show: show_text;
     /// Whether `health_url` says which instance may serve at all. If not, it says whether this one is ready, as for HTTP.
     #[doc(hidden)]
-    fence: bool = true, Setting::read, show_if_off;
+    fence: bool = true, read: Setting::read, show: show_if_off;
     /// Maximum number of concurrent calls.
-    max_concurrent: Option<NonZeroU32> = None, some, Setting::show;
+    max_concurrent: Option<NonZeroU32> = None, read: some, show: Setting::show;
     /// A file with the CA certificates that an https upstream is verified against.
-    tls_ca: Option<PathBuf> = None, some, Setting::show;
+    tls_ca: Option<PathBuf> = None, read: some, show: Setting::show;
     /// A file with the client certificate for an https upstream that demands one.
-    tls_cert: Option<PathBuf> = None, some, Setting::show;
+    tls_cert: Option<PathBuf> = None, read: some, show: Setting::show;
     /// A file with its private key.
-    tls_key: Option<PathBuf> = None, some, Setting::show;
+    tls_key: Option<PathBuf> = None, read: some, show: Setting::show;
     /// The labels published with the service.
-    labels: Labels = Labels::default(), Setting::read, Setting::show;
+    labels: Labels = Labels::default(), read: Setting::read, show: Setting::show;
     /// Replaces `rpc_default_timeout`; zero for no limit.
-    timeout: Option<Duration> = None, some, Setting::show;
+    timeout: Option<Duration> = None, read: some, show: Setting::show;
     /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
-    stream_idle_timeout: Option<Duration> = None, some, Setting::show;
+    stream_idle_timeout: Option<Duration> = None, read: some, show: Setting::show;
 
     @switches
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
-    share_connections = false, http_only: true, "share-connections",
-        "Let the clients of one caller at one node share connections to an HTTP server";
+    share_connections = false, http_only: true, flag: "share-connections",
+        help: "Let the clients of one caller at one node share connections to an HTTP server";
     /// Whether an HTTP request is refused if its body begins with a request line.
-    check_bodies = true, http_only: true, "no-check-bodies",
-        "Pass on HTTP bodies that begin like a request, for a server that stores files";
+    check_bodies = true, http_only: true, flag: "no-check-bodies",
+        help: "Pass on HTTP bodies that begin like a request, for a server that stores files";
     /// Whether it fails its health check on purpose while another instance is the active one.
-    standby = false, http_only: false, "standby",
-        "The process fails its health check on purpose while another instance is the active one";
+    standby = false, http_only: false, flag: "standby",
+        help: "The process fails its health check on purpose while another instance is the active one";
 }
 
 impl UpstreamConfig {
@@ -192,15 +204,20 @@ impl Setting for UpstreamConfig {
             target.protocol(parsed(mapping.get("protocol"))?).map_err(|why| Wrong::because(value, why))?;
         let mut entry = Self::at(target.address, protocol);
         entry.read_settings(value)?;
-        entry.contradiction().map_or(Ok(entry), |why| Err(Wrong::because(value, why)))
+        if let Some(why) = entry.contradiction() {
+            return Err(Wrong::because(value, why));
+        }
+        Ok(entry)
     }
 
     fn show(&self) -> Value {
         let target = UpstreamTarget { address: self.upstream.clone(), tcp: self.tcp };
-        let place = [("upstream", target.to_string().into()), ("protocol", show_protocol(self.protocol))];
-        let mut fields: Vec<_> = self.show_settings().collect();
-        // After the name, the instance and the namespace.
-        fields.splice(3..3, place);
+        let (naming, others): (Vec<_>, Vec<_>) =
+            self.show_settings().partition(|(key, _)| NAMING_KEYS.contains(key));
+        let mut fields = naming;
+        fields.push(("upstream", target.to_string().into()));
+        fields.push(("protocol", show_protocol(self.protocol)));
+        fields.extend(others);
         show_fields(fields)
     }
 }
@@ -244,7 +261,7 @@ fn show_text(value: &Option<impl ToString>) -> Value {
 }
 
 fn show_instance(instance: &InstanceName) -> Value {
-    show_text(&Some(instance.as_str()).filter(|name| !name.is_empty()))
+    if instance.as_str().is_empty() { Value::Null } else { instance.as_str().into() }
 }
 
 fn show_paths(paths: &[PathBuf]) -> Value {
@@ -252,7 +269,7 @@ fn show_paths(paths: &[PathBuf]) -> Value {
 }
 
 fn show_if_off(is_on: &bool) -> Value {
-    (!is_on).then_some(false).show()
+    if *is_on { Value::Null } else { Value::Bool(false) }
 }
 
 fn show_health_timeout(timeout: &Duration) -> Value {
