@@ -131,9 +131,15 @@ impl FromStr for UpstreamAddress {
     type Err = InvalidUpstream;
     fn from_str(text: &str) -> Result<Self, InvalidUpstream> {
         let Some(rest) = text.strip_prefix("unix:") else { return text.parse().map(Self::Tcp) };
-        let path = rest.strip_prefix("//").map_or(Some(rest), |path| path.starts_with('/').then_some(path));
-        let path = path.filter(|path| !path.is_empty() && !path.contains(char::is_control));
-        path.map(|path| Self::Unix(path.into())).ok_or(InvalidUpstream::Scheme)
+        let path = match rest.strip_prefix("//") {
+            Some(absolute) if absolute.starts_with('/') => absolute,
+            Some(_) => return Err(InvalidUpstream::Scheme),
+            None => rest,
+        };
+        if path.is_empty() || path.contains(char::is_control) {
+            return Err(InvalidUpstream::Scheme);
+        }
+        Ok(Self::Unix(path.into()))
     }
 }
 
@@ -168,13 +174,13 @@ impl UpstreamTarget {
     /// If that contradicts the scheme.
     pub fn protocol(&self, declared: Option<Protocol>) -> Result<Protocol, &'static str> {
         let protocol = declared.unwrap_or(if self.tcp { Protocol::Tcp } else { Protocol::Grpc });
-        match (self.tcp, protocol == Protocol::Tcp) {
-            (true, false) => {
-                Err("a tcp:// upstream has protocol tcp; for http or grpc, write http://HOST:PORT")
-            }
-            (false, true) => Err("protocol tcp needs an upstream tcp://HOST:PORT"),
-            (true, true) | (false, false) => Ok(protocol),
+        if self.tcp && protocol != Protocol::Tcp {
+            return Err("a tcp:// upstream has protocol tcp; for http or grpc, write http://HOST:PORT");
         }
+        if !self.tcp && protocol == Protocol::Tcp {
+            return Err("protocol tcp needs an upstream tcp://HOST:PORT");
+        }
+        Ok(protocol)
     }
 
     /// Its text in a registration.
@@ -203,24 +209,34 @@ pub fn protocol_conflict(
     uses_grpc: bool,
     health_url: Option<&HealthUrl>,
 ) -> Option<&'static str> {
-    let is_tcp = protocol == Protocol::Tcp;
-    let is_http = protocol == Protocol::Http;
-    let lacks_name = name.is_none_or(|name| name.package_pattern().is_some());
-    let rules = [
-        (is_tcp && lacks_name, "a tcp:// upstream needs one name, such as db.orders"),
-        (is_tcp && uses_grpc, "a tcp:// upstream has neither a schema nor gRPC health checks"),
-        (is_http && lacks_name, "an HTTP service needs one name, such as shop-api"),
-        (is_http && uses_grpc, "an HTTP service has neither a schema nor gRPC health checks"),
-        (
-            protocol.is_grpc() && name.is_some_and(|name| is_hyphenated(name.as_str())),
+    let has_one_name = name.is_some_and(|name| name.package_pattern().is_none());
+    if protocol == Protocol::Tcp {
+        if !has_one_name {
+            return Some("a tcp:// upstream needs one name, such as db.orders");
+        }
+        if uses_grpc {
+            return Some("a tcp:// upstream has neither a schema nor gRPC health checks");
+        }
+    }
+    if protocol == Protocol::Http {
+        if !has_one_name {
+            return Some("an HTTP service needs one name, such as shop-api");
+        }
+        if uses_grpc {
+            return Some("an HTTP service has neither a schema nor gRPC health checks");
+        }
+    }
+    if protocol.is_grpc() && name.is_some_and(|name| is_hyphenated(name.as_str())) {
+        return Some(
             "the name of a gRPC service has no hyphens; for an HTTP service, add --protocol http, or `protocol: http` in a file",
-        ),
-        (
-            !is_http && health_url.is_some_and(HealthUrl::is_relative),
+        );
+    }
+    if protocol != Protocol::Http && health_url.is_some_and(HealthUrl::is_relative) {
+        return Some(
             "health_url is http://HOST:PORT/PATH; a path alone needs --protocol http, or `protocol: http` in a file",
-        ),
-    ];
-    rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
+        );
+    }
+    None
 }
 
 impl FromStr for UpstreamTarget {
@@ -267,16 +283,17 @@ impl FromStr for HealthUrl {
             return Ok(Self { relative: true, ..format!("http://localhost{text}").parse()? });
         }
         let (scheme, rest) = text.split_once("://").ok_or(InvalidHealthUrl)?;
-        let port = if scheme == "https" { 443 } else { 80 };
-        let (server, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
-        let server =
-            format!("{scheme}://{server}").parse().or_else(|_| format!("{scheme}://{server}:{port}").parse());
+        let default_port = if scheme == "https" { 443 } else { 80 };
+        let (host, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
         let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#<>`\"".contains(&byte));
-        server
-            .ok()
-            .filter(|_| is_plain)
-            .map(|server| Self { server, path: path.to_owned(), relative: false })
-            .ok_or(InvalidHealthUrl)
+        if !is_plain {
+            return Err(InvalidHealthUrl);
+        }
+        let server = format!("{scheme}://{host}")
+            .parse::<UpstreamUrl>()
+            .or_else(|_| format!("{scheme}://{host}:{default_port}").parse())
+            .map_err(|_| InvalidHealthUrl)?;
+        Ok(Self { server, path: path.to_owned(), relative: false })
     }
 }
 
@@ -409,9 +426,10 @@ impl UpstreamConfig {
         let Self {
             name, upstream, descriptors, health, health_interval, max_concurrent, tls_ca, labels, ..
         } = self.clone();
-        let name = name.filter(|name| {
-            name.package_pattern().is_none() && self.protocol.is_grpc() && self.namespace.is_none()
-        })?;
+        let name = name?;
+        if name.package_pattern().is_some() || !self.protocol.is_grpc() || self.namespace.is_some() {
+            return None;
+        }
         let UpstreamAddress::Tcp(upstream) = upstream else { return None };
         Some(ServiceConfig {
             name,
@@ -425,37 +443,67 @@ impl UpstreamConfig {
         })
     }
 
-    /// The first rule across fields that it breaks.
+    /// The first rule across fields that the entry breaks.
     fn contradiction(&self) -> Option<&'static str> {
-        let (has_proto, has_descriptors) = (!self.proto.is_empty(), self.descriptors.is_some());
+        let uses_grpc = self.has_schema_files() || self.health == HealthCheck::Grpc;
+        if let Some(why) =
+            protocol_conflict(self.protocol, self.name.as_ref(), uses_grpc, self.health_url.as_ref())
+        {
+            return Some(why);
+        }
+        if !HEALTH_INTERVALS.contains(&self.health_interval) {
+            return Some("health_interval must be 100ms to 1h");
+        }
+        if let Some(why) = self.tls_conflict() {
+            return Some(why);
+        }
+        if self.health_url.is_some() && self.health != HealthCheck::Auto {
+            return Some("give either health or health_url");
+        }
+        if let Some(why) = self.schema_conflict() {
+            return Some(why);
+        }
+        self.misplaced_switch().or_else(|| self.misplaced_option())
+    }
+
+    fn has_schema_files(&self) -> bool {
+        !self.proto.is_empty() || self.descriptors.is_some()
+    }
+
+    /// An https upstream or health URL needs a CA, and may have a client certificate. Other entries have neither.
+    fn tls_conflict(&self) -> Option<&'static str> {
         let is_check_tls = self.health_url.as_ref().is_some_and(|url| url.server.tls);
         let uses_tls = self.upstream.is_tls() || is_check_tls;
-        let rules = [
-            (!HEALTH_INTERVALS.contains(&self.health_interval), "health_interval must be 100ms to 1h"),
-            (
-                self.upstream.is_tls() && self.tls_ca.is_none(),
-                "an https upstream needs tls_ca, the file of its CA",
-            ),
-            (is_check_tls && self.tls_ca.is_none(), "an https health_url needs tls_ca, the file of its CA"),
-            (!uses_tls && self.tls_ca.is_some(), "tls_ca is for https upstreams and health URLs"),
-            (self.tls_cert.is_some() != self.tls_key.is_some(), "give both tls_cert and tls_key, or neither"),
-            (!uses_tls && self.tls_cert.is_some(), "tls_cert is for https upstreams and health URLs"),
-            (
-                self.health_url.is_some() && self.health != HealthCheck::Auto,
-                "give either health or health_url",
-            ),
-            (has_proto && has_descriptors, "give either descriptors or proto"),
-            (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
-            (
-                self.name.is_none() && !self.reflection && !has_proto && !has_descriptors,
-                "name is missing, and without reflection nothing lists the services",
-            ),
-        ];
-        let uses_grpc = has_proto || has_descriptors || self.health == HealthCheck::Grpc;
-        protocol_conflict(self.protocol, self.name.as_ref(), uses_grpc, self.health_url.as_ref())
-            .or_else(|| rules.into_iter().find_map(|(broken, why)| broken.then_some(why)))
-            .or_else(|| self.misplaced_switch())
-            .or_else(|| self.misplaced_option())
+        if self.upstream.is_tls() && self.tls_ca.is_none() {
+            return Some("an https upstream needs tls_ca, the file of its CA");
+        }
+        if is_check_tls && self.tls_ca.is_none() {
+            return Some("an https health_url needs tls_ca, the file of its CA");
+        }
+        if !uses_tls && self.tls_ca.is_some() {
+            return Some("tls_ca is for https upstreams and health URLs");
+        }
+        if self.tls_cert.is_some() != self.tls_key.is_some() {
+            return Some("give both tls_cert and tls_key, or neither");
+        }
+        if !uses_tls && self.tls_cert.is_some() {
+            return Some("tls_cert is for https upstreams and health URLs");
+        }
+        None
+    }
+
+    /// A schema comes from one kind of file, and an entry without a name needs a schema or reflection to list its services.
+    fn schema_conflict(&self) -> Option<&'static str> {
+        if !self.proto.is_empty() && self.descriptors.is_some() {
+            return Some("give either descriptors or proto");
+        }
+        if self.proto.is_empty() && !self.import_paths.is_empty() {
+            return Some("import_paths is for proto");
+        }
+        if self.name.is_none() && !self.reflection && !self.has_schema_files() {
+            return Some("name is missing, and without reflection nothing lists the services");
+        }
+        None
     }
 }
 
