@@ -91,41 +91,47 @@ impl Listener {
         self.workload.is_none() && !self.listen.ip().to_canonical().is_loopback()
     }
 
+    /// The first rule across fields that the listener breaks.
     fn contradiction(&self) -> Option<&'static str> {
         let ip = self.listen.ip().to_canonical();
-        let rules = [
-            (self.listen.port() == 0, "listen needs a port"),
-            (ip.is_multicast(), "listen is an address of this host, or a wildcard"),
-            (
-                ip.is_unspecified() && self.workload.is_some(),
+        if self.listen.port() == 0 {
+            return Some("listen needs a port");
+        }
+        if ip.is_multicast() {
+            return Some("listen is an address of this host, or a wildcard");
+        }
+        if ip.is_unspecified() && self.workload.is_some() {
+            return Some(
                 "a listener with `workload` gives its rights to every client, so it takes one address, never a wildcard",
-            ),
-            (
-                self.service.as_ref().is_some_and(ServiceName::is_reserved),
-                "the package p2p, health and reflection are the node's own",
-            ),
-            (
-                self.service.is_none() && !self.protocol.is_grpc(),
+            );
+        }
+        if self.service.as_ref().is_some_and(ServiceName::is_reserved) {
+            return Some("the package p2p, health and reflection are the node's own");
+        }
+        if self.service.is_none() && !self.protocol.is_grpc() {
+            return Some(
                 "this protocol needs a service; without both, a listener reaches every HTTP service as NAME.localhost",
-            ),
-            (
-                self.service.is_some() && self.protocol.is_grpc(),
+            );
+        }
+        if self.service.is_some() && self.protocol.is_grpc() {
+            return Some(
                 "with a service, protocol is tcp or http; without both, a listener reaches every gRPC service",
-            ),
-            (
-                self.protocol == Protocol::Tcp && !self.hosts.is_empty(),
-                "hosts is for HTTP; add `protocol: http`",
-            ),
-            (
-                self.protocol == Protocol::Tcp && !self.allowed_origins.is_empty(),
-                "allowed_origins is for HTTP; add `protocol: http`",
-            ),
-        ];
-        rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
+            );
+        }
+        if self.protocol == Protocol::Tcp && !self.hosts.is_empty() {
+            return Some("hosts is for HTTP; add `protocol: http`");
+        }
+        if self.protocol == Protocol::Tcp && !self.allowed_origins.is_empty() {
+            return Some("allowed_origins is for HTTP; add `protocol: http`");
+        }
+        None
     }
 }
 
 fn hosts(value: &Value) -> Result<Vec<String>, Wrong> {
+    if value.is_null() {
+        return Ok(Vec::new());
+    }
     if !value.is_sequence() {
         return Err(Wrong::because(value, "hosts is a list, such as [shop.example]"));
     }
@@ -139,10 +145,13 @@ fn hosts(value: &Value) -> Result<Vec<String>, Wrong> {
 }
 
 fn origins(value: &Value) -> Result<Vec<WebOrigin>, Wrong> {
-    match value.is_sequence() {
-        true => Setting::read(value),
-        false => Err(Wrong::because(value, "allowed_origins is a list, such as [\"https://app.example\"]")),
+    if value.is_null() {
+        return Ok(Vec::new());
     }
+    if !value.is_sequence() {
+        return Err(Wrong::because(value, "allowed_origins is a list, such as [\"https://app.example\"]"));
+    }
+    Setting::read(value)
 }
 
 fn host(text: &str) -> Option<String> {
@@ -178,21 +187,14 @@ impl Setting for Listener {
             service: service
                 .map_err(|_| Wrong::because(&value["service"], "service is one name, such as db.orders"))?,
             protocol: parsed(mapping.get("protocol"))?.unwrap_or(implied),
-            hosts: mapping
-                .get("hosts")
-                .filter(|it| !it.is_null())
-                .map(hosts)
-                .transpose()?
-                .unwrap_or_default(),
-            allowed_origins: mapping
-                .get("allowed_origins")
-                .filter(|it| !it.is_null())
-                .map(origins)
-                .transpose()?
-                .unwrap_or_default(),
+            hosts: hosts(&value["hosts"])?,
+            allowed_origins: origins(&value["allowed_origins"])?,
             workload: parsed(mapping.get("workload"))?,
         };
-        listener.contradiction().map_or(Ok(listener), |why| Err(Wrong::because(value, why)))
+        if let Some(why) = listener.contradiction() {
+            return Err(Wrong::because(value, why));
+        }
+        Ok(listener)
     }
     fn show(&self) -> Value {
         show_fields([
