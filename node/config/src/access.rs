@@ -81,31 +81,38 @@ impl AccessRule {
 
     /// Why the rule is not allowed, if it is not.
     fn forbidden(&self) -> Option<String> {
-        self.methods.globs().iter().find_map(|glob| {
-            let admins = self.allow.iter().all(Allow::is_admin);
-            let minters = self.allow.iter().all(|who| {
-                who.is_admin() || matches!(who, Allow::Token | Allow::Subject(_))
-            });
-            let users = self.allow.iter().all(|who| who.is_admin() || matches!(who, Allow::User(_)));
-            let anybody = self.allow.contains(&Allow::Anonymous);
+        for glob in self.methods.globs() {
             if means_any(&UNTOUCHED, glob) {
                 return Some(format!("{glob} is how nodes form a cluster; no rule may change who calls it"));
             }
-            let open = within(&OPEN, glob)
-                || (within(&EVIDENCED, glob) && !anybody)
-                || (within(&MINTERS, glob) && minters)
-                || (within(&LOCAL_ACTS, glob) && users);
-            if open || admins {
-                return None;
+            if self.may_open(glob) {
+                continue;
             }
             if within(&LOCAL_ACTS, glob) {
                 return Some(format!("only admins and uid:N can be listed for {glob}"));
             }
-            Some(format!(
+            return Some(format!(
                 "{glob} can be opened to admins only (admin, or spiffe://CLUSTER/admin/NAME): it changes who may do \
                  what, or includes methods that do; name the methods one by one"
-            ))
-        })
+            ));
+        }
+        None
+    }
+
+    /// Whether the methods of `glob` may be opened to all callers that the rule lists. Admins may be listed for any method.
+    fn may_open(&self, glob: &MethodGlob) -> bool {
+        let mut others = self.allow.iter().filter(|who| !who.is_admin());
+        if within(&OPEN, glob) {
+            true
+        } else if within(&EVIDENCED, glob) {
+            !self.allow.contains(&Allow::Anonymous)
+        } else if within(&MINTERS, glob) {
+            others.all(|who| matches!(who, Allow::Token | Allow::Subject(_)))
+        } else if within(&LOCAL_ACTS, glob) {
+            others.all(|who| matches!(who, Allow::User(_)))
+        } else {
+            others.next().is_none()
+        }
     }
 }
 
