@@ -1,15 +1,18 @@
 //! Rules that go beyond the type of a single value.
 
 use super::{
-    audit::AuditTarget,
     duration::format_duration,
     error::{ConfigError, Problem},
     keys::Parsed,
-    name::FileName,
     sources::Sources,
 };
 use p2p_core::suggest::nearest;
-use std::{net::IpAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{
+    net::IpAddr,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use tracing_subscriber::EnvFilter;
 
 /// Maximum length of a zone name, in bytes.
@@ -44,64 +47,13 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     check.bursts(parsed);
     check.distinct_files(parsed);
     check.texts(parsed);
-    if let Some(bytes @ ..MIN_MESSAGE_BYTES) = parsed.rpc_max_message_bytes {
-        check.refuse(
-            &["rpc_max_message_bytes"],
-            format!("found {bytes}, expected at least {MIN_MESSAGE_BYTES}"),
-        );
-    }
-    if let Some(bytes @ ..MIN_BUFFER_BYTES) = parsed.buffer_max_bytes {
-        check.refuse(&["buffer_max_bytes"], format!("found {bytes}, expected at least {MIN_BUFFER_BYTES}"));
-    }
-    if let Some(threads) = parsed.call_threads.flatten().filter(|threads| *threads > CALL_THREADS_MAX) {
-        check.refuse(&["call_threads"], format!("found {threads}, expected at most {CALL_THREADS_MAX}"));
-    }
-    for (key, time, least) in [
-        ("enrolled_certificate_ttl", parsed.enrolled_certificate_ttl, MIN_CERTIFICATE_TTL),
-        ("member_absent_after", parsed.member_absent_after, MIN_ABSENCE),
-    ] {
-        if time.is_some_and(|time| time < least) {
-            check.refuse(&[key], format!("expected a duration of at least {}", format_duration(least)));
-        }
-    }
-    if parsed.ephemeral == Some(Some(true)) && parsed.coordinator_mode == Some(true) {
-        check.refuse(&["ephemeral"], "only a worker can be ephemeral".to_owned());
-    }
-    let signer_ttl = parsed.token_signer_ttl.filter(|ttl| SIGNER_TTL.contains(ttl));
-    // A CA is renewed with a third of its lifetime left, into which a new signer must still fit.
-    let ca_ttl = signer_ttl.unwrap_or(*SIGNER_TTL.start()) * 3..=MAX_COORDINATOR_CA_TTL;
-    for (key, ttl, range) in [
-        ("token_signer_ttl", parsed.token_signer_ttl, SIGNER_TTL),
-        ("coordinator_ca_ttl", parsed.coordinator_ca_ttl, ca_ttl),
-    ] {
-        if ttl.is_some_and(|ttl| !range.contains(&ttl)) {
-            let least = format_duration(*range.start());
-            let most = format_duration(*range.end());
-            check.refuse(&[key], format!("expected a duration from {least} to {most}"));
-        }
-    }
+    check.sizes(parsed);
+    check.minimum_durations(parsed);
+    check.only_workers_are_ephemeral(parsed);
+    check.issuer_lifetimes(parsed);
     check.loops(parsed);
-    if parsed.outbound_only == Some(true) {
-        if parsed.coordinator_mode == Some(true) {
-            check.refuse(
-                &["outbound_only"],
-                "hosts must reach a coordinator to join, so it cannot be outbound-only".to_owned(),
-            );
-        } else if parsed.advertise_addresses.as_ref().is_some_and(|addresses| !addresses.is_empty()) {
-            check.refuse(
-                &["outbound_only"],
-                "nobody dials an outbound-only node; remove advertise_addresses".to_owned(),
-            );
-        }
-    }
-    if let (Some(cert), Some(key)) = (&parsed.public_cert_file, &parsed.public_key_file)
-        && cert.is_some() != key.is_some()
-    {
-        check.refuse(
-            &["public_cert_file", "public_key_file"],
-            "set both public_cert_file and public_key_file, or neither".to_owned(),
-        );
-    }
+    check.outbound_only(parsed);
+    check.public_certificate(parsed);
     check.errors
 }
 
@@ -120,6 +72,90 @@ impl Check<'_> {
         }
     }
 
+    fn sizes(&mut self, parsed: &Parsed) {
+        for (key, bytes, least) in [
+            ("rpc_max_message_bytes", parsed.rpc_max_message_bytes, MIN_MESSAGE_BYTES),
+            ("buffer_max_bytes", parsed.buffer_max_bytes, MIN_BUFFER_BYTES),
+        ] {
+            if let Some(bytes) = bytes
+                && bytes < least
+            {
+                self.refuse(&[key], format!("found {bytes}, expected at least {least}"));
+            }
+        }
+        if let Some(Some(threads)) = parsed.call_threads
+            && threads > CALL_THREADS_MAX
+        {
+            self.refuse(&["call_threads"], format!("found {threads}, expected at most {CALL_THREADS_MAX}"));
+        }
+    }
+
+    fn minimum_durations(&mut self, parsed: &Parsed) {
+        for (key, time, least) in [
+            ("enrolled_certificate_ttl", parsed.enrolled_certificate_ttl, MIN_CERTIFICATE_TTL),
+            ("member_absent_after", parsed.member_absent_after, MIN_ABSENCE),
+        ] {
+            if time.is_some_and(|time| time < least) {
+                self.refuse(&[key], format!("expected a duration of at least {}", format_duration(least)));
+            }
+        }
+    }
+
+    fn only_workers_are_ephemeral(&mut self, parsed: &Parsed) {
+        if parsed.ephemeral == Some(Some(true)) && parsed.coordinator_mode == Some(true) {
+            self.refuse(&["ephemeral"], "only a worker can be ephemeral".to_owned());
+        }
+    }
+
+    /// A coordinator's CA lives at least three times as long as its token signers: it is renewed with a third of its lifetime
+    /// left, into which a new signer must still fit.
+    fn issuer_lifetimes(&mut self, parsed: &Parsed) {
+        self.duration_within("token_signer_ttl", parsed.token_signer_ttl, SIGNER_TTL);
+        let signer_ttl = match parsed.token_signer_ttl {
+            Some(ttl) if SIGNER_TTL.contains(&ttl) => ttl,
+            Some(_) | None => *SIGNER_TTL.start(),
+        };
+        let ca_ttl = signer_ttl * 3..=MAX_COORDINATOR_CA_TTL;
+        self.duration_within("coordinator_ca_ttl", parsed.coordinator_ca_ttl, ca_ttl);
+    }
+
+    fn duration_within(
+        &mut self,
+        key: &'static str,
+        time: Option<Duration>,
+        range: RangeInclusive<Duration>,
+    ) {
+        if time.is_some_and(|time| !range.contains(&time)) {
+            let least = format_duration(*range.start());
+            let most = format_duration(*range.end());
+            self.refuse(&[key], format!("expected a duration from {least} to {most}"));
+        }
+    }
+
+    /// An outbound-only node is no coordinator, and advertises no address.
+    fn outbound_only(&mut self, parsed: &Parsed) {
+        if parsed.outbound_only != Some(true) {
+            return;
+        }
+        if parsed.coordinator_mode == Some(true) {
+            let why = "hosts must reach a coordinator to join, so it cannot be outbound-only";
+            self.refuse(&["outbound_only"], why.to_owned());
+        } else if parsed.advertise_addresses.as_ref().is_some_and(|addresses| !addresses.is_empty()) {
+            let why = "nobody dials an outbound-only node; remove advertise_addresses";
+            self.refuse(&["outbound_only"], why.to_owned());
+        }
+    }
+
+    /// The public certificate comes with its key.
+    fn public_certificate(&mut self, parsed: &Parsed) {
+        let (Some(cert), Some(key)) = (&parsed.public_cert_file, &parsed.public_key_file) else { return };
+        if cert.is_some() != key.is_some() {
+            let why = "set both public_cert_file and public_key_file, or neither";
+            self.refuse(&["public_cert_file", "public_key_file"], why.to_owned());
+        }
+    }
+
+    /// No upstream is one of the node's own listeners, or its socket.
     fn loops(&mut self, parsed: &Parsed) {
         let Some(services) = &parsed.services else { return };
         for (index, entry) in services.entries().iter().enumerate() {
@@ -139,17 +175,15 @@ impl Check<'_> {
         }
     }
 
+    /// The shortest, the initial and the longest interval are in that order. An initial one that is not given follows the others.
     fn gossip_intervals(&mut self, parsed: &Parsed) {
-        let min = ("gossip_interval_min", parsed.gossip_interval_min);
-        let current = ("gossip_interval_current", parsed.gossip_interval_current);
-        let max = ("gossip_interval_max", parsed.gossip_interval_max);
-        let pairs = if self.sources.is_given(current.0) {
-            vec![(min, current), (current, max)]
-        } else {
-            vec![(min, max)]
-        };
-        for ((low, low_value), (high, high_value)) in pairs {
-            let (Some(low_value), Some(high_value)) = (low_value, high_value) else { continue };
+        let mut ascending = vec![("gossip_interval_min", parsed.gossip_interval_min)];
+        if self.sources.is_given("gossip_interval_current") {
+            ascending.push(("gossip_interval_current", parsed.gossip_interval_current));
+        }
+        ascending.push(("gossip_interval_max", parsed.gossip_interval_max));
+        for pair in ascending.windows(2) {
+            let &[(low, Some(low_value)), (high, Some(high_value))] = pair else { continue };
             if low_value > high_value {
                 let why = format!(
                     "{low} ({}) is above {high} ({}), expected gossip_interval_min <= gossip_interval_current \
@@ -211,45 +245,13 @@ impl Check<'_> {
 
     /// A file that the node writes as a whole, or appends to, has no room for anything else.
     fn distinct_files(&mut self, parsed: &Parsed) {
-        let directory = parsed.state_directory.clone().unwrap_or_default();
-        let directory = directory.canonicalize().or_else(|_| std::path::absolute(directory)).ok();
-        // A state file that is a link is replaced, not followed.
-        let state = |(key, name): (&'static str, &Option<FileName>)| {
-            Some((key, directory.as_ref()?.join(name.as_ref()?.to_string())))
-        };
-        let log = |target: &Option<Option<AuditTarget>>| Some(target.as_ref()?.as_ref()?.file()?.to_owned());
-        let resolved = |(key, path): (&'static str, Option<PathBuf>)| {
-            Some((
-                key,
-                path.and_then(|path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok())?,
-            ))
-        };
-        let read = [
-            ("ssl_cert_file", parsed.ssl_cert_file.clone()),
-            ("ssl_key_file", parsed.ssl_key_file.clone()),
-            ("ssl_ca_cert_file", parsed.ssl_ca_cert_file.clone()),
-            ("ssl_ca_key_file", parsed.ssl_ca_key_file.clone()),
-            ("public_cert_file", parsed.public_cert_file.clone().flatten()),
-            ("public_key_file", parsed.public_key_file.clone().flatten()),
-            ("join_token_file", parsed.join_token_file.clone().flatten()),
-        ];
-        let written = [
-            resolved(("listen_socket", parsed.listen_socket.clone().flatten())),
-            state(("jwt_blacklist_file", &parsed.jwt_blacklist_file)),
-            state(("gossip_state_file", &parsed.gossip_state_file)),
-            state(("service_state_file", &parsed.service_state_file)),
-            resolved(("audit_log", log(&parsed.audit_log))),
-            resolved(("access_log", log(&parsed.access_log))),
-        ];
-        let mut taken: Vec<_> = read.into_iter().filter_map(resolved).collect();
-        for (key, path) in written.into_iter().flatten() {
-            for (other, _) in taken.iter().filter(|(_, other)| *other == path) {
-                self.refuse(
-                    &[key, other],
-                    format!("{other} and {key} name the same file, expected one for each"),
-                );
+        let mut taken = files_read(parsed);
+        for file in files_written(parsed) {
+            for other in taken.iter().filter(|other| other.path == file.path) {
+                let why = format!("{} and {} name the same file, expected one for each", other.key, file.key);
+                self.refuse(&[file.key, other.key], why);
             }
-            taken.push((key, path));
+            taken.push(file);
         }
     }
 
@@ -266,6 +268,67 @@ impl Check<'_> {
     }
 }
 
+/// A file, and the key that names it.
+struct NamedFile {
+    key: &'static str,
+    path: PathBuf,
+}
+
+impl NamedFile {
+    /// The file at `path`, if the key has a value.
+    fn at(key: &'static str, path: Option<&Path>) -> Option<Self> {
+        Some(Self { key, path: resolved(path?)? })
+    }
+}
+
+/// The absolute form of `path`, without links if the file exists.
+fn resolved(path: &Path) -> Option<PathBuf> {
+    path.canonicalize().or_else(|_| std::path::absolute(path)).ok()
+}
+
+/// The certificates, the keys and the join token.
+fn files_read(parsed: &Parsed) -> Vec<NamedFile> {
+    let files = [
+        NamedFile::at("ssl_cert_file", parsed.ssl_cert_file.as_deref()),
+        NamedFile::at("ssl_key_file", parsed.ssl_key_file.as_deref()),
+        NamedFile::at("ssl_ca_cert_file", parsed.ssl_ca_cert_file.as_deref()),
+        NamedFile::at("ssl_ca_key_file", parsed.ssl_ca_key_file.as_deref()),
+        NamedFile::at("public_cert_file", optional_path(&parsed.public_cert_file)),
+        NamedFile::at("public_key_file", optional_path(&parsed.public_key_file)),
+        NamedFile::at("join_token_file", optional_path(&parsed.join_token_file)),
+    ];
+    files.into_iter().flatten().collect()
+}
+
+/// The socket, the state files and the logs.
+fn files_written(parsed: &Parsed) -> Vec<NamedFile> {
+    let mut files = Vec::new();
+    files.extend(NamedFile::at("listen_socket", optional_path(&parsed.listen_socket)));
+    if let Some(directory) = parsed.state_directory.as_deref().and_then(resolved) {
+        for (key, name) in [
+            ("jwt_blacklist_file", &parsed.jwt_blacklist_file),
+            ("gossip_state_file", &parsed.gossip_state_file),
+            ("service_state_file", &parsed.service_state_file),
+        ] {
+            // A state file that is a link is replaced, not followed, so only its directory is resolved.
+            if let Some(name) = name {
+                files.push(NamedFile { key, path: directory.join(name) });
+            }
+        }
+    }
+    for (key, target) in [("audit_log", &parsed.audit_log), ("access_log", &parsed.access_log)] {
+        if let Some(Some(target)) = target {
+            files.extend(NamedFile::at(key, target.file()));
+        }
+    }
+    files
+}
+
+/// The value of a key that may be empty, if it is valid and set.
+fn optional_path(parsed: &Option<Option<PathBuf>>) -> Option<&Path> {
+    parsed.as_ref()?.as_deref()
+}
+
 /// Why `text` is not a valid log filter. The filter takes any single word for a target, so mistyped levels are caught here.
 fn wrong_log_level(text: &str) -> Option<String> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
@@ -277,9 +340,13 @@ fn wrong_log_level(text: &str) -> Option<String> {
     if let Err(error) = EnvFilter::builder().parse(&filter) {
         return Some(format!("found {text:?} ({error}), {expected}"));
     }
-    let is_level = |word: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(word));
-    let mistyped = filter.split(',').map(str::trim).find_map(|word| {
-        nearest(&word.to_ascii_lowercase(), LEVELS).filter(|_| !is_level(word)).map(|level| (word, level))
-    });
-    mistyped.map(|(word, level)| format!("found {word:?}, did you mean {level}?"))
+    for word in filter.split(',').map(str::trim) {
+        let lower = word.to_ascii_lowercase();
+        if !LEVELS.contains(&lower.as_str())
+            && let Some(level) = nearest(&lower, LEVELS)
+        {
+            return Some(format!("found {word:?}, did you mean {level}?"));
+        }
+    }
+    None
 }
