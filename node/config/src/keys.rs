@@ -412,8 +412,10 @@ fn host_node_id(_: &Parsed, host_name: &str) -> Derived<NodeId> {
 }
 
 fn interval_within_bounds(parsed: &Parsed, _: &str) -> Derived<Duration> {
-    let bounds = parsed.gossip_interval_min.zip(parsed.gossip_interval_max);
-    Ok(bounds.map(|(min, max)| Duration::from_secs(10).min(max).max(min)))
+    let (Some(min), Some(max)) = (parsed.gossip_interval_min, parsed.gossip_interval_max) else {
+        return Ok(None);
+    };
+    Ok(Some(Duration::from_secs(10).min(max).max(min)))
 }
 
 fn ca_cert_beside(parsed: &Parsed, _: &str) -> Derived<PathBuf> {
@@ -424,18 +426,23 @@ fn ca_key_beside(parsed: &Parsed, _: &str) -> Derived<PathBuf> {
     Ok(beside_certificate(parsed, "ca_key.pem"))
 }
 
+/// The default path of the CA's file `name`: beside the node's certificate, unless the CA is in `certs` there.
 fn beside_certificate(parsed: &Parsed, name: &str) -> Option<PathBuf> {
     let certificate = parsed.ssl_cert_file.as_deref()?;
     let directory = certificate.parent().unwrap_or(Path::new(""));
-    // Where `p2pctl certs generate` puts the CA. A coordinator that overlooked it would begin a second cluster.
+    // `p2pctl certs generate` puts the CA there. A coordinator that overlooked it would begin a second cluster.
     let generated = directory.join("certs");
-    let has_ca = |directory: &Path| directory.join("ca_cert.pem").exists();
-    // A copy of its certificate, as for a worker in the same directory, must not hide its key.
-    let ca = |directory: &Path| std::fs::read(directory.join("ca_cert.pem")).ok();
-    let is_copy = || !directory.join(name).exists() && ca(directory) == ca(&generated);
-    Some(if has_ca(&generated) && (!has_ca(directory) || is_copy()) {
-        generated.join(name)
-    } else {
-        directory.join(name)
-    })
+    let generated_ca = generated.join("ca_cert.pem");
+    let ca_beside = directory.join("ca_cert.pem");
+    if !generated_ca.exists() {
+        return Some(directory.join(name));
+    }
+    if !ca_beside.exists() {
+        return Some(generated.join(name));
+    }
+    // A copy of the CA's certificate, as for a worker in the same directory, must not hide its key.
+    if !directory.join(name).exists() && std::fs::read(ca_beside).ok() == std::fs::read(generated_ca).ok() {
+        return Some(generated.join(name));
+    }
+    Some(directory.join(name))
 }
