@@ -59,6 +59,26 @@ struct Keys {
     tests: Option<Vec<TestEntry>>,
 }
 
+impl Keys {
+    /// Whether the document says anything. A key without a value does not count.
+    fn has_any(&self) -> bool {
+        self.mode.is_some()
+            || self.default.is_some()
+            || self.workloads.is_some()
+            || self.access.is_some()
+            || matches!(self.providers, Some(Some(_)))
+            || self.routes.is_some()
+            || self.tests.is_some()
+    }
+
+    /// Whether the document has a key about providers, which older nodes cannot read.
+    fn names_providers(&self) -> bool {
+        let mut tests = self.tests.iter().flatten();
+        self.providers.is_some() || tests.any(|test| test.node.is_some() || test.provides.is_some())
+    }
+}
+
+/// Reads a key that is present as `Some`, so that one without a value is not taken for a missing one.
 fn not_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
@@ -171,37 +191,51 @@ pub struct Document {
     routed: Vec<Scope>,
 }
 
+/// Reads a document, and returns its tests without running them.
 fn read(text: &str) -> Result<(Document, Vec<TestEntry>), Mistakes> {
+    let keys = read_keys(text)?;
+    let mut reader = Reader::default();
+    reader.document.has_keys = keys.has_any();
+    reader.document.policy.names_providers = keys.names_providers();
+    if let Some(mode) = &keys.mode {
+        reader.document.policy.audit = reader.is(mode, "audit", "enforce");
+    }
+    if let Some(default) = &keys.default {
+        reader.document.policy.default_deny = reader.is(default, "deny", "allow");
+    }
+    // Workloads come first, because rules refer to them.
+    for (name, entry) in keys.workloads.unwrap_or_default() {
+        reader.workload(&name, entry);
+    }
+    for entry in keys.access.unwrap_or_default() {
+        reader.rule(&entry);
+    }
+    for entry in keys.providers.flatten().unwrap_or_default() {
+        reader.providers(&entry);
+    }
+    for entry in keys.routes.unwrap_or_default() {
+        reader.route(entry);
+    }
+    Ok((reader.finish()?, keys.tests.unwrap_or_default()))
+}
+
+/// Parses the YAML, up to the first mistake of syntax or shape.
+fn read_keys(text: &str) -> Result<Keys, Mistakes> {
     if text.len() > MAX_DOCUMENT_BYTES {
         return Err(Mistakes(vec![format!("the policy is larger than {} KiB", MAX_DOCUMENT_BYTES / 1024)]));
     }
-    let keys: Option<Keys> = serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
-        let at = error.location().map_or(1, |at| at.line());
-        let message = UserMessageFormatter.format_message(error.without_snippet());
-        let message = SHAPES.iter().find(|(theirs, _)| *theirs == message).map_or(&*message, |it| it.1);
-        Mistakes(by_line(vec![no_break_space(text, at).unwrap_or_else(|| (at, message.to_owned()))]))
-    })?;
-    let Keys { mode, default, workloads, access, providers, routes, tests } = keys.unwrap_or_default();
-    let has_keys = mode.is_some()
-        || default.is_some()
-        || workloads.is_some()
-        || access.is_some()
-        || providers.iter().flatten().next().is_some()
-        || routes.is_some()
-        || tests.is_some();
-    let tests = tests.unwrap_or_default();
-    let names_providers =
-        providers.is_some() || tests.iter().any(|it| it.node.is_some() || it.provides.is_some());
-    let document =
-        Document { has_keys, policy: Policy { names_providers, ..Policy::default() }, ..Document::default() };
-    let mut reader = Reader { document, ..Reader::default() };
-    reader.document.policy.audit = mode.is_some_and(|mode| reader.is(&mode, "audit", "enforce"));
-    reader.document.policy.default_deny = default.is_some_and(|default| reader.is(&default, "deny", "allow"));
-    workloads.into_iter().flatten().for_each(|(name, entry)| reader.workload(&name, entry));
-    access.iter().flatten().for_each(|entry| reader.rule(entry));
-    providers.iter().flatten().flatten().for_each(|entry| reader.providers(entry));
-    routes.into_iter().flatten().for_each(|entry| reader.route(entry));
-    Ok((reader.finish()?, tests))
+    let error = match serde_saphyr::from_str_with_options::<Option<Keys>>(text, options()) {
+        Ok(keys) => return Ok(keys.unwrap_or_default()),
+        Err(error) => error,
+    };
+    let at = error.location().map_or(1, |at| at.line());
+    let message = UserMessageFormatter.format_message(error.without_snippet());
+    let message = match SHAPES.iter().find(|(theirs, _)| *theirs == message) {
+        Some((_, ours)) => *ours,
+        None => &*message,
+    };
+    let mistake = no_break_space(text, at).unwrap_or_else(|| (at, message.to_owned()));
+    Err(Mistakes(by_line(vec![mistake])))
 }
 
 fn by_line(mut remarks: Vec<(u64, String)>) -> Vec<String> {
