@@ -16,7 +16,7 @@ use p2p_core::{
 };
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::{MergeKeyPolicy, MessageFormatter as _, Options, Spanned, UserMessageFormatter};
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 use warnings::Mention;
 
 /// The document that leaves all as without a policy.
@@ -265,20 +265,43 @@ fn shadowed<T>(earlier: &Rules<T>, methods: &Scope, line: fn(&T) -> u64) -> Opti
     })
 }
 
+/// What a policy decides about the subject of a test.
+struct Decided {
+    allowed: bool,
+    /// The line of the test.
+    line: u64,
+    /// The decision and its cause, in words.
+    why: String,
+}
+
+/// Builds a document from its entries, and collects their mistakes.
 #[derive(Default)]
 struct Reader {
     document: Document,
     mistakes: Vec<(u64, String)>,
 }
 
+/// The values that several kinds of entries have. Each function notes a mistake if its value is invalid.
 impl Reader {
     fn finish(self) -> Result<Document, Mistakes> {
         if self.mistakes.is_empty() { Ok(self.document) } else { Err(Mistakes(by_line(self.mistakes))) }
     }
 
-    fn checked<T>(&mut self, text: &Text, value: Result<T, impl fmt::Display>) -> Option<T> {
+    /// Notes a mistake that quotes `text`.
+    fn refuse(&mut self, text: &Text, why: impl fmt::Display) {
         let shown: String = text.value.chars().take(100).collect();
-        value.map_err(|why| self.mistakes.push((line(text), format!("{shown:?}: {why}")))).ok()
+        self.mistakes.push((line(text), format!("{shown:?}: {why}")));
+    }
+
+    /// The `value` that was read from `text`, unless that has failed.
+    fn checked<T>(&mut self, text: &Text, value: Result<T, impl fmt::Display>) -> Option<T> {
+        match value {
+            Ok(value) => Some(value),
+            Err(why) => {
+                self.refuse(text, why);
+                None
+            }
+        }
     }
 
     fn parsed<T: FromStr<Err: fmt::Display>>(&mut self, text: &Text) -> Option<T> {
@@ -288,208 +311,288 @@ impl Reader {
     /// Whether `text` is the word `yes`; the only other that is valid is `no`.
     fn is(&mut self, text: &Text, yes: &str, no: &str) -> bool {
         let word = text.value.to_ascii_lowercase();
-        let valid =
-            if word == yes || word == no { Ok(word == yes) } else { Err(format!("expected {no} or {yes}")) };
-        self.checked(text, valid).unwrap_or_default()
+        if word != yes && word != no {
+            self.refuse(text, format!("expected {no} or {yes}"));
+        }
+        word == yes
     }
 
     fn nodes(&mut self, texts: &[Text]) -> Vec<NameGlob> {
-        // A name that no node can have would silently match none.
-        let valid = |text: &Text| text.value.replace('*', "x").parse::<p2p_core::NodeId>().map(drop);
-        let mut read = |text: &Text| {
-            let glob: NameGlob = self.checked(text, valid(text)).and_then(|()| self.parsed(text))?;
+        let mut globs = Vec::new();
+        for text in texts {
+            // A name that no node can have would silently match none.
+            if let Err(why) = text.value.replace('*', "x").parse::<NodeId>() {
+                self.refuse(text, why);
+                continue;
+            }
+            let Some(glob) = self.parsed::<NameGlob>(text) else { continue };
             self.document.mentions.push((line(text), Mention::Nodes(glob.clone())));
-            Some(glob)
-        };
-        texts.iter().filter_map(&mut read).collect()
+            globs.push(glob);
+        }
+        globs
     }
 
     fn methods(&mut self, texts: &Spanned<Vec<String>>) -> Option<Scope> {
-        let own = texts
-            .value
-            .iter()
-            .find(|text| text.split_once('/').is_some_and(|(service, _)| is_reserved(service)));
-        let scope = match own {
-            Some(own) => Err(format!("{own:?} belongs to the nodes; a policy covers user services only")),
-            None => Scope::parse(&texts.value).map_err(|error| error.to_string()),
+        let at = line(texts);
+        for text in &texts.value {
+            if let Some((service, _)) = text.split_once('/')
+                && is_reserved(service)
+            {
+                self.refuse_reserved(at, text);
+                return None;
+            }
+        }
+        let scope = match Scope::parse(&texts.value) {
+            Ok(scope) => scope,
+            Err(error) => {
+                self.mistakes.push((at, error.to_string()));
+                return None;
+            }
         };
-        let scope = scope.map_err(|why| self.mistakes.push((line(texts), why))).ok()?;
-        let globs = texts.value.iter().map(|glob| (line(texts), Mention::Methods(glob.clone())));
-        self.document.mentions.extend(globs);
+        self.document.mentions.extend(texts.value.iter().map(|glob| (at, Mention::Methods(glob.clone()))));
         Some(scope)
+    }
+
+    fn refuse_reserved(&mut self, at: u64, name: &str) {
+        self.mistakes
+            .push((at, format!("{name:?} belongs to the nodes; a policy covers user services only")));
     }
 
     fn caller(&mut self, text: &Text) -> Option<Allow> {
         if text.value.starts_with("spiffe://") && text.value.contains("/workload/") {
-            return self.checked(text, Err("write a workload as workload:NAME"));
+            self.refuse(text, "write a workload as workload:NAME");
+            return None;
         }
         let who: Allow = self.parsed(text)?;
-        let known = || self.document.policy.workloads.keys().map(|name| &**name);
-        let valid = match who.workload() {
-            Some(name) if !known().any(|known| known == name) => Err(match nearest(name, known()) {
-                Some(near) => format!("no such workload; did you mean workload:{near}?"),
-                None => "no such workload; declare it under `workloads`".to_owned(),
-            }),
-            None if matches!(who, Allow::User(_)) => {
-                Err("a user id differs from host to host; declare a workload".to_owned())
+        if let Some(name) = who.workload() {
+            if let Some(why) = self.undeclared_workload(name) {
+                self.refuse(text, why);
+                return None;
             }
-            _ => Ok(who),
-        };
-        if let Ok(who @ Allow::Subject(subject)) = &valid
-            && who.workload().is_none()
-        {
+        } else if matches!(who, Allow::User(_)) {
+            self.refuse(text, "a user id differs from host to host; declare a workload");
+            return None;
+        } else if let Allow::Subject(subject) = &who {
             self.document.mentions.push((line(text), Mention::Subject(subject.to_string())));
         }
-        self.checked(text, valid)
+        Some(who)
     }
 
+    /// The mistake if no workload is called `name`.
+    fn undeclared_workload(&self, name: &str) -> Option<String> {
+        let declared = || self.document.policy.workloads.keys().map(|name| &**name);
+        if declared().any(|declared| declared == name) {
+            return None;
+        }
+        Some(match nearest(name, declared()) {
+            Some(near) => format!("no such workload; did you mean workload:{near}?"),
+            None => "no such workload; declare it under `workloads`".to_owned(),
+        })
+    }
+}
+
+/// The entries of `workloads`, `access` and `providers`.
+impl Reader {
     fn workload(&mut self, name: &str, entry: WorkloadEntry) {
         let at = entry.user.as_ref().map_or(line(&entry.nodes), line);
         let nodes = self.nodes(&entry.nodes.value);
-        let user = entry.user.map(|user| user.value);
         if entry.nodes.value.is_empty() {
             self.mistakes.push((at, format!("workload {name:?} needs nodes")));
         }
-        if user
-            .as_ref()
-            .is_some_and(|user| user.is_empty() || user.contains(|c: char| c.is_whitespace() || c == ':'))
-        {
-            self.mistakes
-                .push((at, format!("workload {name:?} needs the name or id of a Unix user, or no `user`")));
+        if let Some(user) = &entry.user {
+            self.check_user(name, user, &nodes);
         }
-        let overlaps =
-            |other: &Workload| other.nodes.iter().any(|a| nodes.iter().any(|b| a.covers(b) || b.covers(a)));
-        if let Some((other, _)) = self
-            .document
-            .policy
-            .workloads
-            .iter()
-            .find(|(_, other)| Some(&other.user) == user.as_ref() && overlaps(other))
-        {
-            self.mistakes
-                .push((at, format!("workloads {name} and {other} have the same user on the same nodes")));
-        }
-        self.document.mentions.extend(user.clone().map(|user| (at, Mention::User(user))));
         let interface: Option<InterfaceGlob> = entry.interface.as_ref().and_then(|text| self.parsed(text));
+        let user = entry.user.map(|user| user.value).unwrap_or_default();
         let workload = match name.parse() {
-            Ok(name) => Workload { name, nodes, user: user.unwrap_or_default(), interface },
+            Ok(name) => Workload { name, nodes, user, interface },
             Err(why) => return self.mistakes.push((at, format!("{name:?} is no name of a workload: {why}"))),
         };
-        if let Some((text, interface)) = entry.interface.zip(workload.interface.clone()) {
-            let mut others = self.document.policy.workloads.values();
-            if let Some(other) = others.find(|other| other.shares_bridge_with(&workload)) {
-                let why =
-                    format!("workloads {name} and {} have the same interface on the same nodes", other.name);
-                self.mistakes.push((line(&text), why));
-            }
-            self.document.mentions.push((line(&text), Mention::Interface(interface)));
+        if let Some(text) = &entry.interface {
+            self.check_interface(name, &workload, line(text));
         }
         self.document.policy.workloads.insert(name.into(), workload);
     }
 
+    /// The `user` of the workload `name` is a Unix user, whom no other workload has on any of its `nodes`.
+    fn check_user(&mut self, name: &str, user: &Text, nodes: &[NameGlob]) {
+        let at = line(user);
+        let user = &user.value;
+        if user.is_empty() || user.contains(|c: char| c.is_whitespace() || c == ':') {
+            let why = format!("workload {name:?} needs the name or id of a Unix user, or no `user`");
+            self.mistakes.push((at, why));
+        }
+        for (other_name, other) in &self.document.policy.workloads {
+            if other.user == *user && overlap(&other.nodes, nodes) {
+                let why = format!("workloads {name} and {other_name} have the same user on the same nodes");
+                self.mistakes.push((at, why));
+                break;
+            }
+        }
+        self.document.mentions.push((at, Mention::User(user.clone())));
+    }
+
+    /// No other workload has the interface of `workload` on any of its nodes.
+    fn check_interface(&mut self, name: &str, workload: &Workload, at: u64) {
+        let Some(interface) = &workload.interface else { return };
+        let mut others = self.document.policy.workloads.values();
+        if let Some(other) = others.find(|other| other.shares_bridge_with(workload)) {
+            let why =
+                format!("workloads {name} and {} have the same interface on the same nodes", other.name);
+            self.mistakes.push((at, why));
+        }
+        self.document.mentions.push((at, Mention::Interface(interface.clone())));
+    }
+
     fn rule(&mut self, entry: &RuleEntry) {
+        let at = line(&entry.methods);
         let allow = entry.allow.iter().filter_map(|text| self.caller(text)).collect();
         let via = entry.via.as_deref().map(|via| self.nodes(via));
-        if let Some(methods) = self.methods(&entry.methods) {
-            let at = line(&entry.methods);
-            self.document
-                .shadowed
-                .extend(shadowed(&self.document.policy.access, &methods, |it| it.line).map(|why| (at, why)));
-            self.document.policy.access.push(&methods, Rule { line: at, allow, via });
+        let Some(methods) = self.methods(&entry.methods) else { return };
+        if let Some(warning) = shadowed(&self.document.policy.access, &methods, |rule| rule.line) {
+            self.document.shadowed.push((at, warning));
         }
+        self.document.policy.access.push(&methods, Rule { line: at, allow, via });
     }
 
     fn providers(&mut self, entry: &ProvidersEntry) {
-        let (at, nodes) = (line(&entry.services), self.nodes(&entry.nodes));
-        let mut globs = Vec::new();
-        for text in &entry.services.value {
-            match ServiceName::or_pattern(text) {
-                _ if text == "*" => globs.push(text.clone()),
-                Ok(name) if name.is_reserved() => {
-                    self.mistakes.push((
-                        at,
-                        format!("{text:?} belongs to the nodes; a policy covers user services only"),
-                    ));
-                }
-                Ok(name) => {
-                    self.document.mentions.push((at, Mention::Services(text.clone())));
-                    globs.push(name.package_pattern().map_or_else(|| format!("{name}/*"), |_| text.clone()));
-                }
-                Err(_) => self
-                    .mistakes
-                    .push((at, format!("{text:?}: write a service (shop.Orders), a package (shop.*) or *"))),
+        let at = line(&entry.services);
+        let nodes = self.nodes(&entry.nodes);
+        let names = &entry.services.value;
+        let globs: Vec<String> = names.iter().filter_map(|name| self.methods_of_service(name, at)).collect();
+        let Ok(services) = Scope::parse(&globs) else {
+            let are_names_valid = globs.len() == names.len();
+            if are_names_valid {
+                let why = format!("an entry names 1 to {} services", p2p_core::scope::MAX_GLOBS);
+                self.mistakes.push((at, why));
             }
+            return;
+        };
+        if let Some(warning) = shadowed(&self.document.policy.providers, &services, |entry| entry.line) {
+            self.document.shadowed.push((at, warning));
         }
-        match Scope::parse(&globs) {
-            Ok(services) => {
-                let Document { policy, shadowed: warnings, .. } = &mut self.document;
-                warnings.extend(shadowed(&policy.providers, &services, |it| it.line).map(|why| (at, why)));
-                policy.providers.push(&services, Providers { line: at, nodes });
-            }
-            Err(_) if globs.len() < entry.services.value.len() => {}
-            Err(_) => self
-                .mistakes
-                .push((at, format!("an entry names 1 to {} services", p2p_core::scope::MAX_GLOBS))),
-        }
+        self.document.policy.providers.push(&services, Providers { line: at, nodes });
     }
 
-    fn route(&mut self, entry: RouteEntry) {
-        let (at, known) = (line(&entry.methods), self.mistakes.len());
-        let mut subset = |entry: SubsetEntry| {
-            let weight = entry.weight.value.parse().map_err(|_| "expected a whole number as the weight");
-            // A label that no instance can have would silently match none.
-            if let Err(why) = super::Labels::try_from(entry.labels.value.clone()) {
-                self.mistakes.push((line(&entry.labels), why.to_string()));
-            }
-            Some(Subset { weight: self.checked(&entry.weight, weight)?, labels: entry.labels.value })
+    /// The glob for all methods of a service, of a package, or of `*`.
+    fn methods_of_service(&mut self, text: &str, at: u64) -> Option<String> {
+        if text == "*" {
+            return Some(text.to_owned());
+        }
+        let Ok(name) = ServiceName::or_pattern(text) else {
+            self.mistakes
+                .push((at, format!("{text:?}: write a service (shop.Orders), a package (shop.*) or *")));
+            return None;
         };
-        let split: Vec<Subset> = entry.split.into_iter().filter_map(&mut subset).collect();
-        let repeats =
-            || (1..split.len()).any(|at| split[..at].iter().any(|it| it.labels == split[at].labels));
-        let weightless = !split.is_empty() && split.iter().all(|subset| subset.weight == 0);
-        if self.mistakes.len() == known && (split.len() > MAX_SUBSETS || weightless || repeats()) {
+        if name.is_reserved() {
+            self.refuse_reserved(at, text);
+            return None;
+        }
+        self.document.mentions.push((at, Mention::Services(text.to_owned())));
+        Some(if name.package_pattern().is_some() { text.to_owned() } else { format!("{name}/*") })
+    }
+}
+
+/// Whether a glob of one list covers a glob of the other.
+fn overlap(one: &[NameGlob], other: &[NameGlob]) -> bool {
+    one.iter().any(|a| other.iter().any(|b| a.covers(b) || b.covers(a)))
+}
+
+/// The entries of `routes`.
+impl Reader {
+    fn route(&mut self, entry: RouteEntry) {
+        let at = line(&entry.methods);
+        let route = Route {
+            line: at,
+            split: self.split(entry.split, at),
+            timeout: entry.timeout.and_then(|text| self.timeout(&text)),
+            idempotent: entry.idempotent,
+            hash_on: entry.hash_on.and_then(|text| self.hash_key(&text)),
+            queue_timeout: entry.queue_timeout.and_then(|text| self.duration(&text)),
+            long_poll: entry.long_poll,
+        };
+        let Some(methods) = self.methods(&entry.methods) else { return };
+        if let Some(warning) = shadowed(&self.document.policy.routes, &methods, |route| route.line) {
+            self.document.shadowed.push((at, warning));
+        }
+        for subset in route.split.iter().filter(|subset| subset.weight > 0) {
+            self.document.mentions.push((at, Mention::Labels(methods.clone(), subset.labels.clone())));
+        }
+        self.document.policy.routes.push(&methods, route);
+        self.document.routed.push(methods);
+    }
+
+    /// The subsets of the route in line `at`. They are judged together only if each is valid.
+    fn split(&mut self, entries: Vec<SubsetEntry>, at: u64) -> Vec<Subset> {
+        let mistakes_before = self.mistakes.len();
+        let split: Vec<Subset> = entries.into_iter().filter_map(|entry| self.subset(entry)).collect();
+        if self.mistakes.len() == mistakes_before && !is_valid_split(&split) {
             let why = format!(
                 "a split has up to {MAX_SUBSETS} subsets with different labels, and a weight above 0"
             );
             self.mistakes.push((at, why));
         }
-        let timeout = entry.timeout.and_then(|text| {
-            let timeout = self.checked(&text, parse_duration(&text.value))?;
-            self.checked(&text, Some(timeout).filter(|it| !it.is_zero()).ok_or("expected a timeout above 0"))
-        });
-        let hash_on = entry.hash_on.and_then(|text| {
-            let name = text.value.to_ascii_lowercase();
-            let is_key = !name.is_empty()
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            // Nodes remove or rewrite these on the way.
-            let is_own = name.starts_with("p2p-") || name.starts_with("grpc-") || name == "authorization";
-            self.checked(
-                &text,
-                (name == Route::ENTRY_NODE || (is_key && !is_own))
-                    .then_some(name)
-                    .ok_or("expected a metadata key of your own, such as x-user-id, or p2p-entry-node"),
-            )
-        });
-        let queue_timeout =
-            entry.queue_timeout.and_then(|text| self.checked(&text, parse_duration(&text.value)));
-        if let Some(methods) = self.methods(&entry.methods) {
-            self.document
-                .shadowed
-                .extend(shadowed(&self.document.policy.routes, &methods, |it| it.line).map(|why| (at, why)));
-            let labels = split.iter().filter(|subset| subset.weight > 0).map(|subset| subset.labels.clone());
-            self.document
-                .mentions
-                .extend(labels.map(|labels| (at, Mention::Labels(methods.clone(), labels))));
-            let RouteEntry { idempotent, long_poll, .. } = entry;
-            let route = Route { line: at, split, timeout, idempotent, hash_on, queue_timeout, long_poll };
-            self.document.policy.routes.push(&methods, route);
-            self.document.routed.push(methods);
-        }
+        split
     }
 
+    fn subset(&mut self, entry: SubsetEntry) -> Option<Subset> {
+        // A label that no instance can have would silently match none.
+        if let Err(why) = super::Labels::try_from(entry.labels.value.clone()) {
+            self.mistakes.push((line(&entry.labels), why.to_string()));
+        }
+        let Ok(weight) = entry.weight.value.parse() else {
+            self.refuse(&entry.weight, "expected a whole number as the weight");
+            return None;
+        };
+        Some(Subset { weight, labels: entry.labels.value })
+    }
+
+    fn duration(&mut self, text: &Text) -> Option<Duration> {
+        self.checked(text, parse_duration(&text.value))
+    }
+
+    fn timeout(&mut self, text: &Text) -> Option<Duration> {
+        let timeout = self.duration(text)?;
+        if timeout.is_zero() {
+            self.refuse(text, "expected a timeout above 0");
+            return None;
+        }
+        Some(timeout)
+    }
+
+    /// The metadata key of `hash_on`, in lower case.
+    fn hash_key(&mut self, text: &Text) -> Option<String> {
+        let name = text.value.to_ascii_lowercase();
+        let is_key = !name.is_empty()
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        // Nodes remove or rewrite these on the way.
+        let is_of_nodes = name.starts_with("p2p-") || name.starts_with("grpc-") || name == "authorization";
+        if name == Route::ENTRY_NODE || (is_key && !is_of_nodes) {
+            return Some(name);
+        }
+        self.refuse(text, "expected a metadata key of your own, such as x-user-id, or p2p-entry-node");
+        None
+    }
+}
+
+/// A split is empty, or has up to [`MAX_SUBSETS`] subsets with different labels, of which one has a weight above 0.
+fn is_valid_split(split: &[Subset]) -> bool {
+    if split.len() > MAX_SUBSETS {
+        return false;
+    }
+    for (index, subset) in split.iter().enumerate() {
+        if split[..index].iter().any(|earlier| earlier.labels == subset.labels) {
+            return false;
+        }
+    }
+    split.is_empty() || split.iter().any(|subset| subset.weight > 0)
+}
+
+/// The entries of `tests`.
+impl Reader {
     fn test(&mut self, entry: &TestEntry) {
-        let expected = self.is(&entry.expect, "allow", "deny");
-        let outcome = match entry {
+        let expects_allowed = self.is(&entry.expect, "allow", "deny");
+        let decided = match entry {
             TestEntry { from: Some(from), method: Some(method), node: None, provides: None, .. } => {
                 self.test_call(from, method)
             }
@@ -501,39 +604,49 @@ impl Reader {
                 return self.mistakes.push((line(&entry.expect), why.to_owned()));
             }
         };
-        if let Some((_, at, why)) = outcome.filter(|(allowed, ..)| *allowed != expected) {
-            self.mistakes.push((at, format!("this test fails: {why}")));
+        if let Some(decided) = decided
+            && decided.allowed != expects_allowed
+        {
+            self.mistakes.push((decided.line, format!("this test fails: {}", decided.why)));
         }
     }
 
-    /// Whether the call is allowed when the policy is enforced, the line of the test, and why.
-    fn test_call(&mut self, from: &Text, method: &Text) -> Option<(bool, u64, String)> {
-        let (who, path) = (self.caller(from), self.parsed::<MethodPath>(method));
-        let (who, path) = (who?, path?);
-        self.checked(
-            method,
-            if path.is_reserved() { Err("a policy covers user services only") } else { Ok(()) },
-        )?;
+    /// Decides whether the call is allowed when the policy is enforced, whatever its `mode` is now.
+    fn test_call(&mut self, from: &Text, method: &Text) -> Option<Decided> {
+        // Both are read first, so that both mistakes are reported.
+        let who = self.caller(from);
+        let path = self.parsed::<MethodPath>(method);
+        let (Some(who), Some(path)) = (who, path) else { return None };
+        if path.is_reserved() {
+            self.refuse(method, "a policy covers user services only");
+            return None;
+        }
         let policy = &mut self.document.policy;
         let cluster = policy.cluster().cloned().unwrap_or_else(|| "cluster".parse().expect("a valid id"));
         let audit = std::mem::take(&mut policy.audit);
-        let outcome = as_caller(&who, &cluster, |caller| {
+        let decided = as_caller(&who, &cluster, |caller| {
             let decision = policy.decide_typical(caller, path.as_str());
             let may = if decision.allowed { "may" } else { "may not" };
-            (decision.allowed, line(from), format!("{who} {may} call {path}: {}", decision.reason(caller)))
+            let why = format!("{who} {may} call {path}: {}", decision.reason(caller));
+            Decided { allowed: decision.allowed, line: line(from), why }
         });
         policy.audit = audit;
-        Some(outcome)
+        Some(decided)
     }
 
-    fn test_provider(&mut self, node: &Text, service: &Text) -> Option<(bool, u64, String)> {
-        let (id, name) =
-            (self.parsed::<NodeId>(node), self.checked(service, ServiceName::or_pattern(&service.value)));
-        let (id, name, policy) = (id?, name?, &self.document.policy);
+    /// Decides whether `node` may provide `service`.
+    fn test_provider(&mut self, node: &Text, service: &Text) -> Option<Decided> {
+        let id = self.parsed::<NodeId>(node);
+        let name = self.checked(service, ServiceName::or_pattern(&service.value));
+        let (Some(id), Some(name)) = (id, name) else { return None };
+        let policy = &self.document.policy;
         let allowed = policy.excludes(&id, name.as_str()).is_none();
-        let by = policy.providers_of(name.as_str()).map(|entry| format!("the entry in line {}", entry.line));
-        let (may, by) = (if allowed { "may" } else { "may not" }, by.as_deref().unwrap_or("default"));
-        Some((allowed, line(node), format!("{id} {may} provide {name}, by {by}")))
+        let may = if allowed { "may" } else { "may not" };
+        let by = match policy.providers_of(name.as_str()) {
+            Some(entry) => format!("the entry in line {}", entry.line),
+            None => "default".to_owned(),
+        };
+        Some(Decided { allowed, line: line(node), why: format!("{id} {may} provide {name}, by {by}") })
     }
 }
 
