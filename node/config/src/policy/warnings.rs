@@ -4,6 +4,7 @@ use super::{Document, by_line};
 use p2p_core::{
     NodeId, Protocol, Scope, ServiceName,
     policy::{InterfaceGlob, Labels, NameGlob, Route},
+    scope::MethodGlob,
     suggest::nearest,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,72 +51,81 @@ pub struct Offered {
 impl Document {
     /// Its warnings, as `line N: what` each. With an `inventory`, also of names that the cluster lacks.
     pub fn warnings(&self, inventory: Option<&Inventory>) -> Vec<String> {
-        let found = self.mentions.iter().filter_map(|(line, mention)| {
-            let warning = match (mention, inventory) {
-                (Mention::Methods(glob), _) => match glob.split_once('/') {
-                    Some((service, method)) => inventory?.unknown_method(service, method),
-                    None => unknown_service(glob, "/*", inventory),
-                },
-                (Mention::Services(name), _) => unknown_service(name, "", inventory),
-                (Mention::Subject(subject), _) => self.odd_subject(subject),
-                (Mention::Interface(interface), _) => {
-                    interface.objection().map(|why| format!("{interface}: {why}"))
-                }
-                (Mention::Nodes(glob), Some(inventory)) => inventory.unknown_nodes(glob),
-                (Mention::User(user), Some(inventory)) => inventory.unknown_user(user),
-                (Mention::Labels(methods, labels), Some(inventory)) => {
-                    inventory.unknown_labels(methods, labels)
-                }
-                (Mention::Nodes(_) | Mention::User(_) | Mention::Labels(..), None) => None,
-            };
-            Some((*line, warning?))
-        });
-        let all: BTreeSet<_> = found
-            .chain(self.dropped_keys())
-            .take(WARNINGS_MAX)
-            .chain(self.shadowed.iter().cloned())
-            .collect();
+        let of_names = self
+            .mentions
+            .iter()
+            .filter_map(|(line, mention)| Some((*line, self.warning_of(mention, inventory)?)));
+        let routes = self.policy.routes.entries().iter().enumerate();
+        let of_routes = routes.filter_map(|(index, route)| Some((route.line, self.dropped_keys(index)?)));
+        let mut all: BTreeSet<_> = of_names.chain(of_routes).take(WARNINGS_MAX).collect();
+        all.extend(self.shadowed.iter().cloned());
         by_line(all.into_iter().collect())
     }
 
-    /// A warning for each route that lacks keys of the wider one that its methods would follow without it.
-    fn dropped_keys(&self) -> impl Iterator<Item = (u64, String)> {
-        let routes = self.policy.routes.entries().iter().zip(&self.routed);
-        routes.clone().enumerate().filter_map(move |(at, (narrow, methods))| {
-            methods.globs().iter().find_map(|glob| {
-                let mut later = routes.clone().skip(at + 1);
-                let (wide, _) = later.find(|(_, scope)| scope.globs().iter().any(|it| it.covers(glob) && it != glob))?;
-                let lost: Vec<_> = keys_of(wide).filter(|key| keys_of(narrow).all(|kept| kept != *key)).collect();
-                let warning = format!(
-                    "{glob} loses {} of the route in line {}, because only the first matching route counts; set that here, too",
-                    lost.join(" and "),
-                    wide.line
-                );
-                (!lost.is_empty()).then_some((narrow.line, warning))
-            })
-        })
+    fn warning_of(&self, mention: &Mention, inventory: Option<&Inventory>) -> Option<String> {
+        match mention {
+            Mention::Methods(glob) => match glob.split_once('/') {
+                Some((service, method)) => inventory?.unknown_method(service, method),
+                None => unknown_service(glob, "/*", inventory),
+            },
+            Mention::Services(name) => unknown_service(name, "", inventory),
+            Mention::Subject(subject) => self.odd_subject(subject),
+            Mention::Interface(interface) => interface.objection().map(|why| format!("{interface}: {why}")),
+            Mention::Nodes(glob) => inventory?.unknown_nodes(glob),
+            Mention::User(user) => inventory?.unknown_user(user),
+            Mention::Labels(methods, labels) => inventory?.unknown_labels(methods, labels),
+        }
     }
 
-    fn odd_subject(&self, subject: &str) -> Option<String> {
-        let lower = subject.to_ascii_lowercase();
-        let bare = lower.strip_prefix("workload:").or(lower.strip_prefix("workloads:")).unwrap_or(&lower);
-        let keyword = KEYWORDS.into_iter().find(|word| [bare, bare.trim_end_matches('s')].contains(word));
-        let meant = match keyword {
-            _ if subject.contains('*') => {
+    /// A warning if the route at `index` lacks keys of the wider one that its methods would follow without it.
+    fn dropped_keys(&self, index: usize) -> Option<String> {
+        let kept = keys_of(&self.policy.routes.entries()[index]);
+        for glob in self.routed[index].globs() {
+            let Some(wider) = self.wider_route_after(index, glob) else { continue };
+            let mut lost = keys_of(wider);
+            lost.retain(|key| !kept.contains(key));
+            if !lost.is_empty() {
                 return Some(format!(
-                    "{subject} matches only that very subject; list each one, or write `token`"
+                    "{glob} loses {} of the route in line {}, because only the first matching route counts; set that here, too",
+                    lost.join(" and "),
+                    wider.line
                 ));
             }
-            _ if self.policy.workloads.contains_key(bare) => format!("workload:{bare}"),
-            Some(keyword) => keyword.to_owned(),
-            None => return None,
+        }
+        None
+    }
+
+    /// The first route after that at `index` which matches all that `glob` does, and more.
+    fn wider_route_after(&self, index: usize, glob: &MethodGlob) -> Option<&Route> {
+        for (route, methods) in self.policy.routes.entries().iter().zip(&self.routed).skip(index + 1) {
+            if methods.globs().iter().any(|other| other.covers(glob) && other != glob) {
+                return Some(route);
+            }
+        }
+        None
+    }
+
+    /// A warning if the subject of a token looks like a pattern, a workload or a keyword.
+    fn odd_subject(&self, subject: &str) -> Option<String> {
+        if subject.contains('*') {
+            return Some(format!(
+                "{subject} matches only that very subject; list each one, or write `token`"
+            ));
+        }
+        let lower = subject.to_ascii_lowercase();
+        let bare = lower.strip_prefix("workload:").or(lower.strip_prefix("workloads:")).unwrap_or(&lower);
+        let meant = if self.policy.workloads.contains_key(bare) {
+            format!("workload:{bare}")
+        } else {
+            let singular = bare.trim_end_matches('s');
+            KEYWORDS.into_iter().find(|word| *word == bare || *word == singular)?.to_owned()
         };
         Some(format!("{subject} is the subject of a token; did you mean {meant}?"))
     }
 }
 
 /// The keys that `route` sets.
-fn keys_of(route: &Route) -> impl Iterator<Item = &'static str> {
+fn keys_of(route: &Route) -> Vec<&'static str> {
     let Route { line: _, split, timeout, idempotent, hash_on, queue_timeout, long_poll } = route;
     let keys = [
         ("split", !split.is_empty()),
@@ -125,70 +135,106 @@ fn keys_of(route: &Route) -> impl Iterator<Item = &'static str> {
         ("queue_timeout", queue_timeout.is_some()),
         ("long_poll", long_poll.is_some()),
     ];
-    keys.into_iter().filter_map(|(key, is_set)| is_set.then_some(key))
+    keys.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| key).collect()
 }
 
 fn did_you_mean(meant: Option<impl std::fmt::Display>) -> String {
     meant.map(|meant| format!("; did you mean {meant}?")).unwrap_or_default()
 }
 
-/// `name` may be a pattern. All methods of a service are written as its name and `suffix`.
+/// A warning if `name`, which may be a pattern, has no provider, or is a service written as a package. All methods of a service
+/// are written as its name and `suffix`.
 fn unknown_service(name: &str, suffix: &str, inventory: Option<&Inventory>) -> Option<String> {
     let name = ServiceName::or_pattern(name).ok()?;
-    let package = name.package_pattern();
-    let is_known = inventory.map(|inventory| {
-        inventory.services.iter().any(|(known, offered)| {
-            name.includes(known.as_str()) || (offered.schemaless && known.includes(name.as_str()))
-        })
-    });
-    // By convention, only the name of a service is capitalized.
-    let is_service = |package: &str| {
-        let is_capital = package.rsplit('.').next().is_some_and(|it| it.starts_with(char::is_uppercase));
-        let has_services = |it: &Inventory| it.services.keys().any(|known| name.includes(known.as_str()));
-        !inventory.is_some_and(has_services)
-            && (is_capital || inventory.is_some_and(|it| it.services.contains_key(package)))
-    };
-    if let Some(package) = package.filter(|package| is_service(package)) {
+    if let Some(package) = name.package_pattern()
+        && is_meant_as_service(&name, package, inventory)
+    {
         return Some(format!(
             "{name} means the services in a package {package}; did you mean {package}{suffix}?"
         ));
     }
-    let known = inventory.filter(|_| is_known == Some(false))?.services.keys().map(ServiceName::as_str);
-    let meant = match package {
-        Some(package) => {
-            nearest(package, known.filter_map(|it| Some(it.rsplit_once('.')?.0))).map(|it| format!("{it}.*"))
+    let inventory = inventory?;
+    if inventory.provides(&name) {
+        return None;
+    }
+    Some(format!("no node provides {name} now{}", did_you_mean(inventory.nearest_service(&name))))
+}
+
+/// Whether the `package` of `pattern` contains no service, and has the name of one or looks like it.
+fn is_meant_as_service(pattern: &ServiceName, package: &str, inventory: Option<&Inventory>) -> bool {
+    if let Some(Inventory { services, .. }) = inventory {
+        if services.keys().any(|known| pattern.includes(known.as_str())) {
+            return false;
         }
-        None => nearest(name.as_str(), known.filter(|it| !it.ends_with(".*"))).map(str::to_owned),
-    };
-    Some(format!("no node provides {name} now{}", did_you_mean(meant)))
+        if services.contains_key(package) {
+            return true;
+        }
+    }
+    // By convention, only the name of a service is capitalized.
+    package.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_uppercase))
+}
+
+/// A warning if `method` is in lower case, or is near one of the common `verbs`. An HTTP service accepts more verbs than it lists.
+fn odd_verb(service: &str, method: &str, verbs: &BTreeSet<String>) -> Option<String> {
+    if method == "*" {
+        return None;
+    }
+    let upper = method.to_ascii_uppercase();
+    let meant = nearest(&upper, verbs.iter().map(String::as_str)).filter(|verb| *verb != method);
+    if upper == method && meant.is_none() {
+        return None;
+    }
+    Some(format!(
+        "the methods of {service} are HTTP verbs, and {method} is no common one{}",
+        did_you_mean(meant)
+    ))
+}
+
+/// Each label as `name=value`.
+fn label_texts(labels: &Labels) -> Vec<String> {
+    labels.iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 impl Inventory {
+    /// Whether a service is or matches `name`, or a pattern without a schema may serve it.
+    fn provides(&self, name: &ServiceName) -> bool {
+        self.services.iter().any(|(known, offered)| {
+            name.includes(known.as_str()) || (offered.schemaless && known.includes(name.as_str()))
+        })
+    }
+
+    /// The service that is spelt most like `name`; for a pattern, the pattern of such a package.
+    fn nearest_service(&self, name: &ServiceName) -> Option<String> {
+        let known = self.services.keys().map(ServiceName::as_str);
+        if let Some(package) = name.package_pattern() {
+            let packages = known.filter_map(|known| known.rsplit_once('.')).map(|(package, _)| package);
+            return nearest(package, packages).map(|package| format!("{package}.*"));
+        }
+        let services = known.filter(|known| !known.ends_with(".*"));
+        nearest(name.as_str(), services).map(str::to_owned)
+    }
+
     fn unknown_method(&self, service: &str, method: &str) -> Option<String> {
         let Some(Offered { methods, schemaless, .. }) = self.services.get(service) else {
             return unknown_service(service, "", Some(self));
         };
-        // An HTTP service accepts more verbs than it lists.
-        if Protocol::Http.fixed_methods().is_some_and(|verbs| methods.iter().eq(verbs)) {
-            let upper = method.to_ascii_uppercase();
-            let meant = nearest(&upper, methods.iter().map(String::as_str)).filter(|verb| *verb != method);
-            return (method != "*" && (upper != method || meant.is_some())).then(|| {
-                format!(
-                    "the methods of {service} are HTTP verbs, and {method} is no common one{}",
-                    did_you_mean(meant)
-                )
-            });
+        let is_http = Protocol::Http.fixed_methods().is_some_and(|verbs| methods.iter().eq(verbs));
+        if is_http {
+            return odd_verb(service, method, methods);
         }
-        let is_known = method == "*" || *schemaless || methods.is_empty() || methods.contains(method);
-        let meant = || nearest(method, methods.iter().map(String::as_str));
-        (!is_known).then(|| format!("{service} has no method {method}{}", did_you_mean(meant())))
+        if method == "*" || *schemaless || methods.is_empty() || methods.contains(method) {
+            return None;
+        }
+        let meant = nearest(method, methods.iter().map(String::as_str));
+        Some(format!("{service} has no method {method}{}", did_you_mean(meant)))
     }
 
     fn unknown_nodes(&self, glob: &NameGlob) -> Option<String> {
-        let names = || self.nodes.iter().map(NodeId::as_str);
-        let meant = || nearest(&glob.to_string(), names());
-        (!names().any(|name| glob.matches(name)))
-            .then(|| format!("no member is named {glob}{}", did_you_mean(meant())))
+        if self.nodes.iter().any(|node| glob.matches(node.as_str())) {
+            return None;
+        }
+        let meant = nearest(&glob.to_string(), self.nodes.iter().map(NodeId::as_str));
+        Some(format!("no member is named {glob}{}", did_you_mean(meant)))
     }
 
     fn unknown_user(&self, user: &str) -> Option<String> {
@@ -196,23 +242,31 @@ impl Inventory {
         Some(format!("there is no Unix user {user} on {}; create it, or write its uid", nodes.join(", ")))
     }
 
+    /// The labels of each instance that may serve one of `methods`.
+    fn instances_of(&self, methods: &Scope) -> Vec<&Labels> {
+        let globs: Vec<String> = methods.globs().iter().map(ToString::to_string).collect();
+        let mut instances = Vec::new();
+        for (name, offered) in &self.services {
+            if methods.reaches(name.as_str()) || globs.iter().any(|glob| name.includes(glob)) {
+                instances.extend(&offered.labels);
+            }
+        }
+        instances
+    }
+
     fn unknown_labels(&self, methods: &Scope, wanted: &Labels) -> Option<String> {
-        let reaches = |name: &ServiceName| {
-            let named = methods.globs().iter().map(ToString::to_string);
-            methods.reaches(name.as_str()) || named.into_iter().any(|glob| name.includes(&glob))
-        };
-        let instances =
-            || self.services.iter().filter(|(name, _)| reaches(name)).flat_map(|(_, it)| &it.labels);
-        let has_all = |labels: &Labels| wanted.iter().all(|(name, value)| labels.get(name) == Some(value));
+        let instances = self.instances_of(methods);
         // Without any instance, the service is what is missing.
-        if instances().next().is_none() || instances().any(has_all) {
+        if instances.is_empty() {
             return None;
         }
-        let text = |labels: &Labels| {
-            labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
-        };
-        let known: BTreeSet<String> = instances().flat_map(text).collect();
-        let wanted = text(wanted);
+        for labels in &instances {
+            if wanted.iter().all(|(name, value)| labels.get(name) == Some(value)) {
+                return None;
+            }
+        }
+        let known: BTreeSet<String> = instances.into_iter().flat_map(label_texts).collect();
+        let wanted = label_texts(wanted);
         let absent = wanted.iter().find(|label| !known.contains(*label));
         let meant = absent.and_then(|label| nearest(label, known.iter().map(String::as_str)));
         Some(format!("no instance has the labels {} now{}", wanted.join(", "), did_you_mean(meant)))
