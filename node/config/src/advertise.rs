@@ -47,20 +47,26 @@ pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr
 /// The address to advertise in place of `current`, if the host no longer reaches any of `others` from that.
 #[doc(hidden)]
 pub fn successor(current: IpAddr, listening: SocketAddr, others: &[SocketAddr]) -> Option<IpAddr> {
-    let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
-    let sources: Vec<_> = others
-        .iter()
-        .copied()
-        .chain([NOWHERE, NOWHERE_V6])
-        .filter(heard)
-        .filter_map(source_towards)
-        .collect();
+    let sources: Vec<_> = targets(listening, others).filter_map(source_towards).collect();
     // In a cluster on one host, loopback is right whatever other routes there are.
     if sources.contains(&current) {
         return None;
     }
-    let routed = sources.into_iter().find(|ip| !ip.is_loopback());
-    routed.or_else(|| of_interface(listening).filter(|_| current.is_loopback() || !is_local(current)))
+    if let Some(routed) = sources.into_iter().find(|ip| !ip.is_loopback()) {
+        return Some(routed);
+    }
+    // Without a route to other hosts, an address stays for as long as the host has it.
+    if !current.is_loopback() && is_local(current) {
+        return None;
+    }
+    of_interface(listening)
+}
+
+/// The addresses whose routes tell how others reach a node on `listening`: `others`, and then those of the default routes.
+fn targets(listening: SocketAddr, others: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+    // A socket on [::] accepts IPv4, too.
+    let is_heard = move |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
+    others.iter().copied().chain([NOWHERE, NOWHERE_V6]).filter(is_heard)
 }
 
 /// Whether this host has the address.
@@ -71,18 +77,25 @@ pub fn is_local(ip: IpAddr) -> bool {
 
 /// The first address of a running interface that others could dial, IPv4 before IPv6.
 fn of_interface(listening: SocketAddr) -> Option<IpAddr> {
-    let running = nix::ifaddrs::getifaddrs()
-        .ok()?
-        .filter(|it| it.flags.contains(nix::net::if_::InterfaceFlags::IFF_RUNNING));
-    let addresses = running.filter_map(|it| it.address).filter_map(|address| {
-        let v4 = address.as_sockaddr_in().map(|it| it.ip()).filter(|ip| !ip.is_link_local());
-        let v6 = address
-            .as_sockaddr_in6()
-            .map(|it| it.ip())
-            .filter(|ip| listening.is_ipv6() && !ip.is_unicast_link_local());
-        v4.map(IpAddr::V4).or(v6.map(IpAddr::V6))
-    });
-    addresses.filter(|ip| !ip.is_loopback()).min_by_key(IpAddr::is_ipv6)
+    let mut dialable = Vec::new();
+    for interface in nix::ifaddrs::getifaddrs().ok()? {
+        if !interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_RUNNING) {
+            continue;
+        }
+        let Some(address) = interface.address else { continue };
+        if let Some(v4) = address.as_sockaddr_in()
+            && !v4.ip().is_link_local()
+        {
+            dialable.push(IpAddr::V4(v4.ip()));
+        }
+        if let Some(v6) = address.as_sockaddr_in6()
+            && listening.is_ipv6()
+            && !v6.ip().is_unicast_link_local()
+        {
+            dialable.push(IpAddr::V6(v6.ip()));
+        }
+    }
+    dialable.into_iter().filter(|ip| !ip.is_loopback()).min_by_key(IpAddr::is_ipv6)
 }
 
 /// The `source` address towards other nodes: that of the route to one of `resolved`, the addresses of `seeds`, or else of
@@ -96,9 +109,7 @@ fn towards_others(
     source: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> Option<IpAddr> {
     let on_one_host = is_on_one_host(seeds);
-    // A socket on [::] accepts IPv4, too.
-    let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
-    let mut sources = resolved.into_iter().chain([NOWHERE, NOWHERE_V6]).filter(heard).filter_map(source);
+    let mut sources = targets(listening, &resolved).filter_map(source);
     sources.find(|ip| on_one_host || !ip.is_loopback())
 }
 
