@@ -137,13 +137,23 @@ impl Sources {
     }
 
     /// Every key that was given a value, with the kind of source.
-    pub(super) fn given(&self) -> impl Iterator<Item = (&'static str, GivenBy)> {
-        let last = self.values.iter().filter_map(|(key, values)| Some((*key, values.last()?)));
-        let added = drop_in::KEYS.into_iter().filter(|key| !self.is_given(key));
-        let added = added.filter_map(|key| Some((key, self.additions(key).next()?)));
-        last.filter(|(_, last)| !last.value.is_null())
-            .chain(added)
-            .map(|(key, last)| (key, (&last.origin).into()))
+    pub(super) fn given(&self) -> BTreeMap<&'static str, GivenBy> {
+        let mut given = BTreeMap::new();
+        for (key, values) in &self.values {
+            if let Some(last) = values.last()
+                && !last.value.is_null()
+            {
+                given.insert(*key, GivenBy::from(&last.origin));
+            }
+        }
+        for key in drop_in::KEYS {
+            if !self.is_given(key)
+                && let Some(first) = self.additions(key).next()
+            {
+                given.insert(key, GivenBy::from(&first.origin));
+            }
+        }
+        given
     }
 
     /// The origin of the value of `key`: the last source that names it, or else the file as a whole.
@@ -371,12 +381,22 @@ pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64,
             return (line, Problem::Syntax(too_complex()));
         }
         let message = UserMessageFormatter.format_message(error.without_snippet());
-        let at = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
-        let value = at.and_then(|at| at.split_whitespace().nth(1)).filter(|value| value.ends_with("::"));
-        let hint = if value.is_some() { "; put an IPv6 address in quotes, as in \"::\"" } else { "" };
-        let (line, message) = no_break_space(text, line).unwrap_or_else(|| (line, one_line(&message) + hint));
+        if let Some((line, advice)) = no_break_space(text, line) {
+            return (line, Problem::Syntax(advice));
+        }
+        let mut message = one_line(&message);
+        if has_unquoted_ipv6(text, line) {
+            message.push_str("; put an IPv6 address in quotes, as in \"::\"");
+        }
         (line, Problem::Syntax(message))
     })
+}
+
+/// Whether the value in `line`, which counts from 1, ends with `::`. YAML takes that for the start of a mapping.
+fn has_unquoted_ipv6(text: &str, line: u64) -> bool {
+    let Ok(number @ 1..) = usize::try_from(line) else { return false };
+    let Some(entry) = text.lines().nth(number - 1) else { return false };
+    entry.split_whitespace().nth(1).is_some_and(|value| value.ends_with("::"))
 }
 
 /// The first line up to `last` that was pasted from a web page, and what to do. YAML takes a no-break space for part of a word,

@@ -88,7 +88,7 @@ macro_rules! settings {
 
             /// The configuration, if no value is missing.
             pub(super) fn complete(self, sources: &$crate::sources::Sources) -> Option<Config> {
-                let given = sources.given().collect();
+                let given = sources.given();
                 Some(Config { $( $name: self.$name?, )+ given, drop_ins: sources.drop_in_names() })
             }
         }
