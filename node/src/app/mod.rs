@@ -3,12 +3,13 @@
 //! | file | contents |
 //! |---|---|
 //! | [`builder`] `start` | start-up, in order; its steps |
-//! | [`node`] `stop` `tunnel_ends` | a running node and its shutdown, in order; the steps of that; a relay's part in them |
+//! | [`node`] `stop` `tunnel_ends` | a running node; the steps of its stop, in order; a relay's part in them |
 //! | [`error`] | errors that keep a node from starting |
 //! | `state` | the state on disk at start |
 //! | `listen` | the port and the local socket, and their security |
 //! | `certificate` | the node's certificate at start: loaded, created or obtained by joining |
 //! | `publish` | the node's own records, and the certificates in them |
+//! | `address` | how other nodes reach this one, kept up to date |
 //! | `ready` | what a start waits for before it serves clients |
 //! | `upkeep` | renewal of certificates, and reloads when their files change |
 //! | [`preflight`] | whether a configuration will work |

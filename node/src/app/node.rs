@@ -1,4 +1,4 @@
-//! A running node, and its shutdown in order.
+//! A running node, and its background tasks.
 
 use super::{
     publish::{self, Publisher, keep_rotating},
@@ -237,13 +237,7 @@ impl Node {
 
     /// Stops the node gracefully: in about a second if it is idle, and within 2.5 × `shutdown_grace` + 3 s.
     pub async fn shutdown(self) {
-        let stop = Stop::new(&self.parts);
-        stop.save_members().await;
-        stop.heed_retirement().await;
-        stop.finish().await;
-        let tunnel_ends = stop.leave().await;
-        stop.cut_over(self.server_task, tunnel_ends).await;
-        stop.exit(self.background).await;
+        Stop::new(&self.parts).run(self.server_task, self.background).await;
     }
 }
 

@@ -1,4 +1,7 @@
-//! The steps of a stop. Inbound calls may need the host's listeners, so those close last.
+//! The steps of a stop, in order. [`Stop::run`] lists them, and each of the longer ones has an `impl` of its own below.
+//!
+//! Inbound calls may need the host's listeners, so those close last. `p2p_core::stop` decides which calls each step waits for,
+//! and docs/design/restarts.md has the reasons.
 
 use super::{node::NodeParts, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
 use crate::{
@@ -22,6 +25,7 @@ use p2p_core::{
 use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
 use p2p_transport::liveness::beside;
 use std::{
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -54,9 +58,11 @@ pub(super) fn longest(grace: Duration) -> Duration {
     longest_exit(grace).saturating_add(grace)
 }
 
+/// The stop of one node.
 pub(super) struct Stop<'a> {
     node: &'a NodeParts,
     pool: &'a Arc<PeerPool>,
+    /// The value of `shutdown_grace`.
     grace: Duration,
 }
 
@@ -65,15 +71,32 @@ impl<'a> Stop<'a> {
         Self { node, pool: node.shared.gossip.pool(), grace: node.live.config().shutdown_grace }
     }
 
+    /// Stops the node, whose tasks are `server` and `background`.
+    pub(super) async fn run(
+        &self,
+        server: JoinHandle<()>,
+        background: impl IntoIterator<Item = JoinHandle<()>>,
+    ) {
+        self.save_members().await;
+        self.heed_retirement().await;
+        // 1. Everything still serves, but calls prefer other providers.
+        self.finish().await;
+        // 2. Other nodes send no more calls. The listeners stay open while this host's servers and clients need them.
+        let tunnel_ends = self.leave().await;
+        // 3. Nothing is accepted, and the calls that began during the stop end.
+        self.cut_over(server, tunnel_ends).await;
+        self.exit(background).await;
+    }
+
     /// Saves the present members for the next start, before others stop, too.
-    pub(super) async fn save_members(&self) {
+    async fn save_members(&self) {
         if let Some(memory) = &self.node.memory {
             memory.save().await;
         }
     }
 
     /// Makes this stop the node's retirement if `p2pctl leave` has asked for that.
-    pub(super) async fn heed_retirement(&self) {
+    async fn heed_retirement(&self) {
         let directory = self.node.live.config().state_directory;
         // `p2pctl leave` reports a request that is still there.
         if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || marks::take_retirement(&directory)).await {
@@ -83,207 +106,276 @@ impl<'a> Stop<'a> {
     }
 
     /// Serves as a last resort until the calls now in flight have ended or expired.
-    pub(super) async fn finish(&self) {
+    async fn finish(&self) {
         if self.may_carry_calls() {
             self.node.publisher.announce(Departure::Stopping).await;
-            timeout(self.grace, self.await_calls(Step::Finish)).await.ok();
+            timeout(self.grace, self.await_own_and_relayed_calls(Step::Finish)).await.ok();
         }
     }
 
-    /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
-    /// Returns the members that wait for this relay to release its tunnels.
-    pub(super) async fn leave(&self) -> Option<TunnelEnds> {
-        let NodeParts { server, publisher, shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
+    /// Leaves the routes of other nodes. Returns the members that wait for this relay to release its tunnels.
+    async fn leave(&self) -> Option<TunnelEnds> {
         let began = Instant::now();
-        shutdown.advance(Phase::Leaving);
-        if router.is_needed_only_for_tcp() && server.has_request_listeners() {
+        self.node.shutdown.advance(Phase::Leaving);
+        if self.is_database_host() {
             self.finish_own_requests(began).await;
         }
-        let releases = self.pool.relays_tcp();
-        publisher
-            .announce(Departure::Leaving {
-                exits_within: longest_exit(self.grace),
-                detaching: false,
-                releases,
-            })
-            .await;
-        // A refusal was logged just now.
-        gossip.announce_leaving().await.ok();
+        let releases_tunnels = self.pool.relays_tcp();
+        self.announce_leaving(releases_tunnels).await;
         self.await_users_of_listeners(began).await;
-
-        // No announcement keeps this host's own clients away from its servers.
-        server.drain_listeners_of_local_services();
-        self.drained_calls_ended(&[Direction::Local], began + LEAVE_MIN).await;
-
-        let view = gossip.view().borrow().clone();
-        let ends = if releases {
-            Some(TunnelEnds::connect(self.pool, &view, &self.pool.both_tunnel_ends()).await)
-        } else {
-            None
-        };
-
-        // Other nodes hold calls until then, even if this one never returns.
-        let rest = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
-        let detaching = server.parking().will_detach();
-        let rest = rest.saturating_add(if detaching || releases { DETACHING } else { Duration::ZERO });
-        publisher
-            .announce(Departure::Leaving {
-                exits_within: began.elapsed().saturating_add(rest),
-                detaching,
-                releases,
-            })
-            .await;
+        self.finish_local_calls(began).await;
+        let ends = if releases_tunnels { Some(self.connect_to_tunnel_ends().await) } else { None };
+        self.announce_exit(began, releases_tunnels).await;
         ends
     }
 
-    /// A request from this host may need its database, which other nodes stop reaching once it leaves. Such requests can
-    /// therefore end first, once the inbound ones, which may need the listeners, have moved to other providers.
-    async fn finish_own_requests(&self, began: Instant) {
-        let NodeParts { server, publisher, .. } = self.node;
-        publisher.announce(Departure::Stopping).await;
-        self.await_users_of_listeners(began).await;
-        server.drain_request_listeners();
-        self.drained_calls_ended(&[Direction::Local, Direction::Outbound], began).await;
-    }
-
-    /// Waits until the calls that a `step` awaits have ended or expired. Returns whether one from before `began` is still open.
-    async fn calls_ended(&self, step: Step, began: Instant) -> bool {
-        self.node.server.in_flight().wait(step, began, self.grace).await
-    }
-
-    /// The same after listeners were drained, whose last requests need a moment to arrive.
-    async fn drained_calls_ended(&self, directions: &[Direction], began: Instant) {
-        sleep(POLL_INTERVAL).await;
-        for direction in directions {
-            self.calls_ended(Step::Leave(*direction), began).await;
-        }
-    }
-
-    /// Waits until an announcement has spread, the inbound calls have ended, and nobody needs the listeners.
-    async fn await_users_of_listeners(&self, began: Instant) {
-        let step = Step::Leave(Direction::Inbound);
-        sleep(LEAVE_MIN).await;
-        self.calls_ended(step, began).await;
-        until(step.timeout(self.grace).saturating_sub(began.elapsed()), || self.are_listeners_unused()).await;
-    }
-
-    /// A client may be about to reuse its connection. And once it has left, the node would not hear that the provider or relay
-    /// of a held call is back.
-    fn are_listeners_unused(&self) -> bool {
-        let holds_calls = self.node.shared.router.registry().holds_calls() || self.pool.holds_calls();
-        !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_PAUSE)
-    }
-
     /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.
-    pub(super) async fn cut_over(&self, server: JoinHandle<()>, ends: Option<TunnelEnds>) {
-        let NodeParts { shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
+    async fn cut_over(&self, server: JoinHandle<()>, ends: Option<TunnelEnds>) {
         let began = Instant::now();
-        router.close_queue();
-        shutdown.advance(Phase::Draining);
-        // Gossip streams would never end by themselves.
-        if timeout(FAREWELL, gossip.leave()).await.is_err() {
-            tracing::warn!("gossip did not leave the cluster in time");
-        }
-        let closed = async {
-            if !server.is_finished() && server.await.is_err() {
-                tracing::warn!("the server task panicked");
-            }
-            // Calls that arrived over connections dialled by this node.
-            self.pool.streams().ended().await;
-        };
-        let release = async {
-            sleep(ARRIVALS_AFTER_GOAWAY).await;
-            self.pool.release_own_tunnels();
-        };
-        let calls = timeout(self.grace, self.only_expired_calls_remain());
+        self.node.shared.router.close_queue();
+        self.node.shutdown.advance(Phase::Draining);
+        self.leave_gossip().await;
         tokio::select! {
             biased;
-            () = beside(release, closed) => {}
-            (expired, (), ()) = join3(calls, self.detach(began), self.release_tunnels(ends, began)) => {
-                if expired.is_err() || self.node.server.in_flight().has_call_of(self.grace) {
-                    tracing::warn!(grace_seconds = self.grace.as_secs(), "calls in flight did not finish; ending them");
-                } else {
-                    tracing::info!("ending the calls that are not waited for, such as long polls");
-                }
-            }
+            () = self.await_closed_connections(server) => {}
+            () = self.give_up_on_calls(ends, began) => {}
         }
-        if timeout(self.grace.saturating_sub(began.elapsed()), router.tracer().close()).await.is_err() {
-            tracing::warn!("the trace collector did not accept the last spans in time");
-        }
+        self.flush_traces(began).await;
     }
 
-    /// In a restart, detaches the TCP connections. That comes after the last request, which may use one of a pool.
-    async fn detach(&self, began: Instant) {
-        let server = &self.node.server;
-        let has_connections = server.parking().will_detach();
-        if has_connections {
-            sleep(ARRIVALS_AFTER_GOAWAY).await;
-            self.calls_ended(Step::CutOver, began).await;
-        }
-        server.parking().detach_all().await;
-        if has_connections {
-            sleep(TUNNEL_FLUSH).await;
-        }
-    }
-
-    /// The same for the TCP connections that this node relays.
-    async fn release_tunnels(&self, ends: Option<TunnelEnds>, began: Instant) {
-        let Some(mut ends) = ends else { return };
-        let own = async {
-            sleep(ARRIVALS_AFTER_GOAWAY).await;
-            self.calls_ended(Step::CutOver, began).await
-        };
-        timeout(self.grace, join(own, ends.await_calls(self.grace))).await.ok();
-        timeout(DETACHING, join(ends.release(), until(DETACHING, || !self.pool.relays_tcp()))).await.ok();
-    }
-
-    /// Ends everything.
-    pub(super) async fn exit(&self, background: impl IntoIterator<Item = JoinHandle<()>>) {
+    /// Hands the detached TCP connections over, ends all tasks and connections, and writes what is still in memory.
+    async fn exit(&self, background: impl IntoIterator<Item = JoinHandle<()>>) {
         self.node.server.parking().hand_over();
         self.node.shutdown.advance(Phase::Stopped);
-        background.into_iter().for_each(|task| task.abort());
+        for task in background {
+            task.abort();
+        }
         self.node.shared.upstreams.close();
         self.pool.close();
         let Parts { audit, router, gossip, .. } = &self.node.shared;
         tokio::join!(audit.flush(), router.insight().flush(), gossip.roll_call().save());
         tracing::info!("stopped");
     }
+}
 
+/// The parts of [`Stop::leave`], which `began` at the given time.
+impl Stop<'_> {
+    /// Whether the node has listeners for HTTP or gRPC, and is the only provider of a TCP service but of no HTTP or gRPC one.
+    fn is_database_host(&self) -> bool {
+        self.node.shared.router.is_needed_only_for_tcp() && self.node.server.has_request_listeners()
+    }
+
+    /// Lets the requests from this host end first: they may need its database, which other nodes stop reaching once it leaves.
+    /// Before that, the inbound requests, which may need the listeners, move to other providers.
+    async fn finish_own_requests(&self, began: Instant) {
+        self.node.publisher.announce(Departure::Stopping).await;
+        self.await_users_of_listeners(began).await;
+        self.node.server.drain_request_listeners();
+        self.await_drained_calls(&[Direction::Local, Direction::Outbound], began).await;
+    }
+
+    /// Tells other nodes to send no more calls, with the latest time at which this one may exit.
+    async fn announce_leaving(&self, releases: bool) {
+        let exits_within = longest_exit(self.grace);
+        self.node.publisher.announce(Departure::Leaving { exits_within, detaching: false, releases }).await;
+        // If gossip refuses, `announce` has just logged why.
+        self.node.shared.gossip.announce_leaving().await.ok();
+    }
+
+    /// Waits until an announcement has spread, the inbound calls have ended, and nobody needs the listeners.
+    async fn await_users_of_listeners(&self, began: Instant) {
+        let step = Step::Leave(Direction::Inbound);
+        sleep(LEAVE_MIN).await;
+        self.await_own_calls(step, began).await;
+        let time_left = step.timeout(self.grace).saturating_sub(began.elapsed());
+        until(time_left, || self.are_listeners_unused()).await;
+    }
+
+    /// Whether no call is held, and no client may be about to reuse its connection. Once it has left, the node would not hear
+    /// that the provider or relay of a held call is back.
+    fn are_listeners_unused(&self) -> bool {
+        let holds_calls = self.node.shared.router.registry().holds_calls() || self.pool.holds_calls();
+        !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_PAUSE)
+    }
+
+    /// Drains the listeners that lead to this host's own servers, since no announcement keeps their clients away.
+    async fn finish_local_calls(&self, began: Instant) {
+        self.node.server.drain_listeners_of_local_services();
+        self.await_drained_calls(&[Direction::Local], began + LEAVE_MIN).await;
+    }
+
+    /// Waits for the calls of listeners that were just drained, whose last requests need a moment to arrive.
+    async fn await_drained_calls(&self, directions: &[Direction], began: Instant) {
+        sleep(POLL_INTERVAL).await;
+        for direction in directions {
+            self.await_own_calls(Step::Leave(*direction), began).await;
+        }
+    }
+
+    async fn connect_to_tunnel_ends(&self) -> TunnelEnds {
+        let view = self.node.shared.gossip.view().borrow().clone();
+        TunnelEnds::connect(self.pool, &view, &self.pool.both_tunnel_ends()).await
+    }
+
+    /// Announces a closer estimate of the exit: other nodes hold calls until then, even if this one never returns.
+    async fn announce_exit(&self, began: Instant, releases: bool) {
+        let mut time_left = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
+        let detaching = self.node.server.parking().will_detach();
+        if detaching || releases {
+            time_left = time_left.saturating_add(DETACHING);
+        }
+        let exits_within = began.elapsed().saturating_add(time_left);
+        self.node.publisher.announce(Departure::Leaving { exits_within, detaching, releases }).await;
+    }
+}
+
+/// The parts of [`Stop::cut_over`], which `began` at the given time.
+impl Stop<'_> {
+    /// Ends the gossip streams, which would never end by themselves.
+    async fn leave_gossip(&self) {
+        if timeout(FAREWELL, self.node.shared.gossip.leave()).await.is_err() {
+            tracing::warn!("gossip did not leave the cluster in time");
+        }
+    }
+
+    /// Waits until the `server` has no connections, and the calls over connections that this node has dialled have ended.
+    async fn await_closed_connections(&self, server: JoinHandle<()>) {
+        let closed = async {
+            if !server.is_finished() && server.await.is_err() {
+                tracing::warn!("the server task panicked");
+            }
+            self.pool.streams().ended().await;
+        };
+        // Tunnels for which this node is its own relay would keep the server from stopping.
+        let release = async {
+            sleep(ARRIVALS_AFTER_GOAWAY).await;
+            self.pool.release_own_tunnels();
+        };
+        beside(release, closed).await;
+    }
+
+    /// Waits until the open calls have had their time and the TCP connections have detached, and logs that the rest is cut.
+    async fn give_up_on_calls(&self, ends: Option<TunnelEnds>, began: Instant) {
+        let calls = timeout(self.grace, self.only_expired_calls_remain());
+        let (in_time, (), ()) = join3(calls, self.detach(began), self.release_tunnels(ends, began)).await;
+        if in_time.is_err() || self.node.server.in_flight().has_call_of(self.grace) {
+            tracing::warn!(
+                grace_seconds = self.grace.as_secs(),
+                "calls in flight did not finish; ending them"
+            );
+        } else {
+            tracing::info!("ending the calls that are not waited for, such as long polls");
+        }
+    }
+
+    /// Waits until only expired calls are open. Without an expired call it waits for ever: what then keeps a connection open is
+    /// a response that is still being sent.
+    async fn only_expired_calls_remain(&self) {
+        let began = Instant::now();
+        let (awaited, ()) =
+            tokio::join!(self.await_own_and_relayed_calls(Step::CutOver), sleep(STREAM_GRACE));
+        if awaited != Awaited::SomeExpired {
+            return std::future::pending().await;
+        }
+        // More calls may have arrived meanwhile.
+        self.await_own_calls(Step::CutOver, began).await;
+        sleep(TUNNEL_FLUSH).await;
+    }
+
+    /// In a restart, detaches the TCP connections. That comes after the last request, which may use one of a pool.
+    async fn detach(&self, began: Instant) {
+        let parking = self.node.server.parking();
+        let has_connections = parking.will_detach();
+        if has_connections {
+            self.await_last_request(began).await;
+        }
+        parking.detach_all().await;
+        if has_connections {
+            sleep(TUNNEL_FLUSH).await;
+        }
+    }
+
+    /// Lets the TCP connections that this node relays detach, after the last request here and at the `ends` of its tunnels.
+    async fn release_tunnels(&self, ends: Option<TunnelEnds>, began: Instant) {
+        let Some(mut ends) = ends else { return };
+        timeout(self.grace, join(self.await_last_request(began), ends.await_calls(self.grace))).await.ok();
+        let tunnels_closed = until(DETACHING, || !self.pool.relays_tcp());
+        timeout(DETACHING, join(ends.release(), tunnels_closed)).await.ok();
+    }
+
+    /// Waits for this node's calls, including those that were on their way when it sent the GOAWAY.
+    async fn await_last_request(&self, began: Instant) {
+        sleep(ARRIVALS_AFTER_GOAWAY).await;
+        self.await_own_calls(Step::CutOver, began).await;
+    }
+
+    /// Sends the last spans, within what is left of the grace.
+    async fn flush_traces(&self, began: Instant) {
+        let time_left = self.grace.saturating_sub(began.elapsed());
+        if timeout(time_left, self.node.shared.router.tracer().close()).await.is_err() {
+            tracing::warn!("the trace collector did not accept the last spans in time");
+        }
+    }
+}
+
+/// How a wait for calls has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Awaited {
+    /// No call from before the wait is open.
+    AllEnded,
+    /// A call from before the wait is still open, but has had its time.
+    SomeExpired,
+    /// The end of a tunnel did not respond.
+    Unknown,
+}
+
+/// The waits for calls, which all steps share.
+impl Stop<'_> {
+    /// Whether a call is in flight here, or may be in a tunnel that this node relays.
     fn may_carry_calls(&self) -> bool {
         !self.node.server.in_flight().is_empty() || !self.pool.tunnel_ends().is_empty()
     }
 
-    /// Never resolves without an expired call: what then keeps a connection open is a response that is still being sent.
-    async fn only_expired_calls_remain(&self) {
-        let began = Instant::now();
-        let (has_expired, ()) = tokio::join!(self.await_calls(Step::CutOver), sleep(STREAM_GRACE));
-        if has_expired != Some(true) {
-            return std::future::pending().await;
-        }
-        // Those that have arrived since.
-        self.calls_ended(Step::CutOver, began).await;
-        sleep(TUNNEL_FLUSH).await;
+    /// Waits until those of this node's calls that a `step` awaits have ended or expired.
+    async fn await_own_calls(&self, step: Step, began: Instant) -> Awaited {
+        let has_expired = self.node.server.in_flight().wait(step, began, self.grace).await;
+        if has_expired { Awaited::SomeExpired } else { Awaited::AllEnded }
     }
 
-    /// Waits for this node's calls, and for those that it may relay. Returns whether one has expired, or `None` if the end of
-    /// a tunnel does not respond.
-    async fn await_calls(&self, step: Step) -> Option<bool> {
+    /// Waits for this node's calls, and for those at the ends of its tunnels, since a relay cannot see into them.
+    async fn await_own_and_relayed_calls(&self, step: Step) -> Awaited {
         let ends = self.pool.tunnel_ends();
         let (own, relayed) = tokio::join!(
-            self.calls_ended(step, Instant::now()),
+            self.await_own_calls(step, Instant::now()),
             join_all(ends.iter().map(|end| self.await_calls_at(end, step)))
         );
-        relayed.into_iter().try_fold(own, |any, has_expired| Some(any | has_expired?))
+        if relayed.contains(&Awaited::Unknown) {
+            Awaited::Unknown
+        } else if relayed.contains(&Awaited::SomeExpired) {
+            Awaited::SomeExpired
+        } else {
+            own
+        }
     }
 
-    async fn await_calls_at(&self, end: &NodeId, step: Step) -> Option<bool> {
-        let address = self.node.shared.gossip.view().borrow().members.get(end)?.address?;
-        let connection = self.pool.get(end, address).await.ok()?;
+    /// Asks the `end` of a tunnel to respond when its calls have ended or expired.
+    async fn await_calls_at(&self, end: &NodeId, step: Step) -> Awaited {
+        let Some(address) = self.address_of(end) else { return Awaited::Unknown };
+        let Ok(connection) = self.pool.get(end, address).await else { return Awaited::Unknown };
+        let Ok(grace_ms) = self.grace.as_millis().try_into() else { return Awaited::Unknown };
         let mut request = tonic::Request::new(AwaitCallsRequest::default());
-        request.get_mut().grace_ms = self.grace.as_millis().try_into().ok()?;
+        request.get_mut().grace_ms = grace_ms;
         request.get_mut().cutting_over = step == Step::CutOver;
         request.set_timeout(longest(self.grace));
         let response = TunnelEndServiceClient::new(connection.channel()).await_calls(request).await;
-        Some(response.ok()?.into_inner().overdue)
+        match response {
+            Ok(response) if response.get_ref().overdue => Awaited::SomeExpired,
+            Ok(_) => Awaited::AllEnded,
+            Err(_) => Awaited::Unknown,
+        }
+    }
+
+    fn address_of(&self, member: &NodeId) -> Option<SocketAddr> {
+        self.node.shared.gossip.view().borrow().members.get(member)?.address
     }
 }
