@@ -50,22 +50,29 @@ impl Failed {
 
 /// Reloads the public certificate whenever its files change.
 pub(super) async fn watch_public(files: PublicFiles, identity: Arc<IdentityStore>) {
-    let mut reported = None;
+    let mut reported: Option<String> = None;
     loop {
         tokio::time::sleep(LOOK).await;
         let files = files.clone();
         let Ok(loaded) = tokio::task::spawn_blocking(move || files.load()).await else { return };
-        if loaded.as_ref().is_ok_and(|public| identity.set_public(public)) {
-            tracing::info!("new public certificate in force");
+        match loaded {
+            Ok(public) => {
+                if identity.set_public(&public) {
+                    tracing::info!("new public certificate in force");
+                }
+                reported = None;
+            }
+            Err(error) => {
+                let error = error.to_string();
+                if reported.as_ref() != Some(&error) {
+                    tracing::warn!(
+                        error,
+                        "the public certificate has changed but cannot be used; the one in force stays"
+                    );
+                }
+                reported = Some(error);
+            }
         }
-        let error = loaded.err().map(|error| error.to_string());
-        if let Some(error) = error.as_ref().filter(|_| error != reported) {
-            tracing::warn!(
-                error,
-                "the public certificate has changed but cannot be used; the one in force stays"
-            );
-        }
-        reported = error;
     }
 }
 
@@ -109,7 +116,41 @@ pub(super) async fn follow_trust(publisher: Arc<Publisher>) {
     }
 }
 
-/// Renews the node's certificate when it is due, and when another root has become the issuer.
+/// Why a certificate is to be renewed now.
+enum Due {
+    /// Its renewal time has come.
+    BySchedule,
+    /// It was issued while a clock was ahead, or ours is behind. Nobody accepts it in the first case.
+    NotYetValid,
+    /// Another root has become the issuer in this trust bundle.
+    NewRoot(Bundle),
+}
+
+impl Due {
+    fn of(present: &NodeIdentity, bundle: Option<Bundle>, now: UnixTime) -> Option<Self> {
+        if let Some(bundle) = bundle
+            && needs_reissue(present, &bundle, now)
+        {
+            Some(Self::NewRoot(bundle))
+        } else if now < present.certificate().not_before {
+            Some(Self::NotYetValid)
+        } else if now >= present.renewal_time() {
+            Some(Self::BySchedule)
+        } else {
+            None
+        }
+    }
+
+    /// The bundle whose root must issue the new certificate, if any.
+    fn bundle(&self) -> Option<Bundle> {
+        match self {
+            Self::NewRoot(bundle) => Some(bundle.clone()),
+            Self::BySchedule | Self::NotYetValid => None,
+        }
+    }
+}
+
+/// Renews the node's certificate whenever that is [`Due`].
 pub(super) async fn renew(
     publisher: Arc<Publisher>,
     mut renewer: Renewer,
@@ -120,39 +161,53 @@ pub(super) async fn renew(
     loop {
         let present = publisher.identity.current();
         let bundle = publisher.anchors.bundle();
-        let bundle = bundle.filter(|bundle| needs_reissue(&present, bundle, UnixTime::now()));
         let now = UnixTime::now();
-        // It was issued while a clock was ahead, or ours is behind. Nobody accepts it in the first case.
-        let is_of_future = now < present.certificate().not_before;
-        if bundle.is_none() && !is_of_future && now < present.renewal_time() {
+        let Some(due) = Due::of(&present, bundle, now) else {
             backoff = BACKOFF_MIN;
             wait_for(&publisher, &present, schedule::left(present.renewal_time(), now).min(GLANCE)).await;
             continue;
-        }
-        let pause_max = if bundle.is_some() || is_of_future { REISSUE_PAUSE } else { Duration::MAX };
-        let has_rotation_begun = bundle.is_some() && backoff < REISSUE_PAUSE;
+        };
         renewer.seeds = publisher.gossip.seeds();
-        match renew_once(&publisher, &renewer, bundle).await {
-            Ok(word) => metrics.count(word),
-            // A coordinator that joined issues below the old root for a moment, until its own CA is reissued.
-            Err(Failed::Renew(RenewError::Files(EnrolledError::NoGain(_)))) if has_rotation_begun => {
-                wait_for(&publisher, &present, next_pause(&mut backoff)).await;
+        let failed = match renew_once(&publisher, &renewer, due.bundle()).await {
+            Ok(word) => {
+                metrics.count(word);
+                continue;
             }
-            Err(failed) => {
-                metrics.count(failed.word());
-                if let Failed::Renew(error) = &failed {
-                    enrolment.note_own_failure(error);
-                }
-                let left = schedule::left(present.not_after(), UnixTime::now());
-                let pause = schedule::retry_pause(left, rand::random()).min(pause_max);
-                let pause = pause.min(next_pause(&mut backoff));
-                tracing::warn!(
-                    error = %failed, seconds_left = left.as_secs(), pause_seconds = pause.as_secs(),
-                    "certificate not renewed; trying again"
-                );
-                wait_for(&publisher, &present, pause).await;
-            }
+            Err(failed) => failed,
+        };
+        if is_early_in_rotation(&failed, &due, backoff) {
+            wait_for(&publisher, &present, next_pause(&mut backoff)).await;
+            continue;
         }
+        metrics.count(failed.word());
+        if let Failed::Renew(error) = &failed {
+            enrolment.note_own_failure(error);
+        }
+        let left = schedule::left(present.not_after(), UnixTime::now());
+        let pause = pause_after_failure(&due, left, &mut backoff);
+        tracing::warn!(
+            error = %failed, seconds_left = left.as_secs(), pause_seconds = pause.as_secs(),
+            "certificate not renewed; trying again"
+        );
+        wait_for(&publisher, &present, pause).await;
+    }
+}
+
+/// Whether one of the first attempts in a rotation has got a certificate of the old root. That is not reported: a coordinator
+/// that joined issues below the old root for a moment, until its own CA is reissued.
+fn is_early_in_rotation(failed: &Failed, due: &Due, backoff: Duration) -> bool {
+    let is_no_gain = matches!(failed, Failed::Renew(RenewError::Files(EnrolledError::NoGain(_))));
+    is_no_gain && matches!(due, Due::NewRoot(_)) && backoff < REISSUE_PAUSE
+}
+
+/// The pause after a failed attempt: the `backoff`, which it doubles, but no longer than the lifetime that is `left` allows. An
+/// urgent renewal waits at most [`REISSUE_PAUSE`].
+fn pause_after_failure(due: &Due, left: Duration, backoff: &mut Duration) -> Duration {
+    let by_lifetime = schedule::retry_pause(left, rand::random());
+    let pause = by_lifetime.min(next_pause(backoff));
+    match due {
+        Due::BySchedule => pause,
+        Due::NotYetValid | Due::NewRoot(_) => pause.min(REISSUE_PAUSE),
     }
 }
 
@@ -165,7 +220,8 @@ fn next_pause(backoff: &mut Duration) -> Duration {
 
 /// Waits for `pause`, or until `present` is replaced or no longer in time, or the trust bundle is replaced.
 async fn wait_for(publisher: &Publisher, present: &Arc<NodeIdentity>, pause: Duration) {
-    let (mut trust, until) = (publisher.anchors.subscribe(), tokio::time::Instant::now() + pause);
+    let mut trust = publisher.anchors.subscribe();
+    let until = tokio::time::Instant::now() + pause;
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(until) => return,
@@ -180,6 +236,7 @@ async fn wait_for(publisher: &Publisher, present: &Arc<NodeIdentity>, pause: Dur
     }
 }
 
+/// Asks for a new certificate, and puts it into force. Returns how it was obtained, as a word for the metrics.
 async fn renew_once(
     publisher: &Publisher,
     renewer: &Renewer,
@@ -213,5 +270,13 @@ mod tests {
         for pause in std::iter::repeat_with(|| next_pause(&mut backoff)).skip(10).take(10_000) {
             assert!((BACKOFF_MAX..Duration::from_mins(10)).contains(&pause), "{pause:?}");
         }
+    }
+
+    #[test]
+    fn only_an_urgent_renewal_cuts_the_backoff_short() {
+        let month = Duration::from_hours(30 * 24);
+        let mut backoff = BACKOFF_MAX;
+        assert!(pause_after_failure(&Due::BySchedule, month, &mut backoff) > REISSUE_PAUSE);
+        assert_eq!(pause_after_failure(&Due::NotYetValid, month, &mut backoff), REISSUE_PAUSE);
     }
 }
