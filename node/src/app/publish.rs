@@ -40,12 +40,35 @@ const ORPHANED_PAUSE: std::ops::Range<Duration> = Duration::from_secs(1)..Durati
 /// Minimum pause between searches for orphaned signers.
 const SIGNERS_PAUSE: Duration = Duration::from_millis(200);
 
+/// The features that every node of this release announces.
+const FEATURES: [&str; 10] = [
+    policy::FEATURE,
+    policy::PROVIDERS_FEATURE,
+    policy::LISTENERS_FEATURE,
+    policy::HYPHENS_FEATURE,
+    policy::V0_7_FEATURE,
+    policy::AWAIT_FEATURE,
+    relay::TUNNEL,
+    reauth::FEATURE,
+    crate::server::resume::FEATURE,
+    p2p_core::revocation::Notice::FEATURE,
+];
+
 /// Expiry of the certificates in force, and the renewal time of our own.
 #[derive(Debug, Default)]
 struct Expiry {
     certificate: Gauge,
     renewal: Gauge,
     ca: Gauge,
+}
+
+impl Expiry {
+    fn set(&self, identity: &NodeIdentity) {
+        let seconds = |at: UnixTime| i64::try_from(at.as_secs()).unwrap_or(i64::MAX);
+        self.certificate.set(seconds(identity.not_after()));
+        self.renewal.set(seconds(identity.renewal_time()));
+        self.ca.set(identity.ca_not_after().map_or(0, seconds));
+    }
 }
 
 /// How far a node's stop has come, as others must know.
@@ -169,65 +192,60 @@ impl Publisher {
     }
 
     async fn publish_as(&self, identity: &NodeIdentity) -> Result<(), Refusal> {
-        let seconds = |at: UnixTime| i64::try_from(at.as_secs()).unwrap_or(i64::MAX);
-        self.expiry.certificate.set(seconds(identity.not_after()));
-        self.expiry.renewal.set(seconds(identity.renewal_time()));
-        self.expiry.ca.set(identity.ca_not_after().map_or(0, seconds));
+        self.expiry.set(identity);
+        let node = self.node_record(identity);
+        self.gossip.publish(OwnRecords { node, services: self.registry.records() }).await
+    }
+
+    fn node_record(&self, identity: &NodeIdentity) -> NodeRecord {
         let signers = self.issuer.chains().into_iter();
         let signers = signers
             .map(|chain| TokenSigner { certificate_chain: chain.into_iter().map(Bytes::from).collect() });
         let (zone, labels) = self.spoken_of.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let outbound_only = self.advertised() == Some(relay::OUTBOUND_ONLY);
-        let relays = (self.relay_enabled && !outbound_only).then_some(relay::RELAY);
         let departure = *self.departure.borrow();
-        let exits_within = match departure {
-            Some(Departure::Leaving { exits_within, .. }) => Some(exits_within),
-            Some(Departure::Stopping) | None => None,
-        };
-        let node = NodeRecord {
+        // The record of a node that is not leaving.
+        let mut node = NodeRecord {
             certificate_chain: identity.chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect(),
-            addresses: self.addresses().iter().filter(|_| !outbound_only).map(ToString::to_string).collect(),
+            addresses: Vec::new(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             zone,
             labels: labels.as_map().clone(),
             stopping: departure.is_some(),
-            leaving: exits_within.is_some(),
+            leaving: false,
             ephemeral: *self.ephemeral.borrow(),
             keeps_name: *self.keeps_name.borrow(),
-            retired: exits_within.is_some() && *self.is_retiring.borrow(),
-            exits_within_ms: exits_within.map_or(0, |it| it.as_millis().try_into().unwrap_or(u32::MAX)),
-            detaching: matches!(departure, Some(Departure::Leaving { detaching: true, .. })),
+            retired: false,
+            exits_within_ms: 0,
+            detaching: false,
             token_signers: signers.collect(),
             orphaned_signers: self.orphaned_signers.borrow().clone(),
             bundle_serial: self.anchors.serial(),
-            features: [
-                policy::FEATURE,
-                policy::PROVIDERS_FEATURE,
-                policy::LISTENERS_FEATURE,
-                policy::HYPHENS_FEATURE,
-                policy::V0_7_FEATURE,
-                policy::AWAIT_FEATURE,
-                relay::TUNNEL,
-                reauth::FEATURE,
-                crate::server::resume::FEATURE,
-                p2p_core::revocation::Notice::FEATURE,
-            ]
-            .into_iter()
-            .chain(relays)
-            .chain(
-                matches!(departure, Some(Departure::Leaving { releases: true, .. }))
-                    .then_some(relay::RELEASES),
-            )
-            .map(str::to_owned)
-            .collect(),
+            features: FEATURES.into_iter().map(str::to_owned).collect(),
             outbound_only,
             local_address: self.local_address.borrow().map(|it| it.to_string()).unwrap_or_default(),
             relays: self.gossip.pool().relays().homes().borrow().iter().map(ToString::to_string).collect(),
             policy: self.policy.borrow().enforced.clone(),
         };
-        self.gossip.publish(OwnRecords { node, services: self.registry.records() }).await
+        if !outbound_only {
+            node.addresses = self.addresses().iter().map(ToString::to_string).collect();
+            if self.relay_enabled {
+                node.features.push(relay::RELAY.to_owned());
+            }
+        }
+        if let Some(Departure::Leaving { exits_within, detaching, releases }) = departure {
+            node.leaving = true;
+            node.retired = *self.is_retiring.borrow();
+            node.exits_within_ms = exits_within.as_millis().try_into().unwrap_or(u32::MAX);
+            node.detaching = detaching;
+            if releases {
+                node.features.push(relay::RELEASES.to_owned());
+            }
+        }
+        node
     }
 
+    /// Publishes how far the node's stop has come.
     pub(super) async fn announce(&self, departure: Departure) {
         self.departure.send_replace(Some(departure));
         if let Err(refusal) = self.publish().await {
@@ -320,10 +338,13 @@ pub(super) async fn follow_orphaned_signers(
         let now = tokio::time::Instant::now();
         if orphaned == *publisher.orphaned_signers.borrow() {
             due = None;
-        } else if *due.get_or_insert_with(|| now + rand::random_range(ORPHANED_PAUSE)) <= now {
-            publisher.orphaned_signers.send_replace(orphaned);
-            if let Err(refusal) = publisher.publish().await {
-                tracing::error!(error = %refusal, "the token signers of other nodes could not be published");
+        } else {
+            let publish_at = *due.get_or_insert_with(|| now + rand::random_range(ORPHANED_PAUSE));
+            if now >= publish_at {
+                publisher.orphaned_signers.send_replace(orphaned);
+                if let Err(refusal) = publisher.publish().await {
+                    tracing::error!(error = %refusal, "the token signers of other nodes could not be published");
+                }
             }
         }
         tokio::time::sleep(SIGNERS_PAUSE).await;
@@ -336,18 +357,13 @@ pub(super) async fn follow_orphaned_signers(
 /// Publishes which policy this node enforces, if others need that. If all members did, each apply would cost every node a state
 /// of every other.
 pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
-    let (mut standing, mut published, mut was_closed) = (publisher.policy.clone(), None, true);
+    let mut standing = publisher.policy.clone();
+    let mut published = None;
+    let mut was_closed = true;
     loop {
         let Standing { enforced, closed } = standing.borrow_and_update().clone();
-        // A coordinator's record proves that there is a policy. Peers send the document to a node until its record has one.
-        // Older releases cannot ask.
-        let is_needed = || {
-            let view = publisher.gossip.view().borrow().clone();
-            publisher.identity.current().spiffe().role == Role::Coordinator
-                || was_closed
-                || PolicyKeeper::too_old(&view, policy::AWAIT_FEATURE).next().is_some()
-        };
-        if enforced != published && is_needed() {
+        // Peers send the document to a node until its record has a policy, so a node that has lacked the policy publishes it.
+        if enforced != published && (was_closed || is_policy_version_read(&publisher)) {
             published.clone_from(&enforced);
             if let Err(refusal) = publisher.publish().await {
                 tracing::error!(error = %refusal, "the version of the policy could not be published");
@@ -359,6 +375,14 @@ pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
             () = tokio::time::sleep(READERS_PAUSE), if enforced != published => {}
         }
     }
+}
+
+/// Whether other nodes read the policy's version in this node's record. A coordinator's proves that there is a policy, and
+/// members of older releases cannot ask for the version.
+fn is_policy_version_read(publisher: &Publisher) -> bool {
+    let view = publisher.gossip.view().borrow().clone();
+    let has_old_member = || PolicyKeeper::too_old(&view, policy::AWAIT_FEATURE).next().is_some();
+    publisher.identity.current().spiffe().role == Role::Coordinator || has_old_member()
 }
 
 /// Replaces token signers when they are due, and publishes the new ones.
