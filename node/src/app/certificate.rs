@@ -22,25 +22,24 @@ pub(super) async fn obtain(
     renewals: &RenewalMetrics,
 ) -> Result<IdentityStore, StartError> {
     let files = IdentityFiles::of(config);
-    let may_join = source.is_some();
-    let (ensure_config, ensure_files) = (config.clone(), files.clone());
-    let created = blocking(move || make(&ensure_config, &ensure_files, may_join)).await??;
-    if created == Created::MustEnrol
-        && let Some(source) = source
-    {
-        enrol(config, source, &files, listening, tokens).await?;
-    } else if let Some(source) = source {
-        tracing::info!(%source, "this node has a certificate; the join token is not used");
-    }
-    let (load_config, load_files) = (config.clone(), files.clone());
-    match blocking(move || load(&load_config, load_files)).await? {
-        Err(expired) if expired.valid_at().is_some() && config.https_enabled => {
-            revive(config, files.clone(), expired, tokens, renewals).await?;
+    let created = create_if_missing(config, &files, source.is_some()).await?;
+    if let Some(source) = source {
+        if created == Created::MustEnrol {
+            enrol(config, source, &files, listening, tokens).await?;
+        } else {
+            tracing::info!(%source, "this node has a certificate; the join token is not used");
         }
-        loaded => return Ok(loaded?),
     }
-    let load_config = config.clone();
-    Ok(blocking(move || load(&load_config, files)).await??)
+    let error = match load(config, &files).await? {
+        Ok(store) => return Ok(store),
+        Err(error) => error,
+    };
+    let is_out_of_time = error.valid_at().is_some();
+    if !is_out_of_time || !config.https_enabled {
+        return Err(error.into());
+    }
+    revive(config, files.clone(), error, tokens, renewals).await?;
+    Ok(load(config, &files).await??)
 }
 
 /// Replaces a certificate that has expired, or is of the future, with one from its own CA, or from a coordinator that
@@ -80,12 +79,26 @@ async fn revive(
 
 /// Names for a coordinator's next certificate, in addition to those in the present one.
 pub(super) fn names(config: &Config, advertised: &[SocketAddr]) -> Vec<San> {
-    let advertised = advertised.iter().filter(|_| !config.outbound_only).map(|address| San::Ip(address.ip()));
-    configured::names(config).into_iter().chain(advertised).collect()
+    let mut names = configured::names(config);
+    if !config.outbound_only {
+        names.extend(advertised.iter().map(|address| San::Ip(address.ip())));
+    }
+    names
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, StartError> {
     Ok(tokio::task::spawn_blocking(work).await?)
+}
+
+/// Creates the node's certificate if it has none, and need not join for one.
+async fn create_if_missing(
+    config: &Config,
+    files: &IdentityFiles,
+    may_join: bool,
+) -> Result<Created, StartError> {
+    let config = config.clone();
+    let files = files.clone();
+    blocking(move || make(&config, &files, may_join)).await?
 }
 
 fn make(config: &Config, files: &IdentityFiles, may_join: bool) -> Result<Created, StartError> {
@@ -131,10 +144,19 @@ async fn enrol(
     Ok(join_with_state(&token, joining, Some(config.state_directory.clone()), advertised).await?)
 }
 
-fn load(config: &Config, files: IdentityFiles) -> Result<IdentityStore, IdentityError> {
-    let store = IdentityStore::load(files, Expected::of(config), UnixTime::now())?;
-    for warning in store.current().warnings() {
-        tracing::warn!("{warning}");
-    }
-    Ok(store)
+/// Loads the certificates. The outer error is a panic, the inner one a problem with the files.
+async fn load(
+    config: &Config,
+    files: &IdentityFiles,
+) -> Result<Result<IdentityStore, IdentityError>, StartError> {
+    let expected = Expected::of(config);
+    let files = files.clone();
+    blocking(move || {
+        let store = IdentityStore::load(files, expected, UnixTime::now())?;
+        for warning in store.current().warnings() {
+            tracing::warn!("{warning}");
+        }
+        Ok(store)
+    })
+    .await
 }
