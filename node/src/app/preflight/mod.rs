@@ -70,7 +70,6 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Ve
         ..Verdict::default()
     };
     for issue in prepared.issues {
-        let is_old = issue.part.as_ref().zip(previous).is_some_and(|(part, previous)| part.is_in(previous));
         let is_error = match issue.cause {
             Cause::Content => true,
             Cause::Host => on_host,
@@ -78,12 +77,18 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Ve
             // An edit may name certificates that are issued afterwards.
             Cause::Identity => previous.is_none(),
         };
-        verdict.prevents_start |= matches!(issue.cause, Cause::Identity);
+        let is_old = previous.is_some_and(|previous| issue.concerns_part_of(previous));
+        if is_error && !is_old {
+            verdict.errors.push(issue.message());
+        } else {
+            verdict.warnings.push(issue.message());
+        }
+        if matches!(issue.cause, Cause::Identity) {
+            verdict.prevents_start = true;
+        }
         if matches!(issue.part, Some(Part::Listener(_))) {
             verdict.unbound_listeners.push(issue.message());
         }
-        let list = if is_error && !is_old { &mut verdict.errors } else { &mut verdict.warnings };
-        list.push(issue.message());
     }
     verdict
 }
@@ -137,9 +142,13 @@ impl Part {
 /// What an issue depends on.
 #[derive(Clone, Copy, Debug)]
 enum Cause {
+    /// The configuration or a file that it names, on any host.
     Content,
+    /// The files and ports of this host.
     Host,
+    /// The rights of the user who checks.
     User,
+    /// The node's certificates, or the name in its state.
     Identity,
 }
 
@@ -186,11 +195,33 @@ impl Issue {
         }
     }
 
+    /// Whether the issue is about a listener, access log or service that `config` has, too.
+    fn concerns_part_of(&self, config: &Config) -> bool {
+        self.part.as_ref().is_some_and(|part| part.is_in(config))
+    }
+
     pub(super) fn message(&self) -> String {
         self.error.to_string().trim_start_matches("the configuration: ").to_owned()
     }
 }
 
+/// What a TCP port is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Port {
+    Node,
+    Listener,
+}
+
+impl Port {
+    fn key(self) -> &'static str {
+        match self {
+            Self::Node => "port",
+            Self::Listener => "listeners",
+        }
+    }
+}
+
+/// One run of all probes, and what they have found.
 struct Preflight<'a> {
     config: &'a Config,
     /// What a node opens only once is not probed if it is the same here.
@@ -226,10 +257,13 @@ impl<'a> Preflight<'a> {
         if let Some(path) = &config.listen_socket {
             self.written("listen_socket", "the socket", path, probe::socket);
         }
-        let services = config.services.entries().iter().filter_map(|entry| {
-            loaded.iter().find(|(known, _)| known == entry).cloned().or_else(|| self.service(entry))
-        });
-        let services = services.collect();
+        let mut services = Vec::new();
+        for entry in config.services.entries() {
+            match loaded.iter().find(|(known, _)| known == entry) {
+                Some(service) => services.push(service.clone()),
+                None => services.extend(self.service(entry)),
+            }
+        }
         Prepared {
             config: config.clone(),
             services,
@@ -249,21 +283,29 @@ impl<'a> Preflight<'a> {
 
     /// Warns of the unit's hardening if it may have caused a failure, or if this process is outside the unit and cannot tell.
     fn hint(&mut self, key: &str, path: &Path, failed: bool, hint: fn(&Path) -> Option<String>) {
-        if (failed && hardening::under_systemd()) || (self.context == Context::Unit && self.changed(&[key])) {
-            let hint = std::path::absolute(path).ok().and_then(|path| hint(&path));
-            self.warnings.extend(hint.map(|hint| format!("{key}: {}: {hint}", path.display())));
+        let may_be_cause = failed && hardening::under_systemd();
+        let is_untested = self.context == Context::Unit && self.changed(&[key]);
+        if !may_be_cause && !is_untested {
+            return;
+        }
+        if let Ok(absolute) = std::path::absolute(path)
+            && let Some(hint) = hint(&absolute)
+        {
+            self.warnings.push(format!("{key}: {}: {hint}", path.display()));
         }
     }
 
     fn identity(&mut self) {
         let config = self.config;
+        // A node that has a certificate does not read its join token.
+        let join_token = if config.ssl_cert_file.exists() { None } else { config.join_token_file.as_ref() };
         for (key, path) in [
             ("ssl_cert_file", Some(&config.ssl_cert_file)),
             ("ssl_key_file", Some(&config.ssl_key_file)),
             ("ssl_ca_cert_file", Some(&config.ssl_ca_cert_file)),
             ("public_cert_file", config.public_cert_file.as_ref()),
             ("public_key_file", config.public_key_file.as_ref()),
-            ("join_token_file", config.join_token_file.as_ref().filter(|_| !config.ssl_cert_file.exists())),
+            ("join_token_file", join_token),
         ] {
             let Some(path) = path else { continue };
             self.hint(key, path, probe::readable(path).is_err(), hardening::read_hint);
@@ -329,7 +371,7 @@ impl<'a> Preflight<'a> {
     fn port(&mut self) {
         let address = SocketAddr::new(self.config.bind_address, self.config.port);
         if self.changed(&["port", "bind_address"])
-            && let Err(error) = self.bind("port", address)
+            && let Err(error) = self.bind(Port::Node, address)
         {
             let key = if error.kind() == ErrorKind::AddrNotAvailable { "bind_address" } else { "port" };
             self.issues.push(Issue::new(key, listen_error(&address, &error), (&error).into()));
@@ -343,54 +385,60 @@ impl<'a> Preflight<'a> {
             let address = listener.listen;
             let ip = address.ip().to_canonical();
             let is_new = self.previous.is_none_or(|previous| !Part::Listener(address).is_in(previous));
-            let overlaps = ip == own || listener.overlaps(SocketAddr::new(own, config.port));
-            if overlaps
-                && address.port() == config.port
-                && (is_new || self.changed(&["port", "bind_address"]))
-            {
+            let shares_address = ip == own || listener.overlaps(SocketAddr::new(own, config.port));
+            let is_own_port = shares_address && address.port() == config.port;
+            if is_own_port && (is_new || self.changed(&["port", "bind_address"])) {
                 let why = format!("cannot listen on {address}: it is the node's own port; choose another");
-                self.issues.push(Issue::new("listeners", why, Cause::Content).in_item(
-                    config,
-                    "listeners",
-                    Some(index),
-                ));
-            } else if is_new
-                && let Err(error) = self.bind("listeners", address)
-                // A listener may wait for its address.
-                && (error.kind() != ErrorKind::AddrNotAvailable || ip.is_loopback())
-            {
-                self.issues.push(Issue::listener(config, address, &error));
+                let issue = Issue::new("listeners", why, Cause::Content);
+                self.issues.push(issue.in_item(config, "listeners", Some(index)));
+            } else if is_new && let Err(error) = self.bind(Port::Listener, address) {
+                let may_wait_for_address = error.kind() == ErrorKind::AddrNotAvailable && !ip.is_loopback();
+                if !may_wait_for_address {
+                    self.issues.push(Issue::listener(config, address, &error));
+                }
             }
         }
     }
 
     /// Fails only if the node would: it may hold the port itself, or start with a capability that this process lacks.
-    fn bind(&mut self, key: &str, address: SocketAddr) -> io::Result<()> {
+    fn bind(&mut self, port: Port, address: SocketAddr) -> io::Result<()> {
+        let key = port.key();
         let node = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
         let Err(error) = probe::port(address) else {
-            let hint = hardening::port_hint(address.port()).filter(|_| {
-                self.context == Context::Unit && !node.as_deref().is_some_and(probe::may_bind_low_ports)
-            });
-            self.warnings.extend(hint.map(|hint| format!("{key}: {address}: {hint}")));
+            self.hint_at_low_port(key, address, node.as_deref());
             return Ok(());
         };
-        let holds = node.as_ref().and_then(|node| probe::holds_port(node, address.port()));
-        // A process with more capabilities cannot be inspected, and a restart for a new port may bring them.
-        let may_be_privileged =
-            node.is_some() && (holds.is_none() || (key == "port" && self.previous.is_some()));
-        match (error.kind(), holds) {
-            (ErrorKind::AddrInUse | ErrorKind::PermissionDenied, Some(true)) => {}
-            (ErrorKind::AddrInUse, None) => {
-                self.warnings.push(format!("{key}: {address} is in use, by this node or by another process"));
-            }
-            (ErrorKind::PermissionDenied, _) if may_be_privileged => {
-                let warning = format!("{key}: {}", listen_error(&address, &error));
-                self.unbound_listeners.extend((key == "listeners").then(|| warning.clone()));
-                self.warnings.push(warning);
-            }
-            _ => return Err(error),
+        let is_in_use = error.kind() == ErrorKind::AddrInUse;
+        let is_denied = error.kind() == ErrorKind::PermissionDenied;
+        let is_held_by_node = node.as_ref().and_then(|node| probe::holds_port(node, address.port()));
+        if (is_in_use || is_denied) && is_held_by_node == Some(true) {
+            return Ok(());
         }
-        Ok(())
+        let is_holder_unknown = is_held_by_node.is_none();
+        if is_in_use && is_holder_unknown {
+            self.warnings.push(format!("{key}: {address} is in use, by this node or by another process"));
+            return Ok(());
+        }
+        // A process with more capabilities cannot be inspected, and a restart for a new port may bring them.
+        let needs_restart = port == Port::Node && self.previous.is_some();
+        let may_be_privileged = node.is_some() && (is_holder_unknown || needs_restart);
+        if is_denied && may_be_privileged {
+            let warning = format!("{key}: {}", listen_error(&address, &error));
+            if port == Port::Listener {
+                self.unbound_listeners.push(warning.clone());
+            }
+            self.warnings.push(warning);
+            return Ok(());
+        }
+        Err(error)
+    }
+
+    /// Warns if the unit may not bind a port that this process could, unless its running `node` has the capability.
+    fn hint_at_low_port(&mut self, key: &str, address: SocketAddr, node: Option<&Path>) {
+        let Some(hint) = hardening::port_hint(address.port()) else { return };
+        if self.context == Context::Unit && !node.is_some_and(probe::may_bind_low_ports) {
+            self.warnings.push(format!("{key}: {address}: {hint}"));
+        }
     }
 
     fn log(&mut self, key: &str, what: &str, target: Option<&AuditTarget>) {
@@ -409,6 +457,7 @@ impl<'a> Preflight<'a> {
         self.written(key, what, path, probe::log);
     }
 
+    /// Probes a path that the node writes to. A failure is an issue only if `key` is new.
     fn written(&mut self, key: &str, what: &str, path: &Path, probe: fn(&Path) -> io::Result<()>) {
         let error = match probe(path) {
             Err(error) if self.changed(&[key]) => error,
@@ -445,13 +494,23 @@ impl<'a> Preflight<'a> {
     }
 }
 
-/// The cause of a failure to load `files`.
-fn cause_in<'a>(mut files: impl Iterator<Item = &'a PathBuf>) -> Cause {
-    files.find_map(|path| probe::readable(path).err()).as_ref().map_or(Cause::Content, Cause::from)
+/// The cause of a failure to load `files`: the first one that cannot be read, or else their content.
+fn cause_in<'a>(files: impl Iterator<Item = &'a PathBuf>) -> Cause {
+    for path in files {
+        if let Err(error) = probe::readable(path) {
+            return Cause::from(&error);
+        }
+    }
+    Cause::Content
 }
 
 /// Adds the advice on the unit's hardening to the reason why `path` cannot be written.
 fn with_hint(why: String, path: &Path) -> String {
-    let path = std::path::absolute(path).ok().filter(|_| hardening::under_systemd());
-    path.and_then(|path| hardening::write_hint(&path)).map(|hint| format!("{why}; {hint}")).unwrap_or(why)
+    if hardening::under_systemd()
+        && let Ok(path) = std::path::absolute(path)
+        && let Some(hint) = hardening::write_hint(&path)
+    {
+        return format!("{why}; {hint}");
+    }
+    why
 }
