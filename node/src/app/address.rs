@@ -19,7 +19,7 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// The number of members towards which the routes are looked up.
 const MEMBERS: usize = 4;
 
-/// Runs as long as the node.
+/// Keeps the node reachable for as long as it runs.
 pub(super) async fn stay_reachable(
     config: Config,
     listening: SocketAddr,
@@ -34,33 +34,45 @@ pub(super) async fn stay_reachable(
                 publish(&publisher).await;
             }
         };
-        let publish_address = async {
-            loop {
-                sleep(LOOK_PAUSE).await;
-                let before = *publisher.local_address.borrow();
-                if follow_local_address(listening, &publisher) {
-                    sever_if_gone(before, &gossip);
-                    publish(&publisher).await;
-                }
-            }
-        };
+        let publish_address = publish_local_address(listening, &publisher, &gossip);
         tokio::join!(pool.clone().keep_relays(), publish_relays, publish_address);
     } else if config.advertise_addresses.is_empty() && listening.ip().is_unspecified() {
         let on_one_host = advertise::is_on_one_host(&config.coordinator_addresses);
-        loop {
-            // The check starts anew with each address.
-            let address = tokio::select! {
-                () = pool.clone().check_dialable() => return,
-                address = next_address(listening, on_one_host, &publisher, &gossip) => address,
-            };
-            let before = publisher.move_to(address);
-            tracing::warn!(%address, "this host's address has changed");
-            sever_if_gone(before, &gossip);
-            gossip.move_to(address).await;
-            publish(&publisher).await;
-        }
+        follow_host_address(listening, on_one_host, &publisher, &gossip).await;
     } else {
         pool.check_dialable().await;
+    }
+}
+
+/// Publishes the local address of an outbound-only node whenever it changes.
+async fn publish_local_address(listening: SocketAddr, publisher: &Publisher, gossip: &Gossip) {
+    loop {
+        sleep(LOOK_PAUSE).await;
+        let before = *publisher.local_address.borrow();
+        if follow_local_address(listening, publisher) {
+            sever_if_gone(before, gossip);
+            publish(publisher).await;
+        }
+    }
+}
+
+/// Advertises each new address of the host, and checks anew whether others can dial it.
+async fn follow_host_address(
+    listening: SocketAddr,
+    on_one_host: bool,
+    publisher: &Publisher,
+    gossip: &Gossip,
+) {
+    loop {
+        let address = tokio::select! {
+            () = gossip.pool().clone().check_dialable() => return,
+            address = next_address(listening, on_one_host, publisher, gossip) => address,
+        };
+        let before = publisher.move_to(address);
+        tracing::warn!(%address, "this host's address has changed");
+        sever_if_gone(before, gossip);
+        gossip.move_to(address).await;
+        publish(publisher).await;
     }
 }
 
@@ -75,12 +87,18 @@ fn sever_if_gone(before: Option<SocketAddr>, gossip: &Gossip) {
 /// route, since the route to other members may lead into a VPN. It stays while there is no such route.
 pub(super) fn follow_local_address(listening: SocketAddr, publisher: &Publisher) -> bool {
     let current = publisher.local_address.borrow().map_or(Ipv4Addr::LOCALHOST.into(), |it| it.ip());
-    let ip = match listening.ip().is_unspecified() {
-        true => advertise::successor(current, listening, &[]),
-        false => Some(listening.ip()),
+    let ip = if listening.ip().is_unspecified() {
+        advertise::successor(current, listening, &[])
+    } else {
+        Some(listening.ip())
     };
-    let address = ip.map(|ip| SocketAddr::new(ip, listening.port())).filter(|it| lan::is_usable(*it));
-    address.is_some() && publisher.local_address.send_replace(address) != address
+    let Some(ip) = ip else { return false };
+    let address = SocketAddr::new(ip, listening.port());
+    if !lan::is_usable(address) {
+        return false;
+    }
+    let before = publisher.local_address.send_replace(Some(address));
+    before != Some(address)
 }
 
 /// The addresses of a few other members.
@@ -111,7 +129,9 @@ async fn next_address(
         // Until a member is known, the route to the seeds is the best guess.
         let is_guess_good =
             others.is_empty() && advertise::is_local(current) && (on_one_host || !current.is_loopback());
-        if let Some(ip) = advertise::successor(current, listening, &others).filter(|_| !is_guess_good) {
+        if let Some(ip) = advertise::successor(current, listening, &others)
+            && !is_guess_good
+        {
             return SocketAddr::new(ip, listening.port());
         }
     }
