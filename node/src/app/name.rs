@@ -11,9 +11,13 @@ use std::path::PathBuf;
 /// The configuration at `path`, with the name in the node's certificate or else in its token, if it asks for that. Whatever
 /// cannot be read is left to the start, which reports it. Blocks.
 pub fn named_config_file(path: PathBuf, mut sets: Vec<String>, join: Option<&JoinSource>) -> ConfigFile {
-    let config = ConfigFile::new(&path, sets.clone()).load().ok().filter(is_nameless);
-    // Quoted, because YAML reads some names as numbers.
-    sets.extend(config.and_then(|config| name(&config, join)).map(|name| format!("node_id=\"{name}\"")));
+    if let Ok(config) = ConfigFile::new(&path, sets.clone()).load()
+        && is_nameless(&config)
+        && let Some(name) = name(&config, join)
+    {
+        // Quoted, because YAML reads some names as numbers.
+        sets.push(format!("node_id=\"{name}\""));
+    }
     ConfigFile::new(path, sets)
 }
 
@@ -24,9 +28,13 @@ fn is_nameless(config: &Config) -> bool {
 
 fn name(config: &Config, join: Option<&JoinSource>) -> Option<NodeId> {
     if let Ok(text) = std::fs::read(&config.ssl_cert_file) {
-        return Some(PeerCertificate::parse(&pem::certificates(&text).ok()?[0]).ok()?.spiffe.name);
+        let chain = pem::certificates(&text).ok()?;
+        return Some(PeerCertificate::parse(&chain[0]).ok()?.spiffe.name);
     }
-    let source = join.cloned().or_else(|| config.join_token_file.clone().map(JoinSource::File));
+    let source = join.cloned().or_else(|| config.join_token_file.clone().map(JoinSource::File))?;
     // Standard input can be read only once.
-    source.filter(|source| !matches!(source, JoinSource::Stdin))?.read().ok()?.node
+    if matches!(source, JoinSource::Stdin) {
+        return None;
+    }
+    source.read().ok()?.node
 }

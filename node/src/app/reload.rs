@@ -76,16 +76,16 @@ impl ReloadError {
 /// Logs the result of a successful reload.
 pub(super) fn tell(report: &Report) {
     let list = |keys: &[&str]| Some(keys.join(", ")).filter(|keys| !keys.is_empty());
-    let (applied, needs_restart) = (list(&report.applied), list(&report.needs_restart));
+    let applied = list(&report.applied);
+    let needs_restart = list(&report.needs_restart);
     if report.certificates {
         tracing::info!("reload: new certificates in force");
     }
-    if applied.is_none() && needs_restart.is_none() {
-        return if !report.certificates {
-            tracing::info!("reload: nothing has changed")
-        };
+    if applied.is_some() || needs_restart.is_some() {
+        tracing::info!(applied, needs_restart, "reload: done");
+    } else if !report.certificates {
+        tracing::info!("reload: nothing has changed");
     }
-    tracing::info!(applied, needs_restart, "reload: done");
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -121,7 +121,10 @@ impl Applied {
         let same_log = Part::AccessLog(in_force.access_log.clone());
         let is_known = |part: &Part| *part == same_log || self.unavailable.contains(part);
         let is_new = |issue: &Issue| !issue.part.as_ref().is_some_and(is_known);
-        prepared.issues.iter().position(is_new).map_or(Ok(()), |at| Err(prepared.issues.remove(at).error))
+        match prepared.issues.iter().position(is_new) {
+            Some(index) => Err(prepared.issues.remove(index).error),
+            None => Ok(()),
+        }
     }
 }
 
@@ -303,6 +306,7 @@ impl Live {
         bound
     }
 
+    /// Tells the upstreams which addresses are this node's own, since a call to one of them would loop.
     fn never_dial(&self, listeners: &Bound) {
         self.parts
             .shared
@@ -322,10 +326,11 @@ impl Live {
         }
         parts.shared.gossip.roll_call().set_absent_after(config.member_absent_after);
         parts.publisher.ephemeral.send_replace(config.ephemeral.or(parts.joined_ephemeral));
-        parts
-            .publisher
-            .keeps_name
-            .send_replace(config.ephemeral.map_or(parts.has_joined_as_permanent, |it| !it));
+        let keeps_name = match config.ephemeral {
+            Some(is_ephemeral) => !is_ephemeral,
+            None => parts.has_joined_as_permanent,
+        };
+        parts.publisher.keeps_name.send_replace(keeps_name);
         parts.shared.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
@@ -337,15 +342,15 @@ impl Live {
         }
         parts.shared.upstreams.allow_remote(config.register_remote_upstreams);
         parts.shared.router.auth().reconfigure(config.access, config.trusted_proxies);
-        let other_services = parts.shared.upstreams.reconfigure(prepared.definitions()).await;
-        if (before.zone != config.zone
+        let have_services_changed = parts.shared.upstreams.reconfigure(prepared.definitions()).await;
+        let has_record_changed = before.zone != config.zone
             || before.labels != config.labels
-            || before.ephemeral != config.ephemeral)
-            && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
+            || before.ephemeral != config.ephemeral;
+        if has_record_changed && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
         {
             tracing::error!(error = %refusal, "the node's new settings could not be published");
         }
-        other_services
+        have_services_changed
     }
 
     /// Reports the issues that the node runs with: each once in the log, and to `doctor`.

@@ -228,14 +228,7 @@ impl Host {
         metrics.observe_runtimes(threads.runtimes());
         let registry = Arc::new(Registry::new(id.name.clone(), metrics));
         let revoked = revocations.clone();
-        let objection = move |token: &AccessToken| {
-            let lost = revoked.is_incomplete().then_some(TokenRefusal::StateLost);
-            let taken_back = || {
-                let mut lineage = token.lineage();
-                lineage.any(|(holder, issued_at, signer)| revoked.is_revoked(holder, issued_at, signer))
-            };
-            lost.or_else(|| taken_back().then_some(TokenRefusal::Revoked))
-        };
+        let objection = move |token: &AccessToken| objection_to(token, &revoked);
         let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(objection), metrics));
         verifier.signers().restore(known_signers, &identity.current().trust(), UnixTime::now());
         let auth = Arc::new(Auth::new(verifier, revocations.clone(), metrics).of_cluster(cluster));
@@ -526,6 +519,20 @@ impl Host {
     }
 }
 
+/// Why a token with a valid signature is refused: revocations may be missing, or one covers the token or its lineage.
+fn objection_to(token: &AccessToken, revocations: &Revocations) -> Option<TokenRefusal> {
+    if revocations.is_incomplete() {
+        return Some(TokenRefusal::StateLost);
+    }
+    for (holder, issued_at, signer) in token.lineage() {
+        if revocations.is_revoked(holder, issued_at, signer) {
+            return Some(TokenRefusal::Revoked);
+        }
+    }
+    None
+}
+
+/// Puts the cluster's policy into force for the calls of this node.
 #[derive(Debug)]
 struct DataPlane(Arc<Router>);
 

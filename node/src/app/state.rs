@@ -87,26 +87,25 @@ pub(super) fn claim(config: &Config, directory: &StateDirectory) -> Result<Gossi
 
 /// Whether revocations may be missing, so that no token can be accepted.
 pub(super) fn is_incomplete(kept: &Kept, accept_state_loss: bool) -> bool {
-    match (kept.incomplete, accept_state_loss) {
-        (false, _) => false,
-        (true, true) => {
-            tracing::warn!("--accept-state-loss: revocations were lost, but tokens are accepted anyway");
-            false
-        }
-        (true, false) => {
-            tracing::error!(
-                "revocations on disk were damaged or are missing: no access token is accepted until another node has sent \
-                 them again; if there is none, restart with --accept-state-loss"
-            );
-            true
-        }
+    if !kept.incomplete {
+        return false;
     }
+    if accept_state_loss {
+        tracing::warn!("--accept-state-loss: revocations were lost, but tokens are accepted anyway");
+        return false;
+    }
+    tracing::error!(
+        "revocations on disk were damaged or are missing: no access token is accepted until another node has sent \
+         them again; if there is none, restart with --accept-state-loss"
+    );
+    true
 }
 
 /// The seeds to find the cluster by: those configured, or else those of the join token.
 pub(super) fn seeds(config: &Config, joined_at: &[SeedAddress]) -> Vec<SeedAddress> {
-    match config.coordinator_addresses.is_empty() {
-        true => joined_at.to_vec(),
-        false => config.coordinator_addresses.clone(),
+    if config.coordinator_addresses.is_empty() {
+        joined_at.to_vec()
+    } else {
+        config.coordinator_addresses.clone()
     }
 }

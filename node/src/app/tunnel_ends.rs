@@ -16,11 +16,19 @@ pub(super) struct TunnelEnds(Vec<TunnelEndServiceClient<Connection>>);
 impl TunnelEnds {
     /// Comes before the cut-over, after which no outbound-only member can be dialled.
     pub(super) async fn connect(pool: &Arc<PeerPool>, view: &View, ends: &BTreeSet<NodeId>) -> Self {
-        let dials = ends
-            .iter()
-            .filter_map(|end| Some(timeout(LEAVE_MIN, pool.get(end, view.members.get(end)?.address?))));
-        let connections = join_all(Vec::from_iter(dials)).await.into_iter().flatten().flatten();
-        Self(connections.map(|it| TunnelEndServiceClient::new(it.channel())).collect())
+        let mut dials = Vec::new();
+        for end in ends {
+            if let Some(address) = view.members.get(end).and_then(|member| member.address) {
+                dials.push(timeout(LEAVE_MIN, pool.get(end, address)));
+            }
+        }
+        let mut clients = Vec::new();
+        for dialled in join_all(dials).await {
+            if let Ok(Ok(connection)) = dialled {
+                clients.push(TunnelEndServiceClient::new(connection.channel()));
+            }
+        }
+        Self(clients)
     }
 
     /// Waits for the calls that have reached them through tunnels.
