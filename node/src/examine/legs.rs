@@ -9,7 +9,7 @@ use p2p_proto::{
     v1::{Leg, MemberState},
 };
 use std::{net::SocketAddr, sync::Arc, time::Duration};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 /// Timeout for all members together.
 const WALK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,41 +27,35 @@ pub(super) struct Walk {
     pub(super) broken: Vec<Leg>,
 }
 
+/// A member, as the view showed it when the walk began.
+struct Member {
+    node: NodeId,
+    address: Option<SocketAddr>,
+    state: MemberState,
+}
+
+/// What came of calling a member.
+enum Outcome {
+    Answered,
+    /// Its port accepts TCP, but nothing responds there.
+    Stalled,
+    Failed(String),
+}
+
 /// Calls every other member that has neither left nor been evicted.
 pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Receiver<Arc<View>>) -> Walk {
     let view = views.borrow().clone();
-    let members = view.members.iter().filter(|(node, member)| {
-        *node != own && !member.evicted && !matches!(member.state, MemberState::Left)
-    });
-    let members: Vec<_> =
-        members.map(|(node, member)| (node.clone(), member.address, member.state)).collect();
-    let called = u32::try_from(members.len()).unwrap_or(u32::MAX);
-    let deadline = tokio::time::Instant::now() + WALK_TIMEOUT;
-    let legs = members.into_iter().map(|(node, address, state)| async move {
-        let began = tokio::time::Instant::now();
-        let limit = deadline.min(began + ANSWER_TIMEOUT);
-        let answered = tokio::time::timeout_at(limit, ask(pool, &node, address)).await;
-        let is_silent = matches!(answered, Err(_) | Ok(Err(Unanswered::Timeout(_))));
-        let stalls = is_silent && began + DIAL_TIMEOUT <= limit && accepts_tcp(address).await;
-        let answered = match answered {
-            _ if stalls => Err(DetourCause::Stalled.to_string()),
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(Unanswered::Timeout(why) | Unanswered::Other(why))) => Err(why),
-            Err(_elapsed) => Err("no answer in time".to_owned()),
-        };
-        // One that is still alive after it has not answered is running: gossip hears from it on other paths.
-        let now = views.borrow().members.get(&node).map(|member| member.state);
-        let state = now.filter(|_| answered.is_err()).unwrap_or(state);
-        let address = address.filter(|address| *address != p2p_core::relay::OUTBOUND_ONLY);
-        let address = address.map(|address| address.to_string()).unwrap_or_default();
-        let detour = pool.relays().detours().borrow().get(&node).map(ToString::to_string);
-        match detour.filter(|_| answered.is_ok()) {
-            Some(via) => {
-                let cause = pool.relays().detour_cause(&node).to_string();
-                leg(node, address, state, Err(cause)).map(|leg| Leg { via, ..leg })
-            }
-            None => leg(node, address, state, answered).map(|leg| Leg { stalls, ..leg }),
+    let mut members = Vec::new();
+    for (node, member) in view.members.iter() {
+        if node != own && !member.evicted && member.state != MemberState::Left {
+            members.push(Member { node: node.clone(), address: member.address, state: member.state });
         }
+    }
+    let called = u32::try_from(members.len()).unwrap_or(u32::MAX);
+    let deadline = Instant::now() + WALK_TIMEOUT;
+    let legs = members.into_iter().map(|member| async move {
+        let outcome = call(pool, &member, deadline).await;
+        broken_leg(member, outcome, pool, views)
     });
     let mut broken: Vec<Leg> =
         stream::iter(legs).buffer_unordered(AT_ONCE).filter_map(std::future::ready).collect().await;
@@ -69,9 +63,58 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Rece
     Walk { called, broken }
 }
 
+/// Calls `member`, and tests its port if it has been silent for as long as a dial may take.
+async fn call(pool: &Arc<PeerPool>, member: &Member, deadline: Instant) -> Outcome {
+    let began = Instant::now();
+    let limit = deadline.min(began + ANSWER_TIMEOUT);
+    let why = match tokio::time::timeout_at(limit, ask(pool, &member.node, member.address)).await {
+        Ok(Ok(())) => return Outcome::Answered,
+        Ok(Err(Unanswered::Other(why))) => return Outcome::Failed(why),
+        Ok(Err(Unanswered::Timeout(why))) => why,
+        Err(_elapsed) => "no answer in time".to_owned(),
+    };
+    let had_time_to_dial = began + DIAL_TIMEOUT <= limit;
+    if had_time_to_dial && accepts_tcp(member.address).await {
+        Outcome::Stalled
+    } else {
+        Outcome::Failed(why)
+    }
+}
+
+/// The leg to `member`, unless it is alive and has answered without a detour.
+fn broken_leg(
+    member: Member,
+    outcome: Outcome,
+    pool: &PeerPool,
+    views: &watch::Receiver<Arc<View>>,
+) -> Option<Leg> {
+    let Member { node, address, state } = member;
+    let address = match address {
+        Some(address) if address != p2p_core::relay::OUTBOUND_ONLY => address.to_string(),
+        Some(_) | None => String::new(),
+    };
+    // A member that is still alive after it has not answered is running: gossip hears from it on other paths.
+    let state_now = views.borrow().members.get(&node).map_or(state, |member| member.state);
+    match outcome {
+        Outcome::Answered => {
+            let detour = pool.relays().detours().borrow().get(&node).map(ToString::to_string);
+            let Some(via) = detour else { return leg(node, address, state, Ok(())) };
+            let cause = pool.relays().detour_cause(&node).to_string();
+            Some(Leg { via, ..leg(node, address, state, Err(cause))? })
+        }
+        Outcome::Stalled => {
+            let cause = DetourCause::Stalled.to_string();
+            Some(Leg { stalls: true, ..leg(node, address, state_now, Err(cause))? })
+        }
+        Outcome::Failed(why) => leg(node, address, state_now, Err(why)),
+    }
+}
+
 fn leg(node: NodeId, address: String, state: MemberState, answered: Result<(), String>) -> Option<Leg> {
-    let sound = answered.is_ok() && state == MemberState::Alive;
-    (!sound).then(|| Leg {
+    if answered.is_ok() && state == MemberState::Alive {
+        return None;
+    }
+    Some(Leg {
         node_id: node.to_string(),
         address,
         state: state.into(),
@@ -95,11 +138,13 @@ enum Unanswered {
 /// Any response shows that the node can be reached, even one that says that it is shutting down.
 async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -> Result<(), Unanswered> {
     let address = address.ok_or_else(|| Unanswered::Other("its current address is not known".to_owned()))?;
-    let connection =
-        pool.get(node, address).await.map_err(|error| match matches!(*error, DialError::Timeout { .. }) {
-            true => Unanswered::Timeout(error.to_string()),
-            false => Unanswered::Other(error.to_string()),
-        })?;
+    let connection = match pool.get(node, address).await {
+        Ok(connection) => connection,
+        Err(error) if matches!(*error, DialError::Timeout { .. }) => {
+            return Err(Unanswered::Timeout(error.to_string()));
+        }
+        Err(error) => return Err(Unanswered::Other(error.to_string())),
+    };
     let mut client = HealthClient::new(connection.channel());
     match client.check(HealthCheckRequest { service: String::new() }).await {
         Ok(_) => Ok(()),
