@@ -35,18 +35,28 @@ const PROBE: &str = ".examined.tmp";
 
 /// All checks of what is on disk. Blocks.
 pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Finding> {
-    let coordinator = role == Role::Coordinator;
-    let ca_key = coordinator.then_some(config.ssl_ca_key_file.as_path());
-    let keys = [Some(config.ssl_key_file.as_path()), ca_key, config.join_token_file.as_deref()];
-    let keys = keys.into_iter().flatten().map(absolute);
-    let mut findings: Vec<Finding> = keys.filter_map(|key| secret(&key)).collect();
-    findings.extend(file.and_then(configuration));
+    let is_coordinator = role == Role::Coordinator;
+    let ca_key = absolute(&config.ssl_ca_key_file);
+    let mut findings = Vec::new();
+    findings.extend(secret(&absolute(&config.ssl_key_file)));
+    if is_coordinator {
+        findings.extend(secret(&ca_key));
+    }
+    if let Some(token) = &config.join_token_file {
+        findings.extend(secret(&absolute(token)));
+    }
     // A node without a file is part of another program.
-    findings.extend(file.and_then(|_| super::hidden_package().or_else(super::package::old_unit)));
+    if let Some(file) = file {
+        findings.extend(configuration(file));
+        findings.extend(super::hidden_package().or_else(super::package::old_unit));
+    }
     findings.extend(state_directory(&absolute(&config.state_directory)));
-    findings.extend(ca_key.and_then(|key| ca_backup(&absolute(&config.ssl_ca_cert_file), &absolute(key))));
-    findings.extend(ca_key.and_then(|key| lost_ca_key(&absolute(&config.ssl_ca_cert_file), &absolute(key))));
-    findings.extend(ca_key.and_then(|key| own_ca(key, UnixTime::now())));
+    if is_coordinator {
+        let ca_cert = absolute(&config.ssl_ca_cert_file);
+        findings.extend(ca_backup(&ca_cert, &ca_key));
+        findings.extend(lost_ca_key(&ca_cert, &ca_key));
+        findings.extend(own_ca(&config.ssl_ca_key_file, UnixTime::now()));
+    }
     findings
 }
 
@@ -172,18 +182,19 @@ fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
         return None;
     }
     let is_root = key.exists() && !issuer_cert_path(key).exists();
-    let missing = is_root && matches!(backup::last(key), Ok(None));
-    missing.then(|| {
-        finding(
-            "ca_backup",
-            format!("the CA's key {} was never backed up", key.display()),
-            "if its disk fails, no node can be added and no certificate renewed, and the cluster ends when the last one expires",
-            format!(
-                "on its host, `p2pctl ca backup {} --out ca.backup`, and keep that file elsewhere",
-                ca_options(cert, key)
-            ),
-        )
-    })
+    let lacks_backup = is_root && matches!(backup::last(key), Ok(None));
+    if !lacks_backup {
+        return None;
+    }
+    Some(finding(
+        "ca_backup",
+        format!("the CA's key {} was never backed up", key.display()),
+        "if its disk fails, no node can be added and no certificate renewed, and the cluster ends when the last one expires",
+        format!(
+            "on its host, `p2pctl ca backup {} --out ca.backup`, and keep that file elsewhere",
+            ca_options(cert, key)
+        ),
+    ))
 }
 
 /// A coordinator need not have a CA. That it had one shows in the files that belong beside the key.
@@ -194,8 +205,10 @@ fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
     let fix = if issuer_cert_path(key).exists() {
         "put the file back, or let this host leave and join again as a coordinator".to_owned()
     } else {
-        // With the marker of a backup, this fails to read the key.
-        backup::last(key).err()?;
+        // Only if there is the marker of a backup does `last` read the key, and fail.
+        if backup::last(key).is_ok() {
+            return None;
+        }
         format!("on its host, `p2pctl ca restore ca.backup {}`, and restart the node", ca_options(cert, key))
     };
     Some(finding(
@@ -211,25 +224,26 @@ fn own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
     let end = issuer_not_after(key)?;
     // A short-lived CA is always in its last month. It is late once a tenth of the time for its renewal has passed.
     let renewal_period = left(end, issuer_renewal_time(key)?);
-    (left(end, now) < OWN_CA_LEFT_MIN.min(renewal_period * 9 / 10)).then(|| {
-        finding(
-            "certificate_renewal",
-            format!("its own CA was not reissued in time, and expires on {}", rfc3339(end)),
-            "the certificates that this CA issued expire with it, and it cannot issue any more",
-            "make sure that this node reaches the coordinator with the root's key; its log says why the last attempt failed. Once \
-             the CA has expired, this coordinator has to join again"
-                .to_owned(),
-        )
-    })
+    if left(end, now) >= OWN_CA_LEFT_MIN.min(renewal_period * 9 / 10) {
+        return None;
+    }
+    Some(finding(
+        "certificate_renewal",
+        format!("its own CA was not reissued in time, and expires on {}", rfc3339(end)),
+        "the certificates that this CA issued expire with it, and it cannot issue any more",
+        "make sure that this node reaches the coordinator with the root's key; its log says why the last attempt failed. Once \
+         the CA has expired, this coordinator has to join again"
+            .to_owned(),
+    ))
 }
 
 /// The options with which `p2pctl ca` finds these files.
 fn ca_options(cert: &Path, key: &Path) -> String {
     let usual_names = key.ends_with("ca_key.pem") && cert == key.with_file_name("ca_cert.pem");
-    match key.parent().filter(|_| usual_names) {
-        Some(directory) => format!("--ca-dir {}", argument(directory)),
-        None => format!("--ca-cert-file {} --ca-key-file {}", argument(cert), argument(key)),
+    if usual_names && let Some(directory) = key.parent() {
+        return format!("--ca-dir {}", argument(directory));
     }
+    format!("--ca-cert-file {} --ca-key-file {}", argument(cert), argument(key))
 }
 
 #[cfg(test)]

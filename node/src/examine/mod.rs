@@ -61,7 +61,8 @@ pub struct Examined<'a> {
 /// Runs all checks. Takes as long as the slower of a disk and a member that does not answer, within their limits.
 pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
     let Examined { node, role, running, gossip, revocations } = examined;
-    let (config, file) = (running.in_force(), running.file().map(ToOwned::to_owned));
+    let config = running.in_force();
+    let file = running.file().map(ToOwned::to_owned);
     let on_disk = {
         let config = config.clone();
         tokio::task::spawn_blocking(move || files::all(&config, role, file.as_deref()))
@@ -84,14 +85,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
     let present = gossip.pool().identity().current();
     findings.extend(late_renewal(present.renewal_time(), present.not_after(), UnixTime::now()));
     if revocations.is_incomplete() {
-        findings.push(finding(
-            "state_directory",
-            "revocations were lost, and no other node has restored them yet".to_owned(),
-            "it accepts no access tokens, because any of them may have been revoked",
-            "make sure that a coordinator is alive, which resolves this; if this is the only node, start it once with \
-             `p2p-node --accept-state-loss`"
-                .to_owned(),
-        ));
+        findings.push(lost_revocations());
     }
     let silent = legs.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
     let is_alone = silent == legs.called as usize;
@@ -110,11 +104,22 @@ fn finding(check: &str, what: String, why: &str, fix: String) -> Finding {
     Finding { check: check.to_owned(), what, why: why.to_owned(), fix, ..Finding::default() }
 }
 
-fn evicted(node: &NodeId, role: Role) -> Finding {
-    let token = match role == Role::Coordinator {
-        true => "under a new name, with a token of `p2pctl cluster join-token create --role coordinator`"
+fn lost_revocations() -> Finding {
+    finding(
+        "state_directory",
+        "revocations were lost, and no other node has restored them yet".to_owned(),
+        "it accepts no access tokens, because any of them may have been revoked",
+        "make sure that a coordinator is alive, which resolves this; if this is the only node, start it once with \
+         `p2p-node --accept-state-loss`"
             .to_owned(),
-        false => format!("with a token of `p2pctl cluster join-token create --node {node} --replace`"),
+    )
+}
+
+fn evicted(node: &NodeId, role: Role) -> Finding {
+    let token = if role == Role::Coordinator {
+        "under a new name, with a token of `p2pctl cluster join-token create --role coordinator`".to_owned()
+    } else {
+        format!("with a token of `p2pctl cluster join-token create --node {node} --replace`")
     };
     finding(
         "evicted",
@@ -173,8 +178,9 @@ fn drifted(answer: &ReloadAnswer, running: &Running) -> Option<Finding> {
             ));
         }
     };
-    let (reload, restart) = (!report.applied.is_empty(), !report.needs_restart.is_empty());
-    let fix = match (reload || report.certificates, restart) {
+    let needs_reload = !report.applied.is_empty() || report.certificates;
+    let needs_restart = !report.needs_restart.is_empty();
+    let fix = match (needs_reload, needs_restart) {
         (false, false) => return None,
         (true, false) => "`p2pctl config reload` at this node".to_owned(),
         (false, true) => "`systemctl restart p2p-node` on its host".to_owned(),
@@ -243,16 +249,17 @@ fn open_files(config: &Config, file: Option<&Path>, files: OpenFiles) -> Option<
 /// A certificate whose renewal is overdue: by a day or, if that is less, by half of the time that was left until it expires.
 fn late_renewal(due: UnixTime, ends: UnixTime, now: UnixTime) -> Option<Finding> {
     let patience = RENEWAL_PATIENCE.min(left(ends, due) / 2);
-    (left(now, due) > patience).then(|| {
-        finding(
-            "certificate_renewal",
-            format!("its certificate was due for renewal on {}, and expires on {}", rfc3339(due), rfc3339(ends)),
-            "once it has expired, no other node accepts this one: it can neither serve nor call",
-            "make sure that a coordinator with the CA's key is running, and that this node can reach it (`p2pctl cluster nodes`); the \
-             node's log says why the last attempt failed"
-                .to_owned(),
-        )
-    })
+    if left(now, due) <= patience {
+        return None;
+    }
+    Some(finding(
+        "certificate_renewal",
+        format!("its certificate was due for renewal on {}, and expires on {}", rfc3339(due), rfc3339(ends)),
+        "once it has expired, no other node accepts this one: it can neither serve nor call",
+        "make sure that a coordinator with the CA's key is running, and that this node can reach it (`p2pctl cluster nodes`); the \
+         node's log says why the last attempt failed"
+            .to_owned(),
+    ))
 }
 
 /// A node, this or another, that gets no new certificate.
@@ -272,16 +279,17 @@ pub(crate) fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
 /// Whether another process was recently noticed to hold this node's id.
 fn twin(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding> {
     let ago = now.duration_since(noticed?).unwrap_or_default();
-    (ago < TWIN_REMEMBERED).then(|| {
-        finding(
-            "duplicate_id",
-            format!("another process holds its id and key; noticed {} s ago", ago.as_secs()),
-            "they keep replacing each other: calls and records reach sometimes one, sometimes the other",
-            "stop one of them, and give it a name and certificate of its own: `p2pctl cluster join-token create`, then \
-             `p2p-node --join` with another node_id"
-                .to_owned(),
-        )
-    })
+    if ago >= TWIN_REMEMBERED {
+        return None;
+    }
+    Some(finding(
+        "duplicate_id",
+        format!("another process holds its id and key; noticed {} s ago", ago.as_secs()),
+        "they keep replacing each other: calls and records reach sometimes one, sometimes the other",
+        "stop one of them, and give it a name and certificate of its own: `p2pctl cluster join-token create`, then \
+         `p2p-node --join` with another node_id"
+            .to_owned(),
+    ))
 }
 
 #[cfg(test)]

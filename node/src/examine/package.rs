@@ -20,17 +20,18 @@ pub fn hidden_package() -> Option<Finding> {
     let is_file = |path: &str| fs::symlink_metadata(path).is_ok_and(|it| it.is_file());
     let hiding = HIDDEN_BY.iter().filter(|(packaged, other)| is_file(packaged) && is_file(other));
     let files = hiding.map(|(_, other)| *other).collect::<Vec<&str>>().join(" ");
-    (Path::new(UNIT).exists() && !files.is_empty()).then(|| {
-        finding(
-            "installation",
-            format!("the package is installed, but these files take precedence: {files}"),
-            "upgrades of the package do not reach them",
-            format!(
-                "on its host, `rm {files} && systemctl reenable p2p-node && systemctl restart p2p-node`; your own changes of \
-                 the unit belong in `systemctl edit p2p-node`"
-            ),
-        )
-    })
+    if !Path::new(UNIT).exists() || files.is_empty() {
+        return None;
+    }
+    Some(finding(
+        "installation",
+        format!("the package is installed, but these files take precedence: {files}"),
+        "upgrades of the package do not reach them",
+        format!(
+            "on its host, `rm {files} && systemctl reenable p2p-node && systemctl restart p2p-node`; your own changes of \
+             the unit belong in `systemctl edit p2p-node`"
+        ),
+    ))
 }
 
 /// The finding if the unit that `init` or `join` has written is too old to keep connections. No upgrade replaces it.

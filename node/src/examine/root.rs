@@ -7,42 +7,52 @@ use p2p_proto::v1::Finding;
 
 /// A lost holder, as a coordinator that has joined sees it, and a stalled rotation at the holder.
 pub(crate) fn findings(parts: &Parts) -> impl Iterator<Item = Finding> {
-    let lost = is_holder_lost(parts).then(|| Finding {
-        subject: "the cluster".to_owned(),
-        ..finding(
+    let mut findings = Vec::new();
+    if is_holder_lost(parts) {
+        let lost = finding(
             "root_key",
             "no coordinator with the root's key is running".to_owned(),
             "no admin can be added or revoked, no coordinator can join, and the CAs of the others expire within a year",
             "start that coordinator; if it is gone, restore the CA's backup on a new host or at another coordinator, as \
              docs/certificates.md says under \"Disaster recovery\""
                 .to_owned(),
-        )
-    });
-    let stalled = parts.rotation.is_stalled(crate::identity::UnixTime::now()).then(|| Finding {
-        subject: parts.facts.node.to_string(),
-        ..finding(
+        );
+        findings.push(Finding { subject: "the cluster".to_owned(), ..lost });
+    }
+    if parts.rotation.is_stalled(crate::identity::UnixTime::now()) {
+        let stalled = finding(
             "ca_rotation",
             "its rotation of the root has not advanced for a day".to_owned(),
             "the old root stays trusted until the rotation is done",
             "on its host, `p2pctl ca rotate` continues it, and names the members that it waits for"
                 .to_owned(),
-        )
-    });
-    lost.into_iter().chain(stalled)
+        );
+        findings.push(Finding { subject: parts.facts.node.to_string(), ..stalled });
+    }
+    findings.into_iter()
 }
 
-/// Only a coordinator that has joined knows that there was a holder: other clusters may keep the key offline.
+/// Whether no coordinator with the root's key is running. Only a coordinator that has joined knows that there was one: other
+/// clusters may keep the key offline.
 fn is_holder_lost(parts: &Parts) -> bool {
-    let may_hold = |member: &MemberView| {
-        let certificate = PeerCertificate::parse_chain(&member.records.node.certificate_chain);
-        member.role() == Role::Coordinator && !member.evicted && certificate.is_ok_and(|it| !has_joined(&it))
-    };
-    // One that has crashed is still `current`, and counts as having left once it is forgotten.
-    let is_restarting =
-        |member: &MemberView| !member.current && member.may_be_restarting(p2p_runtime::unix_ms());
+    let own = parts.gossip.pool().identity().current();
+    if parts.facts.role != Role::Coordinator || !has_joined(own.certificate()) {
+        return false;
+    }
     let view = parts.gossip.view().borrow().clone();
-    let mut holders = view.members.values().filter(|member| may_hold(member));
-    parts.facts.role == Role::Coordinator
-        && has_joined(parts.gossip.pool().identity().current().certificate())
-        && !holders.any(|member| member.may_serve() || is_restarting(member))
+    !view.members.values().any(|member| may_hold_root_key(member) && is_running_or_restarting(member))
+}
+
+/// Only a coordinator that did not join may have the root's key.
+fn may_hold_root_key(member: &MemberView) -> bool {
+    if member.role() != Role::Coordinator || member.evicted {
+        return false;
+    }
+    let certificate = PeerCertificate::parse_chain(&member.records.node.certificate_chain);
+    certificate.is_ok_and(|certificate| !has_joined(&certificate))
+}
+
+fn is_running_or_restarting(member: &MemberView) -> bool {
+    // A member that has crashed is still `current`, and counts as having left once it is forgotten.
+    member.may_serve() || (!member.current && member.may_be_restarting(p2p_runtime::unix_ms()))
 }

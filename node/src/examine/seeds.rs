@@ -33,11 +33,8 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     let seeds = gossip.seeds();
     let listed = timeout(DIAL_TIMEOUT, resolve_all(&seeds)).await.unwrap_or_default();
     if view.members.len() <= 1 {
-        return join_all(listed.into_iter().map(|address| stalled(address, gossip)))
-            .await
-            .into_iter()
-            .flatten()
-            .next();
+        let findings = join_all(listed.into_iter().map(|address| stalled(address, gossip))).await;
+        return findings.into_iter().flatten().next();
     }
     // A coordinator that is down or unreachable is another finding, and no fault of the list.
     let mut advertised = coordinators().flat_map(|it| &it.records.node.addresses).flat_map(|it| it.parse());
@@ -52,28 +49,31 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     let alive = alive.filter(|it| *it != p2p_core::relay::OUTBOUND_ONLY).take(ADVISED_MAX).collect();
     let (found, advised) = tokio::join!(with_coordinator(listed, gossip), with_coordinator(alive, gossip));
     let seeds: Vec<_> = seeds.iter().map(ToString::to_string).collect();
-    (found.is_empty() && !advised.is_empty()).then(|| {
-        finding(
-            "coordinator_addresses",
-            format!("its coordinator_addresses, {seeds:?}, lead to no coordinator"),
-            "if its certificate expires while its host is off, it needs them to get a new one",
-            format!("on its host, `p2pctl config set coordinator_addresses '{advised:?}' --reload`"),
-        )
-    })
+    if !found.is_empty() || advised.is_empty() {
+        return None;
+    }
+    Some(finding(
+        "coordinator_addresses",
+        format!("its coordinator_addresses, {seeds:?}, lead to no coordinator"),
+        "if its certificate expires while its host is off, it needs them to get a new one",
+        format!("on its host, `p2pctl config set coordinator_addresses '{advised:?}' --reload`"),
+    ))
 }
 
 /// The finding if TCP connects to the seed at `address`, and TLS gets no response.
 async fn stalled(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
     let config = gossip.pool().identity().current().peer_client_config();
-    timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await.err()?;
-    super::legs::accepts_tcp(Some(address)).await.then(|| {
-        finding(
-            "unreachable_leg",
-            format!("it cannot reach {address}: {}", DetourCause::Stalled),
-            "it knows no other member, so it can call only its own services",
-            "restart that node if it hangs; otherwise lower this host's MTU, or let its router clamp TCP's MSS".to_owned(),
-        )
-    })
+    let has_timed_out = timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await.is_err();
+    if !has_timed_out || !super::legs::accepts_tcp(Some(address)).await {
+        return None;
+    }
+    Some(finding(
+        "unreachable_leg",
+        format!("it cannot reach {address}: {}", DetourCause::Stalled),
+        "it knows no other member, so it can call only its own services",
+        "restart that node if it hangs; otherwise lower this host's MTU, or let its router clamp TCP's MSS"
+            .to_owned(),
+    ))
 }
 
 /// Those of `addresses` at which a coordinator of this cluster completes a handshake.
