@@ -7,7 +7,7 @@ use crate::{
     auth::{Caller, TARGET_NODE},
     error::{Fault, Reason},
     limit::{RateClass, Slot, Weight},
-    registry::code_word,
+    registry::{Method, code_word},
     router::{AnswerLimit, Inherited, RouteSettings, Target, UnaryCall, within},
     rpc::{CALL, Parts, generic_act},
     server::stack::namespace,
@@ -65,23 +65,13 @@ struct Batch<'a> {
     limit: AnswerLimit,
 }
 
-/// Answers an HTTP request with a call or a batch. The request was charged, and counts as in progress, for its first call. The
-/// same is done here for the others; those over a limit are refused with the time to wait.
+/// Answers an HTTP request with a call or a batch.
 pub(super) async fn answer_request(
     parts: &Parts,
     caller: &Arc<Caller>,
     request: &mut Request<Body>,
 ) -> Result<Response<Body>, Fault> {
-    let media_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    // Strict, because a web page can make a browser post simpler media types without a CORS preflight.
-    let media_type = media_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
-    if !MEDIA_TYPES.iter().any(|known| media_type.eq_ignore_ascii_case(known)) {
-        return Err(Fault::new(Reason::UnsupportedMediaType, "/rpc requires Content-Type: application/json"));
-    }
-    let mut codings = request.headers().get_all(header::CONTENT_ENCODING).iter();
-    if !codings.all(|coding| coding.as_bytes().eq_ignore_ascii_case(b"identity")) {
-        return Err(Fault::new(Reason::UnsupportedMediaType, "/rpc does not support Content-Encoding"));
-    }
+    check_content_headers(request.headers())?;
     let headers = request.headers().clone();
     let timeout = parts.router.own_timeout();
     let deadline = Instant::from(caller.arrived).checked_add(timeout);
@@ -100,17 +90,7 @@ pub(super) async fn answer_request(
         Ok(Calls::Many(calls)) => {
             batch.limit.bytes /= calls.len();
             batch.limit.name = "rpc_max_message_bytes, shared by the calls of a batch";
-            let enter = |at| {
-                if at == 0 {
-                    return Ok(None);
-                }
-                parts.limits.charge_caller(RateClass::Rpc, CALL, caller)?;
-                parts.limits.enter(Weight::Client, RateClass::Rpc, caller).map(Some)
-            };
-            let calls: Vec<_> = calls.into_iter().enumerate().map(|(at, call)| (call, enter(at))).collect();
-            let results = join_all(calls.into_iter().map(|(call, entered)| batch.run(call, entered))).await;
-            let results: Vec<String> = results.into_iter().flatten().collect();
-            (!results.is_empty()).then(|| format!("[{}]", results.join(",")))
+            batch.run_all(calls).await
         }
     };
     Ok(match results {
@@ -121,6 +101,21 @@ pub(super) async fn answer_request(
             nothing
         }
     })
+}
+
+/// The body must be declared as JSON, and not be compressed.
+fn check_content_headers(headers: &HeaderMap) -> Result<(), Fault> {
+    let media_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    // Strict, because a web page can make a browser post simpler media types without a CORS preflight.
+    let media_type = media_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
+    if !MEDIA_TYPES.iter().any(|known| media_type.eq_ignore_ascii_case(known)) {
+        return Err(Fault::new(Reason::UnsupportedMediaType, "/rpc requires Content-Type: application/json"));
+    }
+    let mut codings = headers.get_all(header::CONTENT_ENCODING).iter();
+    if !codings.all(|coding| coding.as_bytes().eq_ignore_ascii_case(b"identity")) {
+        return Err(Fault::new(Reason::UnsupportedMediaType, "/rpc does not support Content-Encoding"));
+    }
+    Ok(())
 }
 
 enum Calls<'a> {
@@ -175,6 +170,24 @@ fn first_cause(mut error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 impl Batch<'_> {
+    /// Runs `calls` at the same time, and returns the list of their responses, unless all are notifications.
+    async fn run_all(&self, calls: Vec<&RawValue>) -> Option<String> {
+        let mut runs = Vec::with_capacity(calls.len());
+        for (index, call) in calls.into_iter().enumerate() {
+            // The request was charged, and counts as in progress, for its first call.
+            let entered = if index == 0 { Ok(None) } else { self.enter().map(Some) };
+            runs.push(self.run(call, entered));
+        }
+        let responses: Vec<String> = join_all(runs).await.into_iter().flatten().collect();
+        if responses.is_empty() { None } else { Some(format!("[{}]", responses.join(","))) }
+    }
+
+    /// Charges the caller for one more call, and counts that as in progress. A refusal has the time to wait.
+    fn enter(&self) -> Result<Slot, Fault> {
+        self.parts.limits.charge_caller(RateClass::Rpc, CALL, self.caller)?;
+        self.parts.limits.enter(Weight::Client, RateClass::Rpc, self.caller)
+    }
+
     /// Runs a call, which counts as in progress until the slot in `entered` is dropped. A notification, which has no id, gets no
     /// response, whatever happens.
     async fn run(&self, call: &RawValue, entered: Result<Option<Slot>, Fault>) -> Option<String> {
@@ -204,23 +217,19 @@ impl Batch<'_> {
         let id = call.id?.get();
         Some(match result {
             Ok(result) => format!(r#"{{"jsonrpc":"2.0","id":{id},"result":{result}}}"#),
-            Err((code, message, data)) => failure(id, code, &message, Some(data)),
+            Err(Failure { code, message, data }) => failure(id, code, &message, Some(data)),
         })
     }
 
-    /// The method's response as JSON.
+    /// Makes the call, and returns the method's response as JSON.
     async fn perform(&self, call: &Call<'_>) -> Result<String, Failure> {
         let router = &self.parts.router;
-        let path: MethodPath = namespace::method(self.headers, &call.method).map_err(|error| {
-            (METHOD_NOT_FOUND, format!("{:?}: {error}", call.method), json!({"reason": "UNKNOWN_METHOD"}))
+        let path: MethodPath = namespace::method(self.headers, &call.method).map_err(|error| Failure {
+            code: METHOD_NOT_FOUND,
+            message: format!("{:?}: {error}", call.method),
+            data: json!({"reason": "UNKNOWN_METHOD"}),
         })?;
-        namespace::confine(router.registry(), namespace::of(self.headers).as_ref(), path.service())
-            .map_err(|fault| from_fault(&fault))?;
-        p2p_auth::auth::rights::check_generic(self.caller, CALL, path.as_str())
-            .map_err(|fault| from_fault(&fault))?;
-        let method = router.registry().resolve(path.as_wire()).map_err(|fault| from_fault(&fault))?;
-        let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
-        charged.map_err(|fault| from_fault(&fault))?;
+        let method = self.admit(&path)?;
         let route = RouteSettings::of(router, &method);
         let (deadline, source) = router.deadline_as(
             StreamingKind::Unary,
@@ -229,19 +238,21 @@ impl Batch<'_> {
             self.headers,
             tokio::time::Instant::now(),
         );
-        let params = call.params.map_or("{}", RawValue::get);
-        // Libraries send an empty list for no arguments. For a `google.protobuf.ListValue`, that is a message already.
-        let means_none = serde_json::from_str::<[(); 0]>(params).is_ok()
-            && !(router.auth().allows(self.caller, method.access, path.as_str())
-                && router.json_method(&method).await.is_ok_and(|codec| codec.encode(params).is_ok()));
-        let params = if means_none { "{}" } else { params };
+        let params = self.request_json(call, &method, &path).await;
         let inherited = &Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers));
-        let (caller, limit) = (self.caller, self.limit);
-        let node = self.target_node().map_err(|fault| from_fault(&fault))?;
+        let node = self.target_node()?;
         let target = node.as_ref().map_or(Target::Any, Target::Node);
         let mut act = generic_act(self.parts, path.as_str(), self.caller);
         let note = act.as_ref().map(Act::note);
-        let unary = UnaryCall { method: &method, caller, target, deadline, limit, inherited, note };
+        let unary = UnaryCall {
+            method: &method,
+            caller: self.caller,
+            target,
+            deadline,
+            limit: self.limit,
+            inherited,
+            note,
+        };
         let started = Instant::now();
         let made = router.call_json(unary, params).await.map_err(|fault| source.explain(fault));
         let code = match &made {
@@ -253,17 +264,32 @@ impl Batch<'_> {
             act.ended(code_word(code));
         }
         method.metrics.called(code, started.elapsed());
-        let (_node, result) = made.map_err(|fault| from_fault(&fault))?;
-        result.map_err(|status| {
-            let code = i32::from(status.code());
-            let mut data = json!({"grpc_code": code});
-            let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;
-            if !details.is_empty() {
-                let detail = |any: prost_types::Any| json!({"type": any.type_url, "value": STANDARD.encode(any.value)});
-                data["details"] = details.into_iter().map(detail).collect();
-            }
-            (SERVER_ERROR - i64::from(code), status.message().to_owned(), data)
-        })
+        let (_node, result) = made?;
+        result.map_err(|status| from_status(&status))
+    }
+
+    /// Finds the method at `path`, if the caller's namespace, its rights for generic calls and its rate limit admit the call.
+    fn admit(&self, path: &MethodPath) -> Result<Arc<Method>, Fault> {
+        let registry = self.parts.router.registry();
+        namespace::confine(registry, namespace::of(self.headers).as_ref(), path.service())?;
+        p2p_auth::auth::rights::check_generic(self.caller, CALL, path.as_str())?;
+        let method = registry.resolve(path.as_wire())?;
+        self.parts.limits.charge_target(path.as_str(), CALL, self.caller)?;
+        Ok(method)
+    }
+
+    /// The request message of `call`. Libraries send an empty list for no arguments, so that stands for an empty message, unless
+    /// the method takes a list, such as a `google.protobuf.ListValue`.
+    async fn request_json<'c>(&self, call: &Call<'c>, method: &Method, path: &MethodPath) -> &'c str {
+        let params = call.params.map_or("{}", RawValue::get);
+        let is_empty_list = serde_json::from_str::<[(); 0]>(params).is_ok();
+        if !is_empty_list {
+            return params;
+        }
+        let router = &self.parts.router;
+        let takes_list = router.auth().allows(self.caller, method.access, path.as_str())
+            && router.json_method(method).await.is_ok_and(|codec| codec.encode(params).is_ok());
+        if takes_list { params } else { "{}" }
     }
 
     fn target_node(&self) -> Result<Option<NodeId>, Fault> {
@@ -301,8 +327,33 @@ fn check(call: &Call<'_>) -> Result<(), &'static str> {
     if call.id.is_none_or(|id| is_id(id.get())) { Ok(()) } else { Err("id must be a string or a number") }
 }
 
-type Failure = (i64, String, Value);
+/// The error object of a call that was valid, but has failed.
+struct Failure {
+    code: i64,
+    message: String,
+    data: Value,
+}
 
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Self {
+        from_fault(&fault)
+    }
+}
+
+/// The failure of a call that its provider has answered with an error.
+fn from_status(status: &tonic::Status) -> Failure {
+    let grpc_code = i32::from(status.code());
+    let mut data = json!({"grpc_code": grpc_code});
+    let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;
+    if !details.is_empty() {
+        let detail =
+            |any: prost_types::Any| json!({"type": any.type_url, "value": STANDARD.encode(any.value)});
+        data["details"] = details.into_iter().map(detail).collect();
+    }
+    Failure { code: SERVER_ERROR - i64::from(grpc_code), message: status.message().to_owned(), data }
+}
+
+/// The failure of a call that a node has refused, or could not complete.
 fn from_fault(fault: &Fault) -> Failure {
     let row = fault.reason.row();
     let code = match fault.reason {
@@ -340,7 +391,7 @@ fn from_fault(fault: &Fault) -> Failure {
     if let Some(pause) = fault.retry_after {
         data["retry_after_ms"] = json!(u64::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
     }
-    (code, fault.message.clone(), data)
+    Failure { code, message: fault.message.clone(), data }
 }
 
 fn failure(id: &str, code: i64, message: &str, data: Option<Value>) -> String {
