@@ -156,25 +156,10 @@ impl Gateway {
             Endpoint::Livez => Ok(json_answer(StatusCode::OK, &json!({"status": "alive"}))),
             Endpoint::Readyz => Ok(self.ready(request.uri().query())),
             Endpoint::Health => Ok(self.health(caller, request.uri().query()).await),
-            Endpoint::Metrics => {
-                let mut query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
-                match query.find(|(name, node)| name == "node" && node != self.parts.facts.node.as_str()) {
-                    Some((_, node)) => {
-                        // This node asks with its own certificate, whatever the other requires of scrapers.
-                        if !self.scrapers.admit(endpoint, &caller.connection) {
-                            let what = "the metrics of another node";
-                            self.parts.router.auth().authorize(
-                                caller,
-                                Access::Member,
-                                endpoint.method(),
-                                what,
-                            )?;
-                        }
-                        scrape::of_member(&self.parts, &node, request.headers()).await
-                    }
-                    None => self.metrics(request.headers()).await,
-                }
-            }
+            Endpoint::Metrics => match self.other_node_in(request.uri().query()) {
+                Some(node) => self.metrics_of_member(&node, caller, request.headers()).await,
+                None => self.metrics(request.headers()).await,
+            },
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
                 let list = query.page(cluster::members(&self.parts));
@@ -214,12 +199,12 @@ impl Gateway {
         let view = self.parts.gossip.view();
         let is_stopping =
             view.borrow().members.get(&self.parts.facts.node).is_some_and(|it| it.records.node.stopping);
-        let (code, word) = match self.is_ready() && !is_stopping {
-            true if self.parts.router.auth().cluster_policy().awaited().is_some() => {
-                (StatusCode::SERVICE_UNAVAILABLE, "waiting for the policy")
-            }
-            true => (StatusCode::OK, "ready"),
-            false => (StatusCode::SERVICE_UNAVAILABLE, "shutting down"),
+        let (code, word) = if !self.is_ready() || is_stopping {
+            (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
+        } else if self.parts.router.auth().cluster_policy().awaited().is_some() {
+            (StatusCode::SERVICE_UNAVAILABLE, "waiting for the policy")
+        } else {
+            (StatusCode::OK, "ready")
         };
         let mut answer = json!({"status": word});
         if has_flag(query, "verbose") {
@@ -235,10 +220,12 @@ impl Gateway {
     /// The status for everybody; reasons, cluster and version for members only.
     async fn health(&self, caller: &Caller, query: Option<&str>) -> Response<Body> {
         let status = cluster::status(&self.parts);
-        let (code, word) = match (self.is_ready(), status.problems.is_empty()) {
-            (false, _) => (StatusCode::SERVICE_UNAVAILABLE, "shutting down"),
-            (true, true) => (StatusCode::OK, "healthy"),
-            (true, false) => (StatusCode::OK, "degraded"),
+        let (code, word) = if !self.is_ready() {
+            (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
+        } else if status.problems.is_empty() {
+            (StatusCode::OK, "healthy")
+        } else {
+            (StatusCode::OK, "degraded")
         };
         let mut answer = json!({"status": word});
         let details = "p2p.v1.ClusterService/GetStatus";
@@ -258,14 +245,33 @@ impl Gateway {
         json_answer(code, &answer)
     }
 
+    /// The member whose metrics `query` asks for, unless that is this node.
+    fn other_node_in(&self, query: Option<&str>) -> Option<String> {
+        for (name, node) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
+            if name == "node" && node != self.parts.facts.node.as_str() {
+                return Some(node.into_owned());
+            }
+        }
+        None
+    }
+
+    /// Only members and `metrics_users` get the metrics of another `node`: this one asks with its own certificate, whatever the
+    /// other requires of scrapers.
+    async fn metrics_of_member(
+        &self,
+        node: &str,
+        caller: &Arc<Caller>,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, Fault> {
+        if !self.scrapers.admit(Endpoint::Metrics, &caller.connection) {
+            let what = "the metrics of another node";
+            self.parts.router.auth().authorize(caller, Access::Member, Endpoint::Metrics.method(), what)?;
+        }
+        scrape::of_member(&self.parts, node, headers).await
+    }
+
     async fn metrics(&self, headers: &HeaderMap) -> Result<Response<Body>, Fault> {
-        let liked = |media| accept::quality(headers, media);
-        // A `*` gets the format that everything can read.
-        let format = match accept::names(headers, OPEN_METRICS) && liked(OPEN_METRICS) >= liked(TEXT) {
-            true => Format::OpenMetrics,
-            false if liked(TEXT) == 0.0 => Format::OpenMetrics,
-            false => Format::Prometheus,
-        };
+        let format = metrics_format(headers);
         let text = self.metrics.encode(format).map_err(Fault::internal)?;
         let mut response = packed(headers, format.content_type(), text).await?;
         response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept, accept-encoding"));
@@ -281,6 +287,14 @@ impl Gateway {
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static(JWKS_MAX_AGE));
         response
     }
+}
+
+/// OpenMetrics if the client names it and likes it no less than text, or takes no text. A `*` gets the Prometheus format, which
+/// everything can read.
+fn metrics_format(headers: &HeaderMap) -> Format {
+    let text = accept::quality(headers, TEXT);
+    let is_preferred = accept::names(headers, OPEN_METRICS) && accept::quality(headers, OPEN_METRICS) >= text;
+    if is_preferred || text == 0.0 { Format::OpenMetrics } else { Format::Prometheus }
 }
 
 fn has_flag(query: Option<&str>, flag: &str) -> bool {
