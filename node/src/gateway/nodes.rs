@@ -30,27 +30,12 @@ impl Query {
     /// [`Reason::InvalidArgument`], saying what is wrong. Unknown parameters are refused, too: an ignored filter would
     /// return more than was asked for.
     pub(super) fn parse(query: &str) -> Result<Self, Fault> {
-        let wrong = |why: String| Fault::new(Reason::InvalidArgument, why);
         let mut parsed = Self { states: Vec::new(), roles: Vec::new(), limit: PAGE_MAX, after: None };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
-                "state" => {
-                    parsed.states =
-                        words(&value, |word| STATES.into_iter().find(|state| state.word() == word)).map_err(
-                            |word| wrong(format!("state {word:?}: write alive, suspect, down or left")),
-                        )?
-                }
-                "role" => {
-                    parsed.roles =
-                        words(&value, |word| word.parse().ok().filter(|role: &Role| role.is_node()))
-                            .map_err(|word| wrong(format!("role {word:?}: write coordinator or worker")))?
-                }
-                "limit" => {
-                    parsed.limit =
-                        value.parse().ok().filter(|limit| (1..=PAGE_MAX).contains(limit)).ok_or_else(
-                            || wrong(format!("limit {value:?}: write a number from 1 to {PAGE_MAX}")),
-                        )?;
-                }
+                "state" => parsed.states = value.split(',').map(state).collect::<Result<_, _>>()?,
+                "role" => parsed.roles = value.split(',').map(role).collect::<Result<_, _>>()?,
+                "limit" => parsed.limit = limit(&value)?,
                 "after" => parsed.after = Some(value.into_owned()),
                 _ => {
                     return Err(wrong(format!(
@@ -62,28 +47,48 @@ impl Query {
         Ok(parsed)
     }
 
-    fn means(&self, node: &NodeInfo) -> bool {
-        let role = |role: &Role| role.to_string() == node.role;
-        (self.states.is_empty() || self.states.contains(&node.state()))
-            && (self.roles.is_empty() || self.roles.iter().any(role))
+    /// Whether `node` passes the filters, and comes after the previous page.
+    fn selects(&self, node: &NodeInfo) -> bool {
+        let has_state = self.states.is_empty() || self.states.contains(&node.state());
+        let has_role = self.roles.is_empty() || self.roles.iter().any(|role| role.to_string() == node.role);
+        let is_later = self.after.as_ref().is_none_or(|after| node.node_id > *after);
+        has_state && has_role && is_later
     }
 
     /// One page of `nodes`, which are sorted by id.
     pub(super) fn page(&self, nodes: Vec<NodeInfo>) -> Value {
-        let begins = |node: &NodeInfo| self.after.as_ref().is_none_or(|after| node.node_id > *after);
-        let mut fitting = nodes.into_iter().filter(|node| begins(node) && self.means(node));
-        let items: Vec<NodeInfo> = fitting.by_ref().take(self.limit).collect();
+        let mut selected = nodes.into_iter().filter(|node| self.selects(node));
+        let items: Vec<NodeInfo> = selected.by_ref().take(self.limit).collect();
+        let has_more = selected.next().is_some();
         let mut list = json!({"schema": "p2pctl/v1", "kind": "NodeList", "items": items});
-        if let Some(last) = items.last().filter(|_| fitting.next().is_some()) {
+        if has_more && let Some(last) = items.last() {
             list["next"] = json!(last.node_id);
         }
         list
     }
 }
 
-/// Parses a comma-separated list, or returns its first invalid word.
-fn words<T>(list: &str, read: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
-    list.split(',').map(|word| read(word.trim()).ok_or_else(|| word.to_owned())).collect()
+fn state(word: &str) -> Result<MemberState, Fault> {
+    let state = STATES.into_iter().find(|state| state.word() == word.trim());
+    state.ok_or_else(|| wrong(format!("state {word:?}: write alive, suspect, down or left")))
+}
+
+fn role(word: &str) -> Result<Role, Fault> {
+    match word.trim().parse::<Role>() {
+        Ok(role) if role.is_node() => Ok(role),
+        Ok(_) | Err(_) => Err(wrong(format!("role {word:?}: write coordinator or worker"))),
+    }
+}
+
+fn limit(text: &str) -> Result<usize, Fault> {
+    match text.parse() {
+        Ok(limit @ 1..=PAGE_MAX) => Ok(limit),
+        Ok(_) | Err(_) => Err(wrong(format!("limit {text:?}: write a number from 1 to {PAGE_MAX}"))),
+    }
+}
+
+fn wrong(why: String) -> Fault {
+    Fault::new(Reason::InvalidArgument, why)
 }
 
 #[cfg(test)]

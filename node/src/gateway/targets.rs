@@ -6,7 +6,7 @@
 use p2p_core::ClusterId;
 use p2p_proto::v1::{MemberState, NodeInfo};
 use serde_json::{Value, json};
-use std::collections::HashMap;
+use std::{cmp::Reverse, collections::HashMap};
 
 /// One group for each node: its preferred address, and labels that tell its series from those of others.
 pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
@@ -14,8 +14,10 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
     for address in nodes.iter().filter(|node| is_target(node)).flat_map(|node| &node.addresses) {
         *claims.entry(address).or_default() += 1;
     }
-    let group = |node: &NodeInfo| {
-        let address = if node.outbound_only { relay_of(node, nodes)? } else { node.addresses.first()? };
+    let mut groups = Vec::new();
+    for node in nodes.iter().filter(|node| is_target(node)) {
+        let address = if node.outbound_only { relay_of(node, nodes) } else { node.addresses.first() };
+        let Some(address) = address else { continue };
         let mut labels = json!({
             "cluster_id": cluster.to_string(),
             "node_id": node.node_id,
@@ -23,7 +25,7 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
             "zone": node.zone,
         });
         if node.outbound_only {
-            // Its series stay the same whichever node is asked for them.
+            // The node's series stay the same whichever node is asked for them.
             labels["instance"] = json!(node.node_id);
         }
         // Another node may have taken over the address, and must not respond with its own metrics.
@@ -32,16 +34,20 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
         if node.outbound_only || may_be_reused {
             labels["__param_node"] = json!(node.node_id);
         }
-        is_target(node).then(|| json!({"targets": [address], "labels": labels}))
-    };
-    nodes.iter().filter_map(group).collect()
+        groups.push(json!({"targets": [address], "labels": labels}));
+    }
+    Value::Array(groups)
 }
 
-/// The address of a node to ask for the metrics of an outbound-only one: its relay, or any other, if possible a live one.
+/// The address of a node to ask for the metrics of an outbound-only one: if possible a live one, and among those its relay.
 fn relay_of<'a>(node: &NodeInfo, nodes: &'a [NodeInfo]) -> Option<&'a String> {
     let dialable = nodes.iter().filter(|other| !other.evicted && !other.addresses.is_empty());
-    let rank = |other: &&NodeInfo| (other.state() != MemberState::Alive, !node.via.contains(&other.node_id));
-    dialable.min_by_key(rank)?.addresses.first()
+    let best = dialable.min_by_key(|other| {
+        let is_alive = other.state() == MemberState::Alive;
+        let is_relay = node.via.contains(&other.node_id);
+        Reverse((is_alive, is_relay))
+    })?;
+    best.addresses.first()
 }
 
 fn is_target(node: &NodeInfo) -> bool {
