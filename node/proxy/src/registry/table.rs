@@ -281,6 +281,11 @@ impl Remote<'_> {
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.member.address.filter(|_| self.member.may_serve())
     }
+
+    /// Whether its node takes calls, and says that it serves this service.
+    fn takes_calls(&self) -> bool {
+        self.address().is_some() && is_serving(self.record)
+    }
 }
 
 /// The input for building the entries of some services.
@@ -465,58 +470,66 @@ impl Table {
         let Basis { here, inputs, before, .. } = *basis;
 
         // Decide whose records count, by the policy and by the narrowest name.
-        let own: Vec<_> =
-            basis.local.iter().filter(|it| !it.name.is_reserved()).map(|it| it.record()).collect();
-        let others = basis.published.iter().map(|it| (it.node, it.record));
-        let precedence = Precedence::among(
-            own.iter().map(|record| (here, record)).chain(others),
-            inputs.policy.as_deref(),
-        );
+        let user_services = basis.local.iter().filter(|service| !service.name.is_reserved());
+        let own: Vec<_> = user_services.map(|service| service.record()).collect();
+        let of_this_node = own.iter().map(|record| (here, record));
+        let of_others = basis.published.iter().map(|remote| (remote.node, remote.record));
+        let precedence = Precedence::among(of_this_node.chain(of_others), inputs.policy.as_deref());
         let counts = precedence.counts();
         let outranked: HashSet<&str> =
-            own.iter().filter(|it| !counts(here, it)).map(|it| &*it.name).collect();
-        let local: Vec<_> = basis
-            .local
-            .iter()
-            .copied()
-            .filter(|service| !outranked.contains(service.name.as_str()))
-            .collect();
-        let remote = || basis.published.iter().filter(|it| counts(it.node, it.record));
+            own.iter().filter(|record| !counts(here, record)).map(|record| &*record.name).collect();
+        let mut local = basis.local.clone();
+        local.retain(|service| !outranked.contains(service.name.as_str()));
+
+        let counted = || basis.published.iter().filter(|remote| counts(remote.node, remote.record));
+        let (serving, not_serving): (Vec<_>, Vec<_>) = counted().partition(|remote| remote.takes_calls());
 
         // Add the methods of those that serve, this node first: the first definition of a method holds.
-        let present = remote().filter(|it| it.address().is_some());
-        let mut table = Self { kinds: agreed(present.map(|it| it.record), before), ..Self::default() };
+        let present = counted().filter(|remote| remote.address().is_some());
+        let kinds = agreed(present.map(|remote| remote.record), before);
+        let mut table = Self { kinds, ..Self::default() };
         table.add_local(&local, before, basis.metrics);
-        let (serving, others): (Vec<_>, Vec<_>) =
-            remote().partition(|it| it.address().is_some() && is_serving(it.record));
         for remote in &serving {
             table.add_remote(remote, remote.address(), basis);
         }
-        // Last, so that services being served take precedence. A method without any serving provider stays known, and its
-        // callers learn that nobody provides it at the moment.
+
+        // Add the others last, so that services being served take precedence. A method without any serving provider stays known,
+        // and its callers learn that nobody provides it at the moment.
         table.add_withheld(&local, before, basis.metrics);
-        for remote in &others {
+        for remote in &not_serving {
             table.add_remote(remote, None, basis);
         }
-        table.add_closed_ports(&local, &others, basis);
+        table.add_closed_ports(&local, &not_serving, basis);
         table.add_undescribed(&precedence, basis);
 
         // Derive the rest from the methods and their providers.
         table.share_providers();
-        for (name, providers) in precedence.providers() {
-            if let Some((_, record)) = providers.first() {
-                table.namespaced.insert(name.into(), record.namespaced);
-            }
-        }
+        table.note_namespaces(&precedence);
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);
-        // It can be taken back: until a restarted node first publishes, it may see the last record of its previous life.
-        let is_stopping = inputs.view.members.get(here).is_some_and(|own| own.records.node.stopping);
-        table.instances.values().flatten().for_each(|endpoint| endpoint.state.set_stopping(is_stopping));
+        table.describe_own_instances(basis);
         table.prepare_layouts(basis);
         table.list_paths(basis.names);
         table
+    }
+
+    /// Notes for each name whether it is in a namespace, as its first provider says.
+    fn note_namespaces(&mut self, precedence: &Precedence<'_>) {
+        for (name, providers) in precedence.providers() {
+            if let Some((_, record)) = providers.first() {
+                self.namespaced.insert(name.into(), record.namespaced);
+            }
+        }
+    }
+
+    /// Tells the endpoints of this node's instances whether it is stopping. That can be taken back: until a restarted node first
+    /// publishes, it may see the last record of its previous life.
+    fn describe_own_instances(&self, Basis { here, inputs, .. }: &Basis<'_>) {
+        let is_stopping = inputs.view.members.get(*here).is_some_and(|own| own.records.node.stopping);
+        for endpoint in self.instances.values().flatten() {
+            endpoint.state.set_stopping(is_stopping);
+        }
     }
 
     /// Keeps one copy of equal lists of providers. The methods of a service mostly have the same.
