@@ -1,8 +1,8 @@
 //! What a starting node waits for, so that its first call works. Each wait is bounded: a node that is alone must serve, too.
 
-use crate::{rpc::Parts, upstream::Upstreams};
+use crate::{gossip::Gossip, registry::Registry, rpc::Parts, upstream::Upstreams};
 use p2p_cluster::policy::{PolicyKeeper, Wait};
-use p2p_core::relay;
+use p2p_core::{NodeId, gossip::View, relay};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -20,32 +20,57 @@ pub(super) async fn upstreams(upstreams: &Upstreams) {
 /// Waits for the cluster's routes and its current policy, and for a relay if the node needs one.
 pub(super) async fn cluster(Parts { gossip, router, .. }: &Parts, policy: &PolicyKeeper, wait: Wait) {
     let registry = router.registry();
-    let view = || gossip.view().borrow().clone();
-    let has_met = || view().members.len() > 1;
-    let is_alone = || match wait {
-        // It has nobody to dial, but outbound-only members would dial it.
-        Wait::No => !registry.remembers_providers(),
-        Wait::ForSeeds | Wait::ForMember => gossip.policy().borrow().1,
-    };
-    until(CLUSTER_TIMEOUT, || has_met() || is_alone()).await;
-    if !has_met() {
+    let has_met_member = || current_view(gossip).members.len() > 1;
+    until(CLUSTER_TIMEOUT, || has_met_member() || is_alone(gossip, registry, wait)).await;
+    if !has_met_member() {
         return;
     }
-    let has_routes = || gossip.knows_members() && Arc::ptr_eq(&registry.cluster(), &view());
-    let has_policy = || {
-        let held = gossip.policy().borrow().0.current.as_ref().map(|revision| revision.stamp.version);
-        let view = view();
-        let announced =
-            view.members.values().filter_map(|member| Some(member.records.node.policy.as_ref()?.version));
-        policy.standing().borrow().enforced.as_ref().map(|stamp| stamp.version) >= announced.max().max(held)
+    let has_caught_up = || {
+        has_routes(gossip, registry)
+            && enforces_newest_policy(gossip, policy)
+            && !lacks_relay(&current_view(gossip), registry.node())
     };
-    let is_reachable = || {
-        let view = view();
-        let own = view.members.get(registry.node()).map(|own| &own.records.node);
-        own.is_none_or(|own| !own.outbound_only || !own.relays.is_empty())
-            || !view.members.values().any(|member| relay::offers(member, relay::RELAY))
-    };
-    until(CLUSTER_TIMEOUT, || has_routes() && has_policy() && is_reachable()).await;
+    until(CLUSTER_TIMEOUT, has_caught_up).await;
+}
+
+fn current_view(gossip: &Gossip) -> Arc<View> {
+    gossip.view().borrow().clone()
+}
+
+/// Whether the node need not expect to meet a member.
+fn is_alone(gossip: &Gossip, registry: &Registry, wait: Wait) -> bool {
+    match wait {
+        // The node has nobody to dial, but outbound-only members would dial it.
+        Wait::No => !registry.remembers_providers(),
+        Wait::ForSeeds | Wait::ForMember => {
+            let (_, have_seeds_failed) = *gossip.policy().borrow();
+            have_seeds_failed
+        }
+    }
+}
+
+/// Whether gossip knows the members, and the registry has followed its latest view.
+fn has_routes(gossip: &Gossip, registry: &Registry) -> bool {
+    gossip.knows_members() && Arc::ptr_eq(&registry.cluster(), &current_view(gossip))
+}
+
+/// Whether the enforced policy is as new as the one that gossip holds, and as any that a member announces.
+fn enforces_newest_policy(gossip: &Gossip, policy: &PolicyKeeper) -> bool {
+    let (held, _) = gossip.policy().borrow().clone();
+    let held = held.current.map(|revision| revision.stamp.version);
+    let view = current_view(gossip);
+    let stamps = view.members.values().filter_map(|member| member.records.node.policy.as_ref());
+    let announced = stamps.map(|stamp| stamp.version).max();
+    let enforced = policy.standing().borrow().enforced.as_ref().map(|stamp| stamp.version);
+    enforced >= held && enforced >= announced
+}
+
+/// Whether `node` is outbound-only and has no relay yet, although a member offers to be one.
+fn lacks_relay(view: &View, node: &NodeId) -> bool {
+    let Some(own) = view.members.get(node) else { return false };
+    own.records.node.outbound_only
+        && own.records.node.relays.is_empty()
+        && view.members.values().any(|member| relay::offers(member, relay::RELAY))
 }
 
 /// Waits until `is_done`, for at most `limit`.
