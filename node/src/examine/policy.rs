@@ -11,8 +11,10 @@ use p2p_proto::v1::Finding;
 
 /// The maximum number of providers that are reported.
 const PROVIDERS_MAX: usize = 20;
+/// The maximum number of members that are named as too old.
+const OLD_MEMBERS_MAX: usize = 10;
 
-/// A worker reports only itself.
+/// Providers that lose against a narrower name, or against the policy. A worker reports only itself.
 fn overruled(parts: &Parts) -> Vec<Finding> {
     let mut all = parts.router.registry().overruled(None);
     all.retain(|it| parts.facts.role == Role::Coordinator || it.node == parts.facts.node);
@@ -34,7 +36,7 @@ fn overruled(parts: &Parts) -> Vec<Finding> {
     all.into_iter().filter_map(report).take(PROVIDERS_MAX).collect()
 }
 
-/// A worker reports only those that it is part of.
+/// Services in a namespace that clash with one in none. A worker reports only the clashes that it is part of.
 fn namespace_clashes(parts: &Parts) -> impl Iterator<Item = Finding> {
     let mut all = parts.router.registry().namespace_clashes();
     all.retain(|(_, inside, outside)| {
@@ -51,7 +53,7 @@ fn namespace_clashes(parts: &Parts) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// Other nodes may not know of these, since a refused service is not published.
+/// This node's services that are refused. Other nodes may not know of them, since they are not published.
 fn conflicts(parts: &Parts) -> impl Iterator<Item = Finding> {
     parts.upstreams.conflicts().into_iter().take(PROVIDERS_MAX).map(|(name, why)| Finding {
         subject: parts.facts.node.to_string(),
@@ -66,46 +68,55 @@ fn conflicts(parts: &Parts) -> impl Iterator<Item = Finding> {
 
 /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
 pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
-    let held = parts.gossip.policy().borrow().0.clone();
+    let (held, _) = parts.gossip.policy().borrow().clone();
     let mut findings = overruled(parts);
-    findings.extend(namespace_clashes(parts).chain(conflicts(parts)));
-    let mut report = |what, why, fix: &str| {
-        findings.push(Finding {
-            subject: parts.facts.node.to_string(),
-            ..finding("policy", what, why, fix.to_owned())
-        });
-    };
+    findings.extend(namespace_clashes(parts));
+    findings.extend(conflicts(parts));
     let state = parts.router.auth().cluster_policy();
     if let Some(why) = state.awaited() {
-        report(
+        findings.push(policy_finding(
+            parts,
             format!("it lacks the cluster's policy: {why}"),
             "it refuses all calls of user services, because any of them may be denied",
             "make sure that it reaches a coordinator; if no node has the policy any more, `p2pctl policy apply FILE`",
-        );
+        ));
     }
-    let Some(current) = held.current.filter(|_| parts.facts.role == Role::Coordinator) else {
+    if parts.facts.role != Role::Coordinator {
         return findings;
-    };
-    if let Some(lost) = held.discarded {
-        let (lost, won) = (&lost.content, &current.content);
-        report(
+    }
+    let Some(current) = held.current else { return findings };
+    if let Some(discarded) = held.discarded {
+        let lost = &discarded.content;
+        let won = &current.content;
+        findings.push(policy_finding(
+            parts,
             format!(
                 "version {} of the policy, by {}, lost to version {} by {}, which was applied without knowledge of it",
                 lost.version, lost.applied_by, won.version, won.applied_by
             ),
             "both were applied while the cluster was partitioned, and the loser's changes are not in force",
             "`p2pctl policy get --discarded` at this node shows it; merge it, and `p2pctl policy apply FILE`",
-        );
+        ));
     }
-    let view = parts.gossip.roll_call().view_without_retired();
-    let old: Vec<_> =
-        PolicyKeeper::too_old(&view, state.policy().map_or(FEATURE, |it| it.feature())).take(10).collect();
-    if !old.is_empty() {
-        report(
-            format!("these members are too old to enforce the policy: {}", old.join(", ")),
-            "they serve by their own rules if they know no policy at all, and otherwise refuse all calls",
-            "upgrade them; `p2pctl cluster forget NODE` if one is gone for good; or `p2pctl cluster evict NODE`",
-        );
-    }
+    findings.extend(members_too_old(parts, state.policy().map_or(FEATURE, |policy| policy.feature())));
     findings
+}
+
+/// The finding if members lack the `feature` that the policy needs.
+fn members_too_old(parts: &Parts, feature: &'static str) -> Option<Finding> {
+    let view = parts.gossip.roll_call().view_without_retired();
+    let old: Vec<_> = PolicyKeeper::too_old(&view, feature).take(OLD_MEMBERS_MAX).collect();
+    if old.is_empty() {
+        return None;
+    }
+    Some(policy_finding(
+        parts,
+        format!("these members are too old to enforce the policy: {}", old.join(", ")),
+        "they serve by their own rules if they know no policy at all, and otherwise refuse all calls",
+        "upgrade them; `p2pctl cluster forget NODE` if one is gone for good; or `p2pctl cluster evict NODE`",
+    ))
+}
+
+fn policy_finding(parts: &Parts, what: String, why: &str, fix: &str) -> Finding {
+    Finding { subject: parts.facts.node.to_string(), ..finding("policy", what, why, fix.to_owned()) }
 }
