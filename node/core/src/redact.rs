@@ -76,8 +76,10 @@ fn after_keyword(text: &str) -> Option<usize> {
 /// The offset of the first token: one of [`TOKEN_PREFIXES`] that begins a long run of encoded characters.
 fn token_start(text: &str) -> Option<usize> {
     let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
-    let starts = TOKEN_PREFIXES.iter().filter_map(|prefix| text.find(prefix));
-    starts.filter(|start| text[*start..].bytes().take_while(is_encoded).count() >= TOKEN_MIN).min()
+    let is_long =
+        |start: &usize| text[*start..].bytes().take(TOKEN_MIN).filter(is_encoded).count() == TOKEN_MIN;
+    let starts = TOKEN_PREFIXES.iter().flat_map(|prefix| text.match_indices(prefix));
+    starts.map(|(start, _)| start).filter(is_long).min()
 }
 
 /// The offset after the `?`, `#` or `;` that ends the path of a URL.
@@ -124,6 +126,12 @@ mod tests {
         assert_eq!(redacted, "no response (http://<redacted>@db:1/up?<redacted>), retrying");
         assert_eq!(message(&redacted), redacted);
         assert_eq!(message(&format!("found 'p2pjoin1.{}'", "A".repeat(TOKEN_MIN))), "found '<redacted>'");
+    }
+
+    #[test]
+    fn a_short_word_that_begins_like_a_token_hides_no_later_token() {
+        let value = format!("eyJ/eyJ{}", "A".repeat(TOKEN_MIN));
+        assert_eq!(Redacted::new(value).to_string(), "eyJ/<redacted>");
     }
 
     proptest! {
