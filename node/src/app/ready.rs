@@ -42,10 +42,7 @@ fn is_alone(gossip: &Gossip, registry: &Registry, wait: Wait) -> bool {
     match wait {
         // The node has nobody to dial, but outbound-only members would dial it.
         Wait::No => !registry.remembers_providers(),
-        Wait::ForSeeds | Wait::ForMember => {
-            let (_, have_seeds_failed) = *gossip.policy().borrow();
-            have_seeds_failed
-        }
+        Wait::ForSeeds | Wait::ForMember => gossip.policy().borrow().seeds_failed,
     }
 }
 
@@ -56,8 +53,7 @@ fn has_routes(gossip: &Gossip, registry: &Registry) -> bool {
 
 /// Whether the enforced policy is as new as the one that gossip holds, and as any that a member announces.
 fn enforces_newest_policy(gossip: &Gossip, policy: &PolicyKeeper) -> bool {
-    let (held, _) = gossip.policy().borrow().clone();
-    let held = held.current.map(|revision| revision.stamp.version);
+    let held = gossip.policy().borrow().held.current.as_ref().map(|revision| revision.stamp.version);
     let view = current_view(gossip);
     let stamps = view.members.values().filter_map(|member| member.records.node.policy.as_ref());
     let announced = stamps.map(|stamp| stamp.version).max();

@@ -68,7 +68,7 @@ fn conflicts(parts: &Parts) -> impl Iterator<Item = Finding> {
 
 /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
 pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
-    let (held, _) = parts.gossip.policy().borrow().clone();
+    let held = parts.gossip.policy().borrow().held.clone();
     let mut findings = overruled(parts);
     findings.extend(namespace_clashes(parts));
     findings.extend(conflicts(parts));

@@ -25,6 +25,16 @@ use tokio::sync::{oneshot, watch};
 use tokio_stream::StreamExt as _;
 use tonic::Streaming;
 
+/// What this node holds of the policy, and whether it may still expect one from a seed.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct PolicyStatus {
+    /// The versions that gossip holds.
+    pub held: HeldPolicy,
+    /// Whether all seeds have been dialled in vain.
+    pub seeds_failed: bool,
+}
+
 /// The handle to a node's gossip.
 #[derive(Clone, Debug)]
 pub struct Gossip {
@@ -45,7 +55,7 @@ pub struct Gossip {
     pub(super) is_meant_to_join: bool,
     pub(super) revocations_compared: watch::Receiver<bool>,
     pub(super) knows_members: watch::Receiver<bool>,
-    pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
+    pub(super) policy: watch::Receiver<PolicyStatus>,
 }
 
 impl Gossip {
@@ -112,9 +122,9 @@ impl Gossip {
         evicted::is_refused(config, addresses).await
     }
 
-    /// What this node holds of the policy, and whether all seeds have been dialled in vain.
+    /// What gossip knows of the policy.
     #[doc(hidden)]
-    pub fn policy(&self) -> watch::Receiver<(HeldPolicy, bool)> {
+    pub fn policy(&self) -> watch::Receiver<PolicyStatus> {
         self.policy.clone()
     }
 

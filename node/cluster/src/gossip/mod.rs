@@ -49,6 +49,8 @@ mod zones;
 
 pub use command::{Enforced, Revoke, Watched};
 pub use handle::Gossip;
+#[doc(hidden)]
+pub use handle::PolicyStatus;
 pub use keyring::NodeKeyring;
 pub use link::LinkError;
 pub use memory::Memory;

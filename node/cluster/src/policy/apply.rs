@@ -66,7 +66,7 @@ impl PolicyKeeper {
     ) -> Result<Arc<Revision>, Fault> {
         let mut stored = self.stored.lock().await;
         let view = self.gossip.view().borrow().clone();
-        let HeldPolicy { current: held, offered, .. } = self.gossip.policy().borrow().0.clone();
+        let HeldPolicy { current: held, offered, .. } = self.gossip.policy().borrow().held.clone();
         let own = held.as_ref().map_or(0, |held| held.content.version);
         let newest = own.max(announced(&view, |role| role == Role::Coordinator));
         if let (Change::Document(document), Some(held)) = (&change, &held)

@@ -15,7 +15,7 @@ pub use apply::Change;
 pub use file::PolicyFile;
 pub use history::Version;
 
-use crate::gossip::{Gossip, NodeKeyring};
+use crate::gossip::{Gossip, NodeKeyring, PolicyStatus};
 use apply::Verified;
 use marker::{Marker, MarkerFiles};
 use p2p_auth::{auth::PolicyState, revocation::Revocations};
@@ -178,7 +178,7 @@ impl PolicyKeeper {
             // The view first: gossip reports a policy before the members that it came with.
             let has_met_others = view.borrow_and_update().members.len() > 1;
             let announcing = coordinators.borrow_and_update().clone();
-            let (held, seeds_failed) = status.borrow_and_update().clone();
+            let PolicyStatus { held, seeds_failed } = status.borrow_and_update().clone();
 
             let gave_up = seeds_failed || started.elapsed() >= CONTACT_TIMEOUT;
             if has_met_others || (wait == Wait::ForSeeds && gave_up) {

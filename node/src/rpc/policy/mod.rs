@@ -79,7 +79,7 @@ impl Policies {
         // Clients wait 5 s, of which a silent coordinator may have taken three.
         let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
         let counts = self.confirmations.count(&self.parts, self.keeper.standing(), &digest, timeout).await;
-        let held = self.parts.gossip.policy().borrow().0.current.clone();
+        let held = self.parts.gossip.policy().borrow().held.current.clone();
         // This change has lost if the version that is held now is at least as high, and does not descend from it.
         if let Some(winner) = held
             && winner.content.version >= version
@@ -118,7 +118,7 @@ impl Policies {
 #[p2p_macros::without_self_bound]
 impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
-        let held = self.parts.gossip.policy().borrow().0.clone();
+        let held = self.parts.gossip.policy().borrow().held.clone();
         let revision = if request.get_ref().discarded { held.discarded } else { held.current };
         let closed = self.keeper.standing().borrow().closed.clone().unwrap_or_default();
         let info = match revision {

@@ -52,7 +52,7 @@ pub(super) async fn await_here(
     digest: &Bytes,
 ) -> bool {
     let follows = |enforced: &PolicyStamp| {
-        let held = parts.gossip.policy().borrow().0.current.clone();
+        let held = parts.gossip.policy().borrow().held.current.clone();
         let Some(held) = held else { return false };
         // The lineage runs from the newest version to the oldest.
         let mut from_enforced = held.lineage().skip_while(|version| *version != enforced.digest);

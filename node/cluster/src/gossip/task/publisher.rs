@@ -1,10 +1,10 @@
 //! What the task shows to the rest of the node: the view, the policy, this node's life, and evidence about members.
 
 use super::{clock::Clock, links::Links};
-use crate::gossip::metrics::GossipMetrics;
+use crate::gossip::{PolicyStatus, metrics::GossipMetrics};
 use p2p_core::{
     NodeId, Role,
-    gossip::{Engine, Event, Evidence, HeldPolicy, MemberView, Throttle, View},
+    gossip::{Engine, Event, Evidence, MemberView, Throttle, View},
     membership::LifeId,
 };
 use p2p_proto::v1::MemberState;
@@ -28,7 +28,7 @@ pub(super) struct Published {
     pub(super) own: watch::Receiver<LifeId>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
     pub(super) knows_members: watch::Receiver<bool>,
-    pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
+    pub(super) policy: watch::Receiver<PolicyStatus>,
 }
 
 pub(super) struct Publisher {
@@ -38,7 +38,7 @@ pub(super) struct Publisher {
     /// When another live process was last found using this node's id.
     twin_noticed: watch::Sender<Option<SystemTime>>,
     knows_members: watch::Sender<bool>,
-    policy: watch::Sender<(HeldPolicy, bool)>,
+    policy: watch::Sender<PolicyStatus>,
     evidence: broadcast::Sender<Arc<Evidence>>,
     /// When the view may next be published.
     show_at: Instant,
@@ -95,12 +95,11 @@ impl Publisher {
 
     /// `seeds_failed` says that all seeds have been dialled in vain.
     pub(super) fn show_policy(&self, engine: &Engine, seeds_failed: bool) {
-        self.policy.send_if_modified(|(shown_policy, shown_seeds_failed)| {
-            if shown_policy == engine.policy() && *shown_seeds_failed == seeds_failed {
+        self.policy.send_if_modified(|shown| {
+            if shown.held == *engine.policy() && shown.seeds_failed == seeds_failed {
                 return false;
             }
-            *shown_policy = engine.policy().clone();
-            *shown_seeds_failed = seeds_failed;
+            *shown = PolicyStatus { held: engine.policy().clone(), seeds_failed };
             true
         });
     }
