@@ -69,7 +69,8 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;
     output.note(&format!("Restored {} as it was on {made_at}. If the root was rotated after that, the cluster no longer trusts this CA.", ca.subject()));
-    if key == Path::new("certs/ca_key.pem") && Path::new(CERTIFICATES).is_dir() {
+    let is_at_default_path = key == Path::new("certs/ca_key.pem");
+    if is_at_default_path && Path::new(CERTIFICATES).is_dir() {
         output.note(&format!(
             "warning: `p2pctl init` would not use this CA. For this host's node, restore it with --ca-dir {CERTIFICATES}"
         ));
@@ -81,10 +82,12 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     Ok(Exit::Success)
 }
 
+/// Puts the name of `file` before the message of `failure`.
 fn about(file: &Path, failure: Failure) -> Failure {
     Failure { message: format!("{}: {}", file.display(), failure.message), ..failure }
 }
 
+/// Reads the backup. An armored age file is text, so it may have been saved again with a byte order mark, or as UTF-16.
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_BACKUP_LEN + 1).read_to_end(&mut bytes));

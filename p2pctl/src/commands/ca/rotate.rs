@@ -63,7 +63,7 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
     confirm(&question(&args.force), args.yes || args.status)?;
     let mut action = if args.status { RotateCaAction::Look } else { RotateCaAction::Begin };
     let started = Instant::now();
-    let mut told = String::new();
+    let mut last_line = String::new();
     loop {
         // A new connection each time, because the coordinator's certificate changes during the rotation.
         let status = ask(args, action, session, output).await?;
@@ -75,12 +75,12 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
         // If the final answer is lost, `Begin` would start another rotation.
         action = RotateCaAction::GoOn;
         let line = progress(&status);
-        if line != told {
+        if line != last_line {
             output.note(&line);
-            if told.is_empty() {
+            if last_line.is_empty() {
                 output.note("To go on without a host that is gone, run this again with --force NODE.");
             }
-            told = line;
+            last_line = line;
         }
         waiting_since(started, &awaited(&status), sleep(LOOK)).await;
     }
@@ -99,6 +99,7 @@ fn question(force: &[NodeId]) -> String {
     )
 }
 
+/// Sends `action` to a coordinator, which answers with the status of the rotation.
 async fn ask(
     args: &RotateArgs,
     action: RotateCaAction,
@@ -141,7 +142,7 @@ fn names(status: &RotateCaStatus) -> String {
     status.waiting_for.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// What it waits for, briefly: the progress line must not wrap, and the names are above it.
+/// The number of nodes that the rotation waits for. The progress line must not wrap, and the names are above it.
 fn awaited(status: &RotateCaStatus) -> String {
     match status.waiting_for.len() {
         0 => "waiting for the next step".to_owned(),
@@ -150,6 +151,7 @@ fn awaited(status: &RotateCaStatus) -> String {
     }
 }
 
+/// Prints the status at which the command ends, and what is left to do.
 fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
     let shown = Shown {
         step: word(status.step()),

@@ -33,7 +33,7 @@ pub(super) fn check(sealed: &[u8]) -> Result<(), Failure> {
     Err(Failure::other("not an age file, so not a backup made by `p2pctl ca backup`"))
 }
 
-/// Decrypts.
+/// Decrypts. The second attempt is for backups of earlier releases, which took a byte order mark as part of the passphrase.
 pub(super) fn open(sealed: &[u8], passphrase: &Passphrase) -> Result<Vec<u8>, Failure> {
     check(sealed)?;
     open_with(sealed, passphrase)

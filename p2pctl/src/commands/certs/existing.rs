@@ -5,6 +5,7 @@ use p2p_core::{NodeId, Role};
 use p2p_node::identity::{CertificateInfo, UnixTime, inspect};
 use std::path::{Path, PathBuf};
 
+/// The certificates in `file`; none if it cannot be read or parsed.
 fn certificates(file: &Path) -> Vec<CertificateInfo> {
     read_pem(file).ok().and_then(|pem| inspect(&pem, UnixTime::now()).ok()).unwrap_or_default()
 }
@@ -35,7 +36,8 @@ pub(super) fn second_ca(out: &Path) -> Option<String> {
     }
     let used = newest_root_with_key(out)?;
     let other = newest_root_with_key(Path::new("."))?;
-    if other.cluster_id != used.cluster_id || other.not_before < used.not_before {
+    let used_is_newer = other.not_before < used.not_before;
+    if other.cluster_id != used.cluster_id || used_is_newer {
         return None;
     }
     Some(

@@ -97,9 +97,10 @@ struct WrittenFile {
 
 /// Runs the verb.
 pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Output) -> Outcome {
-    let asked = args.out.clone();
-    follow_coordinator(&mut args, output);
-    let needs_copy = args.out != asked && Path::new("coordinator_cert.pem").exists();
+    let requested_out = args.out.clone();
+    adopt_coordinator_files(&mut args, output);
+    // The files now go beside the coordinator's, but `config/worker.yaml` expects the worker's in the requested directory.
+    let needs_copy = args.out != requested_out && Path::new("coordinator_cert.pem").exists();
     refuse_second_ca(&args)?;
     let request = GenerateRequest {
         nodes: args.nodes.iter().map(|spec| (spec.node.clone(), spec.role_in(&args.out))).collect(),
@@ -112,11 +113,11 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
     };
     let mut files = identity::generate(&request, UnixTime::now()).map_err(failure)?;
     if needs_copy {
-        match copy_worker(&asked, request.force) {
+        match copy_worker(&requested_out, request.force) {
             Ok(copies) => files.extend(copies),
             Err(error) => output.note(&format!(
                 "warning: config/worker.yaml expects the worker's files in {}, but they were not copied: {error}",
-                asked.display()
+                requested_out.display()
             )),
         }
     }
@@ -206,13 +207,15 @@ pub(crate) fn awaits_admin() -> bool {
         .any(|it| has_only_coordinator(it) && !it.join("admin_cert.pem").exists())
 }
 
+/// Whether `directory` has a CA key and the certificate of the default coordinator, but none of the default worker.
 fn has_only_coordinator(directory: &Path) -> bool {
     let has = |file: &str| directory.join(file).exists();
     has("ca_key.pem") && has("coordinator_cert.pem") && !has("worker_cert.pem")
 }
 
-/// Without flags, adds to the CA and the certificate that a coordinator has made at its first start.
-fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
+/// Changes default arguments so that they add to what a coordinator has made at its first start: its CA is used, and its
+/// certificate is kept unless `--force` or `--san` asks for a new one.
+fn adopt_coordinator_files(args: &mut GenerateArgs, output: &Output) {
     let has_default_nodes =
         args.nodes.iter().map(|it| format!("{}:{}", it.node, it.role_in(&args.out))).eq(DEFAULT_NODES);
     if !has_default_nodes || args.self_signed || args.cluster_id.is_some() {
@@ -244,12 +247,16 @@ fn copy_worker(to: &Path, force: bool) -> anyhow::Result<Vec<PathBuf>> {
     Ok(FILES.map(|name| to.join(name)).into())
 }
 
-/// Workers alone are meant for an existing cluster, which would refuse those of a new CA.
+/// Fails if only workers are requested, and the CA of this host is in another directory. Such workers are meant for the
+/// existing cluster, which would refuse the certificates of a new CA.
 fn refuse_second_ca(args: &GenerateArgs) -> Result<(), Failure> {
     let adds_workers = !args.self_signed
         && args.cluster_id.is_none()
         && args.nodes.iter().all(|it| it.role_in(&args.out) == Role::Worker);
-    let Some(directory) = ca_elsewhere(&args.out).filter(|_| adds_workers) else { return Ok(()) };
+    let Some(directory) = ca_elsewhere(&args.out) else { return Ok(()) };
+    if !adds_workers {
+        return Ok(());
+    }
     Err(Failure::usage(format!(
         "this would create a second CA beside {directory}/ca_key.pem; nothing was written"
     ))
@@ -281,20 +288,22 @@ fn reached_at(mut sans: Vec<San>, endpoint: Option<&Endpoint>) -> Vec<San> {
     sans
 }
 
-/// The context of the cluster's admin.
+/// The context of the cluster's admin. Its endpoint is the given one if that has TLS, or else the first `--san`. `is_new` says
+/// whether this run has created the CA.
 fn context(request: &GenerateRequest, endpoint: Option<&Endpoint>, is_new: bool) -> Option<Context> {
     let cert = fs::read(request.out.join("admin_cert.pem")).ok()?;
     let admin = identity::inspect(&cert, UnixTime::now()).ok()?.into_iter().next()?;
     let cluster = admin.cluster_id?;
     // When a node is added later, the known endpoint is kept: the new node is not running yet.
     let is_known = !is_new && Contexts::load().is_ok_and(|contexts| contexts.find(cluster.as_str()).is_ok());
-    let first = || {
-        request.sans.first().filter(|_| !is_known).map(|san| match san {
+    let endpoint = match endpoint {
+        Some(endpoint) if !endpoint.is_plain() => Some(endpoint.to_string()),
+        Some(_) | None if is_known => None,
+        Some(_) | None => request.sans.first().map(|san| match san {
             San::Ip(ip) => SocketAddr::new(*ip, DEFAULT_PORT).to_string(),
             San::Dns(name) => format!("{name}:{DEFAULT_PORT}"),
-        })
+        }),
     };
-    let endpoint = endpoint.filter(|endpoint| !endpoint.is_plain()).map(ToString::to_string).or_else(first);
     Context::of_admin(cluster.as_str(), endpoint, &request.out)
 }
 

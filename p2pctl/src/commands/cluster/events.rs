@@ -61,7 +61,8 @@ pub(crate) async fn run(args: &EventsArgs, session: &Session<'_>, output: &Outpu
 
 /// The events that the node has kept, oldest first.
 async fn kept(node: &Connection) -> Result<Vec<Evidence>, CallError> {
-    let mut events = node.events(false).await?;
+    let follows = false;
+    let mut events = node.events(follows).await?;
     let mut all = Vec::new();
     while let Some(event) = events.next().await? {
         match event.event {
@@ -78,19 +79,20 @@ async fn follow(session: &Session<'_>, output: &Output) -> Result<Infallible, Fa
     let mut cluster = Lasting::open(session, output).await?;
     let mut told = Told::default();
     loop {
+        let follows = true;
         let (kept, events) =
-            cluster.ask(async |node| Ok((kept(node).await?, node.events(true).await?))).await?;
+            cluster.ask(async |node| Ok((kept(node).await?, node.events(follows).await?))).await?;
         for event in told.news(&kept) {
             print(event, output)?;
         }
         kept.iter().for_each(|event| told.keep(event));
-        read(events, &kept, &mut told, output).await?;
+        print_stream(events, &kept, &mut told, output).await?;
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Prints new events until the stream ends. The stream starts with the kept ones.
-async fn read(
+/// Prints new events until the stream ends. The stream first repeats the `kept` events, which are skipped.
+async fn print_stream(
     mut events: Events,
     kept: &[Evidence],
     told: &mut Told,
@@ -100,6 +102,7 @@ async fn read(
     // The next request reports why the stream has ended.
     while let Ok(Some(event)) = events.next().await {
         match event.event {
+            // `any` advances the iterator, so each kept event is skipped once, and none after the first new event.
             Some(Event::Evidence(event)) if kept.any(|known| *known == event) => {}
             Some(Event::Evidence(event)) => {
                 print(&event, output)?;
@@ -123,10 +126,12 @@ fn print(event: &Evidence, output: &Output) -> Result<(), Failure> {
 #[derive(Debug, Default)]
 struct Told {
     last: Option<Evidence>,
+    /// Each member's state after its last event, by node id.
     states: HashMap<String, MemberState>,
 }
 
 impl Told {
+    /// Records `event` as known to the user.
     fn keep(&mut self, event: &Evidence) {
         self.states.insert(event.node_id.clone(), event.to());
         self.last = Some(event.clone());

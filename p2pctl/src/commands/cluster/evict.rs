@@ -65,8 +65,8 @@ struct Evicted<'a> {
 /// Runs the verb.
 pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let node = args.node.as_str();
-    let is_asked = !args.yes && std::io::stdin().is_terminal();
-    let effects = if is_asked { effects(args, session, output).await } else { String::new() };
+    let will_prompt = !args.yes && std::io::stdin().is_terminal();
+    let effects = if will_prompt { effects(args, session, output).await } else { String::new() };
     confirm(
         &format!("{effects}Evict {node}, with all that it has signed, until it is readmitted?"),
         args.yes,
@@ -74,7 +74,8 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
     let started = Instant::now();
     let evict = async |connection: &Connection| {
         let kept = if args.keep_bans {
-            connection.keep_bans(node, false).await?
+            let dry_run = false;
+            connection.keep_bans(node, dry_run).await?
         } else {
             KeepBansResponse::default()
         };
@@ -107,9 +108,11 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
     Ok(if receipt.missing.is_empty() { Exit::Success } else { Exit::Degraded })
 }
 
-/// Who is banned with the node, and who may return. A coordinator before 0.5.0 tells only the latter, if anything.
+/// The lines before the prompt: who is banned with the node, and who may return. A coordinator before 0.5.0 tells only the
+/// latter, if anything.
 async fn effects(args: &EvictArgs, session: &Session<'_>, output: &Output) -> String {
-    let list = async |connection: &Connection| connection.keep_bans(args.node.as_str(), true).await;
+    let dry_run = true;
+    let list = async |connection: &Connection| connection.keep_bans(args.node.as_str(), dry_run).await;
     let bans = session.at_coordinator(output, list).await.unwrap_or_default();
     let banned = line("This also bans the members that it has vouched for:", &bans.banned_with, ".");
     if args.keep_bans {
@@ -120,6 +123,7 @@ async fn effects(args: &EvictArgs, session: &Session<'_>, output: &Output) -> St
         + &line("Without --keep-bans, this readmits the former holders of", &bans.reassigned, ".")
 }
 
+/// Describes how far the eviction is enforced, and what the admin still has to do.
 fn sentence(node: &str, receipt: &EvictResponse, took: Duration) -> String {
     let plural = |count: u32| if count == 1 { "" } else { "s" };
     let mut text = format!(

@@ -122,16 +122,22 @@ fn expiry(node: &NodeInfo, now: i64) -> Cell {
     Cell::new(if left.is_some_and(|left| left <= 0) { format!("expired {text}") } else { text }, tone)
 }
 
+/// The ADDRESS column: how the answering node reaches `node`, directly or through relays.
 fn addresses(node: &NodeInfo, detail: Detail) -> String {
     let addresses = match detail {
         Detail::Normal => node.addresses.first().cloned().unwrap_or_default(),
         Detail::Wide => node.addresses.join(","),
     };
-    match (node.via.is_empty(), node.outbound_only) {
-        (true, true) if !node.local_address.is_empty() => format!("{} direct", node.local_address),
-        (true, true) => "no relay".to_owned(),
-        (true, false) => addresses,
-        (false, _) => format!("{addresses} via {}", node.via.join(",")).trim_start().to_owned(),
+    if !node.via.is_empty() {
+        return format!("{addresses} via {}", node.via.join(",")).trim_start().to_owned();
+    }
+    if !node.outbound_only {
+        return addresses;
+    }
+    if node.local_address.is_empty() {
+        "no relay".to_owned()
+    } else {
+        format!("{} direct", node.local_address)
     }
 }
 

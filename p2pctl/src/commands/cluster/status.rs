@@ -62,14 +62,15 @@ pub(crate) async fn run(args: &StatusArgs, session: &Session<'_>, output: &Outpu
 
 impl Watched for Report {
     async fn ask(connection: &Connection) -> Result<Self, CallError> {
-        let (stats, not_examined) = match connection.stats("").await {
+        let all_services = "";
+        let (stats, not_examined) = match connection.stats(all_services).await {
             Ok(stats) => (stats, None),
             Err(error) if error.kind() == ErrorKind::Denied => {
                 (Stats::default(), Some("that takes a token with --view, or an admin".to_owned()))
             }
             Err(error) => (Stats::default(), Some(error.to_string())),
         };
-        // Second, because members may change while the statistics wait for a silent one.
+        // The status is requested second, because members may change while the statistics wait for a silent one.
         let status = connection.cluster_status().await?;
         Ok(Self {
             degraded: stats::is_degraded(&status, Some(&stats)),
@@ -113,6 +114,7 @@ fn table(report: &Report) -> Table {
     for problem in &status.problems {
         lines.row(vec!["problem".into(), Cell::new(problem.as_str(), Tone::Warn)]);
     }
+    // A finding that repeats one of the problems above is left out.
     for found in findings {
         let is_own_problem = found.subject == status.node_id && status.problems.contains(&found.what);
         if !is_own_problem && !status.problems.contains(&found.summary) {

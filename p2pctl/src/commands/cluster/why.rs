@@ -46,11 +46,12 @@ pub(crate) async fn run(args: &WhyArgs, session: &Session<'_>, output: &Output) 
     Ok(Exit::Success)
 }
 
-/// The node that told the answering one that the member is suspect or down, unless that one has evidence of its own since.
+/// The node that reported the member as suspect or down, unless the answering node has found evidence of its own since.
 fn witness(why: &WhyResponse) -> Option<&str> {
     let doubted = |evidence: &&Evidence| matches!(evidence.to(), MemberState::Suspect | MemberState::Down);
+    // "ran_out" says only that a suspicion was not refuted in time, so the evidence before it decides.
     let heard = why.evidence.iter().rev().take_while(doubted).find(|evidence| evidence.kind != "ran_out")?;
-    (heard.kind == "rumour").then_some(heard.by.as_str())
+    if heard.kind == "rumour" { Some(heard.by.as_str()) } else { None }
 }
 
 fn text(why: &WhyResponse, output: &Output, now: i64) -> String {

@@ -65,6 +65,7 @@ fn role(text: &str) -> Result<Role, String> {
     role.ok_or_else(|| "expected worker or coordinator".to_owned())
 }
 
+/// Accepts a node name in which `*` may stand for any part.
 fn name_or_pattern(text: &str) -> Result<String, String> {
     text.replace('*', "x").parse::<NodeId>().map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
@@ -108,6 +109,7 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     Ok(Exit::Success)
 }
 
+/// Says whom the token admits, and how to use and revoke it.
 fn hint(info: &JoinTokenInfo, name_is_taken: bool, now: i64) -> String {
     let who = match (info.node_id.as_str(), info.uses) {
         ("", 1) => "one node".to_owned(),
