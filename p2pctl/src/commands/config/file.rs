@@ -65,7 +65,7 @@ impl FileOption {
     }
 }
 
-/// UTF-8 stays as it is, so that an edit keeps its byte order mark.
+/// Converts the content of a file to UTF-8. Valid UTF-8 stays as it is, so that an edit keeps its byte order mark.
 fn as_utf8(bytes: Vec<u8>) -> Vec<u8> {
     if str::from_utf8(&bytes).is_ok() { bytes } else { config::text::decode(&bytes) }
 }

@@ -56,7 +56,7 @@ pub(super) fn run(args: &GetArgs, output: &Output) -> Outcome {
             if value.is_null() { "\n".to_owned() } else { render::shown(&value) + "\n" }
         })?,
         None => {
-            // Only here: scripts edit the value of a single key and write it back.
+            // Only the list is redacted, because scripts edit the value of a single key and write it back.
             let redacted = |it: Setting| Setting { value: render::redacted(&it.value), ..it };
             let settings: Vec<Setting> =
                 config::keys().iter().map(setting).filter(|it| it.set).map(redacted).collect();

@@ -122,6 +122,7 @@ struct Answers {
 }
 
 impl Answers {
+    /// Takes the answers from the flags, and asks for missing ones if there is a terminal.
     fn of(args: &InitArgs) -> Result<Self, Failure> {
         let terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
         let mut asking = terminal.then(|| Asking { input: io::stdin().lock(), output: io::stderr() });
@@ -130,6 +131,7 @@ impl Answers {
         Self::from(args, asking.as_mut(), host)
     }
 
+    /// Takes each answer from its flag, or else from `asking`, which is `None` without a terminal. `host` is the default name.
     fn from(
         args: &InitArgs,
         mut asking: Option<&mut Asking<impl BufRead, impl Write>>,
@@ -228,8 +230,8 @@ impl<I: BufRead, O: Write> Asking<I, O> {
             if self.input.read_line(&mut line).map_err(failed)? == 0 {
                 break;
             }
-            let answer =
-                Some(line.trim()).filter(|answer| !answer.is_empty()).or(default).unwrap_or_default();
+            let typed = line.trim();
+            let answer = if typed.is_empty() { default.unwrap_or_default() } else { typed };
             match answer.parse() {
                 Ok(answer) => return Ok(answer),
                 Err(why) => writeln!(self.output, "{why}").map_err(failed)?,

@@ -79,6 +79,7 @@ impl ListOptions {
     }
 }
 
+/// The items of the list `key` in the file itself, without those of drop-ins.
 fn items(file: &ConfigFile, key: &str) -> Result<Vec<Value>, Failure> {
     let entry = entries(file)?.into_iter().find(|(name, _)| name == key);
     Ok(entry.and_then(|(_, value)| value.as_sequence().cloned()).unwrap_or_default())
@@ -97,6 +98,7 @@ impl ListEdit<'_> {
 
     /// Fails if a drop-in has the listener at `address`, too, and so would keep it open.
     pub(crate) fn check_unshared(&self, address: std::net::SocketAddr) -> Result<(), Failure> {
+        // With a stand-in for the text of the file, only the listeners of the drop-ins remain.
         let Ok(drop_ins) = Config::from_yaml_at("node_id: any", &self.file.path) else { return Ok(()) };
         let index = drop_ins.listeners.iter().position(|it| it.listen == address);
         let Some(file) = index.and_then(|index| drop_ins.drop_in_of(self.key, index)) else { return Ok(()) };
@@ -104,7 +106,8 @@ impl ListEdit<'_> {
             .hint("Remove it there first"))
     }
 
-    /// Writes the items, and reloads the node even if they are unchanged: an earlier run may have been interrupted.
+    /// Writes the items, and reloads the node even if they are unchanged: an earlier run may have been interrupted. If the
+    /// reload fails, the file is restored.
     pub(crate) async fn commit(
         mut self,
         session: &Session<'_>,
@@ -134,7 +137,8 @@ impl ListEdit<'_> {
         if !self.options.reloads() {
             return Ok(change);
         }
-        let failure = match reload::ask(session, false).await {
+        let dry_run = false;
+        let failure = match reload::ask(session, dry_run).await {
             Ok(done) if done.accepted() => {
                 done.advise(output);
                 return Ok(ListChange { reload: Some(done), ..change });

@@ -31,6 +31,7 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     let connection = session.connect().await?;
     let running = session.answer(connection.config()).await?;
     let differences = differences(&config, &running);
+    // A node that reads another file, which gives it another name, is not the one that `file` is meant for.
     let is_its_file = std::fs::canonicalize(&running.file).ok() == file.path.canonicalize().ok();
     let other_name = differences.iter().find(|it| it.key == "node_id" && it.given_by == GivenBy::File.word());
     if !is_its_file && let Some(name) = other_name {
@@ -62,6 +63,7 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     Ok(Exit::Success)
 }
 
+/// The keys whose value in `file` is not the one in force at the node, or which the file sets and the node does not know.
 fn differences(file: &Config, running: &GetConfigResponse) -> Vec<Difference> {
     let difference = |(key, value): (&'static p2p_node::config::Key, Value)| {
         let in_force = running.settings.iter().find(|setting| setting.key == key.name);
@@ -91,6 +93,7 @@ fn differences(file: &Config, running: &GetConfigResponse) -> Vec<Difference> {
     file.values().into_iter().filter_map(difference).collect()
 }
 
+/// Says why the node's value differs from that of the file.
 fn why(in_force: &Setting, effect: TakesEffect) -> &'static str {
     let by = |who: GivenBy| in_force.given_by == who.word();
     if by(GivenBy::Environment) {

@@ -116,6 +116,7 @@ pub(super) async fn run(args: &SetArgs, session: &Session<'_>, output: &Output) 
     change(&args.edit, &edits, session, output).await
 }
 
+/// Parses one KEY VALUE pair. Refuses a value that is empty, or of which YAML would drop a part as a comment.
 fn parse(name: &str, yaml: &str, file: &FileOption) -> Result<Edit<'static>, Failure> {
     let key = key(name)?;
     let value = raw::value_for(key.name, yaml).map_err(|errors| Failure::usage(errors.to_string()))?;
@@ -150,9 +151,10 @@ pub(super) async fn change(
     session: &Session<'_>,
     output: &Output,
 ) -> Outcome {
-    // Before writing anything: reloading a node that reads another file would change nothing, and report success.
-    let reader = if options.reload { Some(reload::file_of_node(session).await) } else { None };
-    if let Some(Ok(of_node)) = &reader {
+    // The node is asked before anything is written: reloading one that reads another file would change nothing, and report
+    // success.
+    let file_of_node = if options.reload { Some(reload::file_of_node(session).await) } else { None };
+    if let Some(Ok(of_node)) = &file_of_node {
         same_file(&options.file, of_node, &session.global().endpoint, "omit --reload")?;
     }
     // Locked until the node has responded, so that no other edit builds on one that is rolled back.
@@ -161,7 +163,8 @@ pub(super) async fn change(
     let mut may_start = true;
     if change.changed {
         check(&file, edits, &text, output)?;
-        may_start = preflight(&file, &text, matches!(reader, Some(Ok(_))), output)?;
+        let node_decides = matches!(file_of_node, Some(Ok(_)));
+        may_start = preflight(&file, &text, node_decides, output)?;
         if !options.dry_run {
             file.replace(&text)?;
             change.written = true;
@@ -169,7 +172,7 @@ pub(super) async fn change(
     }
     let previous = std::mem::replace(&mut file.text, text);
     let mut failure = None;
-    match reader {
+    match file_of_node {
         Some(Ok(_)) => match reload::ask(session, false).await {
             Ok(done) => change.reload = Some(done),
             Err(of_reload) => failure = Some(of_reload),
@@ -178,6 +181,7 @@ pub(super) async fn change(
         Some(Err(unanswered)) => failure = Some(unanswered),
         None => {}
     }
+    // A change that the node has refused is rolled back.
     if change.written && change.reload.as_ref().is_some_and(|done| !done.accepted()) {
         failure = file.replace(&previous).err();
         change.rolled_back = failure.is_none();
@@ -309,7 +313,8 @@ impl Change<'_> {
     }
 }
 
-/// Fails if the node to reload reads another file than the one to edit, as far as their paths show.
+/// Fails if the node to reload reads another file than the one to edit, as far as their paths show. `of_node` is empty for a
+/// node without a file. `without_reload` says how the verb skips the reload, for the advice.
 pub(super) fn same_file(
     edited: &FileOption,
     of_node: &str,
@@ -391,10 +396,10 @@ pub(super) fn check(
     let Some(after) = mistakes(text) else { return Ok(()) };
     let what = |error: &ConfigError| (error.key.clone(), error.problem.to_string());
     let before: Vec<_> = mistakes(&file.text).unwrap_or_default().iter().map(what).collect();
-    let ours = |error: &&ConfigError| {
+    let is_due_to_edit = |error: &&ConfigError| {
         edits.iter().any(|edit| error.key.as_deref() == Some(edit.key)) || !before.contains(&what(error))
     };
-    let refused: Vec<String> = after.iter().filter(ours).map(ToString::to_string).collect();
+    let refused: Vec<String> = after.iter().filter(is_due_to_edit).map(ToString::to_string).collect();
     if !refused.is_empty() {
         return Err(Failure::usage(refused.join("\n")).hint("Nothing was written"));
     }

@@ -42,6 +42,7 @@ pub(super) async fn run(args: &UnsetArgs, session: &Session<'_>, output: &Output
     change(&args.edit, &edits, session, output).await
 }
 
+/// Whether the file has an entry with this `name`.
 fn is_in(edit: &EditOptions, name: &str) -> bool {
     let entries = edit.file.read().and_then(|file| entries(&file));
     entries.is_ok_and(|entries| entries.iter().any(|(key, _)| key == name))

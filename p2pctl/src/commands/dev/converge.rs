@@ -85,7 +85,7 @@ fn alive(plan: &Plan, nodes: &[NodeInfo]) -> usize {
     plan.nodes.iter().filter(|node| is_alive(node.id.as_str())).count()
 }
 
-/// Fails if a node of the plan is evicted: that outlives a restart, so waiting for it would never end.
+/// The failure if a node of the plan is evicted. An eviction outlives a restart, so waiting for that node would never end.
 fn evicted(plan: &Plan, nodes: &[NodeInfo]) -> Option<Failure> {
     let node = nodes
         .iter()
@@ -95,6 +95,7 @@ fn evicted(plan: &Plan, nodes: &[NodeInfo]) -> Option<Failure> {
     Some(Failure::other(message).hint(&format!("Start a new one with --dir OTHER, or delete {directory}")))
 }
 
+/// The options for connecting to `node` as the admin.
 fn options(plan: &Plan, node: &PlannedNode) -> Result<ConnectOptions, Failure> {
     let read = |path: std::path::PathBuf| {
         fs::read(&path).with_context(|| format!("cannot read {}", path.display())).map_err(Failure::from)
@@ -108,6 +109,7 @@ fn options(plan: &Plan, node: &PlannedNode) -> Result<ConnectOptions, Failure> {
     Ok(options)
 }
 
+/// Calls `Echo` on the last worker, through the `connection` to the coordinator.
 async fn call(plan: &Plan, connection: &Connection) -> Result<RoutedCall, Failure> {
     let method = "p2p.v1.SystemService/Echo";
     let to = plan.last_worker().id.as_str();

@@ -40,7 +40,7 @@ pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
 
 /// Creates missing files. Valid certificates of earlier runs are kept, and so are settings that were changed.
 pub(super) fn write(plan: &Plan, output: &Output) -> Result<(), Failure> {
-    certificates(plan)?;
+    issue_missing_certificates(plan)?;
     // Otherwise `doctor` would ask for a backup of this CA.
     let mark = identity::backup::disposable_mark(&plan.key("ca"));
     File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
@@ -68,7 +68,7 @@ fn configure(node: &PlannedNode, plan: &Plan, output: &Output) -> Result<(), Fai
     }
     let planned = raw::entries(&yaml, "").expect("it was written as a mapping");
     let mut changed = config::update(&path, &planned)?;
-    // Its port is chosen anew each time, and shown.
+    // The listener's port is chosen anew at each start and shown anyway, so its change needs no note.
     changed.retain(|key| *key != "listeners");
     if !changed.is_empty() {
         output.note(&format!("Updated {} in {}.", changed.join(", "), path.display()));
@@ -92,7 +92,8 @@ fn added_listeners(path: &Path) -> Vec<serde_json::Value> {
     listeners
 }
 
-fn certificates(plan: &Plan) -> Result<(), Failure> {
+/// Issues certificates to the nodes and the admin that have no valid one, and creates the CA if there is none.
+fn issue_missing_certificates(plan: &Plan) -> Result<(), Failure> {
     let nodes: Vec<_> = plan
         .nodes
         .iter()

@@ -94,9 +94,8 @@ async fn serve(
     };
     let (coordinator, call) = waiting("waiting until all nodes see each other", converged).await?;
     let endpoint = plan.coordinator().address.to_string();
-    let context =
-        Context::of_admin(context::DEV, Some(endpoint), &plan.certificate_dir()).filter(|_| !args.once);
-    let current = context.and_then(|context| context.remember(output));
+    let context = Context::of_admin(context::DEV, Some(endpoint), &plan.certificate_dir());
+    let current = if args.once { None } else { context.and_then(|context| context.remember(output)) };
     let screen = screen::Screen::new(plan, children, call, started.elapsed(), current);
     let shows_page = !args.once && !output.format().is_structured();
     let token = if shows_page { page::token(&coordinator, output).await } else { None };

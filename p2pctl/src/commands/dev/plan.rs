@@ -48,10 +48,11 @@ impl Plan {
         };
         let coordinator = node("coordinator-1".to_owned(), Role::Coordinator, 0);
         let workers = (1..=workers).map(|index| node(format!("worker-{index}"), Role::Worker, index));
-        // Many other programs like that port.
-        let usual = (base_port == LISTENER_PORT + 1).then_some(LISTENER_PORT);
-        let free =
-            usual.into_iter().chain([0]).find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
+        // The listener gets its usual port only beside the default base port. Many other programs use that port, so the
+        // fallback is any free one.
+        let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
+        let usual = if base_port == LISTENER_PORT + 1 { bind(LISTENER_PORT) } else { None };
+        let free = usual.or_else(|| bind(0));
         let listener = free.and_then(|socket| socket.local_addr().ok());
         let listener = listener.ok_or_else(|| Failure::other("there is no free port on 127.0.0.1"))?;
         Ok(Self { dir, nodes: std::iter::once(coordinator).chain(workers).collect(), listener })

@@ -45,6 +45,7 @@ pub(super) struct Screen {
     next: Vec<String>,
     /// The address of the web page.
     page: String,
+    /// The working directory, relative to which paths are shown.
     #[serde(skip)]
     from: PathBuf,
 }
@@ -128,7 +129,7 @@ impl Screen {
     }
 }
 
-/// Commands to paste, in this order.
+/// The commands to paste, in order. `current` says whether the context `dev` is the current one; `None` if it was not saved.
 fn next(plan: &Plan, program: &Path, from: &Path, current: Option<bool>) -> Vec<String> {
     let file = |path: PathBuf| quoted(&shortened(&path, from));
     let endpoint = plan.coordinator().address;

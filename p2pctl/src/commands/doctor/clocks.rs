@@ -12,6 +12,7 @@ pub(super) fn apart(clocks: &[(&str, Clock)]) -> Vec<Finding> {
     let Some((middle, reference)) = sorted.get(sorted.len().saturating_sub(1) / 2) else { return Vec::new() };
     let found = clocks.iter().filter_map(|(node, clock)| {
         let apart = clock.ahead_ms.saturating_sub(reference.ahead_ms);
+        // Only the difference that the errors of both measurements cannot explain counts.
         let certain =
             apart.saturating_abs().saturating_sub(clock.error_ms).saturating_sub(reference.error_ms);
         (certain > APART_MAX_MS).then(|| finding(node, middle, apart))

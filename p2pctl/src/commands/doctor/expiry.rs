@@ -21,6 +21,7 @@ fn soon(end: &Timestamp, within: Duration, now: i64) -> bool {
     end.seconds <= now.saturating_add(within)
 }
 
+/// Says when `whose` expires, or has expired.
 fn ends(whose: &str, end: &Timestamp, now: i64) -> String {
     let word = if end.seconds > now { "expires" } else { "expired" };
     format!("{whose} {word} {} ({end})", relative(Some(end), now))
@@ -66,7 +67,7 @@ fn fix(node: &NodeInfo) -> String {
 
 /// The default time before expiry at which a certificate file is reported: at most a third of its lifetime, because an admin's
 /// certificate lives 30 days, and would otherwise always be reported.
-fn usual(start: &Timestamp, end: &Timestamp) -> Duration {
+fn default_notice(start: &Timestamp, end: &Timestamp) -> Duration {
     let third = u64::try_from((end.seconds - start.seconds) / 3).unwrap_or(0);
     FILES_WITHIN.min(Duration::from_secs(third))
 }
@@ -107,9 +108,10 @@ pub(super) fn of_token(token: &Token, within: Duration, now: i64) -> Option<Find
     })
 }
 
+/// Reports one certificate of the file at `path` if it expires soon. The fix depends on its holder: a CA, an admin or a node.
 fn of_file(path: &Path, info: &CertificateInfo, within: Option<Duration>, now: i64) -> Option<Finding> {
     let (start, end): (Timestamp, Timestamp) = (info.not_before.parse().ok()?, info.not_after.parse().ok()?);
-    if !soon(&end, within.unwrap_or_else(|| usual(&start, &end)), now) {
+    if !soon(&end, within.unwrap_or_else(|| default_notice(&start, &end)), now) {
         return None;
     }
     let holder = info.spiffe_id.as_ref().filter(|_| !info.is_ca).unwrap_or(&info.subject);

@@ -14,7 +14,8 @@ const AT_ONCE: usize = 16;
 /// How long before its end a lease is reported, in seconds.
 const NOTICE_SECONDS: i64 = 7 * 86_400;
 
-/// Asks the nodes with an instance that does not serve. The requests go through `entry`, and so reach nodes behind NAT.
+/// Reports the leases that run out, at the nodes with an instance that does not serve. The requests go through `entry`, and so
+/// reach nodes behind NAT.
 pub(super) async fn ending(
     entry: &Connection,
     session: &Session<'_>,
@@ -43,7 +44,7 @@ pub(super) async fn ending(
     Ok(findings)
 }
 
-/// Adds the finding about a `lease`, or makes it a part of the one that its process fails.
+/// Adds the finding about a `lease`. If an outage of the same service is reported already, the two are merged.
 pub(super) fn add(lease: Finding, findings: &mut Vec<Finding>) {
     let is_outage = |it: &Finding| {
         matches!(
@@ -53,6 +54,7 @@ pub(super) fn add(lease: Finding, findings: &mut Vec<Finding>) {
     };
     match findings.iter_mut().find(|it| it.subject == lease.subject && is_outage(it)) {
         Some(outage) => {
+            // The text after the colon, which is the problem of the process, is left out.
             let end = lease.what.split(": ").next().unwrap_or_default();
             outage.what = format!("{}; {end}, which removes its registration", outage.what);
             outage.fix = lease.fix;
@@ -61,6 +63,7 @@ pub(super) fn add(lease: Finding, findings: &mut Vec<Finding>) {
     }
 }
 
+/// Reports an unhealthy `upstream` whose lease is not renewed, and ends within `NOTICE_SECONDS`.
 fn finding(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {
     let UpstreamInfo { name, instance, url, problem, .. } = upstream;
     let end = upstream.lease_expires_at?;

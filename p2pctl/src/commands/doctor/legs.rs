@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 /// One node's view of the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seen<'a> {
+    /// The id of the node whose view this is.
     pub(super) by: &'a str,
     /// The address of that node.
     pub(super) at: &'a str,
@@ -30,41 +31,43 @@ pub(super) fn broken(seen: &[Seen<'_>], coordinators: &[&str]) -> Vec<Finding> {
             members.entry(&leg.node_id).or_default().push((by, leg));
         }
     }
-    let found = members.into_iter().flat_map(|(member, legs)| {
-        let (silent, held): (Vec<_>, Vec<_>) = legs.into_iter().partition(|(_, leg)| !leg.reason.is_empty());
-        let others: Vec<&str> = seen
+    let mut findings = Vec::new();
+    for (member, legs) in members {
+        // A leg without a reason has answered directly, and is listed only because the member is not considered alive.
+        let (not_direct, answered): (Vec<_>, Vec<_>) =
+            legs.into_iter().partition(|(_, leg)| !leg.reason.is_empty());
+        let reached_by: Vec<&str> = seen
             .iter()
             .map(|seen| seen.by)
-            .filter(|by| *by != member && !silent.iter().any(|(silent, _)| silent == by))
+            .filter(|by| *by != member && !not_direct.iter().any(|(node, _)| node == by))
             .collect();
         let (relayed, silent): (Vec<_>, Vec<_>) =
-            silent.into_iter().partition(|(_, leg)| !leg.via.is_empty());
+            not_direct.into_iter().partition(|(_, leg)| !leg.via.is_empty());
         let examined = seen.iter().any(|seen| seen.by == member);
-        let findings = [
-            unreached(member, &silent, &others, examined, coordinators.contains(&member)),
-            detoured(member, &relayed),
-            held_for_dead(member, &held, seen),
-        ];
-        findings.into_iter().flatten()
-    });
-    found.collect()
+        findings.extend(unreached(member, &silent, &reached_by, examined, coordinators.contains(&member)));
+        findings.extend(detoured(member, &relayed));
+        findings.extend(held_for_dead(member, &answered, seen));
+    }
+    findings
 }
 
+/// Reports a `member` that does not answer the nodes in `silent`, not even through a relay. The nodes in `reached_by` report no
+/// such problem. `examined` says whether the member has answered p2pctl itself.
 fn unreached(
     member: &str,
     silent: &[(&str, &Leg)],
-    reach: &[&str],
+    reached_by: &[&str],
     examined: bool,
     is_coordinator: bool,
 ) -> Option<Finding> {
     let (_, leg) = silent.first()?;
     let address = &leg.address;
     let reason = &leg.reason;
-    // An outbound-only member has none.
+    // An outbound-only member has no address.
     let at = if address.is_empty() { String::new() } else { format!(" at {address}") };
     let by = names(silent);
     let considered_alive = silent.iter().all(|(_, leg)| leg.state() == MemberState::Alive);
-    let (what, why) = if reach.is_empty() {
+    let (what, why) = if reached_by.is_empty() {
         let state = match (examined, considered_alive) {
             (true, _) => "it runs, but ",
             (false, true) => "it is still considered alive, but ",
@@ -76,7 +79,7 @@ fn unreached(
         )
     } else {
         (
-            format!("{by} cannot reach it{at} ({reason}); no such problem at {}", reach.join(", ")),
+            format!("{by} cannot reach it{at} ({reason}); no such problem at {}", reached_by.join(", ")),
             "calls from one to the other fail; and if more such connections break, each side considers the other down",
         )
     };
@@ -84,7 +87,7 @@ fn unreached(
         format!(
             "its port is open; restart it if it hangs, and otherwise lower the MTU of {by}, or let the router between them clamp TCP's MSS"
         )
-    } else if reach.is_empty() && !examined && !considered_alive {
+    } else if reached_by.is_empty() && !examined && !considered_alive {
         format!(
             "start it with `systemctl start p2p-node` on its host, or restart it if it hangs; if it is gone for good, run `p2pctl cluster forget {member}`"
         )
@@ -93,11 +96,11 @@ fn unreached(
             "run `p2pctl doctor` on its host; if it is outbound-only, it needs a node with relay_enabled that {by} can connect \
              to as well"
         )
-    } else if reach.is_empty() && is_coordinator {
+    } else if reached_by.is_empty() && is_coordinator {
         format!(
             "check the routes and firewalls from {by} to its port; or on its host, set advertise_addresses, and restart it"
         )
-    } else if reach.is_empty() {
+    } else if reached_by.is_empty() {
         "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config unset advertise_addresses` and \
          `p2pctl config set outbound_only true`; then restart it"
             .to_owned()
@@ -114,6 +117,7 @@ fn unreached(
     Some(Finding { check: "unreachable_leg".into(), subject: member.to_owned(), what, why: why.into(), fix })
 }
 
+/// Reports a `member` that the nodes in `relayed` reach only through a relay.
 fn detoured(member: &str, relayed: &[(&str, &Leg)]) -> Option<Finding> {
     let (by, leg) = relayed.first()?;
     Some(Finding {
@@ -133,6 +137,7 @@ fn detoured(member: &str, relayed: &[(&str, &Leg)]) -> Option<Finding> {
     })
 }
 
+/// Reports a `member` that answers the nodes in `held`, although they do not consider it alive.
 fn held_for_dead(member: &str, held: &[(&str, &Leg)], seen: &[Seen<'_>]) -> Option<Finding> {
     let (by, leg) = held.first()?;
     let at = seen.iter().find(|seen| seen.by == *by).map_or("", |seen| seen.at);

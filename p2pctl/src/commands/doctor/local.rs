@@ -7,7 +7,8 @@ use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 pub(super) fn readable_key(key: &Path) -> Option<Finding> {
     let mode = fs::metadata(key).ok()?.permissions().mode() & 0o7777;
     let shown = key.display();
-    (mode & 0o077 != 0).then(|| Finding {
+    let is_open_to_others = mode & 0o077 != 0;
+    is_open_to_others.then(|| Finding {
         check: "file_permissions".into(),
         subject: shown.to_string(),
         what: format!("other users of this host may read it (mode {mode:04o})"),

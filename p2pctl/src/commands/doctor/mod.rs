@@ -155,7 +155,7 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
         }
         Err(failure) => return Err(failure),
     };
-    // An older node does not look for it.
+    // An older node does not check whether other files hide those of the package, so p2pctl checks this host itself.
     if !cluster.findings.iter().any(|it| it.check == "installation") {
         let hidden = p2p_node::examine::hidden_package();
         findings.extend(hidden.map(|it| Finding { subject: "this host".to_owned(), ..Finding::from(&it) }));
@@ -173,7 +173,8 @@ async fn known_at_entry(
     output: &Output,
     now: i64,
 ) -> Vec<Finding> {
-    let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
+    let all_services = "";
+    let stats = waiting("asking for the statistics of calls", entry.stats(all_services)).await;
     let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
     let stats = stats.unwrap_or_default();
     if let Some(gap) = stats::gap(stats.missing.len()) {
@@ -265,7 +266,8 @@ async fn of_cluster(
     Ok(Examination::new(one_per_silent_node(findings, &examined), examined, &nodes))
 }
 
-/// Several checks notice a node that does not respond. The first finding stays, and gains what other nodes see of its port.
+/// Merges the findings about a node that does not respond, which several checks notice. The first finding stays, and gains what
+/// other nodes see of its port.
 fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Finding> {
     let is_about_silence = |finding: &Finding| {
         ["node_down", "unreachable_leg", "not_examined"].contains(&finding.check.as_ref())

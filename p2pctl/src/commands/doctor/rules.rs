@@ -5,7 +5,7 @@ use p2p_client::{CallError, Connection};
 use p2p_proto::v1::GetPolicyRequest;
 use p2pctl_edit::policy::Draft;
 
-/// The wide rules that `policy allow` of 0.3.0 wrote, in a cluster that is closed.
+/// Reports the wide rules that `policy allow` of 0.3.0 wrote, if the policy denies by default.
 pub(super) async fn too_wide(entry: &Connection) -> Result<Vec<Finding>, CallError> {
     let policy = entry.policy(GetPolicyRequest::default()).await?;
     let draft = Draft::new(&policy.document).ok().filter(|draft| draft.policy().default_deny);

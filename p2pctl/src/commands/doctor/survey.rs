@@ -49,7 +49,7 @@ pub(super) enum Unasked {
     TooOld,
     /// It cannot be reached from here, or does not support the request.
     Failed(String),
-    /// Another node answers at its address.
+    /// The node with this id answers at its address instead.
     Other(String),
     /// The node is outbound-only, and the caller has no token that the entry node could pass on.
     BehindNat,
@@ -157,6 +157,7 @@ async fn ask_through(
     ask(&forwarded, options, node).await
 }
 
+/// Asks `node` at whichever of its addresses answers first. If all fail, a refusal by the node is reported before other errors.
 async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
     let attempts = endpoints_of(node).map(|endpoint| dial_at(options, node, endpoint)).collect();
     first_of(attempts, HEAD_START).await.map_err(|errors| {
@@ -166,6 +167,7 @@ async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unask
     })
 }
 
+/// Connects to `node` at one `endpoint`, and asks it.
 async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) -> Result<Answer, Unasked> {
     let options = ConnectOptions { endpoint, others: Vec::new(), ..options.clone() };
     let connect = async { crate::session::connect(&options.for_member(&node.node_id)?).await };
@@ -181,6 +183,7 @@ async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) 
     }
 }
 
+/// Checks that `node` is the one behind `connection`, measures its clock, and lets it examine itself.
 async fn ask(connection: &Connection, options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
     let unasked = |error: CallError| match error.kind() {
         ErrorKind::Denied if is_refused_for_age(options.token.as_ref(), &error.to_string()) => {
@@ -217,6 +220,7 @@ fn clock(sent: SystemTime, now: Timestamp, got: SystemTime) -> Clock {
     Clock { ahead_ms: now.saturating_sub(middle), error_ms: (got - sent) / 2 + 1 }
 }
 
+/// The finding about a node that could not be examined.
 fn unasked(node: &NodeInfo, why: &Unasked) -> Finding {
     let id = &node.node_id;
     let address = if node.outbound_only { "" } else { address(node) };
