@@ -73,6 +73,7 @@ fn text(health: &Map<String, Value>, output: &Output) -> String {
     output.render(&lines)
 }
 
+/// Adds a row for each scalar in `value`. Nested keys are joined with dots.
 fn push(lines: &mut Table, key: &str, value: &Value) {
     match value {
         Value::Object(fields) => {

@@ -22,14 +22,15 @@ pub(crate) struct Answer {
     pub(crate) body: String,
 }
 
-/// Requests `path` from the session's node.
+/// Requests `path` from the session's node. A rate-limited request is repeated if that is possible within `RATE_LIMIT_WAIT`.
 pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<Answer, Failure> {
     let options = session.connect_options()?;
     let client = client(&options, session)?;
     let started = Instant::now();
     let response = loop {
         let mut request = client.get(options.endpoint.uri(path));
-        // This client cannot check a node's role, and no right that writes includes what it asks for.
+        // A token that may write is not sent: this client cannot check a node's role, and no right to write covers these
+        // requests.
         if let Some(token) = options.token.as_ref().filter(|token| !token.may_write()) {
             request = request.header("authorization", token.header().clone());
         }
@@ -49,6 +50,7 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<Answer, Fai
     Ok(Answer { status, body })
 }
 
+/// The pause that a 429 response asks for.
 fn retry_after(response: &Response) -> Option<Duration> {
     let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     (response.status() == StatusCode::TOO_MANY_REQUESTS).then(|| Duration::from_secs(seconds))
@@ -103,6 +105,7 @@ fn client(options: &ConnectOptions, session: &Session<'_>) -> Result<Client, Fai
     builder.build().map_err(files)
 }
 
+/// Reads the body, of at most `MAX_BODY_BYTES`.
 async fn read(
     mut response: Response,
     options: &ConnectOptions,
@@ -121,6 +124,7 @@ async fn read(
     }
 }
 
+/// Explains a failed request. If the node seems unreachable, a second connection finds out whether it refuses the certificate.
 async fn failure(error: &reqwest::Error, options: &ConnectOptions, session: &Session<'_>) -> Failure {
     let endpoint = &options.endpoint;
     if error.is_timeout() && !error.is_connect() {

@@ -95,6 +95,7 @@ impl NewCluster<'_> {
         fs::rename(&unfinished, directory).and_then(|()| sync()).map_err(failed)
     }
 
+    /// Creates what is missing of the CA, the node's certificate and the admin's.
     fn issue(&self, settings: &Settings, files: &IdentityFiles) -> Result<(), Failure> {
         let config = &settings.config;
         let policy = BootstrapPolicy {
@@ -128,15 +129,15 @@ fn issue_admin_once(files: &IdentityFiles) -> Result<(), Failure> {
 
 /// Makes the node the owner of its certificates and keys. Those of the admin still belong to root.
 pub(super) fn give(files: &IdentityFiles, owners: Owners) -> Result<(), Failure> {
-    there(files).iter().try_for_each(|file| owners.owned(None).file(file))
+    existing_files(files).iter().try_for_each(|file| owners.owned(None).file(file))
 }
 
 /// Whether the node owns its certificates and keys.
 pub(super) fn are_given(files: &IdentityFiles, owners: Owners) -> bool {
-    there(files).iter().all(|file| owners.owned(None).hold(file))
+    existing_files(files).iter().all(|file| owners.owned(None).hold(file))
 }
 
-fn there(files: &IdentityFiles) -> Vec<PathBuf> {
+fn existing_files(files: &IdentityFiles) -> Vec<PathBuf> {
     let IdentityFiles { cert, key, ca_cert, ca_key } = files.clone();
     let all = [cert, key, ca_cert, ca_key, files.issuer_cert()];
     all.into_iter().filter(|file| file.exists()).collect()

@@ -35,6 +35,7 @@ pub(crate) fn why_stopped() -> Option<String> {
     Some(format!("the node of this host is not running. {advice}"))
 }
 
+/// Loads the configuration of this host's node, without overrides from the environment or `--set`.
 fn load() -> Result<Config, Vec<String>> {
     let loaded = Config::load(Path::new(CONFIG), std::iter::empty(), &[]);
     loaded.map_err(|all| all.errors.iter().map(ToString::to_string).collect())
@@ -88,6 +89,7 @@ fn files_to_read(config: &Config) -> Vec<&PathBuf> {
 
 /// Whether the effective user may neither write `file` nor create it.
 fn is_unwritable(file: &Path) -> bool {
+    // With "./" before it, a bare file name has a parent, too.
     let file = Path::new(".").join(file);
     let tested = if file.exists() { file.as_path() } else { file.parent().unwrap_or(&file) };
     // /dev/stderr is another file for the node.

@@ -16,7 +16,7 @@ pub(super) fn as_node<T>(work: impl FnOnce() -> T) -> Option<T> {
     Some(work())
 }
 
-/// Takes root's rights back.
+/// Takes root's rights back when it is dropped.
 struct Root {
     group: Gid,
     groups: Vec<Gid>,

@@ -61,9 +61,10 @@ async fn set_up(args: &InitArgs, setup: &mut Setup<'_>) -> Outcome {
     let identity = certificates::find(&settings, &files)?;
     let cluster = cluster(args, identity.as_ref(), &files)?;
     if let Some(identity) = &identity {
-        has_names(args, identity, &setup.place)?;
+        require_names(args, identity, &setup.place)?;
     }
     if setup.place.is_this_host() {
+        // The port is opened only to check that it is free.
         drop(setup.port(&settings)?);
     }
     if identity.is_none() {
@@ -91,9 +92,10 @@ async fn set_up(args: &InitArgs, setup: &mut Setup<'_>) -> Outcome {
 
     // 3. The configuration, and the node itself.
     setup.configuration(&settings, owners)?;
-    let runs = setup.service(&settings, 0).await?;
+    let other_nodes = 0;
+    let runs = setup.service(&settings, other_nodes).await?;
     let node = summary(&setup.place, &settings, &cluster).await;
-    let flags = context(setup, &settings, &node)?;
+    let flags = save_context(setup, &settings, &node)?;
     let outcome = setup.steps.finish(&node, &node.to_string());
     if !setup.steps.dry_run() {
         setup.tell_how_to_start(runs);
@@ -104,6 +106,7 @@ async fn set_up(args: &InitArgs, setup: &mut Setup<'_>) -> Outcome {
     outcome
 }
 
+/// The existing configuration, or a new one for a coordinator. Fails if this host is a worker.
 fn settings(args: &InitArgs, setup: &Setup<'_>) -> Result<Settings, Failure> {
     let draft = Draft {
         role: Role::Coordinator,
@@ -147,7 +150,7 @@ fn cluster(
 }
 
 /// Fails if a requested name is missing in the existing certificate, which stays as it is.
-fn has_names(args: &InitArgs, identity: &NodeIdentity, place: &Place) -> Result<(), Failure> {
+fn require_names(args: &InitArgs, identity: &NodeIdentity, place: &Place) -> Result<(), Failure> {
     let missing = args.sans.iter().find(|san| !identity.certificate().names.contains(san));
     let Some(missing) = missing else { return Ok(()) };
     let node = &identity.spiffe().name;
@@ -161,7 +164,7 @@ fn has_names(args: &InitArgs, identity: &NodeIdentity, place: &Place) -> Result<
 }
 
 /// Saves a context for the cluster's admin. Returns the flags that p2pctl needs to use it, each after a space.
-fn context(setup: &mut Setup<'_>, settings: &Settings, node: &Summary) -> Result<String, Failure> {
+fn save_context(setup: &mut Setup<'_>, settings: &Settings, node: &Summary) -> Result<String, Failure> {
     if !setup.place.is_this_host() {
         return Ok(String::new());
     }

@@ -103,6 +103,8 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
         (None, token) => {
             let token = token?;
             let (coordinator, owners) = enrol(&token, patience, &settings, setup).await?;
+            // With its certificate, the node can list the members, so a new configuration gets the addresses of all
+            // coordinators.
             if settings.is_new()
                 && !setup.steps.dry_run()
                 && let Some(identity) = certificates::find(&settings, &files)?
@@ -128,7 +130,8 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     if settings.config.outbound_only {
         super::proxy::keep(setup)?;
     }
-    let runs = setup.service(&settings, 1).await?;
+    let other_nodes = 1;
+    let runs = setup.service(&settings, other_nodes).await?;
     let node = summary(&setup.place, &settings, &cluster).await;
     let outcome = setup.steps.finish(&node, &node.to_string());
     if !setup.steps.dry_run() {
@@ -140,7 +143,7 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     outcome
 }
 
-/// A current context takes precedence over the socket of the node that has just joined.
+/// Deselects the context of `p2pctl dev`, which would take precedence over the socket of the node that has just joined.
 fn leave_dev(output: &Output) {
     match Contexts::leave_dev() {
         Ok(true) => {
@@ -235,6 +238,7 @@ async fn check_key_is_current(
     }
 }
 
+/// Advice for a host whose certificate the cluster no longer accepts.
 fn how_to_rejoin(identity: &NodeIdentity, files: &IdentityFiles, place: &Place) -> String {
     let own = identity.spiffe();
     if has_root_key(files) {
@@ -258,8 +262,9 @@ fn warn_unchecked(identity: &NodeIdentity, why: &str, setup: &Setup<'_>) {
     setup.steps.output().note(&format!("warning: cannot check for an eviction of {node}: {why}"));
 }
 
+/// Advice on which files to remove, so that `join` makes a new key. The root's key is never among them.
 fn how_to_replace(files: &IdentityFiles, place: &Place) -> String {
-    // The host may have missed a rotation of the root.
+    // The CA's certificate is removed, too, because the host may have missed a rotation of the root.
     let mut old = vec![files.cert.clone(), files.key.clone(), files.ca_cert.clone()];
     if files.issuer_cert().exists() {
         old.extend([files.ca_key.clone(), files.issuer_cert()]);
@@ -275,7 +280,8 @@ fn how_to_replace(files: &IdentityFiles, place: &Place) -> String {
     }
 }
 
-/// Keeps the existing certificate.
+/// Keeps the existing certificate, after checking the port and creating the directories. Returns the certificate's cluster, and
+/// the owners of the node's files.
 fn keep(
     identity: &NodeIdentity,
     settings: &Settings,
@@ -296,7 +302,7 @@ async fn enrol(
     settings: &Settings,
     setup: &mut Setup<'_>,
 ) -> Result<(Coordinator, Owners), Failure> {
-    knows_the_cluster(settings, token, &setup.place)?;
+    require_coordinator_addresses(settings, token, &setup.place)?;
     settings.require_renewable(&setup.place)?;
     // Detected as the node itself does at start: from the route to the coordinator.
     let advertised = advertise::addresses(&settings.config, settings.listens()).await;
@@ -317,6 +323,7 @@ async fn enrol(
     let mut membership = None;
     if !setup.steps.dry_run() {
         let state = setup.place.at(STATE);
+        // Records in the state directory whether the node is ephemeral.
         let mark = |is_ephemeral| {
             let made = marks::set_ephemeral(&state, is_ephemeral)
                 .map_err(|error| Failure::other(format!("cannot write in {}: {error}", state.display())))?;
@@ -325,8 +332,9 @@ async fn enrol(
                 None => Ok(()),
             }
         };
-        let is_ephemeral =
-            coordinator.enrol(token, &mut joining, advertised.into_iter().skip(1), mark).await?;
+        // `joining` has the first address.
+        let other_addresses = advertised.into_iter().skip(1);
+        let is_ephemeral = coordinator.enrol(token, &mut joining, other_addresses, mark).await?;
         certificates::give(&joining.files, owners)?;
         membership = Some(described_membership(settings.config.ephemeral.or(is_ephemeral)));
     }
@@ -374,6 +382,7 @@ fn draft(token: &JoinToken, setup: &Setup<'_>) -> Draft {
     }
 }
 
+/// The request for a certificate. The certificate names the `advertised` addresses, unless the node is outbound-only.
 fn joining(settings: &Settings, setup: &Setup<'_>, advertised: &[std::net::SocketAddr]) -> Joining {
     let config = &settings.config;
     let advertise = advertised.first().copied().unwrap_or(settings.listens());
@@ -393,7 +402,11 @@ fn joining(settings: &Settings, setup: &Setup<'_>, advertised: &[std::net::Socke
 }
 
 /// Fails if an existing configuration names no other node: this one would start without its cluster.
-fn knows_the_cluster(settings: &Settings, token: &JoinToken, place: &Place) -> Result<(), Failure> {
+fn require_coordinator_addresses(
+    settings: &Settings,
+    token: &JoinToken,
+    place: &Place,
+) -> Result<(), Failure> {
     if !settings.config.coordinator_addresses.is_empty() {
         return Ok(());
     }
@@ -405,6 +418,7 @@ fn knows_the_cluster(settings: &Settings, token: &JoinToken, place: &Place) -> R
     )))
 }
 
+/// Whom the token is for, as in "a worker" or "worker w-1".
 fn bearer(token: &JoinToken) -> String {
     token.node.as_ref().map_or_else(|| format!("a {}", token.role), |node| format!("{} {node}", token.role))
 }

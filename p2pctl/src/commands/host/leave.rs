@@ -116,7 +116,7 @@ async fn retire(args: &LeaveArgs, place: &Place, steps: &mut Steps<'_>) -> Outco
     outcome
 }
 
-/// Stops the node. Returns whether it has taken the request to announce its retirement.
+/// Stops the node, after leaving it a request to announce its retirement. Returns whether the node has taken that request.
 async fn stop_for_good(place: &Place, by_systemd: bool) -> Result<bool, Failure> {
     let state = place.at(STATE);
     // A full disk must not keep the node from stopping.
@@ -133,6 +133,7 @@ async fn stop_for_good(place: &Place, by_systemd: bool) -> Result<bool, Failure>
         }
     };
     let stopped = stopped.await;
+    // The node removes the request when it announces its retirement, so one that is still there was not read.
     let has_told = is_asked && matches!(marks::take_retirement(&state), Ok(false));
     stopped.map(|()| has_told)
 }
@@ -156,6 +157,8 @@ fn made_by_init(place: &Place) -> IdentityFiles {
     IdentityFiles { cert, key, ca_cert, ca_key }
 }
 
+/// Whether this host has the key of the root. A coordinator that has joined has a CA key, too, but with an issuer's
+/// certificate.
 pub(super) fn has_root_key(files: &IdentityFiles) -> bool {
     files.ca_key.exists() && !files.issuer_cert().exists()
 }
@@ -179,6 +182,7 @@ fn purge_question(place: &Place, files: &IdentityFiles) -> String {
     question + &format!("Permanently delete {config}, {certificates} and {state}?")
 }
 
+/// Deletes the node's state, certificates and configuration. Drop-ins are kept.
 fn purge(place: &Place, steps: &mut Steps<'_>) -> Result<(), Failure> {
     // The configuration comes last, so that an interrupted run can be repeated.
     let all = [STATE, CERTIFICATES, CONFIG].map(|path| place.at(path));

@@ -24,13 +24,14 @@ pub(super) fn keep(setup: &mut Setup<'_>) -> Result<(), Failure> {
     setup.steps.settled("proxy", changes, format!("HTTPS_PROXY in {}", path.display()))
 }
 
-/// Only the owner may read the file, because the proxy's URL may hold a password.
+/// Appends `lines` to the file, and lets only the owner read it, because the proxy's URL may hold a password.
 fn append_privately(path: &std::path::Path, lines: &str) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     write!(file, "\n{lines}")
 }
 
+/// Whether the text of an environment file sets a proxy. The last assignment of a variable counts.
 fn names_proxy(file: &str) -> bool {
     let lookup = |name: &str| {
         let value = file.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))?;
@@ -43,8 +44,13 @@ fn names_proxy(file: &str) -> bool {
 fn assignments(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let env = ProxyEnv::read(variable)?;
     let line = |name: &str, value: &str| {
-        let escaped: String =
-            value.chars().flat_map(|c| "\\\"$`".contains(c).then_some('\\').into_iter().chain([c])).collect();
+        let mut escaped = String::new();
+        for c in value.chars() {
+            if matches!(c, '\\' | '"' | '$' | '`') {
+                escaped.push('\\');
+            }
+            escaped.push(c);
+        }
         (!value.is_empty()).then(|| format!("{name}=\"{escaped}\"\n"))
     };
     Some(line("HTTPS_PROXY", env.url())? + &line("NO_PROXY", env.no_proxy()).unwrap_or_default())

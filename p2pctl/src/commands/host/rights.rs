@@ -29,7 +29,9 @@ pub(super) struct Owners {
 /// The expected owner and mode of a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rights {
+    /// The user and group; `None` leaves them as they are.
     owner: Option<(u32, u32)>,
+    /// The permission bits; `None` leaves them as they are.
     mode: Option<u32>,
 }
 
@@ -37,7 +39,7 @@ impl Owners {
     /// Leaves all owners unchanged.
     pub(super) const NONE: Self = Self { node: None };
 
-    /// Looks up the node's user.
+    /// Looks up the node's user; `None` if it does not exist. Without root, no owners are changed, so no user is needed.
     pub(super) fn find(place: &Place) -> Result<Option<Self>, Failure> {
         if !rustix::process::geteuid().is_root() {
             return Ok(Some(Self { node: None }));
@@ -51,7 +53,7 @@ impl Owners {
         Ok(user_of(&text).map(|node| Self { node: Some(node) }))
     }
 
-    /// Creates the node's user, as the package does.
+    /// Creates the node's user as the package does, with `systemd-sysusers`, or else with `useradd`.
     pub(super) fn make(place: &Place) -> Result<Self, Failure> {
         let line = SYSUSERS.lines().find(|line| line.starts_with("u ")).expect("the file makes a user");
         let mut sysusers = Command::new("systemd-sysusers");
@@ -59,18 +61,18 @@ impl Owners {
         let mut useradd = Command::new("useradd");
         useradd.args(place.root().map(|root| format!("--prefix={}", root.display())));
         useradd.args(["--system", "--user-group", "--home-dir", STATE]);
-        let mut last = String::new();
+        let mut last_error = String::new();
         for command in
             [sysusers.args(["--inline", line]), useradd.args(["--shell", "/usr/sbin/nologin", USER])]
         {
             match command.stdin(Stdio::null()).output() {
                 Ok(output) if output.status.success() => break,
-                Ok(output) => last = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
+                Ok(output) => last_error = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => last = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
+        let why = if last_error.is_empty() { String::new() } else { format!(" ({last_error})") };
         Self::find(place)?.ok_or_else(|| {
             Failure::other(format!("cannot create the user {USER}, which the node runs as{why}")).hint(
                 &format!("Create it by hand, as a system user with its own group: `useradd --system {USER}`"),
@@ -108,7 +110,8 @@ impl Rights {
         self.give(path).map_err(|error| cannot_give(path, &error))
     }
 
-    /// Refuses links: the node could have created one in its directories, to take over a file of another user.
+    /// Sets the owner and mode. Refuses links: the node could have created one in its directories, to take over a file of
+    /// another user.
     fn give(self, path: &Path) -> io::Result<()> {
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let flags = i32::try_from(flags.bits()).map_err(io::Error::other)?;

@@ -54,7 +54,7 @@ impl<'a> Setup<'a> {
     /// Checks the address that other nodes will dial: a detected one must not be a loopback address.
     pub(super) async fn address(&mut self, settings: &Settings) -> Result<(), Failure> {
         let Some(address) = dialled(&self.place, settings).await else { return Ok(()) };
-        if address.ip().is_loopback() && !is_told(settings) {
+        if address.ip().is_loopback() && !has_configured_address(settings) {
             let message = "this host has no default route, so its address for other nodes cannot be detected";
             return Err(Failure::usage(message).hint(
                 "Set it with --advertise IP: `ip -brief address` lists the candidates; 127.0.0.1 limits the cluster to this host",
@@ -177,14 +177,14 @@ impl<'a> Setup<'a> {
         }
         // Also if it was already running: the previous run may have failed because the node saw no others.
         if !dry_run {
-            self.ready(settings, others).await?;
+            self.wait_until_ready(settings, others).await?;
         }
         self.steps.settled("node", !active, format!("{UNIT}: running"))?;
         Ok(true)
     }
 
-    /// Polls the node, with its own certificate.
-    async fn ready(&self, settings: &Settings, others: usize) -> Result<(), Failure> {
+    /// Polls the node, with its own certificate, until it sees `others` more nodes alive. Fails after `READY_PATIENCE`.
+    async fn wait_until_ready(&self, settings: &Settings, others: usize) -> Result<(), Failure> {
         let files = self.place.identity(&settings.config);
         let identity = certificates::find(settings, &files)?;
         let identity = identity.ok_or_else(|| Failure::other("the node's certificate is missing"))?;
@@ -202,7 +202,7 @@ impl<'a> Setup<'a> {
                 sleep(READY_PAUSE).await;
             }
         };
-        not_ready(waiting("waiting until the node sees the cluster", sees_them).await, others)
+        check_ready(waiting("waiting until the node sees the cluster", sees_them).await, others)
     }
 
     /// Explains how to start the node without systemd.
@@ -217,7 +217,8 @@ impl<'a> Setup<'a> {
     }
 }
 
-fn not_ready(alive: Result<usize, CallError>, others: usize) -> Result<(), Failure> {
+/// Fails unless the node has answered, and sees `others` more nodes. The count `alive` includes the node itself.
+fn check_ready(alive: Result<usize, CallError>, others: usize) -> Result<(), Failure> {
     let seconds = READY_PATIENCE.as_secs();
     let advice = "It keeps trying; see `journalctl -u p2p-node`";
     match alive {
@@ -243,13 +244,13 @@ pub(super) async fn summary(place: &Place, settings: &Settings, cluster: &Cluste
 
 /// The address that others will dial. For another host, it is known only from the configuration.
 pub(super) async fn dialled(place: &Place, settings: &Settings) -> Option<SocketAddr> {
-    if settings.config.outbound_only || (!place.is_this_host() && !is_told(settings)) {
+    if settings.config.outbound_only || (!place.is_this_host() && !has_configured_address(settings)) {
         return None;
     }
     advertise::addresses(&settings.config, settings.listens()).await.first().copied()
 }
 
 /// Whether the configuration sets the address that others will dial.
-fn is_told(settings: &Settings) -> bool {
+fn has_configured_address(settings: &Settings) -> bool {
     !settings.config.advertise_addresses.is_empty() || !settings.config.bind_address.is_unspecified()
 }

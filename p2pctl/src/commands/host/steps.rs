@@ -107,6 +107,7 @@ impl<'a> Steps<'a> {
         self.take(step, result, detail.into())
     }
 
+    /// Records a step, and prints its line unless the output is structured.
     fn take(&mut self, step: &'static str, result: StepResult, detail: String) -> Result<(), Failure> {
         if !self.output.format().is_structured() {
             let (word, tone) = match result {

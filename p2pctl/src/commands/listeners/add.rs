@@ -214,7 +214,8 @@ fn exposure(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
     notes
 }
 
-/// What the service speaks. A provider of it decides, and is awaited if neither --protocol nor the existing listener says.
+/// Finds out what the service speaks. Its providers decide; without any, `--protocol` or the existing listener does. If neither
+/// says, this waits for a provider. With `--no-reload`, the node is asked only if neither says.
 async fn protocol(
     args: &AddArgs,
     existing: Option<&Listener>,
@@ -306,7 +307,7 @@ fn changed_fields(
     fields
 }
 
-/// What a listener had `before`, and loses.
+/// Describes what the listener had `before`, and loses by this command.
 fn replaced(args: &AddArgs, protocol: Protocol, before: &Listener) -> Vec<String> {
     let mut lost = Vec::new();
     for host in &before.hosts {
@@ -327,7 +328,8 @@ fn replaced(args: &AddArgs, protocol: Protocol, before: &Listener) -> Vec<String
     lost
 }
 
-/// A reload tolerates a port that was already busy when the node started.
+/// Fails if the node has not opened `listen`. An accepted reload is no proof: it tolerates a port that was already busy when
+/// the node started.
 async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Failure> {
     let connection = session.connect().await?;
     let stats = session.answer(connection.node_stats()).await?;
@@ -339,6 +341,7 @@ async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Fai
     Ok(())
 }
 
+/// The `policy allow` command that admits the listener's clients, with placeholders for what is not known.
 fn next_command(args: &AddArgs, workload: Option<&NodeId>, node: &str) -> String {
     let service = match &args.name {
         Some(name) if name.package_pattern().is_none() => target(args.namespace.as_ref(), Some(name)),

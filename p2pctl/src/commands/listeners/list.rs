@@ -29,7 +29,7 @@ pub(crate) struct ListArgs {}
 pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
     let stats = session.answer(connection.node_stats()).await?;
-    // Findings came with the same release.
+    // Nodes report their listeners since the release that brought findings, 0.3.0.
     if !stats.has_findings {
         return Err(Failure::other("this node is too old to report its listeners")
             .hint("`p2pctl config get listeners` shows those in its file"));

@@ -16,6 +16,7 @@ use p2p_node::config::Listener;
 use p2p_proto::v1::ServiceInfo;
 use std::net::SocketAddr;
 
+/// The configuration key that these verbs edit.
 const KEY: &str = "listeners";
 
 #[derive(Debug, Subcommand)]
@@ -52,12 +53,13 @@ fn target_of(listener: &Listener) -> String {
 /// What the service or pattern with this full name speaks, if it has a provider.
 pub(super) fn protocol_of(services: &[ServiceInfo], name: &str) -> Option<Protocol> {
     let covers = |pattern: &str, name: &str| pattern.strip_suffix('*').is_some_and(|it| name.starts_with(it));
-    match services.iter().find(|service| service.name == name) {
-        Some(service) => Some(service.protocol.parse().unwrap_or(Protocol::Grpc)),
-        None => (services.iter().filter(|it| it.protocol.is_empty()))
-            .any(|it| covers(&it.name, name) || covers(name, &it.name))
-            .then_some(Protocol::Grpc),
+    if let Some(service) = services.iter().find(|service| service.name == name) {
+        return Some(service.protocol.parse().unwrap_or(Protocol::Grpc));
     }
+    // An empty protocol means gRPC. Either name may be a pattern that covers the other.
+    let mut grpc_services = services.iter().filter(|it| it.protocol.is_empty());
+    let is_provided = grpc_services.any(|it| covers(&it.name, name) || covers(name, &it.name));
+    is_provided.then_some(Protocol::Grpc)
 }
 
 /// Prints a change, after which `state` holds.

@@ -77,7 +77,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     Ok(Exit::Success)
 }
 
-/// A gRPC service has no listener of its own, and would stay reachable through the `shared` one.
+/// Fails if `name` is a gRPC service, which has no listener of its own, and would stay reachable through the `shared` one.
 async fn refuse_grpc_service(name: &str, shared: SocketAddr, session: &Session<'_>) -> Result<(), Failure> {
     let connection = session.connect().await?;
     let services = session.answer(connection.list_services()).await?;
