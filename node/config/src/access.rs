@@ -125,10 +125,12 @@ fn globs(texts: &[&str]) -> impl Iterator<Item = MethodGlob> {
     texts.iter().filter_map(|text| text.parse().ok())
 }
 
+/// Whether one of the globs in `texts` covers all methods of `glob`.
 fn within(texts: &[&str], glob: &MethodGlob) -> bool {
     globs(texts).any(|outer| outer.covers(glob))
 }
 
+/// Whether `glob` covers one of the globs in `texts`, or is covered by one.
 fn means_any(texts: &[&str], glob: &MethodGlob) -> bool {
     globs(texts).any(|other| other.covers(glob) || glob.covers(&other))
 }

@@ -138,11 +138,12 @@ impl fmt::Display for AdvertiseAddress {
     }
 }
 
-/// An address may be copied from a URL.
+/// `text` without `https://` and the slash at its end, since an address may be copied from a URL.
 fn without_scheme(text: &str) -> &str {
     text.strip_prefix("https://").map_or(text, |rest| rest.strip_suffix('/').unwrap_or(rest))
 }
 
+/// Refuses a multicast address, and an unspecified one with the error `unspecified`.
 fn check_ip(ip: IpAddr, unspecified: InvalidAddress) -> Result<(), InvalidAddress> {
     // An IPv4-mapped IPv6 address counts as the IPv4 address.
     match ip.to_canonical() {

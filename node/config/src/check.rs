@@ -212,6 +212,7 @@ impl Check<'_> {
         }
     }
 
+    /// A node without TLS listens on loopback only.
     fn plain_text_on_loopback(&mut self, parsed: &Parsed) {
         let (Some(false), Some(bind)) = (parsed.https_enabled, parsed.bind_address) else { return };
         if !bind.to_canonical().is_loopback() {
@@ -224,6 +225,7 @@ impl Check<'_> {
         }
     }
 
+    /// While rate limits are enabled, no burst is 0.
     fn bursts(&mut self, parsed: &Parsed) {
         if parsed.rate_limit_enabled != Some(true) {
             return;
@@ -255,6 +257,7 @@ impl Check<'_> {
         }
     }
 
+    /// The zone and the log level are well-formed.
     fn texts(&mut self, parsed: &Parsed) {
         if let Some(zone) = &parsed.zone
             && !is_zone(zone)

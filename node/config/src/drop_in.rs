@@ -34,6 +34,8 @@ pub(super) fn read(main: &Path) -> Vec<(PathBuf, Result<String, Problem>)> {
     files
 }
 
+/// The drop-ins in `directory`, sorted; none if there is no such directory. Stops at one more than [`MAX_FILES`], which shows the
+/// caller that there are too many.
 fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         // A dangling link is an error: a volume that is not mounted must not remove services.
@@ -42,13 +44,15 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
         entries => entries?,
     };
     let paths = entries.map(|entry| entry.map(|entry| entry.path()));
+    // Errors are kept, so that they fail the listing.
     let paths = paths.filter(|path| path.as_deref().map_or(true, is_drop_in));
     let mut paths = paths.take(MAX_FILES + 1).collect::<io::Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)
 }
 
-/// Editors, Ansible and package managers hide their leftovers, or give them another extension.
+/// Whether `path` is a YAML file that is not hidden. Editors, Ansible and package managers hide their leftovers, or give them
+/// another extension.
 fn is_drop_in(path: &Path) -> bool {
     let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
     let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");

@@ -46,11 +46,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
 /// off.
 pub fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
-    let divides = |unit_ms: u64| ms.is_multiple_of(u128::from(unit_ms));
     // Every unit divides zero, which reads best in seconds.
+    if ms == 0 {
+        return "0s".to_owned();
+    }
+    let divides = |unit_ms: u64| ms.is_multiple_of(u128::from(unit_ms));
     let longest =
         UNITS.into_iter().filter(|(_, unit_ms)| divides(*unit_ms)).max_by_key(|(_, unit_ms)| *unit_ms);
-    let (unit, unit_ms) = longest.filter(|_| ms != 0).unwrap_or(("s", 1000));
+    let (unit, unit_ms) = longest.unwrap_or(("ms", 1));
     format!("{}{unit}", ms / u128::from(unit_ms))
 }
 

@@ -132,9 +132,10 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
+    /// Sorts `errors` by their origin, and redacts the secrets that they may quote.
     pub(super) fn new(mut errors: Vec<ConfigError>) -> Self {
         for error in &mut errors {
-            // A stray value is read as a key.
+            // A stray value is read as a key, so keys are redacted, too.
             error.key = error.key.take().map(|key| Redacted::new(key).to_string());
             if let Problem::Syntax(text) | Problem::Rule(text) = &mut error.problem {
                 *text = redact::message(text);

@@ -35,15 +35,17 @@ pub fn read_hint(path: &Path) -> Option<String> {
 /// The advice if the unit hides `path`, or makes it read-only.
 pub fn write_hint(path: &Path) -> Option<String> {
     let writable = MANAGED.iter().chain(&["/etc/p2p/certs", "/dev"]).any(|it| path.starts_with(it));
-    read_hint(path).or_else(|| {
-        (!writable).then(|| {
-            format!(
-                "the systemd unit makes it read-only (ProtectSystem=strict): use one of {}, or add its directory to \
-                 ReadWritePaths= {EDIT}",
-                MANAGED.join(", ")
-            )
-        })
-    })
+    if let Some(hint) = read_hint(path) {
+        return Some(hint);
+    }
+    if writable {
+        return None;
+    }
+    Some(format!(
+        "the systemd unit makes it read-only (ProtectSystem=strict): use one of {}, or add its directory to \
+         ReadWritePaths= {EDIT}",
+        MANAGED.join(", ")
+    ))
 }
 
 /// The advice if the unit may not listen on `port`.
@@ -59,8 +61,11 @@ pub fn port_hint(port: u16) -> Option<String> {
 /// Adds the advice to an error of opening `path`, if the unit may be its cause.
 pub fn explain(error: io::Error, path: &Path) -> io::Error {
     let denied = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied);
-    match read_hint(path).filter(|_| denied && under_systemd()) {
-        Some(hint) => io::Error::new(error.kind(), format!("{error}; {hint}")),
-        None => error,
+    if denied
+        && under_systemd()
+        && let Some(hint) = read_hint(path)
+    {
+        return io::Error::new(error.kind(), format!("{error}; {hint}"));
     }
+    error
 }

@@ -141,12 +141,12 @@ pub enum InvalidNetwork {
 impl Network {
     /// Whether `address` belongs to it. An IPv4-mapped IPv6 address counts as the IPv4 address.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let differs = match (self.address, address.to_canonical()) {
+        let common_bits = match (self.address, address.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
             (IpAddr::V6(own), IpAddr::V6(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
             (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
         };
-        differs >= self.prefix
+        common_bits >= self.prefix
     }
 }
 

@@ -154,6 +154,7 @@ fn origins(value: &Value) -> Result<Vec<WebOrigin>, Wrong> {
     Setting::read(value)
 }
 
+/// An entry of `hosts` in the form that [`Listener::hosts`] keeps; `None` if it is neither a name nor an IP address.
 fn host(text: &str) -> Option<String> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     if let Ok(ip) = bare.parse::<Ipv6Addr>() {

@@ -22,7 +22,7 @@ impl WebOrigin {
             return Some(Self(text));
         }
         let (scheme, host) = text.split_once("://")?;
-        let default_port = match scheme {
+        let without_default_port = match scheme {
             "https" => host.strip_suffix(":443"),
             "http" => host.strip_suffix(":80"),
             _ => None,
@@ -31,7 +31,7 @@ impl WebOrigin {
             !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "-._:[]".contains(c))
         };
         (is_plain(scheme) && is_plain(host))
-            .then(|| Self(format!("{scheme}://{}", default_port.unwrap_or(host))))
+            .then(|| Self(format!("{scheme}://{}", without_default_port.unwrap_or(host))))
     }
 }
 

@@ -184,8 +184,11 @@ pub fn check(text: &str) -> Result<Vec<String>, Mistakes> {
 pub struct Document {
     /// What it says.
     pub policy: Policy,
+    /// Whether the text has any key with a value.
     has_keys: bool,
+    /// The warnings about entries that an earlier one hides, each with its line.
     shadowed: Vec<(u64, String)>,
+    /// The names that may deserve a warning, each with its line.
     mentions: Vec<(u64, Mention)>,
     /// The methods of each route.
     routed: Vec<Scope>,
@@ -238,11 +241,13 @@ fn read_keys(text: &str) -> Result<Keys, Mistakes> {
     Err(Mistakes(by_line(vec![mistake])))
 }
 
+/// The first [`MAX_MISTAKES`] of `remarks` in the order of their lines, as `line N: what` each.
 fn by_line(mut remarks: Vec<(u64, String)>) -> Vec<String> {
     remarks.sort();
     remarks.iter().take(MAX_MISTAKES).map(|(line, what)| format!("line {line}: {}", one_line(what))).collect()
 }
 
+/// The parser's options for a policy, which may have more values and aliases than a configuration.
 pub(super) fn options() -> Options {
     let mut options = Options::default();
     options.reject_unsupported_tags = true;
@@ -358,6 +363,7 @@ impl Reader {
             .push((at, format!("{name:?} belongs to the nodes; a policy covers user services only")));
     }
 
+    /// Reads a caller of a rule or a test. A workload must be declared and written as `workload:NAME`, and a user id is refused.
     fn caller(&mut self, text: &Text) -> Option<Allow> {
         if text.value.starts_with("spiffe://") && text.value.contains("/workload/") {
             self.refuse(text, "write a workload as workload:NAME");

@@ -164,7 +164,8 @@ pub struct UpstreamTarget {
 }
 
 impl UpstreamTarget {
-    /// Marks an HTTP service in requests and stored registrations. Nodes up to 0.2.0 refuse it; a field they would ignore.
+    /// Marks an HTTP service in requests and stored registrations. Nodes up to 0.2.0 refuse this prefix, whereas they would
+    /// ignore a new field.
     const HTTP_PREFIX: &str = "http1+";
 
     /// What it speaks, given the `declared` protocol.
@@ -422,6 +423,7 @@ pub struct ServiceConfig {
 }
 
 impl UpstreamConfig {
+    /// The entry as a [`ServiceConfig`], if it is one gRPC service on a TCP port, without a namespace.
     fn as_service(&self) -> Option<ServiceConfig> {
         let Self {
             name, upstream, descriptors, health, health_interval, max_concurrent, tls_ca, labels, ..
@@ -570,6 +572,7 @@ pub(super) fn known_fields<'a>(value: &'a Value, what: &str, fields: &[&str]) ->
     Ok(mapping)
 }
 
+/// Parses the text of a field that may be absent.
 pub(super) fn parsed<T: FromStr<Err: fmt::Display>>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
     value.map(|value| text(value)?.parse().map_err(|why| Wrong::because(value, why))).transpose()
 }

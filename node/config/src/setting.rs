@@ -42,10 +42,12 @@ pub(super) struct Wrong {
 }
 
 impl Wrong {
+    /// A `value` for which the expected type is explanation enough.
     pub(super) fn kind(value: &Value) -> Self {
         Self { found: in_short(value), why: None, part: value, first: None }
     }
 
+    /// A `value` that is invalid for the reason `why`.
     pub(super) fn because(value: &Value, why: impl Display) -> Self {
         Self { why: Some(redact::message(&why.to_string())), ..Self::kind(value) }
     }
@@ -265,6 +267,7 @@ pub(super) fn text(value: &Value) -> Result<&str, Wrong> {
     })
 }
 
+/// Reads a list of at most `max` items. The error of an item gets its number.
 pub(super) fn list<T: Setting>(value: &Value, max: usize) -> Result<Vec<T>, Wrong> {
     let items = value.as_sequence().ok_or_else(|| Wrong::kind(value))?;
     if let Some(excess) = items.get(max) {

@@ -62,6 +62,7 @@ pub(super) type DropInNames = BTreeMap<(&'static str, usize), Arc<str>>;
 pub(super) struct Sources {
     name: Arc<str>,
     values: BTreeMap<&'static str, Vec<SourceValue>>,
+    /// The values of each drop-in file, in the order of their names.
     drop_ins: Vec<Sources>,
     is_drop_in: bool,
     pub(super) errors: Vec<ConfigError>,
@@ -191,12 +192,14 @@ impl Sources {
             return self.fail_file(0, Problem::TooLarge { limit: MAX_TEXT_LEN });
         }
         match parse::<Entries>(text) {
+            // The text is parsed a second time for the lines of the parts of each value.
             Ok(Entries::Mapping(entries)) => self.add_entries(entries, parse(text).unwrap_or_default()),
             Ok(Entries::Other) => self.fail_file(0, Problem::NotAMapping),
             Err((line, problem)) => self.fail_file(line, problem),
         }
     }
 
+    /// Adds the top-level `entries` of a file, and refuses a key that is repeated. `lines` has one item for each entry.
     fn add_entries(&mut self, entries: Vec<(Spanned<String>, Value)>, lines: Lines) {
         let mut lines = lines.0.into_iter();
         let mut first_lines = BTreeMap::new();
@@ -219,9 +222,9 @@ impl Sources {
         for (name, value) in env.collect::<BTreeMap<_, _>>() {
             let Some(upper) = name.strip_prefix(ENV_PREFIX) else { continue };
             let key = upper.to_ascii_lowercase();
-            let exact = key.to_ascii_uppercase() == upper;
+            let is_upper_case = key.to_ascii_uppercase() == upper;
             let origin = Origin::Env(name.clone());
-            if exact && is_known(&key) {
+            if is_upper_case && is_known(&key) {
                 match utf8(value.into_vec()) {
                     Ok(text) => self.add_yaml(origin, key, &text),
                     Err(problem) => self.refuse(origin, key, problem),
@@ -244,6 +247,7 @@ impl Sources {
         }
     }
 
+    /// Adds the value of `key` from the `text` of a variable or an argument.
     fn add_yaml(&mut self, origin: Origin, key: String, text: &str) {
         if text.len() as u64 > MAX_TEXT_LEN {
             return self.refuse(origin, key, Problem::TooLarge { limit: MAX_TEXT_LEN });
@@ -254,6 +258,7 @@ impl Sources {
         }
     }
 
+    /// Adds a value of `key`, unless that is unknown, or not allowed in a drop-in.
     fn add(&mut self, origin: Origin, key: String, value: Value, lines: Lines) {
         if self.is_drop_in && !drop_in::KEYS.contains(&key.as_str()) {
             let problem = match nearest(&key, drop_in::KEYS) {

@@ -191,6 +191,7 @@ impl<'a> Reader<'a> {
         self.read(key, &all, |path| sources.item_origin(key, path.first().copied().unwrap_or(0)))
     }
 
+    /// Converts one `value` of `key`, or notes its error. `origin_at` locates a part of the value by its path of indices.
     fn read<T: Setting>(
         &mut self,
         key: &str,

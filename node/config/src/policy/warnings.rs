@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The words for kinds of callers.
 const KEYWORDS: [&str; 5] = ["admin", "anonymous", "authenticated", "node", "token"];
-/// Each warning may search all names, and only the first are shown.
+/// The maximum number of warnings that are looked for. Each may search all names, and only the first are shown.
 const WARNINGS_MAX: usize = 100;
 
 /// A name in a document.
