@@ -240,7 +240,7 @@ impl Settings {
         full.map_err(|error| Problem::Bounds(error.to_string()))
     }
 
-    /// The reverse.
+    /// The name by which the process knows the service that the cluster calls `full`.
     pub(super) fn own_name(&self, full: &ServiceName) -> ServiceName {
         let own =
             self.namespace.as_ref().and_then(|it| ServiceName::or_pattern(it.strip(full.as_str())?).ok());
@@ -248,6 +248,7 @@ impl Settings {
     }
 }
 
+/// Reads the file at `path`, and fails if it has more than `limit` bytes.
 pub(super) fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|error| hardening::explain(error, path))?;

@@ -164,7 +164,9 @@ pub(super) struct ServiceMetrics {
 impl ServiceMetrics {
     /// Counts a request that has ended.
     pub(super) fn ended(&self, code: Code) {
-        self.requests[named_codes().take_while(|name| *name != code_word(code)).count()].inc();
+        // The counters are in the order of `named_codes`, followed by that of all other codes.
+        let index = named_codes().take_while(|name| *name != code_word(code)).count();
+        self.requests[index].inc();
     }
 
     /// Counts a failed call.

@@ -114,6 +114,7 @@ impl Upstreams {
     /// The first instance of each service, with its state.
     #[deprecated(note = "call RegistryService.ListServices")]
     pub fn infos(&self) -> BTreeMap<ServiceName, UpstreamInfo> {
+        // Reversed, because the last entry with a name is the one that stays in the map.
         self.list().into_iter().rev().collect()
     }
 }

@@ -92,6 +92,7 @@ pub(super) struct StoredRegistration {
     pub(super) upstream: String,
     #[serde(default)]
     pub(super) registered_by: String,
+    /// 0 for a registration without a lease.
     #[serde(default)]
     pub(super) lease_seconds: u64,
     #[serde(default)]
@@ -167,6 +168,7 @@ impl StoredRegistration {
 
     /// The settings of the upstream; `None` if the file was edited by hand and is invalid.
     pub(super) fn settings(&self) -> Option<Settings> {
+        // Decodes a field of at most `most` bytes: `Some(None)` if it is empty, and `None` if it is invalid.
         let bytes = |text: &str, most: usize| match text {
             "" => Some(None),
             text => STANDARD

@@ -23,9 +23,11 @@ use tonic::{Status, body::Body};
 /// What the head of a response means for an upload that is still running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RestOfUpload {
+    /// The server has declined it, so the call does not wait for it.
     Refused,
     /// The server gets it, but has said that it may close first (RFC 9112 § 9.5), or has no use for it.
     Optional,
+    /// The call fails unless the server gets all of it.
     Required,
 }
 
@@ -44,7 +46,8 @@ impl Exchange {
         Body::new(ResponseBody { messages, exchange: Some(self) })
     }
 
-    /// The trailers of the call, given those of a complete response.
+    /// The trailers of the call, given those of a complete response. An upload that has broken off replaces them only if it was
+    /// required. The connection returns to the pool only after a complete upload.
     fn finish(self, trailers: HeaderMap) -> HeaderMap {
         let upstream = &self.slot.upstream;
         match (self.upload.end(), self.rest) {
@@ -65,7 +68,8 @@ impl Exchange {
     /// Ends the response for the client, which may be waiting for that, and the call once the upload has ended.
     fn finish_later(self, trailers: HeaderMap) -> Body {
         // The server's own trailers can only travel with the status.
-        let early_end = (trailers.len() == 1).then(|| Frame::data(EARLY_END));
+        let has_only_status = trailers.len() == 1;
+        let early_end = if has_only_status { Some(Frame::data(EARLY_END)) } else { None };
         let status = stream::once(async move {
             self.upload.ended().await;
             Frame::trailers(self.finish(trailers))
@@ -74,6 +78,7 @@ impl Exchange {
     }
 }
 
+/// Passes on `messages`, but holds back the trailers of a complete response until an upload that was not refused has ended.
 struct ResponseBody {
     messages: Body,
     exchange: Option<Exchange>,
@@ -93,6 +98,7 @@ impl HttpBody for ResponseBody {
                 Some(Err(data)) => return Poll::Ready(Some(Ok(data))),
                 None => return Poll::Ready(None),
             };
+        // The code 0 is OK. After any other, the exchange is dropped, and its connection is not used again.
         let is_complete = status::code(&trailers).is_some_and(|code| code == "0");
         if let Some(exchange) = self.exchange.take().filter(|_| is_complete) {
             let is_uploaded = matches!(exchange.upload.end(), Some(UploadEnd::Complete));

@@ -9,15 +9,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::{Status, body::Body};
 
-/// Some servers ignore the header. curl waits as long for them.
+/// How long a body waits for `100 Continue` before it is sent anyway, since some servers ignore the header. curl waits as long.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Waiting,
     Accepted,
-    /// Sent now, the body might be read as another request. Failing it now would cut the response.
+    /// The body stays held until the exchange ends. Sent now, it might be read as another request. Failing it now would cut the
+    /// response.
     Refused,
+    /// The [`Expectation`] was dropped, so a body that is still held fails.
     Ended,
 }
 
@@ -25,7 +27,7 @@ enum State {
 pub(super) struct Expectation(watch::Sender<State>);
 
 impl Expectation {
-    /// `None` if `request` has none.
+    /// Holds back the body of `request`. Returns `None` if it has no body, or no `Expect: 100-continue`.
     pub(super) fn of(request: &mut Request<Body>) -> Option<Self> {
         let expected = request.headers().get(header::EXPECT)?.as_bytes();
         if !expected.eq_ignore_ascii_case(b"100-continue") || request.body().is_end_stream() {
@@ -62,7 +64,7 @@ impl Expectation {
     }
 }
 
-/// Only the first decision counts.
+/// Sets `state` to `decision`, unless an earlier one was made.
 fn decide(state: &watch::Sender<State>, decision: State) {
     state.send_modify(|state| {
         if *state == State::Waiting {

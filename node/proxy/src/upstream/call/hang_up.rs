@@ -22,14 +22,19 @@ const AT_ONCE: Duration = Duration::from_secs(1);
 /// Marks the `response` of a connection that was just opened, if its server hangs up.
 pub(crate) fn mark(response: Body, socket: Socket, traffic: Arc<Traffic>) -> Body {
     let opened = Instant::now();
-    // Such a server lives. PostgreSQL hangs up on each request to cancel the query of another connection.
+    // A server that responds on other connections lives. PostgreSQL hangs up on each request to cancel the query of another
+    // connection.
     let serves_others = traffic.responding.get() > 0;
     let mut responding = None;
     Body::new(response.map_frame(move |mut frame| {
         if let Some(data) = frame.data_ref() {
-            // The server's close ends the proof, however long a pool keeps its side open.
-            responding = tcp::has_payload(data.len())
-                .then(|| responding.take().unwrap_or_else(|| traffic.responding.guard()));
+            // The connection counts as responding from the server's first bytes to its close, which is a message without
+            // payload, however long a pool keeps its side open.
+            if !tcp::has_payload(data.len()) {
+                responding = None;
+            } else if responding.is_none() {
+                responding = Some(traffic.responding.guard());
+            }
         } else if let Some(trailers) = frame.trailers_mut()
             && !serves_others
             && socket.hung_up_at().is_some_and(|at| at - opened < AT_ONCE)
@@ -40,13 +45,14 @@ pub(crate) fn mark(response: Body, socket: Socket, traffic: Arc<Traffic>) -> Bod
     }))
 }
 
-/// Adds this node's knowledge of the service to the `trailers` of a connection.
+/// Turns the mark of a hang-up in `trailers` into a failure, if this node has seen the service send bytes.
 pub(crate) fn judge(trailers: &mut HeaderMap, method: &MethodState) {
     if let Some(mark) = trailers.get_mut(HUNG_UP).filter(|_| method.sends_bytes()) {
         *mark = HeaderValue::from_static(FAILED);
     }
 }
 
+/// Whether a node has judged the hang-up in `trailers` to be a failure.
 pub(crate) fn has_failed(trailers: &HeaderMap) -> bool {
     trailers.get(HUNG_UP).is_some_and(|mark| mark == FAILED)
 }

@@ -57,16 +57,17 @@ impl Upstream {
             .map_err(|error| failed(error.word(), error.to_string()))?;
         let socket = Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
         let upstream = self.clone();
-        Ok(move |request| upstream.follow(tcp::serve(socket.clone(), request, slot), socket, end))
+        Ok(move |request| upstream.annotate(tcp::serve(socket.clone(), request, slot), socket, end))
     }
 
-    /// For a connection that was admitted before, so `max_concurrent` does not apply.
+    /// Counts a connection that was admitted before, so `max_concurrent` does not apply.
     pub(crate) fn seat(self: &Arc<Self>) -> Seat {
         self.traffic.in_flight.fetch_add(1, Ordering::Relaxed);
         Seat { slot: UpstreamCall::counted(self), end: self.stream_end() }
     }
 
-    fn follow(&self, response: Response<Body>, socket: Socket, end: StreamEnd) -> Response<Body> {
+    /// Adds to the `response` of a connection the mark of a hang-up, the `end` of its stream, and its instance.
+    fn annotate(&self, response: Response<Body>, socket: Socket, end: StreamEnd) -> Response<Body> {
         let mut response = response.map(|body| hang_up::mark(body, socket, self.traffic.clone()));
         response.extensions_mut().insert(end);
         response.extensions_mut().insert(self.as_tcp_instance());
@@ -93,6 +94,6 @@ impl Seat {
         let upstream = self.slot.upstream.clone();
         let (response, socket) = tcp::resume(parked, request, self.slot)
             .map_err(|_| upstream.fault(Reason::NotFound, "has reset the connection"))?;
-        Ok(upstream.follow(response, socket, self.end))
+        Ok(upstream.annotate(response, socket, self.end))
     }
 }

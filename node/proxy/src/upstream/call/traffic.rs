@@ -24,7 +24,9 @@ pub(crate) struct Traffic {
     /// The TCP connections on which it has sent bytes, and which it has not closed.
     pub(crate) responding: GuardCount,
     pub(crate) responses: Responses,
+    /// Whether its health check has fenced it off, so that no stream may stay open.
     fenced: AtomicBool,
+    /// Signals a drain or a fence. Each open stream holds a receiver, and so does each request that awaits its response.
     end_streams: watch::Sender<()>,
 }
 
@@ -36,7 +38,7 @@ impl Traffic {
         open
     }
 
-    /// Fencing ends the open streams, and those that are just opening.
+    /// Sets whether the instance is fenced. A new fence ends the open streams, and those that are just opening.
     pub(crate) fn set_fenced(&self, fenced: bool) {
         if !self.fenced.swap(fenced, Ordering::SeqCst) && fenced {
             self.end_streams();
@@ -47,6 +49,7 @@ impl Traffic {
     pub(crate) async fn request_end(&self, now: Instant) {
         let earliest = now + RESPONSE_GRACE;
         let mut signal = self.end_streams.subscribe();
+        // A fence sends the same signal, but ends only streams.
         while signal.changed().await.is_ok() && self.fenced.load(Ordering::SeqCst) {}
         // Boxed, so that the future of each call stays small.
         Box::pin(tokio::time::sleep_until(earliest)).await;
@@ -90,11 +93,13 @@ impl Responses {
         *lock(&self.0) = Unanswered::since(now());
     }
 
+    /// Whether the instance hangs: callers keep giving up, and it has not responded for a while.
     pub(crate) fn have_ceased(&self) -> bool {
         lock(&self.0).hangs(now())
     }
 }
 
+/// A wait for a response, which counts as abandoned if it is dropped while it holds `Some`.
 pub(crate) struct AwaitedResponse<'a>(Option<&'a Responses>);
 
 impl AwaitedResponse<'_> {
@@ -125,6 +130,7 @@ impl Drop for AwaitedResponse<'_> {
 pub(crate) struct TrafficById(Mutex<BTreeMap<UpstreamId, Weak<Traffic>>>);
 
 impl TrafficById {
+    /// The traffic of the instance `id`: that of an earlier definition if it is still in use, or else a new one.
     pub(crate) fn of(&self, id: &UpstreamId) -> Arc<Traffic> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, traffic| traffic.strong_count() > 0);

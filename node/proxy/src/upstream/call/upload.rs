@@ -18,6 +18,7 @@ pub(super) enum UploadEnd {
     /// The body was cut or refused, and the call ends with this status. hyper then closes the connection, which must not count
     /// against the server.
     Failed(Status),
+    /// hyper has dropped the body before its end.
     ServerClosed,
 }
 
@@ -30,7 +31,7 @@ pub(super) fn status_of_failure(error: &Status) -> Status {
     }
 }
 
-/// `None` for a request without a body.
+/// Tells how the body of a request has ended. Holds `None` for a request without a body.
 #[derive(Clone, Default)]
 pub(super) struct Upload(Option<Arc<SetOnce<UploadEnd>>>);
 
@@ -45,6 +46,7 @@ impl Upload {
         Self(Some(end))
     }
 
+    /// How the upload has ended; `None` while it runs. A request without a body is complete.
     pub(super) fn end(&self) -> Option<&UploadEnd> {
         self.0.as_ref().map_or(Some(&UploadEnd::Complete), |end| end.get())
     }
@@ -56,9 +58,10 @@ impl Upload {
     }
 }
 
+/// A request body that reports its end.
 struct Watched {
     body: Body,
-    /// hyper polls no further once it has a known length.
+    /// The bytes still to come, if the length is known. hyper does not poll again after the last of them.
     remaining: Option<u64>,
     end: Arc<SetOnce<UploadEnd>>,
 }

@@ -31,6 +31,7 @@ struct Wanted {
     settings: Settings,
     /// Who registered it, and its lease; `None` if it is configured.
     registered: Option<(String, Option<Duration>)>,
+    /// The state that an admin has asked for.
     asked: ServiceState,
 }
 
@@ -54,6 +55,7 @@ impl Configured {
         lock(&self.listings).abort_all();
     }
 
+    /// By how many services `configured`, together with the registrations that it does not override, would exceed the limit.
     pub(crate) fn excess_with(&self, configured: &[Definition]) -> usize {
         let named: BTreeSet<_> = configured.iter().filter_map(|it| it.id(it.name.as_ref()?)).collect();
         let services = self.hosting.services();
@@ -62,6 +64,7 @@ impl Configured {
         (beside.count() + configured.len()).saturating_sub(MAX_SERVICES)
     }
 
+    /// Puts `configured` in force. Returns whether any upstream was started, replaced or removed.
     pub(crate) async fn replace(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
         let _turn = self.hosting.store.lock().await;
         let unnamed = configured.iter().filter(|entry| entry.name.is_none());
@@ -95,7 +98,7 @@ impl Configured {
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Makes the running upstreams match `configured` and the file, with the store locked.
+    /// Makes the running upstreams match `configured` and the file, with the store locked. Returns whether any has changed.
     async fn reconcile(&self, configured: &[Definition]) -> bool {
         let mut wanted = wanted(configured, &self.hosting.store.stored());
         let gone: Vec<UpstreamId> = {
@@ -103,6 +106,7 @@ impl Configured {
             let ids = services.iter().filter(|(_, hosted)| hosted.registered.is_none());
             ids.map(|(id, _)| id).filter(|id| !wanted.contains_key(*id)).cloned().collect()
         };
+        // An upstream that already runs with the same settings, and from the same kind of source, is left alone.
         wanted.retain(|id, wanted| {
             self.hosting.services().get(id).is_none_or(|hosted| {
                 hosted.upstream.settings != wanted.settings
@@ -130,13 +134,13 @@ impl Configured {
                 return p2p_runtime::error!(service = %id, %problem, "upstream not started");
             }
         };
-        let mut seen = None;
-        if self
+        let is_name_known = self
             .hosting
             .services()
             .iter()
-            .any(|(known, hosted)| known.name == id.name && hosted.learned.is_some())
-        {
+            .any(|(known, hosted)| known.name == id.name && hosted.learned.is_some());
+        let mut seen = None;
+        if is_name_known {
             match self.first_look(&id, &settings, &channel, registered.is_some()).await {
                 Ok(found) => seen = Some(found),
                 Err(problem) => {
@@ -148,9 +152,10 @@ impl Configured {
         let stored = self.hosting.store.stored().services;
         let hosted = Hosted::new(self.hosting.upstream(id.clone(), settings, channel), registered, asked);
         self.hosting.insert(hosted.with_time_from(stored.get(&id.to_string())), seen);
-        // Its later checks log only changes.
+        // The problem is logged here, because later checks log only changes.
         if has_failed && let Some(hosted) = self.hosting.services().get(&id) {
-            log_problem(hosted, asked != ServiceState::Serving);
+            let is_planned = asked != ServiceState::Serving;
+            log_problem(hosted, is_planned);
         }
     }
 

@@ -9,11 +9,14 @@ use std::{sync::Arc, time::Duration};
 /// Pause between attempts to list the services, unless the health interval is shorter.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Lists the services once for each connection, because another release may answer over a new one.
+/// Keeps the upstreams of an entry without a name in step with the services that its process lists. Lists them once for each
+/// connection, because another release may answer over a new one. A problem is logged when it is new.
 pub(crate) async fn follow(configured: Arc<Configured>, settings: Settings) {
     // The settings were checked when they were loaded.
     let Ok(channel) = configured.hosting.open(&settings) else { return };
-    let (mut listed_over, mut failure) = (None, None);
+    // The opening time of the oldest connection at the last listing; `None` before the first.
+    let mut listed_over = None;
+    let mut failure = None;
     loop {
         let look = async {
             if settings.descriptors.is_none() {
@@ -27,7 +30,9 @@ pub(crate) async fn follow(configured: Arc<Configured>, settings: Settings) {
             Ok::<_, String>(())
         };
         let problem = look.await.err();
-        if let Some(problem) = problem.as_ref().filter(|_| problem != failure) {
+        if problem != failure
+            && let Some(problem) = &problem
+        {
             p2p_runtime::warn!(upstream = %settings.upstream, %problem, "cannot list the services of an upstream");
         }
         failure = problem;

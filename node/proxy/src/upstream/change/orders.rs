@@ -192,7 +192,8 @@ impl Orders {
         self.hosting.admission.fits(&self.hosting.services(), &offers)
     }
 
-    /// The upstreams that `definition` stands for. Listed services that this node may not register become `warnings`.
+    /// The upstreams that `definition` stands for. Listed services that this node may not register become `warnings`; if none is
+    /// left, the last refusal is the error.
     async fn ids_of(
         &self,
         definition: &Definition,
@@ -224,7 +225,12 @@ impl Orders {
             }
         }
         self.has_room(&ids)?;
-        refusal.filter(|_| ids.is_empty()).map_or(Ok(ids), Err)
+        if ids.is_empty()
+            && let Some(fault) = refusal
+        {
+            return Err(fault);
+        }
+        Ok(ids)
     }
 
     /// Says which other nodes provide one of the names already: it may be another deployment of the same software.
@@ -245,6 +251,7 @@ impl Orders {
         })
     }
 
+    /// Learns the methods of a process that is to be registered, and checks its health. A failed check does not refuse it.
     async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
         let channel = self.hosting.open(settings)?;
         let works_elsewhere =
@@ -260,6 +267,7 @@ impl Orders {
         Ok(Candidate { id: id.clone(), channel, learned, health })
     }
 
+    /// Counts a registration that `problem` has prevented, and returns its fault. `id` is `None` if no name is known yet.
     fn refusal(&self, id: Option<&UpstreamId>, settings: &Settings, problem: &Problem) -> Fault {
         self.hosting.metrics.refused(problem.word());
         let what = id.map_or_else(|| "the process".to_owned(), ToString::to_string);
@@ -269,10 +277,13 @@ impl Orders {
         )
     }
 
+    /// Checks that the certificate and the policy let this node provide `id` at that address, and that `id` is not in the
+    /// configuration.
     fn may_register(&self, id: &UpstreamId, settings: &Settings) -> Result<(), Fault> {
+        let is_registered = true;
         self.hosting
             .admission
-            .granted(id, settings, true)
+            .granted(id, settings, is_registered)
             .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
         if let Some(Cause::Ignored(line)) = self.hosting.registry.objection(id.name.as_str()) {
             let (node, name) = (self.hosting.registry.node(), &id.name);
@@ -288,6 +299,7 @@ impl Orders {
         Ok(())
     }
 
+    /// Checks that those of `ids` which are new keep the node within its limit of services.
     fn has_room(&self, ids: &[UpstreamId]) -> Result<(), Fault> {
         let services = self.hosting.services();
         let count = services.len();
@@ -335,6 +347,8 @@ impl Orders {
         self.hosting.forget(&running, Stored::remove).await
     }
 
+    /// Saves and applies the `state` of the selected upstreams. Enabling restarts their checks, and waits up to [`CHECK_WAIT`]
+    /// for the results.
     pub(crate) async fn change_state(&self, selector: Selector, state: ServiceState) -> Result<(), Fault> {
         let this = self.clone();
         let commit = tokio::spawn(async move {
@@ -401,7 +415,7 @@ impl Orders {
         found.map(|(node, _)| node.clone())
     }
 
-    /// The upstreams that `selector` names; at least one.
+    /// The upstreams that `selector` names. If there is none, the error suggests what the admin may have meant.
     fn select(&self, Selector { name, instance }: &Selector) -> Result<Vec<UpstreamId>, Fault> {
         let services = self.hosting.services();
         let named = || services.keys().filter(|id| id.name == *name);
@@ -411,7 +425,9 @@ impl Orders {
             return Ok(ids);
         }
         let names: BTreeSet<&ServiceName> = services.keys().map(|id| &id.name).collect();
-        let why = if let Some(instance) = instance.as_ref().filter(|_| names.contains(name)) {
+        let why = if names.contains(name)
+            && let Some(instance) = instance
+        {
             let known: Vec<_> = named().map(|id| id.instance.to_string()).collect();
             format!("{name} has no instance {instance} on this node, only {}", known.join(", "))
         } else if let Some(pattern) = names.iter().rev().find(|known| known.includes(name.as_str())) {

@@ -41,6 +41,7 @@ pub(crate) type Channel = Arc<Pool<UpstreamConnector>>;
 pub(crate) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Channel, Problem> {
     let probed = settings.health != p2p_config::HealthCheck::None;
     let dialler = Arc::new(Dialler::new(settings, own.clone())?);
+    // A health URL that is only a path is requested from the process itself. Any other has a dialler of its own.
     let health_url = settings.health_url.clone().map(|url| {
         if url.is_relative() {
             return Ok((url, dialler.clone()));
@@ -62,7 +63,7 @@ pub(crate) struct UpstreamConnector {
     dialler: Arc<Dialler>,
     /// Has the connections of an HTTP service.
     pub(crate) http: HttpClient,
-    /// Its dialler keeps the last known addresses, so that an outage of DNS fails no check.
+    /// The health URL with its dialler, which keeps the last known addresses, so that an outage of DNS fails no check.
     pub(crate) health_url: Option<(HealthUrl, Arc<Dialler>)>,
     /// Whether the process may be sent probes.
     probed: bool,
@@ -72,19 +73,19 @@ pub(crate) struct UpstreamConnector {
 
 /// Checks that the port which calls use accepts connections.
 pub(crate) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), Problem> {
-    match protocol.is_grpc() {
-        true => drop(channel.get(()).await?),
+    if protocol.is_grpc() {
+        drop(channel.get(()).await?);
+    } else if channel.connector().url().address.is_tls() {
         // Only a handshake shows a wrong CA or an expired certificate.
-        false if channel.connector().url().address.is_tls() => {
-            let mut stream = channel.connector().dialler.dial_http().await.map_err(Arc::new)?;
-            let close = async {
-                stream.shutdown().await?;
-                // Unread session tickets would reset the connection, which servers log.
-                stream.read_u8().await
-            };
-            tokio::time::timeout(CLOSE_TIMEOUT, close).await.ok();
-        }
-        false => channel.connector().knock().await?,
+        let mut stream = channel.connector().dialler.dial_http().await.map_err(Arc::new)?;
+        let close = async {
+            stream.shutdown().await?;
+            // Unread session tickets would reset the connection, which servers log.
+            stream.read_u8().await
+        };
+        tokio::time::timeout(CLOSE_TIMEOUT, close).await.ok();
+    } else {
+        channel.connector().knock().await?;
     }
     Ok(())
 }
@@ -150,7 +151,8 @@ impl Connector for UpstreamConnector {
     }
 }
 
-/// Runs while a connection is silent.
+/// Dials until a new connection responds in place of a `silent` one. From [`SECOND_OPINION`] until then, the process itself
+/// counts as silent.
 async fn replace(pool: Weak<Pool<UpstreamConnector>>, silent: Arc<Liveness>) {
     let Some(count) = pool.upgrade().map(|pool| pool.connector().silent.clone()) else { return };
     let blame = async {

@@ -66,6 +66,7 @@ impl ClientCertificate {
 #[derive(Debug, Default)]
 pub(crate) struct Offer {
     key: Option<Arc<CertifiedKey>>,
+    /// Whether the server has asked for a client certificate.
     demanded: AtomicBool,
 }
 

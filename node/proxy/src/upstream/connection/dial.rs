@@ -22,7 +22,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 /// Timeout of a dial: DNS, TCP, TLS and the start of HTTP/2.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for a connection of a TCP or HTTP service. It outlasts three repetitions of a SYN that a full backlog has dropped.
+/// Timeout of a dial for a TCP or HTTP service. It outlasts three repetitions of a SYN that a full backlog has dropped.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a process: TCP, with or without TLS, or a Unix socket.
@@ -164,6 +164,7 @@ impl Dialler {
         self.connect_with(dial).await
     }
 
+    /// Resolves the host, and connects with `open`. An address of this node's own listeners is refused.
     async fn connect_with<F>(&self, open: fn(SocketAddr) -> F) -> Result<TcpStream, DialError>
     where
         F: Future<Output = io::Result<TcpStream>> + Send,
@@ -195,6 +196,7 @@ impl Dialler {
         }
     }
 
+    /// Opens an HTTP/2 connection, with TLS if the URL asks for it.
     async fn open(&self) -> Result<Connection, DialError> {
         let address = match &self.url.address {
             UpstreamAddress::Tcp(url) => &url.address,
@@ -225,7 +227,9 @@ impl Dialler {
         Ok(Box::new(tls))
     }
 
-    /// Starts TLS, and then the protocol `alpn` with `start`, where TLS 1.3 reports a refused client certificate.
+    /// Makes a TLS handshake that offers the protocol `alpn`, and then runs `start` on the stream. With TLS 1.3, a refused client
+    /// certificate shows only as a network error in `start`, so such an error is reported as that refusal if the server has asked
+    /// for a certificate.
     async fn secure<T, F: Future<Output = Result<T, DialError>>>(
         &self,
         tcp: TcpStream,

@@ -41,6 +41,7 @@ const HEADERS_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Client {
+    /// One connection of a client, by the id that its entry node has given to it.
     Connection(u64),
     /// Any client. Each thread has its own connections, so that a request wakes no other.
     Shared(Lane),
@@ -57,7 +58,7 @@ pub(crate) struct Owner {
 impl Owner {
     /// The owner of a call with `metadata`, in which this node has identified the caller.
     pub(crate) fn of(metadata: &HeaderMap, shares_connections: bool) -> Self {
-        let id = metadata.get(CLIENT_CONNECTION).filter(|_| !shares_connections);
+        let id = if shares_connections { None } else { metadata.get(CLIENT_CONNECTION) };
         let id = id.and_then(|id| id.to_str().ok()?.parse().ok());
         Self {
             client: id.map_or_else(|| Client::Shared(Lane::current()), Client::Connection),
@@ -82,6 +83,7 @@ pub(crate) enum SendError {
 pub(crate) struct ServerConnection {
     sender: SendRequest<Body>,
     owner: Owner,
+    /// The generation of the pool when it was dialled.
     generation: u64,
     /// When it has been idle for too long; `None` if it is new.
     expires: Option<Instant>,
@@ -117,6 +119,7 @@ impl ServerConnection {
         self.is_private() && !self.is_spent
     }
 
+    /// Whether it belongs to one connection of a client.
     fn is_private(&self) -> bool {
         matches!(self.owner.client, Client::Connection(_))
     }
@@ -126,12 +129,14 @@ impl ServerConnection {
 struct Pool {
     idle: HashMap<Client, Vec<ServerConnection>>,
     count: usize,
-    /// Connections of an earlier one are not taken back.
+    /// Grows each time the pool is cleared. Connections of an earlier generation are not taken back.
     generation: u64,
+    /// Whether a task runs [`Self::sweep`].
     is_swept: bool,
 }
 
 impl Pool {
+    /// Removes the most recently used idle connection of `client` whose owner `suits`.
     fn take(&mut self, client: Client, suits: impl Fn(&Owner) -> bool) -> Option<ServerConnection> {
         let idle = self.idle.get_mut(&client)?;
         let index = idle.iter().rposition(|connection| suits(&connection.owner))?;
@@ -190,7 +195,7 @@ impl HttpClient {
         mut connection: ServerConnection,
         mut request: Request<Body>,
     ) -> Result<(Response<Incoming>, ServerConnection), SendError> {
-        // HTTP/1.0 needs none.
+        // An HTTP/1.0 client need not send `Host`, but HTTP/1.1 requires it.
         if !request.headers().contains_key(header::HOST)
             && let Ok(host) = HeaderValue::try_from(self.dialler.authority())
         {
@@ -202,6 +207,7 @@ impl HttpClient {
                     Ok(response) => return Ok(connection.responded(response)),
                     Err(error) => error,
                 };
+                // hyper hands back a request that it has not sent. Only a connection from the pool gets a successor.
                 request = match error.take_message() {
                     Some(unsent) if connection.expires.is_some() => unsent,
                     Some(_) => return Err(SendError::Unsent(error.into_error())),

@@ -20,6 +20,7 @@ pub(crate) struct ServerSocket {
     stream: Box<dyn Stream>,
     keepalive: Option<Keepalive>,
     ack: HttpAck,
+    /// Whether the last read has found the end of the stream.
     has_ended: bool,
     /// The system reports a reset once. If a write gets it, the reader would see a clean end.
     was_reset: bool,
@@ -47,6 +48,8 @@ impl ServerSocket {
         }
     }
 
+    /// Hides the `error` of a write to a server that has closed, until all that it sent has been read. The write then seems to
+    /// succeed with `discarded`.
     fn defer<T>(&mut self, error: io::Error, discarded: T) -> io::Result<T> {
         if self.has_ended || !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) {
             return Err(error);

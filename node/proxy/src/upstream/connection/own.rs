@@ -24,6 +24,7 @@ impl OwnAddresses {
         self.socket.store(socket.map(Arc::new));
     }
 
+    /// Fails if a connection to `address` would reach a listener of this node.
     pub(crate) fn check_port(&self, address: SocketAddr) -> io::Result<()> {
         // A connection to the wildcard address goes to loopback.
         let ip = match address.ip().to_canonical() {
@@ -38,6 +39,7 @@ impl OwnAddresses {
         Ok(())
     }
 
+    /// Fails if `address` is the socket of this node.
     pub(crate) fn check_socket(&self, address: &UpstreamAddress) -> io::Result<()> {
         if let Some(own) = self.socket.load().as_deref()
             && address.is_socket(own)

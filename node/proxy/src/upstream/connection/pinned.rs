@@ -21,6 +21,7 @@ pub(crate) struct PinnedOrIssued {
     pub(crate) issued: Arc<WebPkiServerVerifier>,
 }
 
+/// Checks that a pinned certificate is valid at `now`, and for the server `name`.
 fn check_dates_and_name(der: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
         x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;

@@ -37,12 +37,14 @@ impl Looking {
     }
 }
 
+/// What a server speaks, if its first bytes show that it is not HTTP/2; `None` if it is, or they are too few to tell.
 fn foreign(head: &[u8]) -> Option<&'static str> {
     if head.len() < 5 && b"HTTP/".starts_with(head) {
         None
     } else if head.starts_with(b"HTTP/") {
         Some("it speaks HTTP/1, and gRPC needs HTTP/2")
     } else if head.first() == Some(&0x15) && head.get(1) == Some(&3) {
+        // A TLS record of the type alert (0x15), and of the major version 3.
         Some("it speaks TLS; write https:// and give its CA")
     } else if FrameHead::kind_of(head).is_some_and(|kind| kind != SETTINGS) {
         // A server's first frame has its settings.

@@ -5,7 +5,6 @@ use crate::{
     registry::{Offer, Registry},
     upstream::{Settings, UpstreamId, problem::Problem},
 };
-use p2p_config::service::HealthUrl;
 use p2p_core::grant::Grant;
 use p2p_identity::IdentityStore;
 use std::sync::{
@@ -31,7 +30,8 @@ impl Admission {
         self.allow_remote.store(allow, Ordering::Relaxed);
     }
 
-    /// Whether this node may provide a service through an upstream.
+    /// Checks that `id` is not reserved and that the certificate grants it. An upstream that is `registered` must also have an
+    /// allowed address.
     pub(crate) fn granted(
         &self,
         id: &UpstreamId,
@@ -55,14 +55,20 @@ impl Admission {
         if registered { self.may_dial(settings) } else { Ok(()) }
     }
 
-    /// Whether a registration may name this address.
+    /// Checks that a registration names only this host, for its process and its health URL, unless other hosts are allowed.
     pub(crate) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
-        let health_url =
-            settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(HealthUrl::redacted);
-        let remote = (!settings.upstream.is_local()).then(|| settings.target().to_string()).or(health_url);
-        let Some(remote) = remote.filter(|_| !self.allow_remote.load(Ordering::Relaxed)) else {
+        let remote = if !settings.upstream.is_local() {
+            settings.target().to_string()
+        } else if let Some(url) = &settings.health_url
+            && !url.server.is_loopback()
+        {
+            url.redacted()
+        } else {
             return Ok(());
         };
+        if self.allow_remote.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         Err(Problem::NotGranted(format!(
             "{remote} is not on loopback; let the server listen on 127.0.0.1, or allow other addresses on this host with \
              `p2pctl config set register_remote_upstreams true --reload`"

@@ -36,6 +36,7 @@ pub(crate) struct Failure {
     pub(crate) problem: Problem,
     /// Whether no response came. Only that uses up a lease.
     pub(crate) silent: bool,
+    /// How the failure counts towards the state of the instance.
     pub(crate) check: Check,
     /// Whether the server may have declined on purpose, as with NOT_SERVING, Patroni's 503 or Vault's 429. A 404 suggests a
     /// wrong URL, and a 500 a fault.
@@ -103,7 +104,7 @@ async fn check_process(name: &ServiceName, settings: &Settings, channel: &Channe
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
         channel.get(()).await.map_err(Problem::from)?;
     }
-    let failed = |status: &tonic::Status| Failure { silent: false, ..refused(status).into() };
+    let failed = |status: &tonic::Status| Failure { silent: false, ..problem_of_status(status).into() };
     let asked = async {
         match health {
             HealthCheck::None => Ok(()),
@@ -124,7 +125,7 @@ async fn check_process(name: &ServiceName, settings: &Settings, channel: &Channe
     tokio::time::timeout(settings.health_timeout, asked).await.unwrap_or_else(timeout)
 }
 
-/// Whether [`check`] only begins a connection.
+/// Whether [`check`] only begins a TCP handshake, so that the server never accepts the connection.
 pub(crate) fn is_half_open(settings: &Settings) -> bool {
     let knocks = match settings.health {
         HealthCheck::Tcp => true,
@@ -150,13 +151,16 @@ pub(crate) async fn not_serving(
     for name in services {
         let has_declined =
             match timeout_at(deadline, ask_for(settings.own_name(name).as_str(), settings, channel)).await {
+                // The results nest: in time, without an error status, and serving.
                 Ok(Ok(Ok(()))) => false,
                 Ok(Ok(Err(failure))) if !failure.silent => failure.has_declined,
                 Ok(Err(status)) if status.code() == Code::Unimplemented => break,
                 Ok(Err(status)) if status.code() == Code::NotFound => false,
                 Ok(Ok(Err(_)) | Err(_)) | Err(_) => before.contains(name),
             };
-        found.extend(has_declined.then(|| name.clone()));
+        if has_declined {
+            found.insert(name.clone());
+        }
     }
     found
 }
@@ -166,7 +170,7 @@ pub(crate) fn reported(status: ServingStatus) -> Problem {
     Problem::Unhealthy(status.as_str_name().to_owned())
 }
 
-/// Any 2xx passes.
+/// Checks the health `url` with a GET over a new connection. Any 2xx passes.
 async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure {
         problem: Problem::Unhealthy(format!("nothing at {}: {}", url.redacted(), short(&error.to_string()))),
@@ -178,9 +182,11 @@ async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<
     let is_own_port = url.is_relative()
         || matches!(&settings.upstream, UpstreamAddress::Tcp(own) if own.address == url.server.address);
     let stream = dialler.dial_http().await.map_err(|error| {
+        // A refusal at the port of the process itself is certain. One at another port says nothing about the process.
         let is_stopping = is_own_port && matches!(error, DialError::Refused(_));
         Failure { check: if is_stopping { Check::Unavailable } else { Check::NoResult }, ..failed(&error) }
     })?;
+    // hyper talks to a pipe, which `request_first` connects to the server.
     let (client, pipe) = tokio::io::duplex(ANSWER_MAX);
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(client)).await.map_err(|error| failed(&error))?;
@@ -237,7 +243,8 @@ async fn request_first(mut client: DuplexStream, mut server: Box<dyn Stream>) ->
     tokio::io::copy(&mut server, &mut client).await.map(drop)
 }
 
-/// Calls `Check` for the service, or for the whole process if the service has no separate state.
+/// Calls `Check` for the service, or for the whole process if the service has no separate state. The result is that of
+/// [`ask_for`].
 async fn ask(
     name: &ServiceName,
     settings: &Settings,
@@ -252,7 +259,8 @@ async fn ask(
     ask_for("", settings, channel).await
 }
 
-fn refused(status: &tonic::Status) -> Problem {
+/// The problem of a server that ends `Check` with the error `status`.
+fn problem_of_status(status: &tonic::Status) -> Problem {
     let code = status.code();
     if code == Code::Unimplemented {
         return Problem::NoHealth;
@@ -264,6 +272,8 @@ fn refused(status: &tonic::Status) -> Problem {
     Problem::Unhealthy(format!("{}: {}", crate::registry::code_word(code), short(status.message())))
 }
 
+/// Calls `Check` for `service`, which is empty for the whole process. The outer error is a status that the call has ended with,
+/// for the caller to interpret. The inner one is a failed check: no connection, or an answer other than SERVING.
 async fn ask_for(
     service: &str,
     settings: &Settings,

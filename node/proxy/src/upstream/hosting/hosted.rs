@@ -50,7 +50,8 @@ pub(crate) struct Hosted {
     health: Health,
     /// When it was enabled, until it passes a check.
     starting_since: Option<Instant>,
-    /// Whether its port has kept a connection open since it was enabled; `None` if that is not in question.
+    /// Whether its port has kept a connection open since it was enabled. Enabling sets `Some(false)`, which asks its task to test
+    /// that; `None` before, and once a check has passed.
     pub(crate) is_port_confirmed: Option<bool>,
     /// When its last check ended; `None` if none has since it was added or enabled.
     pub(crate) checked: Option<Instant>,
@@ -69,6 +70,7 @@ pub(crate) struct Hosted {
     pub(crate) silent: bool,
     /// Its entry in the registry.
     pub(crate) shown: Option<Arc<Process>>,
+    /// The task that watches it.
     pub(crate) task: Option<AbortHandle>,
 }
 
@@ -82,7 +84,8 @@ pub(super) struct Availability {
     pub(super) port_closed: bool,
 }
 
-/// What an upstream would publish, with or without what was `learned` of it.
+/// What an upstream would publish, with or without what was `learned` of it. The streams of a service that is not gRPC have no
+/// idle timeout unless it sets one.
 pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learned>) -> Offer {
     Offer {
         name: id.name.clone(),
@@ -287,6 +290,7 @@ impl Hosted {
     pub(crate) fn is_last_resort(&self) -> bool {
         let settings = &self.upstream.settings;
         let is_in_doubt = match self.health.state() {
+            // The checks pass, but a connection has fallen silent, and no new one responds.
             State::Up => *self.upstream.channel.connector().silence().borrow() > 0,
             State::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
             State::Silent | State::Down => {
@@ -308,6 +312,7 @@ impl Hosted {
         self.health.state() == State::Fenced
     }
 
+    /// Whether its problem is that connections to it are refused.
     fn is_refusing(&self) -> bool {
         matches!(&self.problem, Some(Problem::Dial(error)) if matches!(**error, DialError::Refused(_)))
     }

@@ -53,6 +53,7 @@ pub(super) struct Hosting {
     pub(super) store: Store,
     pub(super) own: Arc<OwnAddresses>,
     pub(super) metrics: UpstreamMetrics,
+    /// Notified after each check of any upstream.
     pub(super) check_ended: Notify,
     services: Mutex<HostedById>,
     traffic: TrafficById,
@@ -135,7 +136,8 @@ impl Hosting {
         }
     }
 
-    /// Adds an upstream and starts watching it. Returns the one with the same id that it replaces.
+    /// Adds an upstream and starts watching it. `first` is the result of a check that was made before. Returns the upstream with
+    /// the same id that it replaces.
     pub(super) fn insert(self: &Arc<Self>, mut hosted: Hosted, first: Option<FirstLook>) -> Option<Hosted> {
         let id = hosted.upstream.id.clone();
         let mut services = self.services();
@@ -182,6 +184,7 @@ impl Hosting {
         }
     }
 
+    /// Replaces the processes in the registry with the entries of all `services`.
     fn publish(&self, services: &HostedById) {
         self.registry
             .host_processes(&services.values().filter_map(|hosted| hosted.shown.clone()).collect::<Vec<_>>());
@@ -248,7 +251,8 @@ impl Hosting {
         };
         if process.takes_calls() {
             let condition = if unresponsive { Condition::Unresponsive } else { Condition::Responsive };
-            process.endpoint.set_condition(condition, false);
+            let awaits_relay = false;
+            process.endpoint.set_condition(condition, awaits_relay);
         }
         process
     }
@@ -277,7 +281,8 @@ impl Hosting {
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Removes registrations, with the store locked. `on_disk` does so in the file.
+    /// Removes registrations, with the store locked. `on_disk` does so in the file. Returns the number of their calls that are
+    /// still in flight.
     pub(super) async fn forget(
         &self,
         ids: &[UpstreamId],

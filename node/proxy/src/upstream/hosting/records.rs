@@ -17,6 +17,7 @@ const ENTRY_BYTES: usize = 16;
 
 /// Checks that the records fit, whichever of the processes are serving.
 pub(crate) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), Problem> {
+    // For each service: the names of its methods, and the bytes of its record without them.
     let mut records = BTreeMap::<&str, (BTreeSet<&str>, usize)>::new();
     for offer in offers {
         let labels: usize =

@@ -65,16 +65,18 @@ impl Watch {
         }
     }
 
+    /// Checks the upstream and publishes the result, after each pause or when a failed call asks for it. Returns when the
+    /// upstream is gone, or its lease has ended.
     async fn watch(&self) {
         let Self { hosting, upstream } = self;
-        let mut doubts = 0;
+        let mut failures_in_a_row = 0;
         loop {
             let seen = self.look().await;
-            doubts = if seen.is_ok() { 0 } else { doubts + 1 };
+            failures_in_a_row = if seen.is_ok() { 0 } else { failures_in_a_row + 1 };
             if let Err(Failure { problem, .. }) = &seen {
                 upstream.metrics.check_failed(problem.word());
                 p2p_runtime::debug!(service = %upstream.name(), %problem, "a check of an upstream failed");
-                if matches!(problem, Problem::Unhealthy(_)) && doubts % FAILURES_PER_LOOKUP == 0 {
+                if matches!(problem, Problem::Unhealthy(_)) && failures_in_a_row % FAILURES_PER_LOOKUP == 0 {
                     follow_host_name(upstream);
                 }
             }
@@ -84,10 +86,11 @@ impl Watch {
                 not_serving = self.check_services(learned.as_ref()).await;
             }
             let silent = seen.as_ref().is_err_and(|failure| failure.silent);
-            let Some(pause) = self.note(seen, not_serving) else {
+            let Some(pause) = self.publish_check(seen, not_serving) else {
                 return;
             };
-            if self.lease_has_expired(silent).await {
+            let has_expired = self.update_lease(silent).await;
+            if has_expired {
                 p2p_runtime::warn!(service = %upstream.name(), "lease expired: the process has not responded for that long");
                 let Err(fault) = hosting.end_lease(upstream).await else { return };
                 p2p_runtime::error!(service = %upstream.name(), %fault, "cannot remove a service with an expired lease");
@@ -95,7 +98,7 @@ impl Watch {
             }
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = asked(upstream) => {}
+                () = check_requested(upstream) => {}
             }
         }
     }
@@ -103,6 +106,7 @@ impl Watch {
     /// The services of a pattern that say NOT_SERVING; `None` for other upstreams. `learned` is newer than what is published.
     async fn check_services(&self, learned: Option<&Learned>) -> Option<BTreeSet<ServiceName>> {
         let Self { hosting, upstream } = self;
+        // Only a pattern has several services.
         upstream.id.name.package_pattern()?;
         let (services, before) = current(&mut hosting.services(), upstream).and_then(|hosted| {
             Some((learned.or(hosted.learned.as_ref())?.services.clone(), hosted.not_serving.clone()))
@@ -122,7 +126,8 @@ impl Watch {
         }
     }
 
-    async fn lease_has_expired(&self, mut silent: bool) -> bool {
+    /// Records whether the process was `silent` in the last check, and returns whether its lease has expired.
+    async fn update_lease(&self, mut silent: bool) -> bool {
         let Self { hosting, upstream } = self;
         let has_lease =
             current(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
@@ -225,7 +230,7 @@ impl Watch {
     }
 
     /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
-    fn note(
+    fn publish_check(
         &self,
         seen: Result<Option<Learned>, Failure>,
         not_serving: Option<BTreeSet<ServiceName>>,
@@ -244,10 +249,17 @@ impl Watch {
         }
         let was_healthy = hosted.problem.is_none();
         let first = matches!(hosted.problem, Some(Problem::Starting));
-        // It is out of service, or starting after that.
+        // A problem is expected of an upstream that is out of service, or is starting after that.
         let is_planned = hosted.asked != ServiceState::Serving || (first && hosted.learned.is_some());
         let was_standby = hosted.is_standby();
-        let result = seen.map(|learned| hosted.learned = learned.or(hosted.learned.take()));
+        let result = match seen {
+            Ok(Some(learned)) => {
+                hosted.learned = Some(learned);
+                Ok(())
+            }
+            Ok(None) => Ok(()),
+            Err(failure) => Err(failure),
+        };
         hosted.record(result);
         let healthy = hosted.problem.is_none();
         let has_changed = was_healthy || first || hosted.is_standby() != was_standby;
@@ -292,7 +304,7 @@ fn follow_host_name(upstream: &Upstream) {
 }
 
 /// Resolves after a call has failed to reach the process or lost it.
-async fn asked(upstream: &Upstream) {
+async fn check_requested(upstream: &Upstream) {
     upstream.gone.notified().await;
     tokio::time::sleep(LEAST).await;
 }

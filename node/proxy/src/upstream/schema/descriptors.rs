@@ -83,11 +83,13 @@ impl Files {
         imports.map(String::as_str).find(|name| !self.files.contains_key(*name))
     }
 
-    /// The schema of files from reflection, whose imports may need repair.
+    /// The schema of files from reflection, whose imports may need repair. If the repair does not help, the error is that of the
+    /// original files.
     pub(crate) fn reflected_schema(&self) -> Result<Schema, Problem> {
         self.schema().or_else(|problem| self.with_imports().and_then(|it| it.schema()).map_err(|_| problem))
     }
 
+    /// A copy in which each file imports what it uses, with the well-known files that are then missing.
     fn with_imports(&self) -> Result<Self, Problem> {
         let mut files = Self::default();
         imports::declare(self.files.values()).into_iter().try_for_each(|file| files.add(file))?;

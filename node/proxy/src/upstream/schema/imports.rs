@@ -27,6 +27,7 @@ pub(crate) fn declare<'a>(files: impl Iterator<Item = &'a File>) -> Vec<Bytes> {
     };
     let files: Vec<_> = files.filter(|(file, _)| !is_imitation(file)).collect();
     let global = DescriptorPool::global();
+    // The file that defines each type, by the full name of the type.
     let mut homes = BTreeMap::new();
     for file in global.file_descriptor_protos().chain(files.iter().map(|(file, _)| file)) {
         homes.extend(Types::of(file).defined.into_iter().map(|name| (name, file.name())));
@@ -73,6 +74,7 @@ impl<'a> Types<'a> {
         types
     }
 
+    /// Adds the types that are defined and used in `scope`, and in the messages nested in it.
     fn add(
         &mut self,
         scope: &Rc<str>,

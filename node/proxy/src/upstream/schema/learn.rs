@@ -75,17 +75,21 @@ pub(crate) async fn learn(
     let services =
         services.into_iter().map(|service| in_namespace(service, settings)).collect::<Result<_, _>>()?;
     let now = Instant::now();
-    let busy = failure.as_ref().filter(|problem| !problem.is_certain()).map(|_| now..now);
+    let is_busy = failure.as_ref().is_some_and(|problem| !problem.is_certain());
+    let busy = if is_busy { Some(now..now) } else { None };
     Ok(Learned { services, asked: channel.oldest(), failure, busy })
 }
 
 /// What a TCP service offers before its first check. The connections that it already has need that method to resume.
 pub(crate) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Described> {
-    let methods =
-        settings.protocol().fixed_methods().filter(|_| settings.protocol().carries_connections())?;
+    if !settings.protocol().carries_connections() {
+        return None;
+    }
+    let methods = settings.protocol().fixed_methods()?;
     in_namespace(fixed(&settings.own_name(name), settings, methods).ok()?, settings).ok()
 }
 
+/// Describes an HTTP or TCP service, which has the `methods` of its protocol, and no schema.
 fn fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> Result<Described, Problem> {
     let info = |method: &&str| {
         let path = MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
@@ -99,6 +103,7 @@ fn fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> Result<De
     Ok(Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods })
 }
 
+/// `service` with the names that it and its methods have in the cluster.
 fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described, Problem> {
     let Some(namespace) = &settings.namespace else { return Ok(service) };
     service.name = settings.full_name(&service.name)?;
@@ -117,7 +122,8 @@ pub(crate) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<S
     bounded(user_services(&names).collect(), || "it lists no user services".to_owned())
 }
 
-/// A service of a pattern that cannot be described keeps its name, and sets `failure`.
+/// Describes by reflection the service or pattern `wanted`. A service of a pattern that cannot be described keeps its name, and
+/// sets `failure`.
 async fn reflect_all(
     wanted: &ServiceName,
     channel: &Channel,
@@ -126,6 +132,7 @@ async fn reflect_all(
     if wanted.package_pattern().is_none() {
         // Not every server lists all that it can describe.
         let Some(service) = reflect(wanted, channel).await? else {
+            // The list is asked for only for its error, which tells if this is another server.
             listed_for(wanted, channel).await?;
             return Err(undescribed(wanted));
         };
@@ -156,7 +163,8 @@ async fn reflect(name: &ServiceName, channel: &Channel) -> Result<Option<Describ
     described(name.clone(), build(files, Files::reflected_schema).await?).map(Some)
 }
 
-/// The services that reflection lists for `wanted`; at least one. A list without user services shows no wrong server.
+/// The services that reflection lists for `wanted`; at least one. A list without any user service does not prove that this is
+/// another server, so it counts as a failure of reflection.
 async fn listed_for(wanted: &ServiceName, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
     let names = reflection::list(channel).await?;
     if user_services(&names).next().is_none() {
@@ -169,7 +177,7 @@ fn undescribed(name: &ServiceName) -> Problem {
     Problem::Reflection(format!("it does not describe {name}"))
 }
 
-/// Off the async threads, since there may be a megabyte of descriptors.
+/// Builds the schema of `files` off the async threads, since there may be a megabyte of descriptors.
 async fn build(files: Files, schema: fn(&Files) -> Result<Schema, Problem>) -> Result<Arc<Schema>, Problem> {
     let built = tokio::task::spawn_blocking(move || schema(&files)).await;
     built.map_err(|_| Problem::Descriptors("reading them failed".to_owned()))?.map(Arc::new)
@@ -193,6 +201,7 @@ fn included(wanted: &ServiceName, names: Vec<String>) -> Result<Vec<ServiceName>
     bounded(found, || listed(wanted, &names))
 }
 
+/// `names`, if there are 1 to `MAX_SERVICES` of them. `hint` is for the error if there are none.
 fn bounded(names: BTreeSet<ServiceName>, hint: impl FnOnce() -> String) -> Result<Vec<ServiceName>, Problem> {
     match names.len() {
         0 => Err(Problem::NoService { listed: hint() }),

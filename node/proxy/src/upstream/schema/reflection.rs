@@ -28,6 +28,7 @@ pub(crate) async fn files(service: &ServiceName, channel: &Channel) -> Result<Op
     either_version(v1::reflect(service, channel), v1alpha::reflect(service, channel)).await
 }
 
+/// Runs `v1`, and then `v1alpha` if the server lacks the former, within one [`TIMEOUT`].
 async fn either_version<T>(
     v1: impl Future<Output = Result<T, Problem>>,
     v1alpha: impl Future<Output = Result<T, Problem>>,
@@ -41,6 +42,7 @@ async fn either_version<T>(
     tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Err(Problem::Timeout("reflection requests")))
 }
 
+/// The problem of a reflection stream that has ended with `status`.
 fn failed(status: &tonic::Status) -> Problem {
     if let Some(problem) = broken(status) {
         return problem;
@@ -63,6 +65,7 @@ fn failed(status: &tonic::Status) -> Problem {
     }
 }
 
+/// Generates the client for one version of reflection. The versions have the same messages, but as different types.
 macro_rules! reflection {
     ($version:ident) => {
         mod $version {
@@ -165,6 +168,7 @@ macro_rules! reflection {
                 while let Some(missing) = files.missing().map(str::to_owned) {
                     let answer = talk.ask(Ask::FileByFilename(missing.clone())).await;
                     let added = answer.and_then(|it| it.map_or(Ok(()), |it| add(&mut files, it, &missing)));
+                    // A file that the server has not delivered may be one of Protobuf's own. Only otherwise is that an error.
                     if !files.contains(&missing) {
                         let absent =
                             || Problem::Reflection(format!("it does not provide {:?}", short(&missing)));
