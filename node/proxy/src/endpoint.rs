@@ -184,14 +184,15 @@ impl Endpoint {
         f64::from(self.instances()) * self.instance_weight()
     }
 
-    /// The same for one instance of its service.
+    /// The share of one instance of its service, relative to the endpoint with the most instances.
     pub(crate) fn instance_weight(&self) -> f64 {
         f64::from(self.most_instances.load(Ordering::Relaxed)).recip()
     }
 
     /// Its current cost and circuit, for the choice between providers of a unary call.
     pub fn candidate(&self, now: Instant) -> Candidate {
-        self.state.candidate(moment(now), &MethodState::default(), false)
+        let is_relayed = false;
+        self.state.candidate(moment(now), &MethodState::default(), is_relayed)
     }
 
     /// The remaining time of its ejection, if it is ejected.
@@ -266,6 +267,7 @@ impl Endpoint {
 
 /// What releases up to 0.1 offered for recording calls.
 impl Endpoint {
+    /// Records the `outcome` of a call whose ticket and method are unknown. `trial` is what `begin` has returned for it.
     fn record(&self, now: Instant, took: Duration, trial: bool, outcome: CallOutcome) {
         static METHOD: LazyLock<MethodState> = LazyLock::new(MethodState::default);
         let mut ticket = Ticket::default();

@@ -74,6 +74,7 @@ pub(crate) fn counted_code(code: Code, outcome: CallOutcome) -> Code {
     }
 }
 
+/// The shard in which this thread counts. Threads are assigned to the shards in turn.
 fn own_shard() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local!(static SHARD: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
@@ -122,6 +123,7 @@ impl Insight {
             drop(shard);
             rows.for_each(|row| table.add(&row));
             for trail in in_flight {
+                // An open stream counts as a success at the time of its opening. Rows have times relative to now.
                 let opened =
                     trail.stream_opened().map(|at| Window::stamp(self.moment(at)) - Window::stamp(now));
                 trail.count(&mut table, |row| {

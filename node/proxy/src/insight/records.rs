@@ -26,15 +26,18 @@ const TAPS_MAX: usize = 32;
 /// The maximum number of records that wait for a tap's reader.
 const QUEUE: usize = 1024;
 
+/// The sending side of a [`Tap`].
 #[derive(Debug)]
 struct Watcher {
     request: TapRequest,
     methods: Option<MethodGlob>,
     records: mpsc::Sender<CallRecord>,
+    /// The records that found the queue full, since the reader was last told of any.
     missed: AtomicU64,
 }
 
 impl Watcher {
+    /// Whether `record` passes the filters of the tap. A caller matches by its full name, or by the last part of that.
     fn wants(&self, record: &CallRecord) -> bool {
         let TapRequest { caller, slower_than_seconds, .. } = &self.request;
         let short_name = record.caller.rsplit([':', '/']).next();
@@ -69,6 +72,7 @@ struct Readers {
 #[derive(Debug)]
 pub(super) struct Records {
     readers: ArcSwap<Readers>,
+    /// One permit for each tap that may still be opened.
     room: Arc<Semaphore>,
     lines: LineCounts,
 }
@@ -136,10 +140,11 @@ impl Drop for Tap {
 impl Insight {
     /// Begins to tap the calls that `request` selects.
     pub fn tap(self: &Arc<Self>, request: TapRequest) -> Result<Tap, Fault> {
-        let methods =
-            Some(&request.methods).filter(|glob| !glob.is_empty()).map(|glob| glob.parse::<MethodGlob>());
-        let methods =
-            methods.transpose().map_err(|error| Fault::new(Reason::InvalidArgument, error.to_string()))?;
+        let mut methods = None;
+        if !request.methods.is_empty() {
+            let glob = request.methods.parse::<MethodGlob>();
+            methods = Some(glob.map_err(|error| Fault::new(Reason::InvalidArgument, error.to_string()))?);
+        }
         let full = |_| Fault::new(Reason::TooManyCalls, format!("{TAPS_MAX} taps are open at {}", self.node));
         let place = self.records.room.clone().try_acquire_owned().map_err(full)?;
         let (sender, records) = mpsc::channel(QUEUE);

@@ -41,6 +41,7 @@ impl Total {
         }
     }
 
+    /// The calls by the name of their status. Those without an error count as OK.
     fn by_code(&self) -> Vec<(&'static str, u64)> {
         let ok = self.successes + self.failures - self.errors.values().sum::<u64>();
         self.errors.clone().into_iter().chain([("OK", ok)]).collect()
@@ -52,6 +53,7 @@ impl Total {
 pub(super) struct Totals(BTreeMap<String, Total>);
 
 impl Totals {
+    /// Applies `change` to the sums of `service`, or to those of [`OTHERS`] if there is no room for another service.
     pub(super) fn update(&mut self, service: &str, change: impl FnOnce(&mut Total)) {
         if let Some(total) = self.0.get_mut(service) {
             return change(total);
@@ -91,6 +93,8 @@ impl ServiceCollector {
         Self { insight, registry, exported: Mutex::default() }
     }
 
+    /// Drops the series of services that are no longer known, and adds what the shards have counted since the last scrape. A
+    /// service counts under its own name, or else under a pattern that includes it, or else under [`OTHERS`].
     fn refresh(&self, exported: &mut Totals) {
         let known = self.registry.service_names();
         exported.0.retain(|name, _| name == OTHERS || known.contains(name));

@@ -36,6 +36,7 @@ const EARLY: Duration = Duration::from_millis(10);
 /// The maximum length of a recorded HTTP path, in bytes.
 const PATH_MAX: usize = 512;
 
+/// The record of one call in flight, which the server and the router fill in.
 #[derive(Debug)]
 pub(crate) struct Trail {
     path: MethodPath,
@@ -45,10 +46,12 @@ pub(crate) struct Trail {
     known: Mutex<Known>,
 }
 
+/// What has been learned about a call so far.
 #[derive(Debug, Default)]
 struct Known {
     caller: Option<Arc<str>>,
     deadline: Option<Instant>,
+    /// Whether the call carries a TCP connection.
     tcp: bool,
     /// Whether it resumes a connection that was counted before.
     is_resumed: bool,
@@ -59,9 +62,11 @@ struct Known {
     is_abandoned: bool,
     attempts: u32,
     has_response: bool,
+    /// The node of the latest attempt, or of the response; `None` before any attempt, and in the queue.
     node: Option<NodeId>,
     /// `NODE/INSTANCE`, if that has a name.
     instance: Option<String>,
+    /// The status that has ended the call; `None` if there is none yet, or the caller has left without one.
     code: Option<Code>,
     /// Why a node has ended the call, if one has.
     reason: Option<&'static str>,
@@ -89,7 +94,8 @@ struct End {
 }
 
 impl End {
-    /// The end of a call that has `waited` in the queue, and was still there.
+    /// The end of a call that has `waited` in the queue, and was still there. If its caller has cancelled it after so long that
+    /// it counts as failed, its error is UNAVAILABLE.
     fn in_queue(self, waited: Duration) -> Self {
         let outcome = self.outcome.in_queue(waited);
         let is_unserved = outcome.class().failed && self.code == Code::Cancelled;
@@ -100,7 +106,8 @@ impl End {
         }
     }
 
-    /// Whether the caller was served. Callers that are denied, or give up on a hung server, are not, although no call fails.
+    /// Whether the caller was served: the call has no error, the service itself has rejected the request, or the caller has left
+    /// a stream or a response. Callers that are denied, or give up on a hung server, are not served, although no call fails.
     fn is_success(&self, known: &Known) -> bool {
         self.error.is_none()
             || (self.outcome == CallOutcome::ClientError && known.reason.is_none())
@@ -134,6 +141,7 @@ impl Known {
         self.outcome.unwrap_or(CallOutcome::of_status(code))
     }
 
+    /// Sets `instance` from the header value `name` and the current node. Without a valid name, it is cleared.
     fn name_instance(&mut self, name: Option<&HeaderValue>) {
         let name = name.and_then(|name| name.to_str().ok()?.parse::<InstanceName>().ok());
         self.instance =
@@ -190,6 +198,7 @@ impl Trail {
         }
     }
 
+    /// Applies `change` to the row of this call in `table`: that of its method, its instance and its caller.
     pub(super) fn count(&self, table: &mut Table, change: impl Fn(&mut StatsRow)) {
         let known = lock(&self.known);
         let instance = known.instance.as_deref().or(known.node.as_ref().map(NodeId::as_str));
@@ -202,6 +211,7 @@ impl Trail {
         });
     }
 
+    /// Whether the call may rightly stay open: a long poll, an endless HTTP response, or a streaming method.
     fn is_stream(&self, known: &Known) -> bool {
         match &known.http {
             _ if known.is_long_poll => true,
@@ -213,7 +223,8 @@ impl Trail {
     /// When the call began, if an instance has taken it and it may rightly stay open.
     pub(super) fn stream_opened(&self) -> Option<Instant> {
         let known = lock(&self.known);
-        (known.has_response || (known.node.is_some() && self.is_stream(&known))).then_some(self.began)
+        let is_stream_at_instance = known.node.is_some() && self.is_stream(&known);
+        if known.has_response || is_stream_at_instance { Some(self.began) } else { None }
     }
 
     /// Its status and outcome if it ends at `now`.
@@ -254,8 +265,10 @@ impl Trail {
         if now + tolerance >= deadline { Code::DeadlineExceeded } else { Code::Cancelled }
     }
 
+    /// The record of the call for taps and the access log. `entry` is the node at which it has entered.
     fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
         let known = lock(&self.known);
+        // The source is who has ended the call.
         let source = match (known.code, &known.reason) {
             _ if known.http_status().is_some() => "service",
             (None, _) => "caller",
@@ -302,7 +315,9 @@ pub struct Tracked {
     pub(super) insight: Arc<Insight>,
     pub(super) trail: Arc<Trail>,
     pub(super) shard: usize,
+    /// Its key in the `in_flight` of its shard.
     pub(super) place: usize,
+    /// The time of its end, if [`Self::release`] has set one; otherwise that is the time of the drop.
     pub(super) ended: Option<Instant>,
 }
 
@@ -352,7 +367,8 @@ impl Tracked {
         })
     }
 
-    /// Notes the status, if these headers or trailers have one.
+    /// Notes the status, if these headers or trailers have one and the client has not given up. A TCP connection whose hang-up a
+    /// node has judged to be a failure counts as UNAVAILABLE, whatever its status.
     pub fn note(&self, headers: &HeaderMap) {
         let Some(status) = p2p_transport::status::code(headers) else { return };
         let code = Code::from_bytes(status.as_bytes());
@@ -378,7 +394,8 @@ impl Tracked {
         lock(&self.trail.known).node.is_some()
     }
 
-    /// Its outcome if it ends `now`, which it does unless others hold it, too.
+    /// Gives up this reference, and returns the outcome that the call has at `now`. If it is the last reference, the call is
+    /// counted as ended at `now`.
     pub fn release(mut self: Arc<Self>, now: Instant) -> CallOutcome {
         if let Some(last) = Arc::get_mut(&mut self) {
             last.ended = Some(now);
@@ -404,6 +421,7 @@ impl Drop for Tracked {
         let failed = outcome.class().failed;
         let duration = now - trail.began;
         let bucket = (!is_stream).then(|| durations::bucket(duration) as u32);
+        // A resumed connection was counted before, so it counts again only with an error.
         let is_new = error.is_some() || !lock(&trail.known).is_resumed;
         let mut shard = lock(&insight.shards[*shard]);
         shard.in_flight.remove(*place);
@@ -423,7 +441,11 @@ impl Drop for Tracked {
             }
         });
         shard.unexported.update(trail.path.service(), |total| {
-            *if is_success { &mut total.successes } else { &mut total.failures } += u64::from(is_new);
+            if is_success {
+                total.successes += u64::from(is_new);
+            } else {
+                total.failures += u64::from(is_new);
+            }
             if let Some(error) = error {
                 *total.errors.entry(error).or_default() += 1;
             }

@@ -55,6 +55,7 @@ impl<C: Clock + Clone> Ledger<C> {
 /// A bucket of `burst` tokens for each client, refilled at `per_minute`.
 pub(super) struct Budget<C: Clock> {
     limiter: Limiter<C>,
+    /// The `per_minute` and `burst` with which it was created.
     limit: (u32, u32),
     /// Tells its clients' keys from those of other budgets.
     number: u64,
@@ -87,7 +88,9 @@ impl<C: Clock + Clone> Budget<C> {
 
 /// Tells each client how long to rest, so that something happens to it only so many times a second.
 pub(super) struct Spacing {
+    /// The time that each event adds to the rest of its client.
     apart: Nanos,
+    /// The longest rest.
     longest: Nanos,
     /// Tells its clients' keys from those of budgets.
     number: u64,
@@ -105,7 +108,7 @@ impl Spacing {
     pub(super) fn rest<C: Clock>(&self, client: impl Hash, ledger: &Ledger<C>) -> Duration {
         let key = ledger.maker.key((self.number, client));
         let keys = SharedKeys::new(ledger.keys.clone(), Nanos::default());
-        // An error leaves the table unchanged.
+        // The store has no method that only reads. A closure that fails with the stored time returns it, and changes nothing.
         let Err(until) = keys.measure_and_replace(&key, Err::<(std::convert::Infallible, Nanos), _>);
         until.unwrap_or_default().saturating_sub(ledger.clock.now().duration_since(ledger.origin)).into()
     }

@@ -18,12 +18,13 @@ use std::sync::Arc;
 /// A rule of `rate_limit_overrides`.
 pub(super) struct Rule<C: Clock> {
     pub(super) rule: LimitRule,
+    /// `None` if the rule sets no limit.
     pub(super) budget: Option<Arc<Budget<C>>>,
 }
 
 impl<C: Clock> Rule<C> {
     /// Whether the rule applies to a call of the method `path` by `caller`.
-    pub(super) fn means(&self, path: &str, caller: &Caller) -> bool {
+    pub(super) fn applies_to(&self, path: &str, caller: &Caller) -> bool {
         let method = self.rule.methods.as_ref().is_none_or(|methods| methods.matches_in_any_case(path));
         let clients = &self.rule.clients;
         method && (clients.is_empty() || clients.iter().any(|who| includes(who, caller)))
@@ -44,7 +45,9 @@ fn includes(who: &Allow, caller: &Caller) -> bool {
 pub(super) struct Budgets<C: Clock> {
     pub(super) enabled: bool,
     classes: [Option<Arc<Budget<C>>>; RateClass::ALL.len()],
+    /// The rules that give each client a budget of its own.
     own: Vec<Rule<C>>,
+    /// The rules whose clients share one budget.
     shared: Vec<Rule<C>>,
 }
 
@@ -62,7 +65,7 @@ impl<C: Clock + Clone> Budgets<C> {
             let known = self.class(class).filter(|budget| budget.is_of(per_minute, burst));
             known.cloned().or_else(|| Budget::new(per_minute, burst, ledger).map(Arc::new))
         });
-        // Each is kept once, in case a rule is listed twice.
+        // An unchanged rule keeps its budget. Each budget is taken only once, in case a rule is listed twice.
         let mut known: Vec<&Rule<C>> = self.own.iter().chain(&self.shared).collect();
         let rules = config.rate_limit_overrides.0.iter().map(|rule| {
             let budget = match known.iter().position(|known| known.rule == *rule) {
@@ -81,12 +84,12 @@ impl<C: Clock + Clone> Budgets<C> {
 
     /// The rule that gives each client its own budget for calls of the method `path`: the first that applies.
     pub(super) fn own(&self, path: &str, caller: &Caller) -> Option<&Rule<C>> {
-        self.own.iter().find(|rule| rule.means(path, caller))
+        self.own.iter().find(|rule| rule.applies_to(path, caller))
     }
 
     /// The rules with budgets that clients share, as far as they apply.
     pub(super) fn shared(&self, path: &str, caller: &Caller) -> impl Iterator<Item = &Rule<C>> {
-        self.shared.iter().filter(move |rule| rule.means(path, caller))
+        self.shared.iter().filter(move |rule| rule.applies_to(path, caller))
     }
 
     pub(super) fn has_rules(&self) -> bool {
@@ -111,6 +114,7 @@ impl Shown {
         shown
     }
 
+    /// Sets the gauges to the limits of `config`, or to 0 for a class without a limit.
     pub(super) fn show(&self, config: &Config) {
         for class in RateClass::ALL {
             let (requests, burst) = match settings(config, class) {

@@ -33,8 +33,8 @@ const ADMINS_PART: usize = 16;
 /// Maximum number of vital calls per client, far more than anybody needs. They do not count as calls either, and nodes
 /// have no stream limit.
 const VITAL_PER_CLIENT: usize = 1024;
-/// A node leaves one place free for others per this many of its own TCP connections, up to a maximum; a client twice that. A fixed
-/// share would not do: one pool may be the only user, or others may hold the rest already.
+/// A node leaves one place free for other nodes per this many of its own TCP connections, up to [`TCP_RESERVE_MAX`]. A client
+/// leaves twice as many. A fixed share would not do: one pool may be the only user, or others may hold the rest already.
 const TCP_RESERVE_PART: usize = 16;
 const TCP_RESERVE_MAX: usize = 96;
 
@@ -75,12 +75,13 @@ pub(super) struct Calls {
     /// The watches of workloads and of callers with credentials.
     identified_watches: Count,
     vital: Count,
-    /// By the node at which they entered.
+    /// The TCP connections, by the node at which they entered.
     tcp: Count,
+    /// The TCP connections again, by that node and their client.
     tcp_clients: Count,
     tcp_max: AtomicUsize,
     tcp_open: Gauge,
-    /// The calls, and the TCP connections, that wait for an instance. They count above, too.
+    /// The calls (index 0) and the TCP connections (index 1) that wait for an instance. They count above, too.
     queues: [Count; 2],
     queued: Gauge,
     watching: Gauge,
@@ -190,9 +191,10 @@ impl Calls {
         let [all_max, client_max] =
             [&self.all_max, &self.client_max].map(|limit| limit.load(Ordering::Relaxed));
         let half = all_max.div_ceil(2);
+        // `room` limits the calls of all clients together, and `own` those of this client.
         let (room, own) = match weight {
-            Weight::Vital => return self.vital(client),
-            Weight::Watch => return self.watch(client),
+            Weight::Vital => return self.enter_vital(client),
+            Weight::Watch => return self.enter_watch(client),
             Weight::Admin => (all_max.saturating_add(all_max.div_ceil(ADMINS_PART)), client_max),
             Weight::Forwarded => (all_max, half),
             Weight::Client => (all_max, client_max),
@@ -230,7 +232,7 @@ impl Calls {
         }
     }
 
-    /// They may take only half of the open files, so that the node stays reachable.
+    /// Allows `most` TCP connections, but no more than half of the limit of open files, so that the node stays reachable.
     pub(super) fn limit_tcp_to(&self, most: NonZeroU32) {
         let files = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit / 2).ok());
         self.tcp_max.store(files.unwrap_or(usize::MAX).min(most.get() as usize), Ordering::Relaxed);
@@ -240,8 +242,8 @@ impl Calls {
     /// for the other clients of its node.
     pub(super) fn enter_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Result<Slot, Fault> {
         let most = self.tcp_max.load(Ordering::Relaxed);
-        let reserve =
-            |own: usize, times: usize| (times * own).div_ceil(TCP_RESERVE_PART).min(times * TCP_RESERVE_MAX);
+        let node_reserve = |own: usize| own.div_ceil(TCP_RESERVE_PART).min(TCP_RESERVE_MAX);
+        let client_reserve = |own: usize| (2 * own).div_ceil(TCP_RESERVE_PART).min(2 * TCP_RESERVE_MAX);
         let refuse = |full, others: &str| {
             let limit = "its maximum (connections_max, or half its limit of open files)";
             let why = match full {
@@ -252,9 +254,9 @@ impl Calls {
             };
             self.refuse("tcp", Reason::Overloaded, why)
         };
-        let client = self.tcp_clients.enter_leaving((&node, client), most, |own| reserve(own, 2));
+        let client = self.tcp_clients.enter_leaving((&node, client), most, client_reserve);
         let client = client.map_err(|full| refuse(full, "clients"))?;
-        let key = self.tcp.enter_leaving(node, most, |own| reserve(own, 1)).map_err(|full| {
+        let key = self.tcp.enter_leaving(node, most, node_reserve).map_err(|full| {
             self.tcp_clients.leave(client);
             refuse(full, "nodes")
         })?;
@@ -273,6 +275,7 @@ impl Calls {
     /// other services go on.
     pub(super) fn enter_queue(self: &Arc<Self>, client: &Client, is_tcp: bool) -> Result<Slot, Fault> {
         let half = |limit: &AtomicUsize| limit.load(Ordering::Relaxed) / 2;
+        // Each limit comes with the key that sets it, for the message. TCP connections have no limit per client here.
         let ((room, room_key), (own, own_key)) = match is_tcp {
             true => ((half(&self.tcp_max), "connections_max"), (usize::MAX, "")),
             false => ((half(&self.all_max), "calls_max"), (half(&self.client_max), "calls_per_client_max")),
@@ -292,7 +295,8 @@ impl Calls {
         Ok(Slot { calls: self.clone(), kind: Kind::Queued { is_tcp }, key })
     }
 
-    fn watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
+    /// Counts a health watch of an anonymous caller, or one that comes from another node.
+    fn enter_watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         let refused = |reason, message| Err(self.refuse("watches", reason, message));
         match self.watches.enter(client, WATCHES_MAX, WATCHES_PER_CLIENT) {
             Ok(key) => {
@@ -335,7 +339,8 @@ impl Calls {
         Ok(Slot { calls: self.clone(), kind: Kind::IdentifiedWatch, key })
     }
 
-    fn vital(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
+    /// Counts a vital call, which is limited only per client.
+    fn enter_vital(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         match self.vital.enter(client, usize::MAX, VITAL_PER_CLIENT) {
             Ok(key) => Ok(Slot { calls: self.clone(), kind: Kind::Vital, key }),
             Err(Full::Client | Full::All) => Err(self.refuse(
@@ -351,6 +356,7 @@ impl Calls {
         self.refused.get_or_create(&Labels { limit: "connection" }).inc();
     }
 
+    /// Counts a refusal under the label `limit`, and returns its fault. A client at its own limit is told when to retry.
     fn refuse(&self, limit: &'static str, reason: Reason, message: String) -> Fault {
         self.refused.get_or_create(&Labels { limit }).inc();
         let mut fault = Fault::new(reason, message);

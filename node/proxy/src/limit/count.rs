@@ -57,6 +57,7 @@ impl Count {
         self.enter(client, usize::MAX, usize::MAX).expect("no count is that large")
     }
 
+    /// Counts one more for `client`, if `may_add` accepts the count that it has, and the total is below `all_max`.
     fn enter_if(
         &self,
         client: impl Hash,

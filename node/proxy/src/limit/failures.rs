@@ -26,7 +26,7 @@ use std::{
 const ADDRESSES_MAX: usize = 65_536;
 /// Failed handshakes per second of an address that is over its budget.
 const HANDSHAKES_PER_SECOND: u32 = 100;
-/// The same for tokens. It is above the rate to which delayed refusals slow down a client.
+/// Invalid tokens per second of such an address. This is above the rate to which delayed refusals slow down a client.
 const TOKENS_PER_SECOND: u32 = 2 * super::LATE_PER_SECOND;
 /// How far failures may be ahead of these rates before nothing is verified.
 const BACKLOG_TOLERATED: Duration = Duration::from_secs(2);
@@ -113,6 +113,8 @@ impl<C: Clock + Clone> Failures<C> {
         self.record(address, &self.handshakes);
     }
 
+    /// Charges a failure to the budget of `address`. Beyond that budget, the failure counts towards `rate`, and the address is
+    /// blocked until the budget allows another.
     fn record(&self, address: IpAddr, rate: &Spacing) {
         let Some(budget) = &*self.budget.load() else { return };
         let address = client_address(address);
@@ -122,7 +124,7 @@ impl<C: Clock + Clone> Failures<C> {
         let mut blocked = self.locked();
         if blocked.len() < ADDRESSES_MAX {
             blocked.insert(address, until);
-            self.counted(&blocked);
+            self.update_count(&blocked);
         }
     }
 
@@ -144,6 +146,7 @@ impl<C: Clock + Clone> Failures<C> {
         self.backlog(address, &self.tokens).map(drop)
     }
 
+    /// How far the failures of `address` are ahead of `rate`; a refusal if that exceeds [`BACKLOG_TOLERATED`].
     fn backlog(&self, address: IpAddr, rate: &Spacing) -> Result<Duration, Fault> {
         let backlog = rate.rest(client_address(address), &self.ledger);
         if backlog > BACKLOG_TOLERATED { Err(self.refuse(backlog)) } else { Ok(backlog) }
@@ -165,6 +168,7 @@ impl<C: Clock + Clone> Failures<C> {
         super::limited(&what, "authentication_failures_max", pause)
     }
 
+    /// How long `address` is still blocked. A block that is over is removed.
     fn pause(&self, address: IpAddr) -> Option<Duration> {
         if !self.is_watchful() {
             return None;
@@ -174,7 +178,7 @@ impl<C: Clock + Clone> Failures<C> {
         let until = *blocked.get(&address)?;
         if until <= now {
             blocked.remove(&address);
-            self.counted(&blocked);
+            self.update_count(&blocked);
             return None;
         }
         Some(until.duration_since(now).into())
@@ -184,12 +188,13 @@ impl<C: Clock + Clone> Failures<C> {
     pub(super) fn forget_past(&self) -> impl Iterator<Item = ()> {
         let (mut blocked, now) = (self.locked(), self.ledger.clock().now());
         blocked.retain(|_, until| *until > now);
-        self.counted(&blocked);
+        self.update_count(&blocked);
         drop(blocked);
         self.ledger.forget_full()
     }
 
-    fn counted(&self, blocked: &HashMap<IpAddr, C::Instant>) {
+    /// Copies the number of `blocked` addresses to `count` and to the gauge.
+    fn update_count(&self, blocked: &HashMap<IpAddr, C::Instant>) {
         self.count.store(blocked.len(), Ordering::Relaxed);
         self.gauge.set(i64::try_from(blocked.len()).unwrap_or(i64::MAX));
     }

@@ -62,6 +62,7 @@ impl Hasher for AsItIs {
 /// A hash map by key.
 pub(super) type ByKey<T> = HashMap<Key, T, BuildHasherDefault<AsItIs>>;
 
+/// The state of each key is a time: the later it is, the more the client has used. One in the past means a full budget.
 type Shard = ByKey<Nanos>;
 
 /// The states of all budgets.

@@ -176,7 +176,7 @@ struct Labels {
 
 /// The metric label of refusals by a rule of `rate_limit_overrides`.
 const OVERRIDE: &str = "override";
-/// The same for budgets that clients share.
+/// The metric label of refusals by a budget that clients share.
 const SHARED: &str = "shared";
 
 /// The method that each channel with `healthCheckConfig` calls before any other. A program may open all its channels at once.
@@ -379,7 +379,7 @@ impl<C: Clock + Clone> Limits<C> {
             }
         }
         for rule in budgets.shared(path, caller) {
-            let is_paid = rule.means(generic, caller);
+            let is_paid = rule.applies_to(generic, caller);
             if !is_paid {
                 self.charge_shared_rule(rule)?;
             }

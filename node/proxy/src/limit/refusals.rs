@@ -41,6 +41,7 @@ const MOST_AT_ONCE: u32 = 2048;
 
 /// Decides which refusals are delayed.
 pub struct Refusals<C: Clock> {
+    /// The budget of refusals that are sent without delay.
     budget: Option<Budget<C>>,
     /// The budget of delayed refusals.
     most: Option<Budget<C>>,
@@ -85,6 +86,7 @@ impl<C: Clock + Clone> Refusals<C> {
         mut fault: Fault,
         ledger: &Ledger<C>,
     ) -> Fault {
+        // Each test takes a token from the budget.
         let is_over = |budget: &Option<Budget<C>>| {
             budget.as_ref().is_some_and(|budget| budget.take(client, ledger).is_err())
         };
