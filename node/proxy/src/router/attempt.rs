@@ -58,12 +58,15 @@ pub(super) struct Attempt {
     ticket: Ticket,
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
     answered: Option<Moment>,
+    /// Whether the balancer has been told an outcome.
     settled: bool,
     /// Whether a server may have processed an earlier attempt of its call.
     pub(super) is_repetition: bool,
     /// Whether its caller may give up at any time, which says nothing about the endpoint.
     pub(super) is_long_poll: bool,
+    /// Whether the server itself has closed or reset the call, rather than a node or the network.
     is_cut_by_server: bool,
+    /// Whether the call has waited in a queue, and so counts in the backlog of its provider.
     is_backlog: bool,
     /// The lines of calls that may wait for its place at the instance; `None` if it is known to have taken none.
     pub(super) lines: Option<Arc<Lines>>,
@@ -82,7 +85,7 @@ fn now() -> Moment {
 }
 
 impl Attempt {
-    /// `key` is what ties the call to `provider`, if it was not balanced.
+    /// Counts a call as in flight at `provider`. `key` is what ties the call to `provider`, if it was not balanced.
     pub(super) fn start(
         provider: &Arc<Endpoint>,
         method: &Method,
@@ -138,7 +141,7 @@ impl Attempt {
         }
     }
 
-    /// Whether it is an HTTP request whose body or response may be large.
+    /// Whether the call is an HTTP request whose body or response may be large. `request` holds its headers.
     pub(super) fn is_transfer(&self, request: &HeaderMap) -> bool {
         if !self.rules.carries_http {
             return false;
@@ -163,6 +166,7 @@ impl Attempt {
 
     /// Ends the attempt with the `error` of its transport, and returns that.
     pub(super) fn fail(mut self, mut error: Box<AttemptError>) -> outcome::Outcome {
+        // The attempt counts as having taken no place at the instance, so its end releases no waiting call.
         self.lines = None;
         if let Err(fault) = &mut error.result {
             if self.provider.has_backlog() {
@@ -216,6 +220,7 @@ impl Attempt {
     /// Records a part of the response. The first is the success of a stream, which may never end.
     pub(super) fn data(&mut self, length: usize) {
         if self.rules.carries_connections && !self.settled {
+            // A TCP connection succeeds only with the first bytes from its server.
             if !tcp::has_payload(length) {
                 return;
             }
@@ -275,7 +280,7 @@ impl Attempt {
         self.settle(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
-    /// Reports `outcome` to the balancer. Only the first outcome counts, and that a stream breaks later.
+    /// Reports `outcome` to the balancer. Only the first outcome counts, except that a later reset is reported, too.
     fn settle(&mut self, outcome: CallOutcome) {
         if self.settled && outcome != CallOutcome::Reset {
             return;
@@ -307,7 +312,7 @@ impl Attempt {
         outcome
     }
 
-    /// Whether the caller gave up before a response was due. That of a long poll never is.
+    /// Whether the caller gave up before a response was due. The response to a long poll is never due.
     fn is_given_up_early(&self, outcome: CallOutcome, now: Moment) -> bool {
         if self.is_long_poll {
             return matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout);
@@ -334,6 +339,7 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
+        // An attempt that has no outcome yet was given up.
         self.settle(CallOutcome::Cancelled);
         self.provider.in_flight.fetch_sub(1, Relaxed);
         if self.is_backlog {

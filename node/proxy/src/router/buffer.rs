@@ -26,13 +26,14 @@ pub(super) async fn hold(response: Response<Body>) -> Response<Body> {
     {
         match frame.as_ref().map(|frame| (frame.data_ref(), frame.trailers_ref())) {
             Ok((_, Some(trailers))) if retry_reason(trailers).is_some() => {
-                // The length of a body that is not passed on.
+                // The body is dropped, so its length no longer applies.
                 head.headers.remove(header::CONTENT_LENGTH);
                 head.headers.extend(trailers.clone());
                 return Response::from_parts(head, Body::empty());
             }
-            // The cost of keeping it in memory: small pieces count for more than their size.
+            // Data counts by its cost in memory, so small pieces count for more than their size.
             Ok((Some(data), _)) => bytes += cost(data.len()) as usize,
+            // Final trailers or an error end the answer. This count ends the loop, once the frame is kept.
             Ok((None, _)) | Err(_) => bytes = usize::MAX,
         }
         frames.push_back(frame);

@@ -21,6 +21,7 @@ const ENDPOINTS_MAX: usize = 16;
 #[derive(Debug)]
 struct Keeper {
     endpoint: Arc<Endpoint>,
+    /// Whether its node reads `CLOSED_CONNECTIONS` in requests, so that a notice needs no call of its own.
     reads_closed: bool,
 }
 
@@ -30,7 +31,9 @@ pub struct ClientConnection {
     router: Arc<Router>,
     /// Random, so that a restarted node repeats none.
     id: u64,
+    /// The id as a header value.
     header: HeaderValue,
+    /// The endpoints to tell when the connection closes, the most recent first.
     keepers: Mutex<VecDeque<Keeper>>,
 }
 
@@ -52,6 +55,7 @@ impl ClientConnection {
         client
     }
 
+    /// Remembers `endpoint` if the `metadata` of its response asks to be told when this connection closes.
     pub(super) fn note_response(&self, endpoint: &Arc<Endpoint>, metadata: &HeaderMap) {
         if let Some(value) = metadata.get(KEEPS_CONNECTION) {
             let mut keepers = lock(&self.keepers);

@@ -21,8 +21,9 @@ use tokio::{runtime::Handle, task::AbortHandle};
 const DELAY: Duration = Duration::from_millis(2);
 /// The timeout of a notice's call. By then, the idle timeout has done its work.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of ids in a call, and in the headers of a request.
+/// The maximum number of ids in a call.
 const IDS_MAX: usize = 4096;
+/// The maximum number of ids in the headers of a request.
 const IDS_PER_REQUEST: usize = 8;
 
 /// The notices that providers have yet to get.
@@ -33,6 +34,7 @@ pub(super) struct CloseNotices {
     pending: Mutex<HashMap<NodeId, Notice>>,
 }
 
+/// The closed client connections of which one provider has yet to be told.
 #[derive(Debug)]
 struct Notice {
     ids: Vec<u64>,
@@ -63,6 +65,7 @@ impl CloseNotices {
         }
     }
 
+    /// Waits for `DELAY`, and then tells `provider` by a call of its own whatever no request has carried there.
     async fn send(self: Arc<Self>, provider: Arc<Endpoint>) {
         tokio::time::sleep(DELAY).await;
         let Some(notice) = lock(&self.pending).remove(&provider.node) else { return };

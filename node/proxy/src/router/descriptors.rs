@@ -41,6 +41,8 @@ impl Descriptors {
         Self { registry, pool, fetches: Semaphore::new(FETCHES_MAX), refused }
     }
 
+    /// The schema of the service of `method`: that of this node if it is built in or has the wanted digest, or else one from the
+    /// cache or from a provider.
     pub(super) async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
         if let Some(local) = self.registry.local().get(service)
@@ -97,6 +99,8 @@ impl Descriptors {
         Some(verdict.map_err(|why| unusable(service, &why)))
     }
 
+    /// Asks providers in turn, the unreachable ones last, until one sends descriptors that match `digest`. Caches the result,
+    /// even if those are unusable. If none does, returns the last fault.
     async fn fetch(&self, method: &Method, digest: [u8; 32]) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
         let mut last = self.registry.no_provider(&method.info.path);
@@ -144,6 +148,7 @@ impl Descriptors {
             service: service.to_owned(),
             ..GetDescriptorsRequest::default()
         });
+        // The call counts as forwarded, so the provider sends its own descriptors or refuses, and asks no further node.
         request.metadata_mut().insert("p2p-hop", tonic::metadata::MetadataValue::from_static("1"));
         let answer = RegistryServiceClient::new(connection.channel())
             .max_decoding_message_size(MAX_DESCRIPTOR_BYTES)

@@ -129,7 +129,8 @@ impl<'a> Dispatch<'a> {
         Some(&service.handler)
     }
 
-    /// Calls a service inside this node. That cannot fail apart from the node, so there is nothing to balance or to keep for a retry.
+    /// Calls a service inside this node. Such a service cannot fail apart from the node, so there is nothing to balance or to
+    /// keep for a retry.
     fn serve_in_process(
         self,
         handler: &Handler,

@@ -19,7 +19,8 @@ struct Publisher<'a> {
     record: &'a ServiceRecord,
 }
 
-/// See [`super::Router::check_drain`].
+/// Finds the methods under `name` that would have no way to an instance if the instances `drained` took no calls and those
+/// `restored` served. Their calls would wait if their route has a `queue_timeout`, and otherwise fail.
 pub(super) fn check(
     registry: &Registry,
     policy: &PolicyState,
@@ -66,7 +67,7 @@ pub(super) fn check(
 }
 
 /// Whether the calls of a method fare no worse without the `drained` instances: those get none of them, or `route` leads to
-/// another instance that is healthy.
+/// another instance that is healthy or `restored`.
 fn has_way(
     route: &Route,
     serving: &[Instance<'_>],

@@ -75,9 +75,9 @@ pub(super) struct Endpoints<'a> {
     pub(super) near: usize,
     /// The rank and weight of each; empty without a route.
     pub(super) steered: &'a [Steered],
-    /// Those that a route means for the first attempt, sorted.
+    /// The endpoints that a route means for the first attempt, sorted; `None` without a route.
     pub(super) preferred: Option<&'a [EndpointIndex]>,
-    /// Whose turn it is among those.
+    /// Whose turn it is among the preferred endpoints.
     pub(super) rotation: Option<&'a Rotation>,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Endpoints<'a> {
         Self { remote: std::slice::from_ref(remote), ..Self::default() }
     }
 
-    /// All that take a call of `method` that names no node.
+    /// All endpoints that take a call of `method` that names no node.
     pub(super) fn of(method: &'a Method, side: Side) -> Self {
         // A draining service still serves calls from nodes that do not know yet that it is draining.
         let is_here = method.local.is_some() || (side == Side::Provider && method.draining.is_some());
@@ -144,6 +144,7 @@ impl<'a> Endpoints<'a> {
         self.steered.get(index.position()).map_or(Rank::InSubset, |steered| steered.rank)
     }
 
+    /// The endpoint at `index` with its weight, as the balancer takes it.
     fn subchannel(self, index: EndpointIndex) -> Subchannel<'a> {
         let endpoint = self.get(index);
         let weight = match self.steered.get(index.position()) {
@@ -216,6 +217,7 @@ impl<'a> Endpoints<'a> {
             let index = EndpointIndex(position);
             let mut candidate = candidate_at(index);
             if stays_in_subset && self.rank(index) == Rank::Eligible {
+                // An endpoint of another subset appears to the balancer as ejected for good.
                 candidate.gate = Gate::Shut { left: Duration::MAX };
             }
             candidate

@@ -34,6 +34,7 @@ impl Distance {
     }
 }
 
+/// The row of an instance that gets no calls. An empty `instance` stands for all instances of `node`.
 fn unchosen(node: &str, instance: &str, reason: String) -> ExplainedEndpoint {
     ExplainedEndpoint { node_id: node.to_owned(), instance: instance.to_owned(), chosen: false, reason }
 }

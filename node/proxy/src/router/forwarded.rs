@@ -76,6 +76,7 @@ pub(crate) fn request_cut_off() -> tonic::Status {
     tonic::Status::cancelled("the request was cut off")
 }
 
+/// The trailers that end a response which has broken off with `error`.
 fn lost(provider: &Endpoint, error: &(dyn Error + 'static)) -> HeaderMap {
     if is_reset_here(error) {
         return trailers_of(request_cut_off());

@@ -72,6 +72,7 @@ impl Generic {
         self.conflicts.inc();
     }
 
+    /// Counts one node's result of a broadcast.
     pub(super) fn count_result(&self, ok: bool) {
         if ok { &self.answered } else { &self.failed }.inc();
     }

@@ -13,6 +13,7 @@ use tonic::body::Body;
 
 /// Bytes before each message: a flag and the length (gRPC over HTTP/2, "Length-Prefixed-Message").
 pub const PREFIX: usize = 5;
+/// The flag of an envelope whose message is compressed.
 pub const COMPRESSED: u8 = 1;
 /// Smaller messages gain too little from compression.
 const COMPRESSED_MIN: usize = 1024;
@@ -25,6 +26,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
+    /// The encoding that a header such as `grpc-encoding` names. No name means no compression.
     pub fn named(name: Option<&[u8]>) -> Result<Self, Fault> {
         match name.map(<[u8]>::to_ascii_lowercase).as_deref() {
             None | Some(b"" | b"identity") => Ok(Self::Identity),
@@ -36,7 +38,8 @@ impl Encoding {
         }
     }
 
-    /// Stops at `limit` bytes.
+    /// Decompresses `message`, and fails if that yields more than `limit` bytes. An empty or uncompressed message is returned as
+    /// it is.
     pub fn decompress(self, message: Bytes, limit: usize) -> Result<Bytes, Fault> {
         let decoder: Box<dyn Read> = match self {
             Self::Gzip if !message.is_empty() => Box::new(MultiGzDecoder::new(&message[..])),
@@ -61,7 +64,7 @@ fn malformed(text: &str) -> Fault {
     Fault::new(Reason::InvalidArgument, text)
 }
 
-/// Callers keep `message` within the size limit, which fits the four bytes of the length.
+/// Puts `message` into an envelope. Callers keep `message` within the size limit, which fits the four bytes of the length.
 pub fn envelope(flags: u8, message: &[u8]) -> Bytes {
     let mut envelope = BytesMut::with_capacity(PREFIX + message.len());
     envelope.put_u8(flags);
@@ -140,7 +143,7 @@ impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B
         self.encoding.decompress(self.buffer.freeze(), self.limit)
     }
 
-    /// Returns whether there may be more.
+    /// Reads the next frame of the body into the buffer or into `trailers`. Returns whether there may be more.
     async fn fill(&mut self) -> Result<bool, Fault> {
         let frame = self.body.frame().await.transpose();
         self.has_ended = !matches!(&frame, Ok(Some(frame)) if frame.is_data());

@@ -136,10 +136,15 @@ impl Collector for Circuits {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let (mut closed, mut open, mut half_open) = (0, 0, 0);
         let mut conditions = [0; Condition::ALL.len()];
-        let mut ejected = [("broken", 0), ("errors", 0)];
+        let mut ejected_as_broken = 0;
+        let mut ejected_for_errors = 0;
         for provider in self.0.table().endpoints() {
             if let Some(why) = provider.ejection() {
-                ejected[usize::from(matches!(why, Ejection::Errors(_)))].1 += 1;
+                if matches!(why, Ejection::Errors(_)) {
+                    ejected_for_errors += 1;
+                } else {
+                    ejected_as_broken += 1;
+                }
             }
             conditions[provider.condition() as usize] += 1;
             match provider.snapshot().circuit {
@@ -163,7 +168,7 @@ impl Collector for Circuits {
         }
         let help = "Providers of services that are ejected: calls do not reach them, or fail while those of others succeed.";
         let mut family = encoder.encode_descriptor("endpoints_ejected", help, None, kind)?;
-        for (reason, count) in ejected {
+        for (reason, count) in [("broken", ejected_as_broken), ("errors", ejected_for_errors)] {
             ConstGauge::<i64>::new(count).encode(family.encode_family(&[("reason", reason)])?)?;
         }
         Ok(())

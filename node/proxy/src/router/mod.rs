@@ -115,10 +115,12 @@ pub struct Router {
     pool: Arc<PeerPool>,
     auth: Arc<Auth>,
     tracer: Tracer,
+    /// This node's id as a header value.
     entry_node: HeaderValue,
     max_message_bytes: usize,
     metrics: RouterMetrics,
     retries: Mutex<RetryBudget>,
+    /// The origin of the times that the retry budget is given.
     started: Instant,
     generic: Generic,
     deadlines: Deadlines,
@@ -246,7 +248,7 @@ impl Router {
         caller.identify(request.headers_mut(), &self.entry_node);
     }
 
-    /// The provider `target`, as requested by the caller.
+    /// The provider `target`, as requested by the caller. The fault says whether that node lacks the method or is not alive.
     fn named<'a>(&self, method: &'a Method, target: &NodeId) -> Result<&'a Arc<Endpoint>, Fault> {
         let found = method.providers.iter().find(|provider| provider.node == *target);
         if let Some(provider) = found {
@@ -555,7 +557,10 @@ pub fn oversized(headers: &HeaderMap) -> Option<Fault> {
         let text = format!("the service gave {code} with {size} bytes of headers; {HEAD_MAX} are allowed");
         return Some(Fault::new(Reason::HeadersTooLarge, text).in_response());
     }
-    p2p_transport::status::code(headers).filter(|code| code.as_bytes() == b"11")?;
+    const OUT_OF_RANGE: &[u8] = b"11";
+    if p2p_transport::status::code(headers)?.as_bytes() != OUT_OF_RANGE {
+        return None;
+    }
     let status = p2p_transport::status::read(headers)?;
     let too_large = status.message().contains("message length too large");
     too_large.then(|| Fault::new(Reason::TooLarge, status.message()))
@@ -566,7 +571,7 @@ pub fn within<F: Future>(
     deadline: Option<Instant>,
     future: F,
 ) -> impl Future<Output = Result<F::Output, Fault>> {
-    // Not async itself: it would hold `future` three times.
+    // This function is not `async`, because its future would then hold `future` three times.
     match deadline {
         None => Either::Left(future.map(Ok)),
         Some(deadline) => {
@@ -576,6 +581,7 @@ pub fn within<F: Future>(
     }
 }
 
+/// The fault of a call whose deadline has passed.
 fn late() -> Fault {
     DeadlineSource::Caller.exceeded()
 }

@@ -29,16 +29,19 @@ impl Observer {
         }
         let has_client = call.method.protocol().rules().carries_http && call.is_entry();
         let client = if has_client { ClientConnection::take_from(request) } else { None };
+        // This drops all other extensions. A request that this node makes on a caller's behalf has no `Caller` among them.
         let is_from_caller = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
         Self { trail, client, overhead: is_from_caller.then(|| now - call.caller.arrived) }
     }
 
+    /// Records in the trail that an attempt goes to `endpoint`.
     pub(super) fn attempt(&self, endpoint: &Endpoint) {
         if let Some(trail) = &self.trail {
             trail.attempt(&endpoint.node, endpoint.upstream().and_then(Upstream::instance));
         }
     }
 
+    /// Records the `headers` of the final response in the trail, and in the client's connection.
     pub(super) fn responded(&self, endpoint: &Arc<Endpoint>, headers: &HeaderMap) {
         if let Some(trail) = &self.trail {
             trail.served(&endpoint.node, headers);

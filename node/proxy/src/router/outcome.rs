@@ -32,13 +32,15 @@ impl AttemptError {
         self.result.as_ref().is_ok_and(|response| response.headers().contains_key(CUT))
     }
 
-    /// Whether the caller should get this rather than an `earlier` error. It must learn of a call that may have been processed.
+    /// Whether the caller should get this error rather than an `earlier` one. The later error wins, except that the caller must
+    /// learn of a call that may have been processed, and that the first lost call stays.
     pub(super) fn supersedes(&self, earlier: &Self) -> bool {
         earlier.reason != RetryReason::Lost
             && (self.reason.is_possibly_processed() || !earlier.reason.is_possibly_processed())
     }
 }
 
+/// Turns a response that allows a retry into an error, and drops its body. Any other response is final.
 pub(super) fn classify(response: Response<Body>) -> Outcome {
     match retry_reason(response.headers()) {
         None => Ok(response),

@@ -12,13 +12,12 @@ pub(super) fn is_repetition(headers: &HeaderMap) -> bool {
     headers.contains_key(PREVIOUS_ATTEMPTS)
 }
 
+/// A request that can be sent more than once.
 #[derive(Debug)]
 pub(super) enum Resendable {
     /// The first attempt takes the original. Most calls have no second one, so the copy is kept small.
-    Complete {
-        original: Option<Box<Request<Bytes>>>,
-        copy: Packed,
-    },
+    Complete { original: Option<Box<Request<Bytes>>>, copy: Packed },
+    /// The body is passed on as it is read, so only one attempt at a time can send it.
     Streaming(Outgoing),
 }
 
@@ -45,7 +44,8 @@ impl Resendable {
         }
     }
 
-    /// The request for an attempt after `processed` others.
+    /// The request for an attempt after `processed` others that a server may have processed. Those are added to the attempts that
+    /// the caller has reported.
     pub(super) fn take(&mut self, processed: u32) -> OutboundRequest {
         let mut request = match self {
             Self::Complete { original, copy } => {

@@ -24,6 +24,7 @@ use tonic::body::Body;
 #[derive(Clone, Debug)]
 pub struct ViaRelay(pub NodeId);
 
+/// The endpoint of the TCP server `instance` behind this node, in whatever state.
 fn endpoint_of(registry: &Registry, instance: &TcpInstance) -> Option<Arc<Endpoint>> {
     let local = registry.local();
     let mut endpoints = local.get(instance.service.as_str())?.processes.iter().map(|it| &it.endpoint);
@@ -33,6 +34,7 @@ fn endpoint_of(registry: &Registry, instance: &TcpInstance) -> Option<Arc<Endpoi
     endpoints.find(|endpoint| endpoint.upstream().is_some_and(is_it)).cloned()
 }
 
+/// Counts a parked connection at `instance`; `None` if that was removed.
 pub(super) fn seat(registry: &Registry, instance: &TcpInstance) -> Option<Seat> {
     match &endpoint_of(registry, instance)?.transport {
         Transport::Upstream(upstream) => Some(upstream.seat()),
@@ -40,7 +42,7 @@ pub(super) fn seat(registry: &Registry, instance: &TcpInstance) -> Option<Seat> 
     }
 }
 
-/// [`Router::resume_here`]
+/// Joins `request` to the `parked` socket of `instance`, and tracks it as an attempt there. See [`Router::resume_here`].
 pub(super) fn here(
     router: &Router,
     method: &Method,
@@ -63,7 +65,7 @@ pub(super) fn here(
     Ok(response)
 }
 
-/// [`Router::resume_at`]
+/// Sends `request` to the node `provider`, even if that is not listed as serving `method`. See [`Router::resume_at`].
 pub(super) async fn at(
     router: &Router,
     provider: &NodeId,

@@ -39,6 +39,7 @@ pub(super) const ANY_SUBSET: HeaderValue = HeaderValue::from_static("4294967295"
 
 /// What an entry node has said in [`SUBSET`].
 pub(super) struct Drawn {
+    /// The index of the subset in the split of the entry node.
     index: usize,
     labels: Option<HeaderValue>,
 }
@@ -56,6 +57,7 @@ impl Drawn {
         Some(Self { index: index?, labels })
     }
 
+    /// Whether `layout` has the subset that was drawn, but no instance in it.
     fn is_empty_in(&self, layout: &Layout) -> bool {
         layout.subsets.members.get(self.index).is_some_and(Vec::is_empty)
     }
@@ -137,10 +139,13 @@ pub(super) struct Ranking {
     pub(super) in_process: bool,
     local: Vec<Arc<Endpoint>>,
     remote: Vec<Arc<Endpoint>>,
+    /// How many of `remote`, at its start, are in this node's zone.
     near: usize,
+    /// The rank and weight of each endpoint, the local ones first.
     steered: Vec<Steered>,
-    /// The index of each among all endpoints of the method.
+    /// The index of each endpoint among all endpoints of the method.
     origins: Vec<EndpointIndex>,
+    /// The endpoints that have an instance in the subset, by their index in this ranking.
     in_subset: Vec<EndpointIndex>,
     rotation: Rotation,
 }
@@ -220,7 +225,7 @@ pub(super) struct Plan {
     /// Whether the service inside this node takes it.
     pub(super) in_process: bool,
     ranking: Arc<Ranking>,
-    /// The endpoint of its key.
+    /// The endpoint to which the call's key leads, for the first attempt.
     keyed: Option<EndpointIndex>,
     /// The hash of the call's `hash_on` header.
     pub(super) key: Option<u64>,
@@ -286,12 +291,13 @@ struct Layout {
     subsets: Subsets,
     /// [`Drawn::labels`] of each subset that has a weight.
     labels: Vec<Option<HeaderValue>>,
-    /// By instance.
+    /// The name of each instance.
     names: Vec<InstanceName>,
     /// [`Instances::locations`].
     locations: Vec<Location>,
-    /// By subset.
+    /// The rankings of each subset.
     rankings: Vec<Rankings>,
+    /// Whether a call has asked for this layout. Only then is it prepared for the method that replaces this one.
     is_used: AtomicBool,
 }
 
@@ -323,6 +329,7 @@ impl Layout {
         }
     }
 
+    /// The ranking for the calls of `subset` within `scope`, which is made at its first use.
     fn ranking(&self, method: &Method, subset: usize, scope: Scope) -> &Arc<Ranking> {
         self.rankings[subset].within(scope).get_or_init(|| {
             let endpoints = Endpoints::of(method, self.side);
@@ -536,6 +543,7 @@ impl Steering {
         if self.is_served(&at_closed_ports, side) { Some(Arc::new(at_closed_ports)) } else { None }
     }
 
+    /// Whether `method` has an instance for a call on this `side`: one that its route allows, or one at this provider.
     fn is_served(&self, method: &Method, side: Side) -> bool {
         match side {
             Side::Entry => self.can_route(method),
@@ -644,11 +652,11 @@ impl Steering {
         if drawn.is_empty_in(&layout) { None } else { Some(draining) }
     }
 
-    /// A provider leaves the subset that was `drawn` only if no other node has it. Otherwise it refuses, and the entry node
-    /// tries those.
+    /// Where the attempts of a call may go. A provider leaves the subset that was `drawn` only if no other node has it. Otherwise
+    /// it refuses, and the entry node tries those nodes.
     fn scope(&self, route: &Route, method: &Method, drawn: Option<usize>, now: Instant) -> Scope {
         let Some(drawn) = drawn else { return Scope::AnySubset };
-        // Not so for `ANY_SUBSET`, or without a split.
+        // The index lies outside the split if it is `ANY_SUBSET`, or if the route has no split.
         let is_in_split = drawn < route.split.len();
         if is_in_split && self.is_elsewhere(route, method, drawn, now) {
             Scope::DrawnSubset

@@ -56,10 +56,12 @@ impl SentOver {
         lock(&self.0).as_ref().map(|waiting| waiting.on().clone())
     }
 
+    /// Marks the attempt as sent over `connection`.
     fn set(&self, connection: &Arc<Liveness>) {
         *lock(&self.0) = Some(connection.wait());
     }
 
+    /// Marks the attempt as not sent after all.
     fn clear(&self) {
         *lock(&self.0) = None;
     }

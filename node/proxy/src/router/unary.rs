@@ -161,12 +161,18 @@ pub(super) struct Begun {
     tracked: Option<Tracked>,
 }
 
-/// Notes the fault of `result` in the statistics.
-fn noted<T>(tracked: Option<&Tracked>, result: Result<T, Fault>) -> Result<T, Fault> {
-    result.inspect_err(|fault| tracked.into_iter().for_each(|tracked| tracked.fail(fault)))
+/// Notes the fault of `result`, if any, in the statistics, and returns `result`.
+fn note_fault<T>(tracked: Option<&Tracked>, result: Result<T, Fault>) -> Result<T, Fault> {
+    if let Err(fault) = &result
+        && let Some(tracked) = tracked
+    {
+        tracked.fail(fault);
+    }
+    result
 }
 
 impl UnaryCall<'_> {
+    /// Starts to count the call in the statistics, and makes the request in which the router notes its attempts.
     fn begin(self, router: &Router) -> Begun {
         let call_id = self.inherited.call_id.as_ref();
         let tracked = router.insight.track(
@@ -183,7 +189,8 @@ impl UnaryCall<'_> {
         Begun { request, tracked }
     }
 
-    /// Checks the call. If it has to wait for a provider, it begins, and gets its method anew.
+    /// Checks the call, and waits for a provider if it has none. A call that waits begins to count in the statistics, and is
+    /// returned as `Begun`, with its method as the registry has it after a successful wait. Otherwise both are `None`.
     pub(super) async fn admit(self, router: &Router) -> Result<(Option<Arc<Method>>, Option<Begun>), Fault> {
         check(&router.auth, self.method, self.caller)?;
         if router.can_route(self.method) {
@@ -192,7 +199,7 @@ impl UnaryCall<'_> {
         let mut begun = self.begin(router);
         let wait = Box::pin(router.await_provider(self.method, self.caller, &mut begun.request));
         let provided = within(self.deadline, wait).await.flatten();
-        Ok((noted(begun.tracked.as_ref(), provided)?, Some(begun)))
+        Ok((note_fault(begun.tracked.as_ref(), provided)?, Some(begun)))
     }
 
     /// Resolves when a long poll must end, as a stream would: at its idle timeout, or when its caller loses access.
@@ -204,6 +211,7 @@ impl UnaryCall<'_> {
         tokio::select! {
             Some(fault) = OptionFuture::from(idle) => fault,
             Some(fault) = OptionFuture::from(router.auth.withdrawn(caller)) => fault,
+            // `false` stands for a gRPC call, which outlasts a reload of `access`.
             fault = router.auth.denied_later(caller, &method.info.path, false) => fault,
         }
     }
@@ -222,8 +230,8 @@ impl UnaryCall<'_> {
             Target::Provider(provider) => self.method.described_by(&provider.node),
         };
         let tracked = begun.as_ref().and_then(|begun| begun.tracked.as_ref());
-        let codec = noted(tracked, within(self.deadline, router.json_method(method)).await.flatten())?;
-        let message = noted(tracked, codec.encode(json))?;
+        let codec = note_fault(tracked, within(self.deadline, router.json_method(method)).await.flatten())?;
+        let message = note_fault(tracked, codec.encode(json))?;
         let answer = UnaryCall { method, ..self }.send(router, &message, begun).await?;
         let result = match answer.result {
             Ok(bytes) => Ok(codec.decode(bytes, self.limit)?),
@@ -245,9 +253,10 @@ impl UnaryCall<'_> {
             answer = self.send_tracked(router, message, request, tracked.as_ref()) => answer,
             fault = self.end_of_long_poll(router), if RouteSettings::of(router, self.method).is_long_poll => Err(fault),
         };
-        noted(tracked.as_ref(), answer)
+        note_fault(tracked.as_ref(), answer)
     }
 
+    /// Fills the empty `request` with `message` and the headers of gRPC, sends it to the target, and reads the answer.
     async fn send_tracked(
         self,
         router: &Router,
@@ -269,6 +278,7 @@ impl UnaryCall<'_> {
         headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip,deflate"));
         inherited.write(headers);
         let (response, node) = match target {
+            // Another node is called at the given endpoint, without a plan or the queue.
             Target::Provider(provider) if provider.node != *router.registry.node() => {
                 let call = Call {
                     router,
@@ -300,6 +310,8 @@ fn only_at(node: &NodeId, mut request: Box<Request<Body>>) -> Result<Box<Request
     Ok(request)
 }
 
+/// Reads a unary response. The inner result is the message or the provider's error; a fault says that the response was too large
+/// or was cut off.
 async fn read_answer(
     response: http::Response<Body>,
     limit: AnswerLimit,
@@ -355,6 +367,7 @@ fn refuse_itself(path: &MethodPath) -> Result<(), Fault> {
     Ok(())
 }
 
+/// Puts `message` into an uncompressed envelope, if its length fits.
 fn framed(message: &[u8]) -> Result<Bytes, Fault> {
     u32::try_from(message.len())
         .map_err(|_| Fault::new(Reason::TooLarge, "the message is larger than 4 GiB"))?;
@@ -372,6 +385,7 @@ fn message_in(
         return malformed("is not a single gRPC message");
     };
     let message = body.split_off(PREFIX);
+    // The flag must be 0 for a plain message or 1 for a compressed one, and no second message may follow.
     if compressed > 1 || message.len() != u32::from_be_bytes(length) as usize {
         return malformed("is not a single gRPC message");
     }

@@ -43,6 +43,7 @@ pub(in crate::router) struct Lines {
     open: Mutex<BTreeMap<LineId, OpenLine>>,
     /// The number of lines, which spares most calls the lock.
     count: AtomicUsize,
+    /// Numbers the positions, which orders calls that have arrived at the same moment.
     positions: AtomicU64,
     origin: Instant,
 }
@@ -87,6 +88,8 @@ impl Lines {
         released.await.ok();
     }
 
+    /// Puts a call into the line `id`, which is opened with its timer if need be. The receiver resolves when the call is
+    /// released.
     fn join(
         self: &Arc<Self>,
         id: &LineId,

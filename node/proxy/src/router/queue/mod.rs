@@ -47,7 +47,8 @@ use tonic::body::Body;
 /// The pause after attempts that reached no server, although an instance is still listed as serving.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The method once it can be routed, or `None` if the call waits no longer. The fault says that it may not wait, or go on.
+/// The method once it can be routed, or `None` if the call waits no longer. A fault means that the call may not wait, or may not
+/// go on after its wait.
 type Waited = Result<Option<Arc<Method>>, Fault>;
 
 /// Lets calls wait for an instance.
@@ -59,6 +60,7 @@ pub(super) struct Queue {
     lines: Arc<Lines>,
     /// Without limits, no call waits for its `queue_timeout`.
     limits: OnceLock<Arc<Limits>>,
+    /// Set when this node stops, which ends all waits for a `queue_timeout`.
     closed: SetOnce<()>,
 }
 
@@ -101,7 +103,9 @@ struct QueuedCall<'a> {
     position: Position,
     /// `None` before its first wait.
     place: Option<Place>,
+    /// The source of the request for each pass.
     replay: Replay,
+    /// The extensions of the request, which each pass gets anew.
     extensions: Extensions,
 }
 
@@ -139,6 +143,7 @@ impl Queue {
     pub(super) async fn await_instance(&self, wanted: Wanted<'_>, request: &mut Request<Body>) -> Waited {
         let place = request.extensions_mut().remove::<Place>();
         let Some(permit) = self.permit(wanted, place)? else {
+            // Without a permit, the call of a listed method still waits for a node that may be restarting.
             return if wanted.protocol.is_some() { self.find(wanted, None).await } else { Ok(None) };
         };
         let replay = Replay::of(request);
@@ -303,10 +308,11 @@ impl Queue {
         Err(Fault::new(Reason::NoProvider, why))
     }
 
-    /// Waits for an instance, and authorizes the call again.
+    /// Waits for an instance, and authorizes the call again. Returns `None` if there is none, or if the method now has another
+    /// protocol than the one under which the call was admitted.
     async fn find(&self, Wanted { path, protocol, caller }: Wanted<'_>, until: Option<Instant>) -> Waited {
         let found = self.registry.await_provider(path, until, |found| self.steering.can_route(found)).await;
-        // `authorize` counts the call, which it has done before if it allows it.
+        // `authorize` counts the call, and an allowed call has been counted before. So only a denied call goes there.
         let access = found.as_ref().map_or_else(|| access_of(path.as_str()), |found| found.access);
         if !self.auth.allows(caller, access, path.as_str()) {
             self.auth.authorize(caller, access, path.as_str(), path.as_str())?;

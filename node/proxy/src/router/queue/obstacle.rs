@@ -7,9 +7,11 @@ use p2p_runtime::error::{Fault, Reason, UNPROCESSED};
 
 /// Request header between nodes: the call has waited in a queue.
 pub(in crate::router) const QUEUED: HeaderName = HeaderName::from_static("p2p-queued");
-/// The key of the fact that such calls hold places at a busy instance. They may come from any entry node.
+/// The key in a fault's metadata which says that calls that have waited in a queue, at any entry node, hold places at the busy
+/// instance.
 const BACKLOG: &str = "backlog";
 
+/// Why a pass has reached no server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     /// Every instance was unreachable, unhealthy or gone.
