@@ -24,6 +24,7 @@ pub(super) struct Ages {
     present: AtomicU64,
 }
 
+/// A slot: the calls in flight that began in one second, counted from the start of `Ages`.
 #[derive(Debug, Default)]
 struct Second {
     second: AtomicU64,
@@ -50,7 +51,8 @@ impl Ages {
         Place(place as u8)
     }
 
-    /// Assigns a free slot to a new second. Called by the first call that begins in it.
+    /// Assigns a free slot to a new `second`, and returns it. If none is free, the `present` slot goes on with its older second.
+    /// Called by the first call that begins in that second.
     #[cold]
     fn turn_to(&self, second: u64, present: usize) -> usize {
         let free = self.places.iter().position(|place| place.calls.load(Ordering::Relaxed) == 0);

@@ -7,6 +7,7 @@ use p2p_core::{NodeId, ServiceName};
 use p2p_proto::v1::{Coverage, ServiceRecord};
 use std::collections::BTreeMap;
 
+/// The message for a newcomer whose name `node` already provides; `namespaced` says how `node` provides it.
 fn refusal(node: &NodeId, name: &str, namespaced: bool) -> String {
     let prefix = name.split('.').next().unwrap_or_default();
     let place =
@@ -16,6 +17,7 @@ fn refusal(node: &NodeId, name: &str, namespaced: bool) -> String {
     )
 }
 
+/// Whether `pattern` is a package pattern, and `name` lies in that package.
 fn covers(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix(".*").is_some_and(|package| packages(name).any(|it| it == package))
 }
@@ -32,7 +34,8 @@ fn may_overlap(record: &ServiceRecord, offer: &Offer, name: &str) -> bool {
 }
 
 impl Registry {
-    /// Why this node cannot begin to publish `offer`.
+    /// Why this node cannot begin to publish `offer`: a provider has one of its names in a namespace while `offer` has none, or
+    /// the reverse.
     pub(crate) fn clash(&self, offer: &Offer) -> Option<String> {
         let local = self.local();
         let view = self.members();
@@ -40,8 +43,8 @@ impl Registry {
             if self.publishes(name, offer.namespaced) {
                 continue;
             }
-            // Any process here that has the name has it in the other way. A reload may move an instance into a namespace, or
-            // out of it, so the instance of `offer` itself does not count.
+            // Any process here that has the name differs from `offer` in whether it has a namespace. A reload may move an
+            // instance into a namespace, or out of it, so the instance of `offer` itself does not count.
             if let Some(service) = local.get(name)
                 && service.processes.iter().any(|process| !is_same_instance(&process.offer, offer))
             {
@@ -60,7 +63,7 @@ impl Registry {
         None
     }
 
-    /// Why `offer` cannot be registered. This is stricter: a pattern without a schema may have any name below it.
+    /// Why `offer` cannot be registered. This is stricter than `clash`: a pattern without a schema may have any name below it.
     pub(crate) fn possible_clash(&self, offer: &Offer) -> Option<String> {
         let own = self.records();
         let view = self.members();
@@ -94,12 +97,14 @@ impl Registry {
             .collect()
     }
 
+    /// Whether a process behind this node already provides `name`, with or without a namespace as `namespaced` says.
     fn publishes(&self, name: &ServiceName, namespaced: bool) -> bool {
         self.local()
             .get(name)
             .is_some_and(|it| it.processes.iter().any(|process| process.offer.namespaced == namespaced))
     }
 
+    /// Whether the policy lets `node` provide `name`. One that only audits lets every node.
     fn is_permitted(&self, node: &NodeId, name: &str) -> bool {
         !matches!(Cause::in_policy(self.policy.load().as_deref(), node, name), Some(Cause::Ignored(_)))
     }

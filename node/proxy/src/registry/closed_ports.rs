@@ -12,6 +12,7 @@ use p2p_core::{Protocol, ServiceName};
 use std::sync::Arc;
 
 impl Table {
+    /// Gives each TCP service the endpoints whose port was closed, those of this node first.
     pub(super) fn add_closed_ports(
         &mut self,
         local: &[&LocalService],
@@ -29,6 +30,7 @@ impl Table {
         }
     }
 
+    /// Adds `endpoints` to the closed ports of the method by which connections reach the TCP `service`.
     fn add_to_connect(&mut self, service: &ServiceName, endpoints: Vec<Arc<Endpoint>>) {
         if !endpoints.is_empty()
             && let Some(method) =
@@ -40,14 +42,15 @@ impl Table {
 }
 
 impl LocalService {
-    /// Empty while another of its instances takes calls, because even a draining one would get the forwarded connection.
+    /// The endpoints of its instances whose port was closed. There are none while another instance takes calls, because even a
+    /// draining one would get the forwarded connection.
     pub(super) fn closed_ports(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.processes.iter().filter(|it| it.port_closed && !self.takes_calls()).map(|it| &it.endpoint)
     }
 }
 
 impl Method {
-    /// This method with those instances in place of its providers, if it has any.
+    /// This method with the instances whose port was closed in place of its providers, if it has any.
     #[cold]
     pub(crate) fn at_closed_ports(&self) -> Option<Self> {
         let first = self.closed_ports.first()?;

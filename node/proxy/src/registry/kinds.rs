@@ -43,10 +43,12 @@ pub(super) fn agreed<'a>(
             all[kind] += 1;
         }
     }
+    // A method is disputed if more than one kind has votes.
     let disputed = votes.into_iter().filter(|(_, (_, all))| all.iter().filter(|of| **of > 0).count() > 1);
     disputed
         .map(|((service, method), (serving, all))| {
             let path = format!("/{service}/{method}").into_boxed_str();
+            // The kind that was in force before breaks a tie, whether or not the method was disputed then.
             let undisputed = || before.methods.get(&path).map(|method| method.info.streaming);
             let known = before.kinds.get(&path).map(|agreed| agreed.lasting).or_else(undisputed);
             let lasting = most(&all, known);
@@ -55,7 +57,7 @@ pub(super) fn agreed<'a>(
         .collect()
 }
 
-/// The kind with the most votes. In a tie, the `known` one wins.
+/// The kind with the most votes. In a tie, the `known` one wins, or else the first of `KINDS`.
 fn most(votes: &Votes, known: Option<StreamingKind>) -> StreamingKind {
     let rank = |kind: &StreamingKind| (votes[*kind as usize], known == Some(*kind), Reverse(*kind as usize));
     KINDS.into_iter().max_by_key(rank).unwrap_or(StreamingKind::Unspecified)

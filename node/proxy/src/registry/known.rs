@@ -29,6 +29,7 @@ const UPDATE_PAUSE: Duration = Duration::from_millis(200);
 /// The maximum number of providers that an error message names.
 const NAMED_MAX: usize = 3;
 
+/// The known services and patterns, each with a node that has provided it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Remembered {
     #[serde(default)]
@@ -47,7 +48,7 @@ struct LastProvider {
 }
 
 impl LastProvider {
-    /// Whether the node's records, if they lack the service, mean that it was withdrawn.
+    /// Whether the node's records, if they lack the service, mean that it was withdrawn: the node serves, or is evicted.
     fn is_authoritative(&self, view: &View) -> bool {
         view.members.get(&self.node).is_some_and(|member| member.evicted || member.serves())
     }
@@ -122,19 +123,21 @@ impl KnownServices {
         registry.remembered.store(Arc::new(Remembered { joining, ..self.saved.clone() }));
     }
 
-    /// Saves the names whenever they change.
+    /// Keeps the registry's known names up to date with the cluster, and saves them whenever they change.
     pub async fn follow(self, registry: Arc<Registry>) {
         let mut updates = registry.updates();
         updates.mark_changed();
+        // A failed save is tried again at each update, but logged only once.
         let mut failed = false;
         while updates.changed().await.is_ok() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let next = Arc::new(registry.remembered.load().updated(&registry.upkeep(), now));
-            if (registry.remembered.swap(next.clone()).services != next.services || failed)
+            let has_changed = registry.remembered.swap(next.clone()).services != next.services;
+            if (has_changed || failed)
                 && let Some(file) = self.file.clone()
             {
                 let error = tokio::task::spawn_blocking(move || file.save(&next).err()).await.ok().flatten();
-                if let Some(error) = error.as_ref().filter(|_| !failed) {
+                if !failed && let Some(error) = &error {
                     p2p_runtime::warn!(%error, "the list of known services could not be saved");
                 }
                 failed = error.is_some();
@@ -240,9 +243,10 @@ impl Registry {
         let mut updates = self.updates();
         let mut held = Some(self.held_calls.guard());
         loop {
-            // Before the lookup, or a provider that returns in between would be missed.
+            // This is asked before the lookup, or a provider that returns in between would be missed.
             let is_restarting =
                 began.elapsed() < MemberView::RESTART_TIMEOUT_MAX && self.is_restarting(path.service());
+            // The rest of the `queue_timeout` counts only while an instance may return.
             let left =
                 queued_until.filter(|_| self.may_return(path)).map(|end| end.duration_since(Instant::now()));
             if let Some(found) = self.find(path.as_wire()).filter(|found| is_ready(found)) {
@@ -260,7 +264,8 @@ impl Registry {
         }
     }
 
-    /// Whether an instance may serve `path` again: the method may exist, and not all of its instances are disabled.
+    /// Whether an instance may serve `path` again: the method may exist, and either nobody publishes its service, or a provider
+    /// that the policy permits has an instance that is not disabled.
     fn may_return(&self, path: &MethodPath) -> bool {
         let view = self.cluster();
         let service = path.service();
@@ -268,6 +273,7 @@ impl Registry {
             let mut states = record.instances.iter().map(|instance| instance.state()).chain([record.state()]);
             states.any(|state| state != ServiceState::Disabled)
         };
+        // Only the publishers of the most specific name count.
         let publishers = names(service).map(|name| self.publishers(&view, &name)).find(|all| !all.is_empty());
         publishers.is_none_or(|all| {
             all.iter().any(|(node, _, record)| is_enabled(record) && !self.is_ignored(node, service))
@@ -317,6 +323,7 @@ impl Registry {
         unavailable(path, if reasons.is_empty() { "it was withdrawn" } else { &reasons })
     }
 
+    /// Whether an enforced policy forbids `node` to provide `service`.
     fn is_ignored(&self, node: &NodeId, service: &str) -> bool {
         matches!(Cause::in_policy(self.policy.load().as_deref(), node, service), Some(Cause::Ignored(_)))
     }

@@ -82,6 +82,7 @@ pub(super) struct RequestMetrics {
     pub(super) conflicting: Gauge,
     pub(super) unknown: Counter,
     pub(super) ejections: Counter,
+    /// The number of methods that share the counts `other`.
     unnamed: Gauge,
 }
 
@@ -98,6 +99,7 @@ pub struct MethodMetrics(Arc<Counts>);
 
 #[derive(Debug)]
 struct Counts {
+    /// The counts for each `Part`.
     of: [OfPart; PARTS.len()],
     /// Requests that entered here and failed.
     failed: AtomicU64,
@@ -107,9 +109,11 @@ struct Counts {
     /// Counts the traffic of users, if the method belongs to it.
     traffic: Option<Arc<Traffic>>,
     under_way: Arc<UnderWay>,
+    /// The state of load balancing for each method that has these counts, by the hash of its path.
     balancers: Mutex<BTreeMap<u64, Arc<MethodState>>>,
 }
 
+/// The requests of one `Part`, by gRPC code and by duration.
 #[derive(Debug)]
 struct OfPart {
     codes: [AtomicU64; CODES],
@@ -155,7 +159,7 @@ impl MethodMetrics {
         let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(path.as_str());
         let mut balancers = p2p_transport::lock(&self.0.balancers);
         if balancers.len() > METHODS_MAX {
-            // Callers can invent methods. The neighbour by hash is as good as a random one.
+            // Callers can invent methods, so another one makes room. The next by hash is as good as a random one.
             let next =
                 balancers.range(id..).chain(&*balancers).map(|(other, _)| *other).find(|other| *other != id);
             balancers.remove(&next.unwrap_or(id));
@@ -211,11 +215,13 @@ impl MethodMetrics {
             of.durations.observe(duration);
             self.called(code, duration);
         } else if let Some(traffic) = &self.0.traffic {
+            // Any kind of stream keeps the duration out of the traffic.
             traffic.ended(StreamingKind::Server, code, duration);
         }
     }
 
-    /// Counts a call that arrived as part of a request for another method: a generic call.
+    /// Counts a call in the users' traffic only. That is all for a generic call, which arrives as part of a request for another
+    /// method.
     pub fn called(&self, code: Code, duration: Duration) {
         if let Some(traffic) = &self.0.traffic {
             traffic.ended(self.0.streaming, code, duration);

@@ -78,7 +78,9 @@ pub struct Registry {
     members: ArcSwap<View>,
     /// The members that do not respond to this node.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
+    /// The members that are reached through a relay although they are not outbound-only.
     detoured: ArcSwap<BTreeSet<NodeId>>,
+    /// The outbound-only members that are reached directly.
     on_lan: ArcSwap<BTreeSet<NodeId>>,
     /// The cluster's policy, for its `providers`.
     policy: ArcSwapOption<Policy>,
@@ -201,6 +203,7 @@ impl Registry {
         found.is_serving().then(|| found.endpoint.clone())
     }
 
+    /// Replaces this node's services, and triggers their publication.
     fn replace_local(&self, local: LocalServices, upkeep: &mut Upkeep) {
         self.local.store(Arc::new(local));
         self.rebuild(upkeep);
@@ -260,10 +263,12 @@ impl Registry {
         self.upkeep().inputs.view.clone()
     }
 
+    /// Whether this node is in a zone.
     pub(crate) fn has_zone(&self) -> bool {
         self.members().members.get(&self.node).is_some_and(|own| !own.records.node.zone.is_empty())
     }
 
+    /// The view of the cluster, without the lock that `cluster` takes.
     pub(crate) fn members(&self) -> arc_swap::Guard<Arc<View>> {
         self.members.load()
     }
@@ -301,7 +306,9 @@ impl Registry {
         let mut upkeep = self.upkeep();
         let has_providers = |policy: &Arc<Policy>| !policy.providers.entries().is_empty();
         let policy = policy.filter(has_providers);
-        if policy.is_some() | self.policy.swap(policy).is_some() {
+        let has_providers_now = policy.is_some();
+        let had_providers = self.policy.swap(policy).is_some();
+        if has_providers_now || had_providers {
             self.rebuild(&mut upkeep);
         }
     }
@@ -310,6 +317,7 @@ impl Registry {
         self.upkeep.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Brings the table up to date with all its inputs, and notifies of the update.
     fn rebuild(&self, upkeep: &mut Upkeep) {
         let inputs = Inputs {
             view: self.members.load_full(),

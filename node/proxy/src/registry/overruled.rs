@@ -24,15 +24,16 @@ pub struct Overruled {
 pub enum Cause {
     /// The entry of `providers` in this line of the policy does not list it.
     Ignored(u64),
-    /// The same, but the policy only audits, so it does get calls.
+    /// The entry in this line does not list the provider, but the policy only audits, so the provider does get calls.
     Audited(u64),
-    /// Another has registered a narrower name.
+    /// Another provider has registered a narrower name.
     Outranked {
-        /// The first of those.
+        /// The first such provider.
         by: NodeId,
         /// Its name or pattern.
         name: String,
-        /// Whether an entry of `providers` lists both.
+        /// Whether the policy has an entry of `providers` for the service. That entry lists the outranked provider, which would
+        /// otherwise be `Ignored` or `Audited`.
         permitted: bool,
     },
 }
@@ -64,7 +65,8 @@ impl Cause {
         Some(if policy.audit { Self::Audited(line) } else { Self::Ignored(line) })
     }
 
-    /// Who outranks a provider of `service`, if that is none of its `winners`, and those have registered a narrower name.
+    /// Why `node`, which publishes `record`, gets no calls of `service`: it is not among the `winners`, and the first winner has
+    /// registered a narrower name. Call it only for a node to which `policy` does not object.
     fn outranked(
         (node, record): Published<'_>,
         winners: &[Published<'_>],

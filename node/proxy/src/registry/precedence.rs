@@ -33,15 +33,16 @@ fn rank(record: &ServiceRecord) -> usize {
 /// All records, and those that count.
 #[derive(Debug)]
 pub(super) struct Precedence<'a> {
-    /// Those of services, by name.
+    /// The records of services, by name.
     named: HashMap<&'a str, Vec<Published<'a>>>,
-    /// Those of patterns, by package.
+    /// The records of patterns, by package.
     patterns: HashMap<&'a str, Vec<Published<'a>>>,
     /// The records that count for each name or pattern at which providers change.
     winners: HashMap<Box<str>, Vec<Published<'a>>>,
 }
 
 impl<'a> Precedence<'a> {
+    /// Finds the records that count for each name and pattern that is `published`. A `policy` that only audits excludes nobody.
     pub(super) fn among(published: impl Iterator<Item = Published<'a>>, policy: Option<&Policy>) -> Self {
         let mut all = Self { named: HashMap::new(), patterns: HashMap::new(), winners: HashMap::new() };
         for (node, record) in published {
@@ -54,6 +55,7 @@ impl<'a> Precedence<'a> {
         let mut winners = HashMap::new();
         for name in all.named.keys() {
             let found = all.best(name, policy);
+            // A service that none of its winners names needs no entry, since `winners` falls back on its patterns.
             if found.iter().any(|(_, record)| record.name == *name) {
                 winners.insert((*name).into(), found);
             }
@@ -73,7 +75,7 @@ impl<'a> Precedence<'a> {
         self.named.get(name).into_iter().chain(patterns).flatten().copied()
     }
 
-    /// A service that one provider of a pattern describes is also served by those that have the same pattern and no schema.
+    /// The records that count for `name`: of those that `policy` permits, the ones registered under the narrowest name.
     fn best(&self, name: &str, policy: Option<&Policy>) -> Vec<Published<'a>> {
         let is_permitted = |node| policy.is_none_or(|policy| policy.excludes(node, name).is_none());
         let mut found: Vec<_> = self.candidates(name).filter(|(node, _)| is_permitted(node)).collect();
@@ -88,6 +90,7 @@ impl<'a> Precedence<'a> {
         }
         let best = found.iter().map(|(_, record)| rank(record)).max();
         found.retain(|(_, record)| Some(rank(record)) == best);
+        // A service that one provider of a pattern describes is also served by those that have the same pattern and no schema.
         if found.iter().any(|(_, record)| record.name == name) {
             found.retain(|(_, record)| record.name == name || record.coverage() == Coverage::All);
         }
@@ -100,7 +103,8 @@ impl<'a> Precedence<'a> {
         self.winners.get(name).or_else(|| packages(name).find_map(of_package)).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a record of `node` counts. That of a pattern has no methods, and may count for a part of it.
+    /// Returns a test of whether a record of a node counts. The record of a pattern always does: it has no methods, and may count
+    /// for a part of the pattern.
     pub(super) fn counts(&self) -> impl Fn(&NodeId, &ServiceRecord) -> bool {
         let named =
             self.providers().flat_map(|(name, all)| all.iter().filter(move |(_, it)| it.name == name));

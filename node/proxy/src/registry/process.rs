@@ -42,7 +42,8 @@ impl Timeouts {
         Self::from_millis(record.timeout_ms, record.stream_idle_timeout_ms)
     }
 
-    /// The longer of each: a call's timeout starts before its provider is chosen.
+    /// The longer of each timeout, since a call's timeout starts before its provider is chosen. Zero means no limit, and so is
+    /// the longest.
     pub(super) fn or_longer(self, other: Self) -> Self {
         let longer = |one: Option<Duration>, other| {
             [one, other].into_iter().flatten().max_by_key(|timeout| (timeout.is_zero(), *timeout))
@@ -103,6 +104,7 @@ pub(crate) struct Process {
     pub(crate) not_serving: BTreeSet<ServiceName>,
     /// Why its endpoint is ejected.
     pub(crate) ejection: Option<Ejection>,
+    /// Which methods it accepts: only those that it lists, also those that nobody lists, or all.
     pub(crate) coverage: Coverage,
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) handler: Handler,
@@ -129,10 +131,12 @@ impl Process {
         process
     }
 
+    /// Whether it gets new calls, if only as a last resort.
     pub(super) fn is_serving(&self) -> bool {
         self.unresponsive || self.state == ServiceState::Serving
     }
 
+    /// Whether it serves, or is draining and still takes calls from nodes that do not know that yet.
     pub(crate) fn takes_calls(&self) -> bool {
         self.is_serving() || self.state == ServiceState::Draining
     }

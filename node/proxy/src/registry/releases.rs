@@ -49,7 +49,9 @@ impl Table {
 
 /// The releases of a method according to the digests that its providers have `published`. The one that counts comes first.
 fn releases(method: &Method, published: impl Fn(&NodeId) -> Option<Digest>) -> Vec<Arc<Method>> {
+    // The digest of this node's release, if this node serves the method.
     let here = method.descriptor_digest.filter(|_| method.local.is_some());
+    // Each release has its providers, and the number of those that are in this node's zone.
     let mut found = BTreeMap::<Digest, (Vec<Arc<Endpoint>>, usize)>::new();
     found.extend(here.map(|digest| (digest, Default::default())));
     for (at, provider) in method.providers.iter().enumerate() {

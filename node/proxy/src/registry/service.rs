@@ -69,6 +69,7 @@ pub struct LocalService {
     pub upstream: bool,
     /// Its instances, set by the registry; none if this node implements it.
     pub(crate) processes: Vec<Arc<Process>>,
+    /// Which methods it accepts: only those that it lists, also those that nobody lists, or all.
     pub(super) coverage: Coverage,
     /// Whether all that could serve are busy or hang, and get calls only as a last resort.
     pub(super) unresponsive: bool,
@@ -78,10 +79,11 @@ pub struct LocalService {
 impl LocalService {
     /// The number of its instances that pass their check, and are not drained.
     pub(crate) fn healthy_instances(&self) -> usize {
-        match self.processes.is_empty() {
-            true => usize::from(self.state == ServiceState::Serving),
-            false => self.processes.iter().filter(|it| it.state == ServiceState::Serving).count(),
+        // A service that this node implements is its own only instance.
+        if self.processes.is_empty() {
+            return usize::from(self.state == ServiceState::Serving);
         }
+        self.processes.iter().filter(|it| it.state == ServiceState::Serving).count()
     }
 
     /// A tonic service with the schema that describes it.
@@ -165,7 +167,7 @@ impl LocalService {
         self.is_serving() || self.state == ServiceState::Draining
     }
 
-    /// What the processes speak whose methods it lists.
+    /// The protocol of the processes whose methods it lists, or else that of its first process.
     pub(super) fn protocol(&self) -> Protocol {
         let active = self.processes.iter().filter(|process| process.is_serving() == self.is_serving());
         let described = active.map(|process| &process.offer).filter(|offer| !offer.described.is_empty());
@@ -180,6 +182,7 @@ impl LocalService {
         let offers = || self.processes.iter().map(|process| &process.offer);
         let timeouts = offers().map(|offer| offer.timeouts).fold(Timeouts::default(), Timeouts::or_longer);
         let (timeout_ms, stream_idle_timeout_ms) = timeouts.to_millis();
+        // The record lists instances only if one of them has a name.
         let has_instances = offers().any(|offer| !offer.instance.as_str().is_empty());
         let instances = self.processes.iter().filter(|_| has_instances).map(|process| ServiceInstance {
             name: process.offer.instance.as_str().to_owned(),
@@ -224,8 +227,8 @@ impl fmt::Debug for LocalService {
     }
 }
 
-/// A service may return the status of a call of its own. What a node said about that call, above all that it was not processed,
-/// must not pass for this one.
+/// Removes the marks that only nodes set from the `response` of a user's service. A service may return the status of a call of
+/// its own. What a node said about that call, above all that it was not processed, must not pass for this one.
 fn without_node_marks<B>(mut response: Response<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,

@@ -62,12 +62,13 @@ pub struct Method {
     pub(super) draining_instances: Arc<[Arc<Endpoint>]>,
     /// The TCP servers whose port was closed, those of this node first.
     pub(super) closed_ports: Vec<Arc<Endpoint>>,
-    /// Whether those stand in for its providers, so that a refusal is no news.
+    /// Whether the servers whose port was closed stand in for its providers, so that a refusal is no news.
     pub(crate) tries_closed_ports: bool,
     pub(super) protocol: Protocol,
     pub(crate) timeouts: Timeouts,
+    /// How the splits of routes divide its instances.
     pub(crate) layouts: Arc<Layouts>,
-    /// Looked up at the first call, so a template never has one.
+    /// The state of its load balancing. The first call looks it up, so a template never has one.
     pub(super) balancer: std::sync::OnceLock<Arc<MethodState>>,
 }
 
@@ -123,6 +124,7 @@ impl Method {
         let Some(first) = chosen.first() else { return };
         *slot = Some(LocalHandler { handler: first.handler.clone(), process: Some(first.endpoint.clone()) });
         self.instances = Arc::new(chosen.iter().map(|process| process.endpoint.clone()).collect());
+        // Clones share their counts, so this marks the metrics of the method itself.
         self.metrics.clone().provided(true);
     }
 
@@ -237,7 +239,7 @@ pub struct Table {
     pub methods: HashMap<Box<str>, Arc<Method>>,
     /// All other nodes that take calls, as providers of the built-in services.
     pub nodes: HashMap<NodeId, Arc<Endpoint>>,
-    /// The same, sorted by node id.
+    /// The endpoints in `nodes`, sorted by node id.
     everywhere: Arc<Vec<Arc<Endpoint>>>,
     /// The keys in `methods` of each service, sorted.
     paths: HashMap<ServiceName, Arc<[Box<str>]>>,
@@ -296,7 +298,7 @@ pub(super) struct Basis<'a> {
     pub(super) names: &'a BTreeSet<ServiceName>,
     /// What this node has under these names, or under patterns that include them.
     pub(super) local: Vec<&'a LocalService>,
-    /// The same of the other members, by name and then by node id.
+    /// What the other members have under these names and patterns, by name and then by node id.
     pub(super) published: Vec<Remote<'a>>,
     /// The whole table, whose nodes are up to date.
     pub(super) before: &'a Table,
@@ -460,6 +462,7 @@ impl Table {
         self.paths.get(service) == other.paths.get(service) && has_template(self) == has_template(other)
     }
 
+    /// Sets the gauges of disputed services and conflicting methods.
     pub(super) fn count_disagreements(&self, metrics: &RequestMetrics) {
         metrics.disputed.set(i64::try_from(self.disputed.len()).unwrap_or(i64::MAX));
         metrics.conflicting.set(i64::try_from(self.conflicting.len()).unwrap_or(i64::MAX));
@@ -506,7 +509,7 @@ impl Table {
         table.share_providers();
         table.note_namespaces(&precedence);
         table.tell_releases_apart(&inputs.view);
-        table.tell_of_conflicts(before);
+        table.log_new_conflicts(before);
         table.describe_endpoints(&serving, inputs);
         table.describe_own_instances(basis);
         table.prepare_layouts(basis);
@@ -523,8 +526,8 @@ impl Table {
         }
     }
 
-    /// Tells the endpoints of this node's instances whether it is stopping. That can be taken back: until a restarted node first
-    /// publishes, it may see the last record of its previous life.
+    /// Tells the endpoints of this node's instances whether the node is stopping. The mark can be taken back, because a restarted
+    /// node may see the last record of its previous life until it first publishes.
     fn describe_own_instances(&self, Basis { here, inputs, .. }: &Basis<'_>) {
         let is_stopping = inputs.view.members.get(*here).is_some_and(|own| own.records.node.stopping);
         for endpoint in self.instances.values().flatten() {
@@ -548,6 +551,7 @@ impl Table {
         }
     }
 
+    /// Gives each method and template the layouts that calls have used in the previous table, so that no call waits for them.
     fn prepare_layouts(&self, Basis { here, inputs, names, before, .. }: &Basis<'_>) {
         let described =
             self.methods.iter().filter_map(|(path, method)| Some((&**method, &**before.methods.get(path)?)));
@@ -558,6 +562,7 @@ impl Table {
         }
     }
 
+    /// Fills `paths` for those of `names` that have methods.
     fn list_paths(&mut self, names: &BTreeSet<ServiceName>) {
         let mut paths = HashMap::<&str, BTreeSet<Box<str>>>::new();
         for (path, method) in &self.methods {
@@ -638,15 +643,17 @@ impl Table {
         }
     }
 
-    /// Adds a service of a member that `serves` it at an address. Otherwise its methods only become known.
-    fn add_remote(&mut self, remote: &Remote<'_>, serves: Option<SocketAddr>, basis: &Basis<'_>) {
+    /// Adds the methods of another member's service. With a `serving_at` address, the member becomes their provider. Without one,
+    /// the methods only become known.
+    fn add_remote(&mut self, remote: &Remote<'_>, serving_at: Option<SocketAddr>, basis: &Basis<'_>) {
         let Remote { node, name, record: service, .. } = *remote;
-        let provider = serves.map(|address| {
+        let provider = serving_at.map(|address| {
             let known = basis.before.services.get(name).and_then(|nodes| nodes.get(node));
             let provider = provider(known, node, Some(name), address, basis.metrics);
             self.services.entry(name.clone()).or_default().insert(node.clone(), provider.clone());
             provider
         });
+        // The methods of a protocol that only a later release knows are left out.
         let Some(protocol) = Protocol::of(service) else { return };
         for method in &service.methods {
             let Ok(path) = MethodPath::new(name, &method.name) else { continue };
@@ -722,7 +729,7 @@ impl Table {
     }
 
     /// Logs conflicts that are new since the previous table.
-    fn tell_of_conflicts(&self, before: &Table) {
+    fn log_new_conflicts(&self, before: &Table) {
         let new = self.conflicting.iter().filter(|(path, _)| !before.conflicting.contains_key(path));
         for (path, provider) in new {
             let streams = self.methods.get(path.as_wire()).map(|method| method.info.streaming.word());
@@ -744,7 +751,7 @@ fn own_method(
     before: &Table,
     metrics: &RequestMetrics,
 ) -> Arc<Method> {
-    // Processes are added with those that have no schema.
+    // Only a service inside this node gets its handler here. `add_undescribed` gives the others their processes.
     let in_node = service.processes.is_empty() && service.is_serving();
     Arc::new(Method {
         local: in_node.then(|| LocalHandler { handler: service.handler.clone(), process: None }),
@@ -760,7 +767,7 @@ fn access(before: &Table, path: &MethodPath) -> Access {
     before.methods.get(path.as_wire()).map_or_else(|| access_of(path.as_str()), |known| known.access)
 }
 
-/// The provider. It keeps its state as long as its address does not change.
+/// The endpoint of `node` at `address`. The `known` one is kept, with its state, as long as the address does not change.
 fn provider(
     known: Option<&Arc<Endpoint>>,
     node: &NodeId,

@@ -26,12 +26,14 @@ const UNLISTED: &str = "unlisted";
 /// The templates of methods that no provider describes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Undescribed {
-    /// `None` if the providers accept only the methods that they list, or the policy permits none.
+    /// The template of each service; `None` if the providers accept only the methods that they list, or the policy permits none.
     services: HashMap<Box<str>, Option<Method>>,
+    /// The template of each pattern, by its package; `None` as for `services`.
     packages: HashMap<Box<str>, Option<Method>>,
 }
 
 impl Undescribed {
+    /// The template for the methods of `service`. Its own entry decides, or else that of the innermost package that has one.
     pub(super) fn of(&self, service: &str) -> Option<&Method> {
         self.services
             .get(service)
@@ -53,6 +55,7 @@ impl Undescribed {
         }
     }
 
+    /// A copy of the template that covers `path`, with that path. Built-in services have none.
     pub(super) fn method(&self, path: &str) -> Option<Arc<Method>> {
         let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
         let mut method = self.of(path.service())?.clone();
@@ -68,6 +71,7 @@ impl Undescribed {
         services.chain(packages).filter_map(|path| self.method(&path))
     }
 
+    /// Each service that has a template, and whether any provider takes its calls now.
     pub(super) fn services(&self) -> impl Iterator<Item = (&str, bool)> {
         self.services.iter().filter_map(|(name, template)| Some((&**name, template.as_ref()?.is_provided())))
     }
@@ -79,9 +83,9 @@ struct Providers<'a> {
     processes: Vec<&'a Arc<Process>>,
     /// The other nodes that are serving, and accept more than they list.
     remote: Vec<RemoteProvider>,
-    /// That of the methods that none lists.
+    /// The protocol of the methods that no provider lists.
     protocol: Protocol,
-    /// The widest of all providers, serving or not.
+    /// The widest coverage of all providers, serving or not.
     coverage: Coverage,
     timeouts: Timeouts,
 }
@@ -108,7 +112,7 @@ fn can_carry(provider: Protocol, call: Protocol) -> bool {
 }
 
 impl Providers<'_> {
-    /// Adds those that accept `method`, which may be a template.
+    /// Gives `method`, which may be a template, the timeouts and the providers that accept it.
     fn add_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
         method.timeouts = self.timeouts;
         self.add_processes_to(method);
@@ -199,6 +203,7 @@ impl Table {
     }
 }
 
+/// A method without providers that counts under `label` in the metrics. Each call replaces its made-up path.
 fn template(label: &str, metrics: &RequestMetrics) -> Method {
     let path = "any.Service/Method".parse().expect("a valid path");
     let info = MethodInfo { path, streaming: StreamingKind::Unspecified, idempotency: Idempotency::Unknown };

@@ -111,10 +111,13 @@ impl Upkeep {
         }
     }
 
+    /// Forgets the metrics of methods that the table no longer has. Returns whether that makes room for methods that share
+    /// theirs.
     fn tidy(&self, metrics: &RequestMetrics) -> bool {
         metrics.tidy(self.tables.current().methods.values().map(|method| &method.metrics))
     }
 
+    /// Every service and pattern that a member or this node has, or for which the policy names providers.
     fn all_names(&self) -> impl Iterator<Item = ServiceName> {
         let ruled = ruled(self.inputs.policy.as_deref());
         self.publishers.keys().chain(self.inputs.local.keys()).cloned().chain(ruled)
@@ -130,7 +133,7 @@ impl Upkeep {
             if change.node == here {
                 is_local_changed |= !are_facts_same;
             } else {
-                self.note(change.node, [change.before, change.now], are_facts_same, &mut scope);
+                self.note_member_change(change.node, [change.before, change.now], are_facts_same, &mut scope);
             }
         }
         for node in now.reached_differently(before) {
@@ -168,8 +171,9 @@ impl Upkeep {
         }
     }
 
-    /// Updates `publishers` for a change of another member, and adds what that concerns to `scope`.
-    fn note(
+    /// Updates `publishers` for a change of another member, and adds what that concerns to `scope`. `entries` holds the member
+    /// before and after the change. If its `facts` are the same, only its changed services are concerned.
+    fn note_member_change(
         &mut self,
         node: &NodeId,
         entries: [Option<&Arc<MemberView>>; 2],
@@ -223,6 +227,7 @@ impl Upkeep {
         if names.is_empty() {
             return true;
         }
+        // A pattern may serve each name below it, so the records of the patterns above `names` are read, too.
         let patterns = names.iter().flat_map(|name| packages(name.as_str()));
         let patterns = patterns.filter_map(|package| ServiceName::or_pattern(&format!("{package}.*")).ok());
         let read: BTreeSet<ServiceName> = patterns.chain(names.iter().cloned()).collect();
