@@ -75,10 +75,13 @@ pub struct Note(Arc<NoteParts>);
 
 #[derive(Debug, Default)]
 struct NoteParts {
+    /// Whom or what the act concerned.
     subject: OnceLock<String>,
+    /// What the act has made.
     made: OnceLock<String>,
 }
 
+/// Redacts `text`, and cuts it to `NOTE_MAX` bytes.
 fn printable(text: &str) -> String {
     let mut text = p2p_core::redact::message(text);
     text.truncate(text.floor_char_boundary(NOTE_MAX));

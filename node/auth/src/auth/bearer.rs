@@ -28,6 +28,7 @@ impl TokenMark {
         Self(Finder::new(&URL_SAFE_NO_PAD.encode(&claims[..claims.len() / 3 * 3])).into_owned())
     }
 
+    /// Whether `value` has a token with this mark anywhere in it.
     pub(super) fn is_in(&self, value: &HeaderValue) -> bool {
         let value = value.as_bytes();
         // A token that is intact has its claims behind the first dot, which is found far sooner.
@@ -51,6 +52,7 @@ impl Reading<'_> {
         headers.get(CLUSTER_AUTHORIZATION).or_else(|| self.find_among(&headers.get_all(AUTHORIZATION)))
     }
 
+    /// The value of `authorization` that has the cluster's mark, or else any bearer token, unless that may belong to the service.
     fn find_among<'a>(self, values: &GetAll<'a, HeaderValue>) -> Option<&'a HeaderValue> {
         let marked = values.iter().find(|value| self.mark.is_in(value));
         marked.or_else(|| values.iter().find(|value| !self.token_optional && is_bearer(value)))
@@ -69,9 +71,11 @@ impl Reading<'_> {
         let explicit = headers.remove(CLUSTER_AUTHORIZATION);
         let values = headers.get_all(AUTHORIZATION);
         let Some(found) = explicit.or_else(|| self.find_among(&values).cloned()) else { return Ok(None) };
-        if before - headers.len() > 1 || (!forwarded && values.iter().count() > 1) {
+        let has_several_explicit = before - headers.len() > 1;
+        if has_several_explicit || (!forwarded && values.iter().count() > 1) {
             return Err(TokenRefusal::Malformed("there are several authorization headers"));
         }
+        // Every copy of the token goes. The other values are the service's own, and are put back.
         let is_same = |value: &HeaderValue| *value == found || text(value) == text(&found);
         let others: Vec<HeaderValue> = values.iter().filter(|value| !is_same(value)).cloned().collect();
         headers.remove(AUTHORIZATION);
@@ -100,7 +104,7 @@ pub(super) fn bytes(value: &HeaderValue) -> &[u8] {
     value.as_bytes()[start..].trim_ascii()
 }
 
-/// [`bytes`] as text; empty if they are none.
+/// [`bytes`] as text; empty if the bytes are not ASCII.
 pub(super) fn text(value: &HeaderValue) -> &str {
     str::from_utf8(bytes(value)).ok().filter(|text| text.is_ascii()).unwrap_or_default()
 }

@@ -54,6 +54,7 @@ pub(super) struct Callers {
     hasher: RandomState,
     /// How often the rules have changed.
     generation: AtomicU64,
+    /// The calls of all pairs, by `Outcome`.
     totals: [Counter; 3],
     pub(super) warnings: Throttle,
 }
@@ -112,7 +113,7 @@ impl Callers {
         key
     }
 
-    /// Call it once the new rules are in force.
+    /// Forgets which callers the old rules have admitted. Call it once the new rules are in force.
     pub(super) fn rules_changed(&self) {
         self.generation.fetch_add(1, Ordering::SeqCst);
         self.pairs.iter().for_each(|(_, pair)| pair.admitted.store(false, Ordering::SeqCst));

@@ -38,6 +38,7 @@ pub fn check_acts_for_admins(own: &SpiffeId, view: &View) -> Result<(), Fault> {
     Err(refer(own, &here, view, is_certified_by_root))
 }
 
+/// Whether the root itself has issued the certificate of `coordinator`. One that cannot be read counts as such.
 fn is_certified_by_root(coordinator: &MemberView) -> bool {
     match PeerCertificate::parse_chain(&coordinator.records.node.certificate_chain) {
         Ok(certificate) => !has_joined(&certificate),

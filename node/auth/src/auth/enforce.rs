@@ -46,7 +46,7 @@ impl PolicyState {
         if let Self::Awaited(why) = self { Some(why) } else { None }
     }
 
-    /// The route of `path`, a method of the class `access`.
+    /// The route of `path`, a method of the class `access`. Only the methods of user services have routes.
     pub fn route(&self, access: Access, path: &str) -> Option<&Route> {
         if access != Access::Authenticated {
             return None;

@@ -60,6 +60,7 @@ pub struct Connection {
     pub user: Option<LocalUser>,
     /// Shared by its copies, and empty until a lookup has succeeded.
     user_name: Option<Arc<OnceLock<String>>>,
+    /// The listener that has accepted it, if one has.
     pub(super) via: Option<Box<Via>>,
     /// The header for which a request has lost the rights of its connection.
     pub(super) page_header: Option<&'static str>,
@@ -306,6 +307,7 @@ pub struct Caller {
     shown: Option<Shown>,
     /// The workload of a local user or container, or the one that a forwarding node claims. It counts for user services only.
     workload: Option<NodeId>,
+    /// The name that services find in `p2p-principal`.
     header: Option<HeaderValue>,
 }
 
@@ -327,7 +329,7 @@ impl Caller {
         }
     }
 
-    /// The same, coming from `address`.
+    /// The same caller, with `address` as the origin of its request.
     pub(super) fn coming_from(self, address: IpAddr) -> Self {
         Self { address, ..self }
     }
@@ -452,6 +454,7 @@ impl Caller {
         self.identify_as(self.header.as_ref(), headers, here);
     }
 
+    /// Sets or removes `p2p-principal`, and names the entry node: the forwarding node, or else `here`.
     fn identify_as(&self, principal: Option<&HeaderValue>, headers: &mut HeaderMap, here: &HeaderValue) {
         match principal {
             Some(header) => headers.insert(PRINCIPAL, header.clone()),
@@ -494,6 +497,8 @@ pub(super) enum Failure {
 }
 
 impl Failure {
+    /// The failure for the token in `header`. The verifier checks times and revocations only after the signature, so those
+    /// refusals prove that the token is genuine.
     fn of_token(refusal: TokenRefusal, header: &HeaderValue) -> Self {
         if matches!(refusal, TokenRefusal::Expired | TokenRefusal::NotYetValid | TokenRefusal::Revoked) {
             return Self::GenuineToken(refusal, header.clone());
@@ -620,13 +625,14 @@ impl Identity {
     }
 }
 
+/// The workload that `value` names, if it is the SPIFFE id of a workload in the cluster of `forwarder`.
 fn asserted_workload(value: &HeaderValue, forwarder: &Principal) -> Option<NodeId> {
     let Principal::Certificate(own) = forwarder else { return None };
     let path = value.as_bytes().strip_prefix(b"spiffe://")?.strip_prefix(own.cluster.as_str().as_bytes())?;
     str::from_utf8(path.strip_prefix(b"/workload/")?).ok()?.parse().ok()
 }
 
-/// A node may assert members of its own cluster only.
+/// The member that `value` names. A node may assert members of its own cluster only.
 fn asserted_id(value: &HeaderValue, forwarder: &Principal) -> Result<SpiffeId, Failure> {
     let Principal::Certificate(own) = forwarder else { return Err(Failure::Assertion) };
     let text = value.to_str().map_err(|_| Failure::Assertion)?;

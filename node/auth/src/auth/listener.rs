@@ -15,6 +15,7 @@ pub const NAMESPACE: HeaderName = HeaderName::from_static("p2p-namespace");
 /// Set by callers that use a full name: the namespace that it begins with. Unlike [`NAMESPACE`], any release may ignore it.
 pub const EXPECTED_NAMESPACE: HeaderName = HeaderName::from_static("p2p-expected-namespace");
 
+/// The SPIFFE id under which services see `workload`.
 pub(super) fn workload_header(cluster: &ClusterId, workload: &NodeId) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("spiffe://{cluster}/workload/{workload}")).ok()
 }
@@ -73,6 +74,7 @@ pub(super) fn command_to_allow_caller(
     path: &str,
 ) -> Option<String> {
     let name = caller.name();
+    // Names may also have `:` and `@`, which need no quotes.
     if !is_shell_word(&name.replace([':', '@'], "")) {
         return None;
     }
@@ -121,6 +123,7 @@ pub(super) fn advice_for_bridge(
     }
 }
 
+/// Whether `text` can stand in a suggested command as it is: no shell interprets it, and it is not taken for an option.
 fn is_shell_word(text: &str) -> bool {
     !text.starts_with('-') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
 }

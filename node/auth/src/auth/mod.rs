@@ -93,13 +93,17 @@ pub type Withdrawn = Pin<Box<dyn Future<Output = Fault> + Send>>;
 pub struct Auth {
     verifier: Arc<Verifier>,
     revocations: Arc<Revocations>,
+    /// This node's own `access` rules and trusted proxies.
     policy: ArcSwap<Policy>,
     cluster_policy: ArcSwap<PolicyState>,
+    /// Notifies of each change of the cluster's policy.
     policy_changed: Notify,
+    /// Notifies of each reload of this node's own rules.
     access_changed: Notify,
     callers: Callers,
     mark: TokenMark,
     metrics: AuthMetrics,
+    /// Limits the warnings about failed authentications.
     failure_lines: Throttle,
 }
 
@@ -259,6 +263,7 @@ impl Auth {
         reading.find(headers).is_some_and(|value| !self.verifier.remembers(bearer::text(value)))
     }
 
+    /// How to find the token in `headers`. Only a call of a user service's `method` may have an `authorization` that is not ours.
     fn reading(&self, method: Option<&str>, connection: &Connection, headers: &HeaderMap) -> Reading<'_> {
         let token_optional = match method {
             Some(path) if headers.contains_key(AUTHORIZATION) => {
@@ -295,7 +300,7 @@ impl Auth {
         let end = UnixTime::since_unix_epoch(Duration::from_secs(token.expires_at).saturating_add(OVERTIME));
         let revoked = async move {
             loop {
-                // It counts from its creation.
+                // The notification counts from its creation, so a revocation during the check is not missed.
                 let changed = pin!(revocations.changed());
                 if let Err(refusal) = verifier.check(&token) {
                     return Failure::from(refusal).to_fault();

@@ -48,7 +48,7 @@ pub(super) fn authorize(
     mut path: &str,
     what: &str,
 ) -> Result<(), Fault> {
-    // Nothing that these two add is harmful, so each is simply judged as the one before it.
+    // Nothing that `RegisterWithOptions` and `RegisterWithSettings` add is harmful, so each is judged as the one before it.
     if path == REGISTER_WITH_OPTIONS && is_covered_by(rules, path, REGISTER_WITH_SETTINGS) {
         path = REGISTER_WITH_SETTINGS;
     }
@@ -83,6 +83,7 @@ pub(super) fn authorize_upstream_key(rules: &AccessRules, caller: &Caller) -> Re
     authorize_method(rules, caller, Access::Admin, REGISTER_UPSTREAM, "a client certificate for an upstream")
 }
 
+/// Decides about the one method `path`: by the rule that matches it, or else by the grants in the table above.
 fn authorize_method(
     rules: &AccessRules,
     caller: &Caller,

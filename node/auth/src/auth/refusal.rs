@@ -21,6 +21,7 @@ pub(super) fn word(call: &Call<'_>, rule: Option<&AccessRule>, what: &str) -> Fa
     }
 }
 
+/// The refusal of a user of this host who has no credentials.
 fn of_user(call: &Call<'_>, rule: Option<&AccessRule>, uid: u32, what: &str) -> Fault {
     let advice = if may_list_users(call.path) {
         format!("root may, or list uid:{uid} in `access`")
@@ -34,6 +35,8 @@ fn of_user(call: &Call<'_>, rule: Option<&AccessRule>, uid: u32, what: &str) -> 
     denied(format!("user {uid} of this host may not use {what}; {advice}"))
 }
 
+/// The refusal of a token, with the first cause that applies: a rule overrides its rights, it lacks a right, or its scope lacks
+/// the method.
 fn of_token(call: &Call<'_>, rule: Option<&AccessRule>, what: &str) -> Fault {
     let path = call.path;
     if rule.is_some() && call.has_right {
@@ -88,6 +91,7 @@ pub(super) fn needs_credentials(caller: &Caller, what: &str) -> Fault {
     Fault::new(Reason::Unauthenticated, text)
 }
 
+/// What a caller would need, in the words of a refusal.
 fn requirement(access: Access, rule: Option<&AccessRule>) -> &'static str {
     if rule.is_some() {
         return "a caller that this node's `access` rules list for it";

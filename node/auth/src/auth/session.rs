@@ -82,6 +82,7 @@ impl Session {
         self.peer.borrow().certificate.clone()
     }
 
+    /// What `signer` signs to prove a certificate. The side is part of it, so that one end's proof cannot pass for the other's.
     fn message(&self, signer: Side) -> Vec<u8> {
         let signer = match signer {
             Side::Client => "client",

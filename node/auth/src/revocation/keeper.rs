@@ -50,6 +50,7 @@ pub struct Everything {
     pub incomplete: bool,
 }
 
+/// Work for the thread that owns the files. The sender, if there is one, gets the result.
 enum Order {
     Append(Vec<Arc<RevocationSegment>>, Option<oneshot::Sender<Result<(), PersistError>>>),
     Save(Everything, Option<oneshot::Sender<Result<(), PersistError>>>),
@@ -112,6 +113,7 @@ impl Keeper {
         self.end.clone()
     }
 
+    /// Opens both files, and reads their revocations. Any damage marks those as incomplete, on disk as well.
     fn files(
         directory: &StateDirectory,
         name: &FileName,
@@ -145,7 +147,7 @@ impl Keeper {
             let segments = kept.segments.iter().cloned().map(Arc::new).collect();
             files.save(&Everything { segments, incomplete: true, ..Everything::default() })?;
         } else if is_new {
-            // So that the next start can tell if it was lost.
+            // An empty file is saved, so that the next start can tell if the file was lost.
             files.file.save(&Blacklist::default())?;
         }
         Ok((files, kept))
@@ -170,7 +172,7 @@ impl Keeper {
         answer
     }
 
-    /// If the queue is full, the order is dropped with its sender, so the receiver gets an error.
+    /// Hands `order` to the thread. If the queue is full, the order is dropped with its sender, so the receiver gets an error.
     fn order(&self, order: Order) {
         if self.orders.try_send(order).is_err() {
             p2p_runtime::warn!(
@@ -181,6 +183,7 @@ impl Keeper {
 }
 
 impl Kept {
+    /// Adds an `encoded` segment. One that is `None` or cannot be decoded was damaged, so the revocations are incomplete.
     fn add(&mut self, encoded: Option<Vec<u8>>) {
         match encoded.and_then(|bytes| RevocationSegment::decode(bytes.as_slice()).ok()) {
             Some(segment) => self.segments.push(segment),
@@ -195,6 +198,7 @@ struct Files {
 }
 
 impl Files {
+    /// Carries out the orders in `queue` until the last `Keeper` is dropped.
     fn work(mut self, queue: &mpsc::Receiver<Order>) {
         while let Ok(order) = queue.recv() {
             let (result, done) = match order {

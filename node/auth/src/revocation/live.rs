@@ -27,6 +27,7 @@ pub struct UsedToken {
 #[derive(Debug)]
 struct Entry {
     principal: Principal,
+    /// The coordinators behind its certificate. The eviction of any of them closes the connection.
     vouchers: Mutex<Vec<NodeId>>,
     /// When the holder obtained its id, Unix seconds.
     held_since: u64,
@@ -51,6 +52,7 @@ impl Live {
     /// Registers a connection that depends on the certificate of `principal` and on the coordinators `vouchers`. It
     /// counts as open until the handle is dropped.
     pub fn register(&self, principal: Principal, vouchers: Vec<NodeId>) -> LiveConnection {
+        // Without a certificate to date it, the connection never counts as that of a former holder.
         self.add(principal, vouchers, u64::MAX)
     }
 
@@ -104,11 +106,15 @@ impl Live {
     /// Closes the connections whose certificates are from before the time that `valid_from` gives for their holder.
     pub(super) fn close_older(&self, valid_from: impl Fn(&Principal) -> Option<u64>) -> usize {
         let entries = locked(&self.entries);
-        let former = entries.values().filter(|entry| {
-            let since = valid_from(&entry.principal);
-            since.is_some_and(|since| entry.held_since < since) && !entry.closed.is_cancelled()
-        });
-        former.map(|entry| entry.closed.cancel()).count()
+        let mut closed = 0;
+        for entry in entries.values() {
+            let Some(since) = valid_from(&entry.principal) else { continue };
+            if entry.held_since < since && !entry.closed.is_cancelled() {
+                entry.closed.cancel();
+                closed += 1;
+            }
+        }
+        closed
     }
 
     /// Closes connections that depend on a `banned` node, as the holder of the certificate or as a voucher, or on a
@@ -120,12 +126,19 @@ impl Live {
     ) -> usize {
         // Evaluated without holding the lock that every new connection takes.
         let open: Vec<Arc<Entry>> = locked(&self.entries).values().cloned().collect();
-        let doomed = open.iter().filter(|entry| !entry.closed.is_cancelled());
-        let doomed = doomed.filter(|entry| {
-            entry.principal.node().into_iter().chain(locked(&entry.vouchers).iter()).any(&banned)
-                || locked(&entry.tokens).iter().any(&revoked)
-        });
-        doomed.map(|entry| entry.closed.cancel()).count()
+        let mut closed = 0;
+        for entry in &open {
+            if entry.closed.is_cancelled() {
+                continue;
+            }
+            let rests_on_banned_node =
+                entry.principal.node().into_iter().chain(locked(&entry.vouchers).iter()).any(&banned);
+            if rests_on_banned_node || locked(&entry.tokens).iter().any(&revoked) {
+                entry.closed.cancel();
+                closed += 1;
+            }
+        }
+        closed
     }
 }
 

@@ -31,9 +31,9 @@ struct Subject {
 struct Tables {
     /// Revoked tokens by `jti`, with the Unix time after which the entry is no longer needed.
     tokens: HashMap<Box<str>, u64>,
-    /// The same for entries with [`JOIN_TOKEN_PREFIX`].
+    /// The entries with [`JOIN_TOKEN_PREFIX`], each with its expiry.
     join_tokens: BTreeMap<String, u64>,
-    /// The same for the starts of members that an admin has declared gone.
+    /// The starts of members that an admin has declared gone, each with its expiry.
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
     /// The highest epoch up to which each member is retired.
     retired: BTreeMap<NodeId, Epoch>,
@@ -43,9 +43,11 @@ struct Tables {
 }
 
 impl Tables {
+    /// Enters a revocation into the table of its kind. An entry that is known already keeps the later expiry.
     fn add(&mut self, entry: &Revocation) {
         match &entry.what {
             Some(What::Token(id)) => {
+                // Notices and join tokens travel as entries about tokens, and differ from those by their id.
                 let until = match Notice::of(entry) {
                     Some(Notice::Forget(node, epoch)) => {
                         self.forgotten.entry((node, epoch)).or_insert(entry.expires_at)
@@ -162,6 +164,7 @@ impl Revocations {
         self.tables.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Locks the tables for a change, and raises their version.
     fn write(&self) -> RwLockWriteGuard<'_, Tables> {
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
         tables.version += 1;
@@ -251,7 +254,7 @@ impl Revocations {
         {
             let mut tables = self.write();
             entries.iter().for_each(|entry| tables.add(entry));
-            self.show(&tables);
+            self.set_gauges(&tables);
         }
         self.enforce()
     }
@@ -261,7 +264,7 @@ impl Revocations {
         {
             let mut tables = self.write();
             tables.banned = banned;
-            self.show(&tables);
+            self.set_gauges(&tables);
         }
         self.enforce()
     }
@@ -294,15 +297,17 @@ impl Revocations {
         tables.subjects.retain(|_, subject| !has_expired(subject.expires_at, unix_s));
         tables.tokens.shrink_to_fit();
         tables.subjects.shrink_to_fit();
-        self.show(&tables);
+        self.set_gauges(&tables);
     }
 
-    fn show(&self, tables: &Tables) {
+    fn set_gauges(&self, tables: &Tables) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.entries.set(count(tables.tokens.len() + tables.subjects.len()));
         self.banned.set(count(tables.banned.len()));
     }
 
+    /// Closes the connections that depend on anything revoked, and wakes those who wait for a change. Returns the number of
+    /// connections closed.
     fn enforce(&self) -> usize {
         let tables = self.read();
         let closed = self.live.close_if(

@@ -10,7 +10,7 @@ use std::{
 /// A shorter token counts as this long, so the cache has at most [`CACHE_LIMIT`] entries, and 32 MiB of their text.
 const USUAL_BYTES: usize = 512;
 
-/// A token, and the generation of the keys that have verified it.
+/// The generation of the keys that have verified a token, and the token.
 type Verified = (u64, Arc<AccessToken>);
 
 /// The compact text of a token. Its hash only selects a bucket.

@@ -69,8 +69,10 @@ pub(super) struct Claims<'a> {
     /// The tokens with which it was issued, the most recent first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) minters: Vec<MinterClaims>,
+    /// The patterns of the subjects for which it may issue tokens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) may_issue: Vec<String>,
+    /// Whether the token that issued it was entitled to choose its subject.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) vouched: bool,
 }
@@ -116,9 +118,10 @@ pub fn claimed_id(compact: &str) -> Option<(String, u64)> {
     claims.jti.map(Cow::into_owned).zip(claims.exp)
 }
 
+/// The refusal for a JSON `error`: a duplicate field by its name, and anything else as malformed, in the words `otherwise`.
 fn refusal(error: &serde_json::Error, otherwise: &'static str) -> TokenRefusal {
     let text = error.to_string();
-    // serde's wording, which a test checks. The name is one of ours, not the sender's.
+    // This relies on serde's wording, which a test checks. The field's name is one of ours, not the sender's.
     match text.strip_prefix("duplicate field `").and_then(|rest| rest.split('`').next()) {
         Some(name) => TokenRefusal::Duplicate(name.to_owned()),
         None => TokenRefusal::Malformed(otherwise),

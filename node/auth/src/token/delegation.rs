@@ -16,7 +16,7 @@ pub struct Delegation {
 }
 
 impl Delegation {
-    /// For a token for `subject` that `minter`, or else an admin, issues.
+    /// The delegation of a new token for `subject` that `minter`, or else an admin, issues.
     ///
     /// # Errors
     ///
@@ -29,6 +29,7 @@ impl Delegation {
         if may_issue.len() > MAX_PATTERNS {
             return Err(format!("may_issue has more than {MAX_PATTERNS} patterns"));
         }
+        // An admin's token needs no such claim: it has no minters, and so is vouched for.
         let Some(minter) = minter else { return Ok(Self { may_issue, vouched: false }) };
         let limits = &minter.delegation.may_issue;
         let refused = |what: String| {

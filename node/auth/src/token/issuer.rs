@@ -70,6 +70,7 @@ impl StoredSigner {
         let chain: Chain = self.chain.iter().map(decode).collect::<Option<_>>()?;
         let (leaf, above) = chain.split_first()?;
         let cluster = identity.cluster_id();
+        // A root has no chain, so the key's certificate must lead to it. The chain of any other CA must follow that certificate.
         let by_ca = match ca.chain() {
             [] => {
                 let root = pem::certificates(ca.cert_pem().as_bytes()).ok()?.swap_remove(0);
@@ -176,6 +177,7 @@ struct SigningKey {
 }
 
 impl SigningKey {
+    /// Reads a `stored` key; `None` if it is damaged, is not trusted at `now`, or is certified for another node.
     fn read(stored: StoredSigner, identity: &NodeIdentity, now: UnixTime) -> Option<Self> {
         let chain: Chain =
             stored.chain.iter().map(|der| STANDARD.decode(der)).collect::<Result<_, _>>().ok()?;
@@ -232,6 +234,7 @@ impl Issuer {
         (self.spread() / 10).max(Duration::from_secs(1))
     }
 
+    /// How long a new key is published before it signs, so that every node knows it by then.
     fn spread(&self) -> Duration {
         (self.signer_ttl / 20).min(MAX_SPREAD)
     }
@@ -265,12 +268,14 @@ impl Issuer {
             return Err(IssueError::NotHere(CaError::NotCa(identity.spiffe().to_string())));
         }
         let mut keys = self.keys();
-        let stored = match keys.is_empty() {
-            true => self.keeper.signers(),
-            false => keys.iter().map(|key| key.stored.clone()).collect(),
+        let stored = if keys.is_empty() {
+            self.keeper.signers()
+        } else {
+            keys.iter().map(|key| key.stored.clone()).collect()
         };
         let known = keys.len();
         let (stored, mut changed) = self.certified_by_our_ca(stored, &identity, now);
+        // Reading each key again drops those that have expired or are no longer trusted.
         let mut read: Vec<_> =
             stored.into_iter().filter_map(|stored| SigningKey::read(stored, &identity, now)).collect();
         read.sort_by_key(|key| key.stored.created_at);
@@ -392,6 +397,7 @@ impl Issuer {
             return Err(IssueError::Revoked { subject: new.subject.clone(), before: issued_at });
         }
         let keys = self.keys();
+        // A key must outlast the token. Of those that do, the newest that has had time to spread signs, or else the oldest.
         let fitting = || keys.iter().rev().filter(|key| key.not_after >= expires_at);
         let spread = fitting().find(|key| key.stored.created_at + self.spread().as_secs() <= now);
         let key = spread.or_else(|| fitting().next_back()).ok_or(IssueError::CaEnds)?;
@@ -409,6 +415,7 @@ impl Issuer {
             nbf: None,
             exp: Some(expires_at),
             jti: Some(jti.as_str().into()),
+            // Hyphens are escaped, because nodes up to 0.2.0 would refuse the whole token.
             scope: Some(super::claims::map_globs(&new.scope.to_string(), p2p_core::portable::escape).into()),
             minters: new.minters.iter().map(Into::into).collect(),
             may_issue: delegation.may_issue.iter().map(ToString::to_string).collect(),

@@ -47,6 +47,7 @@ pub struct Signer {
     chain: Chain,
 }
 
+/// What is remembered between updates, so that no chain is verified again without cause.
 #[derive(Default)]
 struct Learning {
     /// The trust with which all known keys were verified.
@@ -169,6 +170,8 @@ impl Signers {
         self.update(chains.iter().map(|chain| (None, chain.clone())), trust, now)
     }
 
+    /// Drops the keys that have expired or are no longer trusted, and adds the `offers` that prove to be token signers. An offer
+    /// with a publisher must be that node's own key. Returns whether the keys have changed.
     fn update<'a>(
         &self,
         offers: impl Iterator<Item = (Option<&'a NodeId>, Chain)>,
@@ -250,7 +253,8 @@ fn chain_of(signer: &TokenSigner) -> Chain {
     signer.certificate_chain.iter().map(|der| der.to_vec()).collect()
 }
 
-/// Beyond a coordinator's limit, its key that expires first is dropped. Returns whether `signer` stays.
+/// Adds `signer` to the `known` keys. Beyond a coordinator's limit, its key that expires first is dropped. Returns whether
+/// `signer` stays.
 fn insert(known: &mut HashMap<Box<str>, Arc<Signer>>, signer: Signer) -> bool {
     let signer = Arc::new(signer);
     known.insert(signer.key.kid().into(), signer.clone());
@@ -277,6 +281,7 @@ fn prove(chain: &Chain, publisher: Option<&NodeId>, trust: &Trust, now: UnixTime
     Ok(Signer { issuer, key, not_after: certificate.not_after.as_secs(), chain: chain.clone() })
 }
 
+/// Identifies an offer of `chain` by `publisher`, so that its refusal can be remembered.
 fn fingerprint(publisher: Option<&NodeId>, chain: &Chain) -> [u8; 32] {
     let mut text = publisher.map_or("", NodeId::as_str).as_bytes().to_vec();
     for der in chain {
@@ -333,8 +338,8 @@ pub async fn follow(
     let file = Arc::new(file);
     let mut saved = verifier.signers().chains();
     loop {
-        let now = view.borrow_and_update().clone();
-        if verifier.signers().learn(&now, &identity.current().trust(), UnixTime::now()) {
+        let current = view.borrow_and_update().clone();
+        if verifier.signers().learn(&current, &identity.current().trust(), UnixTime::now()) {
             // Tokens of a removed key must not survive in the cache.
             verifier.forget();
         }

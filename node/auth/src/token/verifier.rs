@@ -105,6 +105,7 @@ pub struct Verifier {
     /// Called for each verification, including cached tokens.
     objection: Box<Objection>,
     cache: TokenCache,
+    /// Rises whenever the cache is cleared. An entry of an earlier generation does not count.
     generation: AtomicU64,
     cached: Counter,
     verified: Counter,
@@ -191,6 +192,7 @@ impl Verifier {
         self.cache.clear();
     }
 
+    /// Verifies a token that is not in the cache: its header, its signature, and then its claims.
     fn verify_anew(&self, compact: &str, now: u64) -> Result<AccessToken, TokenRefusal> {
         let parts = Parts::split(compact)?;
         let header = Header::read(&parts.header)?;
@@ -212,6 +214,7 @@ impl Verifier {
         self.read_claims(&parts.claims, &signer, now)
     }
 
+    /// Checks the claims of a token whose signature by `signer` is proven, and makes the token of them.
     fn read_claims(&self, json: &[u8], signer: &Signer, now: u64) -> Result<AccessToken, TokenRefusal> {
         let claims = Claims::read(json)?;
         let text =
