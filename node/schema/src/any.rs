@@ -12,6 +12,7 @@ use serde_json::Value as Json;
 
 pub(crate) const ANY: &str = "google.protobuf.Any";
 const EMPTY: &str = "google.protobuf.Empty";
+/// The made-up type URL under which an `Any` without contents passes through prost-reflect.
 pub(crate) const NOTHING: &str = "nothing.invalid/google.protobuf.Empty";
 
 /// Adds the well-known types that `pool` lacks, if it has an `Any` that could hold them.
@@ -70,7 +71,8 @@ fn rename_in(value: &mut Value, from: &str, to: &str) {
     }
 }
 
-/// Turns prost-reflect's JSON into the standard one. Within strings, the quotes would be escaped.
+/// Turns prost-reflect's JSON into the standard one, by the table above. Replacing text is safe: the patterns cannot occur within
+/// a string, where their quotes would be escaped.
 pub(crate) fn to_standard(json: String) -> String {
     if !json.contains(EMPTY) {
         return json;
@@ -79,7 +81,7 @@ pub(crate) fn to_standard(json: String) -> String {
         .replace(&format!("{{\"@type\":\"{NOTHING}\"}}"), "{}")
 }
 
-/// The reverse, for the `json` of a `message`.
+/// Turns the standard `json` of a `message` into the form that prost-reflect reads, by the table above.
 pub(crate) fn from_standard(json: &mut Json, message: &MessageDescriptor) {
     let Some(object) = json.as_object_mut() else { return };
     let mut message = message.clone();

@@ -51,7 +51,7 @@ pub enum Comments {
     Drop,
 }
 
-/// Reads a set.
+/// Checks an encoded set against the limits, rewrites its editions and public imports, and builds its pool.
 pub(super) fn read(encoded: &Bytes, comments: Comments) -> Result<Contents, SchemaError> {
     let files = split(encoded)?;
     if files.len() > MAX_FILES {

@@ -110,7 +110,8 @@ pub(super) fn lower(file: &mut FileDescriptorProto, encoded: &[u8]) -> Result<()
     Ok(())
 }
 
-/// The recursion is bounded, since prost refuses to decode messages nested deeper than 100 levels.
+/// Rewrites the fields of `messages` and of those nested in them. `file` holds the features of their file. The recursion is
+/// bounded, since prost refuses to decode messages nested deeper than 100 levels.
 fn lower_messages(messages: &mut [DescriptorProto], raw: &[RawMessage], file: Features) {
     for (message, raw) in messages.iter_mut().zip(raw) {
         // Neither the entries of a map nor the messages in it are ever groups. prost-reflect sees to the entries.

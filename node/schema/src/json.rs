@@ -27,7 +27,8 @@ pub fn encode_json(message: &MessageDescriptor, json: &str) -> Result<Bytes, Fau
     Ok(parsed.encode_to_vec().into())
 }
 
-/// Only an `Any` has fields that can be missing.
+/// Whether prost-reflect has missed a field of an `Any`, which the standard JSON may leave out. No other message has fields that
+/// can be missing.
 fn lacks_field_of_any(fault: &Fault) -> bool {
     fault.message.contains("expected '@type' field") || fault.message.contains("expected 'value' field")
 }
@@ -39,6 +40,7 @@ fn parse_with_standard_any(
 ) -> Result<DynamicMessage, Fault> {
     any::from_standard(&mut json, message);
     let mut parsed = parse(message, &json.to_string())?;
+    // An `Any` without contents gets its empty URL back.
     any::rename(&mut parsed, any::NOTHING, "");
     Ok(parsed)
 }
@@ -70,6 +72,7 @@ fn field_of(path: &serde_path_to_error::Path, error: &serde_json::Error) -> Opti
     }
 }
 
+/// The name of the unknown field that `error` reports, by prost-reflect's wording.
 fn unknown_field(error: &serde_json::Error) -> Option<String> {
     let text = error.to_string();
     let (_, rest) = text.split_once("unrecognized field name '")?;
@@ -77,6 +80,7 @@ fn unknown_field(error: &serde_json::Error) -> Option<String> {
     Some(name.to_owned())
 }
 
+/// The fault for JSON that does not fit `message`, with the `field` at fault if that is known.
 fn misfit(message: &MessageDescriptor, field: Option<String>, error: &serde_json::Error) -> Fault {
     let name = message.full_name();
     let at = field.as_ref().map(|field| format!("field {field}: ")).unwrap_or_default();
@@ -102,6 +106,7 @@ pub fn decode_json(message: &MessageDescriptor, bytes: Bytes, limit: usize) -> R
         return Err(Fault::new(Reason::ProviderGarbled, text));
     }
     if message.parent_pool().get_message_by_name(any::ANY).is_some() {
+        // prost-reflect cannot write an `Any` without a URL. `to_standard` removes the made-up one again.
         any::rename(&mut decoded, "", any::NOTHING);
     }
     let mut json = Bounded { text: Vec::new(), limit, full: false };
@@ -131,6 +136,7 @@ fn nests_deeper(message: &DynamicMessage, levels: usize) -> bool {
     message.fields().any(|(_, value)| holds_deeper(value, levels))
 }
 
+/// Whether `value`, or any element of it, is a message that is nested deeper than `levels`.
 fn holds_deeper(value: &Value, levels: usize) -> bool {
     if let Some(message) = value.as_message() {
         nests_deeper(message, levels)

@@ -148,6 +148,7 @@ impl Schema {
     /// The descriptor of a service, whose full name may begin with a namespace.
     #[doc(hidden)]
     pub fn service(&self, name: &str) -> Option<prost_reflect::ServiceDescriptor> {
+        // Descriptors know no namespaces, so the name is also tried without its first part.
         let bare = || self.pool().get_service_by_name(name.split_once('.')?.1);
         self.pool().get_service_by_name(name).or_else(bare)
     }
