@@ -18,13 +18,15 @@ pub struct Methods {
 }
 
 impl Methods {
-    /// A path that stands for those of them without a narrower rule.
+    /// A path that stands for the methods without a narrower rule: the only method of a TCP service, or else the glob itself.
     pub(super) fn path(&self) -> String {
         let glob = self.glob.to_string();
-        match glob.strip_suffix("/*").filter(|_| self.protocol == Some(Protocol::Tcp)) {
-            Some(service) => format!("{service}/{}", Protocol::TCP_METHOD),
-            None => glob,
+        if self.protocol == Some(Protocol::Tcp)
+            && let Some(service) = glob.strip_suffix("/*")
+        {
+            return format!("{service}/{}", Protocol::TCP_METHOD);
         }
+        glob
     }
 }
 
@@ -41,6 +43,7 @@ pub struct Admission<'a> {
     pub at_listener: bool,
 }
 
+/// What `policy` decides if a typical caller among `who` calls `path`.
 pub(super) fn decide(policy: &Policy, who: &Allow, path: &str) -> Decision {
     // No rule names this cluster, so a rule for some certificates does not pass for one for all of their role.
     let cluster = "any-other-cluster".parse().expect("a valid id");
@@ -48,7 +51,8 @@ pub(super) fn decide(policy: &Policy, who: &Allow, path: &str) -> Decision {
 }
 
 impl Draft {
-    /// `methods`, after those among them that a narrower rule decides.
+    /// Splits `methods` by the rules that decide them: first each glob within `methods` that has an earlier rule, and last
+    /// `methods` itself, which stands for the rest.
     pub fn parts_of(&self, methods: &Methods) -> Vec<Methods> {
         let mut globs = Vec::new();
         // A TCP service has only one method.
@@ -66,6 +70,7 @@ impl Draft {
     /// Each workload, each kind of caller, and those whom the rule for `path` names.
     pub(super) fn candidates(&self, path: &str) -> Vec<Allow> {
         let workloads = self.policy.workloads.values().map(|workload| workload_entry(&workload.name));
+        // Workloads and `others:default` have the form of a subject, but are not the subjects of tokens.
         let named = self.policy.access.find(path).into_iter().flat_map(|rule| &rule.allow).filter(|who| {
             matches!(who, Allow::Certificate(_) | Allow::Subject(_))
                 && who.workload().is_none()
@@ -109,7 +114,8 @@ impl Draft {
         rules.map(|(what, command)| format!("{what}; to narrow it: {command}")).collect()
     }
 
-    /// The same as pairs: what the rule does, and the command that narrows it.
+    /// [`Self::wide_rules`] as pairs: what the rule does, and the command that narrows it. A rule is wide if it lists `admin`,
+    /// `node` or `token`, and has `*` in its `via`.
     pub fn find_wide_rules(&self, methods: &MethodGlob) -> Vec<(String, String)> {
         let mut warnings = Vec::new();
         for (rule, globs) in self.policy.access.entries().iter().zip(&self.methods) {
@@ -117,7 +123,8 @@ impl Draft {
                 .into_iter()
                 .filter(|it| rule.allow.contains(it))
                 .collect();
-            if kinds.is_empty() || !rule.via.iter().flatten().any(|node| node.to_string() == "*") {
+            let trusts_any_node = rule.via.iter().flatten().any(|node| node.to_string() == "*");
+            if kinds.is_empty() || !trusts_any_node {
                 continue;
             }
             let flags: String = kinds.iter().map(|kind| format!(" --caller {kind}")).collect();

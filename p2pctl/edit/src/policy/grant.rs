@@ -29,7 +29,8 @@ pub struct Grant {
     pub others: Others,
 }
 
-/// Whether a narrower rule only adds callers to that of its `service`, and so reserves nothing.
+/// Whether a narrower rule reserves nothing: it only adds callers to the rule of its `service`, or it lists `others:default`,
+/// `authenticated` or `anonymous`.
 fn is_open(narrower: &[Allow], service: &[Allow]) -> bool {
     let adds_callers = !service.is_empty()
         && service.iter().all(|who| narrower.contains(who))
@@ -40,7 +41,7 @@ fn is_open(narrower: &[Allow], service: &[Allow]) -> bool {
             .any(|who| narrower.contains(who))
 }
 
-/// Whether `glob` is what the command names, in either of its spellings.
+/// Whether `glob` is what the command names: the glob of `methods`, or the only method of their TCP service.
 fn is_named(glob: &MethodGlob, methods: &Methods) -> bool {
     *glob == methods.glob || glob.to_string() == methods.path()
 }
@@ -114,6 +115,9 @@ impl Draft {
         }
     }
 
+    /// Appends a rule that admits `caller` to `methods`, and leaves the other callers to the default. Members of 0.2.0 would
+    /// refuse those, so while there are any and the default allows, a gRPC service gets no rule, and the rule of a service that
+    /// is not known to speak HTTP also lists `admin`, `node` and `token`.
     fn add_rule(&mut self, methods: &Methods, caller: &Allow, others: Others) -> Result<()> {
         let named = &methods.glob;
         let mut allow = vec![caller.clone(), Allow::others_by_default()];
@@ -143,7 +147,8 @@ impl Draft {
         self.set("access", rules.into())
     }
 
-    /// A rule also binds other spellings of its methods, so the edit may miss its aim or affect other callers.
+    /// Checks that the edit admits `caller` to `methods`, and changes nothing for unrelated callers. A rule also binds other
+    /// spellings of its methods, so the edit may miss its aim or affect other callers.
     fn verify(&self, before: &Policy, methods: &Methods, caller: &Allow) -> Result<()> {
         let cluster = "cluster".parse().expect("a valid id");
         let named = methods.glob.to_string().to_ascii_lowercase();

@@ -87,6 +87,7 @@ impl Draft {
         Ok(text)
     }
 
+    /// Derives `policy` and `methods` from the current text.
     fn read(&mut self) -> Result<()> {
         self.policy = parse(&self.text)?.policy;
         self.methods = self.rules()?.iter().map(methods_of).collect();
@@ -101,6 +102,7 @@ impl Draft {
         Ok(self.get("access")?.as_sequence().cloned().unwrap_or_default())
     }
 
+    /// Writes `value` at the top-level `key` of the text, and parses the result.
     fn set(&mut self, key: &str, value: Value) -> Result<()> {
         self.text = rewrite(&self.text, key, value).map_err(|error| anyhow!("`{key}` {error}"))?;
         self.read().context("the edited policy would be refused")
@@ -128,7 +130,8 @@ fn without_bom(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }
 
-/// Edits are written as YAML, which other readers of a JSON file would refuse.
+/// Converts `text` to JSON, with its byte order mark and line endings. Edits are written as YAML, which other readers of a JSON
+/// file would refuse.
 fn as_json(text: &str) -> Result<String> {
     let json = serde_json::to_string_pretty(&mapping(text)?)?;
     let bom = &text[..text.len() - without_bom(text).len()];

@@ -24,13 +24,14 @@ impl Draft {
         self.methods.iter().position(|globs| globs.iter().any(|glob| glob.covers(methods)))
     }
 
-    /// Lets `change` edit the `allow` of each rule that decides some of `methods`, given which. If the rule decides others, too, a
-    /// copy before it gets the change.
+    /// Calls `change` for each rule that decides some of `methods`, with its `allow` and the globs among `methods` that it
+    /// decides. If the rule decides other methods, too, a copy before it gets the change.
     pub(super) fn update_rules(
         &mut self,
         methods: &MethodGlob,
         mut change: impl FnMut(&mut Vec<Allow>, &[&MethodGlob]),
     ) -> Result<()> {
+        // The first rule that matches decides, so no rule after the one that covers all of `methods` matters.
         let last = self.rule_of(methods);
         let mut values = self.rules()?;
         let mut copies = Vec::new();
@@ -54,7 +55,7 @@ impl Draft {
                 copies.push((index, new_rule(&decided, &allow, rule.via.as_deref())));
             }
         }
-        // In two steps, so that comments stay with their rules.
+        // The copies are inserted in a second step, so that comments stay with their rules.
         if is_changed {
             self.set("access", values.clone().into())?;
         }

@@ -168,6 +168,8 @@ impl Draft {
             .collect()
     }
 
+    /// Warns of what declaring `workload` does besides granting `methods`: the other methods that its callers gain, and the
+    /// effect of having no user, or root.
     fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
         let name = &workload.name;
         let others = self.granted(name).into_iter().filter(|glob| !methods.covers(glob));
@@ -193,6 +195,7 @@ impl Draft {
     }
 }
 
+/// The `globs` that no glob of `by` covers.
 fn uncovered<'a>(globs: &'a [NameGlob], by: &[NameGlob]) -> Vec<&'a NameGlob> {
     globs.iter().filter(|glob| !by.iter().any(|it| it.covers(glob))).collect()
 }

@@ -124,8 +124,10 @@ fn options() -> Options {
 
 type Events<'a> = Peekable<std::vec::IntoIter<(Event<'a>, Span)>>;
 
+/// Turns the parser's events into a [`Layout`].
 struct Reader<'a> {
     text: &'a str,
+    /// The byte of `text` at which the parsed part starts; the positions of events count from there.
     skipped: usize,
     events: Events<'a>,
     aliases: Vec<(usize, usize)>,
@@ -161,6 +163,7 @@ fn content(text: &str, at: usize) -> usize {
 }
 
 impl Reader<'_> {
+    /// Reads the collection that is the whole document, whose content starts at byte `first`.
     fn document(&mut self, first: usize) -> Result<Layout, NotEdited> {
         let mut layout =
             Layout { root: Root::Empty, entries: Vec::new(), end: self.text.len(), aliases: Vec::new() };
@@ -222,6 +225,7 @@ impl Reader<'_> {
         self.placed(String::new(), key_span.clone(), key_span.end, node)
     }
 
+    /// Reads the next `key: value` of a mapping. A key that is not a scalar, or that no colon follows, is not supported.
     fn entry(&mut self, root: Root) -> Result<Entry, NotEdited> {
         let Node { key: Some((key, key_span)), .. } = self.node()? else { return Err(NotEdited) };
         let mut node = self.node()?;
@@ -281,6 +285,7 @@ impl Reader<'_> {
     /// Parses a value with all its parts.
     fn node(&mut self) -> Result<Node, NotEdited> {
         let mut node = Node { key: None, end: None, form: Form::Missing, anchors: Vec::new() };
+        // The styles of the collections that have begun and not ended yet.
         let mut open = Vec::new();
         let mut first = true;
         loop {
@@ -337,6 +342,7 @@ impl Reader<'_> {
                 node.form = form;
                 first = false;
             }
+            // The parser reports a value's anchor after the value's first event.
             let more = self.events.peek().is_some_and(|(event, _)| matches!(event, Event::Anchor(..)));
             if open.is_empty() && !more {
                 return Ok(node);
@@ -344,6 +350,7 @@ impl Reader<'_> {
         }
     }
 
+    /// The range of `span` in the whole text.
     fn bytes(&self, span: &Span) -> Result<Range<usize>, NotEdited> {
         let range = span.byte_range().ok_or(NotEdited)?;
         let range = range.start + self.skipped..range.end + self.skipped;

@@ -124,6 +124,7 @@ fn entries(text: &str) -> Result<Entries, EditError> {
     raw::entries(text, "the file").map_err(|errors| EditError::Unreadable(errors.to_string()))
 }
 
+/// The entries that the edit must yield, sorted: `entries` with `key` set to `value`, or without `key` for `None`.
 fn intended(mut entries: Entries, key: &str, value: Option<&Value>) -> Entries {
     entries.retain(|(name, _)| name != key);
     entries.extend(value.map(|value| (key.to_owned(), value.clone())));

@@ -11,7 +11,8 @@ use super::{
 use p2p_config::raw;
 use serde_yaml::{Mapping, Value};
 
-/// One for the change, and one for each key that has aliases of it, with room for aliases within anchored values.
+/// The most passes of a rewrite: one for the change, and one for each key that has aliases of it, with room for aliases within
+/// anchored values.
 const PASSES_MAX: usize = 16;
 
 /// The content of a document as large as a policy.
@@ -26,6 +27,7 @@ pub(crate) fn rewrite(text: &str, key: &str, value: Value) -> Result<String, Edi
     let mut intended = current.clone();
     intended.insert(key.into(), value);
     for _ in 0..PASSES_MAX {
+        // Each pass corrects the first key whose value differs, in the first way that still parses.
         let Some((key, value)) = intended.iter().find(|(key, value)| current.get(key) != Some(value)) else {
             return if current == intended { Ok(text) } else { Err(EditError::Form) };
         };

@@ -50,6 +50,7 @@ pub(super) fn replace(text: &str, root: Root, entry: &Entry, value: &Value) -> S
                 return Splice { range: first..old.end, text };
             }
             let line = render::line(value, Quotes::Needed);
+            // A comment, an anchor or a tag between the colon and the block keeps the value from moving up to the key.
             let commented = text[gap].contains('#') || old.start < first;
             if !commented {
                 return Splice { range: entry.after_colon..old.end, text: format!(" {line}") };
@@ -168,7 +169,7 @@ fn column(text: &str, at: usize) -> usize {
     text[line_start(text, at)..at].trim_start_matches(BOM).chars().count()
 }
 
-/// The line ending of `text`.
+/// The line ending that `text` uses, `\n` or `\r\n`, judged by its first line.
 pub(super) fn line_end(text: &str) -> &'static str {
     let first = text.split_inclusive('\n').next().unwrap_or_default();
     if first.ends_with("\r\n") { "\r\n" } else { "\n" }
