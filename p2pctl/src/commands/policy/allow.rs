@@ -115,6 +115,8 @@ async fn grant(
     }
     let others = if outdated.is_empty() { Others::ByDefault } else { Others::ForOutdatedNodes };
     let mut granted = named.clone();
+    // The cluster is asked for the protocol only where it matters: a TCP service has two spellings, and the form of a rule for
+    // outdated members depends on the protocol.
     let has_tcp_rule =
         draft.parts_of(named).iter().any(|it| it.glob.to_string().ends_with(Protocol::TCP_METHOD));
     if args.protocol.is_none() && (has_tcp_rule || others == Others::ForOutdatedNodes) {
@@ -170,7 +172,8 @@ fn lower_case_verb(named: &Methods) -> Option<String> {
     Some(format!("{text} matches no HTTP request; did you mean {service}/{verb}?"))
 }
 
-/// A user is only one workload, so a second one, by uid instead of name, would take the rights of the first or get none.
+/// Refuses the workload `name` if a coordinator finds that another one has the same Unix user, and warns if none can be asked. A
+/// user is only one workload, so a second one, by uid instead of name, would take the rights of the first or get none.
 async fn check_user(
     draft: &mut Draft,
     name: &NodeId,

@@ -84,6 +84,7 @@ pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output
     report(&before, &after, &warnings, output)
 }
 
+/// Whether the change has replaced a version that somebody else applied. Version 0 means that there was no policy.
 fn replaces_anothers(before: &PolicyInfo, after: &PolicyInfo) -> bool {
     before.version != 0 && before.version != after.version && before.applied_by != after.applied_by
 }

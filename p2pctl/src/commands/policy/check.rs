@@ -84,6 +84,7 @@ pub(super) async fn at_cluster(
     checked
 }
 
+/// Reads the policy at `path`, or from stdin for `-`, and checks it without a cluster.
 fn read(path: &Path) -> Result<Reviewed, Failure> {
     let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
     let source: Box<dyn io::Read> = if path == Path::new("-") {
@@ -92,6 +93,7 @@ fn read(path: &Path) -> Result<Reviewed, Failure> {
         Box::new(File::open(path).map_err(|error| Failure::usage(invalid(&error)))?)
     };
     let mut bytes = Vec::new();
+    // One byte beyond the limit lets the check see that the document is too large.
     let read = text::reader(source).take(MAX_DOCUMENT_BYTES as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|error| Failure::usage(invalid(&error)))?;
     let document = String::from_utf8_lossy(&bytes);
@@ -101,6 +103,6 @@ fn read(path: &Path) -> Result<Reviewed, Failure> {
     if let Err(error) = str::from_utf8(&bytes) {
         return Err(Failure::usage(invalid(&format!("byte {} is not UTF-8 text", error.valid_up_to() + 1))));
     }
-    // So that a diff shows only what was edited.
+    // Line endings are normalized, so that a diff shows only what was edited.
     Ok(Reviewed { document: document.replace("\r\n", "\n"), warnings })
 }

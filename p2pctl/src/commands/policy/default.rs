@@ -65,6 +65,7 @@ async fn statistics(session: &Session<'_>) -> Option<Stats> {
     connection.stats("").await.ok()
 }
 
+/// Whether `row` counts a call that was not refused for its credentials or rights, or one in flight.
 fn has_admitted_calls(row: &StatsRow) -> bool {
     let denied: u64 =
         ["PERMISSION_DENIED", "UNAUTHENTICATED"].iter().filter_map(|code| row.errors.get(*code)).sum();

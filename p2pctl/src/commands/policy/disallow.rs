@@ -47,41 +47,59 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
     let callers: Vec<_> =
         args.workload.iter().map(workload_entry).chain(args.callers.iter().cloned()).collect();
     let named = Methods { glob: args.service.clone(), protocol: None };
-    let before = OnceLock::new();
+    // The rules before the edit show whether a name was mistyped. The edit may run several times; its first run sets them.
+    let rules_before = OnceLock::new();
     let edit = async |draft: &mut Draft, _: &[String]| {
-        before.get_or_init(|| draft.policy().access.clone());
-        callers
-            .iter()
-            .filter_map(Allow::workload)
-            .try_for_each(|name| check_declared(draft.policy(), name))?;
-        draft.disallow(&args.service, &callers).map_err(refused)?;
-        if !draft.is_changed() {
-            if let Some(name) = callers.iter().find(|it| matches!(it, Allow::Subject(name) if draft.policy().workloads.contains_key(name.as_str()))) {
-                return Err(Failure::usage(format!("no rule lists the token subject {name}")).hint(&format!("For the workload, use --workload {name}")));
-            }
-            let unlisted = format!(
-                "no rule lists {} for {}; `p2pctl policy who` shows the grants",
-                listed(&callers),
-                args.service
-            );
-            draft.warnings.push(unlisted);
-        }
-        draft.warnings.extend(draft.wide_rules(&args.service));
-        draft.warnings.extend(still_admitted(draft, &named, &callers));
-        if callers.contains(&Allow::Token) {
-            draft.warnings.extend(still_admitted(draft, &named, &listed_subjects(draft, &named)));
-        }
-        Ok(())
+        rules_before.get_or_init(|| draft.policy().access.clone());
+        remove_callers(draft, &named, &callers)
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
     if draft.is_changed() {
         args.edit.note_next_step(output);
     }
-    let before = before.into_inner().unwrap_or_default();
-    if let Some(note) = slips::note(&before, draft.is_changed(), &args.service, &callers, session).await {
+    let rules_before = rules_before.into_inner().unwrap_or_default();
+    let missed =
+        slips::what_was_missed(&rules_before, draft.is_changed(), &args.service, &callers, session).await;
+    if let Some(note) = missed {
         output.note(&note);
     }
     Ok(if still_admitted(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
+}
+
+/// Removes `callers` from the rules of the `named` methods, and warns of whatever still admits them.
+fn remove_callers(draft: &mut Draft, named: &Methods, callers: &[Allow]) -> Result<(), Failure> {
+    for workload in callers.iter().filter_map(Allow::workload) {
+        check_declared(draft.policy(), workload)?;
+    }
+    draft.disallow(&named.glob, callers).map_err(refused)?;
+    if !draft.is_changed() {
+        check_no_workload_is_meant(draft, callers)?;
+        draft.warnings.push(format!(
+            "no rule lists {} for {}; `p2pctl policy who` shows the grants",
+            listed(callers),
+            named.glob
+        ));
+    }
+    draft.warnings.extend(draft.wide_rules(&named.glob));
+    draft.warnings.extend(still_admitted(draft, named, callers));
+    // Removing `token` does not affect the tokens that a rule lists by their subject.
+    if callers.contains(&Allow::Token) {
+        draft.warnings.extend(still_admitted(draft, named, &listed_subjects(draft, named)));
+    }
+    Ok(())
+}
+
+/// Refuses a token subject among `callers` that is also the name of a workload, which the user has probably meant.
+fn check_no_workload_is_meant(draft: &Draft, callers: &[Allow]) -> Result<(), Failure> {
+    for caller in callers {
+        if let Allow::Subject(subject) = caller
+            && draft.policy().workloads.contains_key(subject.as_str())
+        {
+            let failure = Failure::usage(format!("no rule lists the token subject {caller}"));
+            return Err(failure.hint(&format!("For the workload, use --workload {caller}")));
+        }
+    }
+    Ok(())
 }
 
 /// The tokens that rules admit by their subject, to some of the `named` methods.
@@ -89,11 +107,10 @@ fn listed_subjects(draft: &Draft, named: &Methods) -> Vec<Allow> {
     let mut subjects = Vec::new();
     for Admission { caller, rule, .. } in draft.parts_of(named).iter().flat_map(|part| draft.admissions(part))
     {
-        if matches!(caller, Allow::Subject(_))
-            && caller.workload().is_none()
-            && rule.is_some_and(|it| it.allow.contains(&caller))
-            && !subjects.contains(&caller)
-        {
+        // A workload is an `Allow::Subject`, too, of the form `workload:NAME`.
+        let is_token_subject = matches!(caller, Allow::Subject(_)) && caller.workload().is_none();
+        let is_listed = rule.is_some_and(|it| it.allow.contains(&caller));
+        if is_token_subject && is_listed && !subjects.contains(&caller) {
             subjects.push(caller);
         }
     }
@@ -104,19 +121,22 @@ fn listed_subjects(draft: &Draft, named: &Methods) -> Vec<Allow> {
 fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<String> {
     let parts = draft.parts_of(named);
     let mut warnings = Vec::new();
-    for caller in callers.iter().filter(|caller| **caller != Allow::others_by_default()) {
-        warnings.extend(parts.iter().filter_map(|part| {
-            let admission = draft.admission(part, caller)?;
-            Some(format!(
-                "{caller} may still call {}, {}",
-                argument(&part.glob),
-                cause(&admission, &part.glob)
-            ))
-        }));
+    for caller in callers {
+        // `others:default` names no caller: it leaves those whom a rule does not list to the default.
+        if *caller == Allow::others_by_default() {
+            continue;
+        }
+        for part in &parts {
+            if let Some(admission) = draft.admission(part, caller) {
+                let why = cause(&admission, &part.glob);
+                warnings.push(format!("{caller} may still call {}, {why}", argument(&part.glob)));
+            }
+        }
     }
     warnings
 }
 
+/// The end of a warning: what grants `admission` to `methods`, and the command that closes it, if there is one.
 fn cause(admission: &Admission<'_>, methods: &MethodGlob) -> String {
     let Some(rule) = admission.rule else {
         return if admission.is_audited {
@@ -125,9 +145,10 @@ fn cause(admission: &Admission<'_>, methods: &MethodGlob) -> String {
             "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default deny".to_owned()
         };
     };
+    // The example of an admin or a node needs a certificate, and so the id of some cluster.
     let cluster = "cluster".parse().expect("a valid id");
-    let wider =
-        rule.allow.iter().filter(|who| as_caller(&admission.caller, &cluster, |caller| caller.is(who)));
+    let includes_caller = |entry: &Allow| as_caller(&admission.caller, &cluster, |caller| caller.is(entry));
+    let wider = rule.allow.iter().filter(|entry| includes_caller(entry));
     let flags: String = wider.clone().map(|who| format!(" --caller {}", quoted(&who.to_string()))).collect();
     format!(
         "since the rule in line {} lists {}; to close that: p2pctl policy disallow {}{flags}",

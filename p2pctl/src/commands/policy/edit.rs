@@ -61,7 +61,8 @@ pub(super) fn warn(warnings: &[String], output: &Output) {
 }
 
 impl EditOptions {
-    /// Makes `edit`, which also gets the members that ignore `others:default`. It may run several times.
+    /// Applies `edit` to the file or to the policy in force, and prints the result. `edit` also gets the members that ignore
+    /// `others:default`, and runs again after each conflict with another change.
     pub(super) async fn run(
         &self,
         session: &Session<'_>,
@@ -106,11 +107,13 @@ impl EditOptions {
             file.replace(&text)?;
         }
         let diff = between(&file.name(), &file.text, &file.name(), &text);
+        // Dropping the file releases its lock before the cluster is asked for warnings.
         drop(file);
         propose(draft, &text, &diff, session, output).await
     }
 
-    /// Takes two requests unless there is a conflict, so that a script's edits stay within the default rate limit.
+    /// Edits the policy in force at a coordinator, and starts over if somebody else has changed it meanwhile. Takes two requests
+    /// unless there is a conflict, so that a script's edits stay within the default rate limit.
     async fn edit_cluster(
         &self,
         session: &Session<'_>,
@@ -119,7 +122,7 @@ impl EditOptions {
     ) -> Result<(Draft, Exit), Failure> {
         let find = async |connection: &Connection| {
             let policy = connection.policy(GetPolicyRequest::default()).await?;
-            // Without TLS, no certificate shows the role. Only coordinators respond to this.
+            // Without TLS, no certificate shows the role. Only coordinators respond to a request for the history.
             if connection.endpoint().is_plain() && !policy.from_coordinator {
                 connection.policy_history().await?;
             }

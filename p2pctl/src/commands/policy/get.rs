@@ -62,6 +62,7 @@ pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) 
     print(&info, output)
 }
 
+/// Prints the document. Tabs stay, although `printable` would replace them like other control characters.
 fn print(info: &PolicyInfo, output: &Output) -> Outcome {
     output.object("Policy", info, |_| {
         info.document.split('\t').map(printable).collect::<Vec<_>>().join("\t")

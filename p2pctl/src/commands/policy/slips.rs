@@ -14,8 +14,9 @@ use std::collections::BTreeSet;
 
 const NOTHING: &str = "Nothing was taken away";
 
-/// Says what was not taken from `callers`, given the `rules` before the command and whether it `has_changed` them.
-pub(super) async fn note(
+/// A note if the service or one of the `callers` looks mistyped, or if the command has changed nothing. `rules` are those before
+/// the command, and `has_changed` says whether it has changed them.
+pub(super) async fn what_was_missed(
     rules: &Rules<Rule>,
     has_changed: bool,
     service: &MethodGlob,
@@ -31,9 +32,8 @@ pub(super) async fn note(
         } else {
             named
         };
-        if (!has_changed || !name.contains('*'))
-            && let Some(meant) = meant_by(&name, &known)
-        {
+        let is_effective_pattern = has_changed && name.contains('*');
+        if !is_effective_pattern && let Some(meant) = meant_by(&name, &known) {
             let why = if has_changed {
                 format!(" from a running service, since no node provides {name}")
             } else {
@@ -44,11 +44,12 @@ pub(super) async fn note(
     }
     let listed = rules.entries().iter().flat_map(|rule| &rule.allow).map(Allow::to_string).collect();
     // The name of a workload was checked against its declaration.
-    let mut others = callers.iter().filter(|caller| caller.workload().is_none()).map(Allow::to_string);
-    let slip = others.find_map(|caller| {
-        Some(format!("{NOTHING} from {caller}; did you mean {}?", meant_by(&caller, &listed)?))
-    });
-    slip.or_else(|| (!has_changed).then(|| format!("{NOTHING}.")))
+    for caller in callers.iter().filter(|caller| caller.workload().is_none()) {
+        if let Some(meant) = meant_by(&caller.to_string(), &listed) {
+            return Some(format!("{NOTHING} from {caller}; did you mean {meant}?"));
+        }
+    }
+    if has_changed { None } else { Some(format!("{NOTHING}.")) }
 }
 
 /// The one of the `known` names that is close to `name`, unless that is known itself.
@@ -59,7 +60,8 @@ fn meant_by<'a>(name: &str, known: &'a BTreeSet<String>) -> Option<&'a str> {
     nearest(name, known.iter().map(String::as_str))
 }
 
-/// The names of `services` and of their methods. One without a schema may have any, and so the one that is `asked` for.
+/// The names of `services` and of their methods. A service without a schema may have any method, so `asked` counts as a name if
+/// it belongs to such a service.
 fn names_of(asked: &str, services: &[ServiceInfo]) -> BTreeSet<String> {
     let asked_service = asked.split_once('/').map_or(asked, |(service, _)| service);
     let mut names = BTreeSet::new();

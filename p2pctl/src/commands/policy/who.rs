@@ -142,6 +142,7 @@ fn parts(draft: &Draft, named: &Methods, services: &[ServiceInfo]) -> Vec<Method
         services.iter().filter_map(|it| methods::parse(&it.name).ok()).filter(|it| named.glob.covers(it));
     let globs = draft.parts_of(named).into_iter().map(|part| part.glob).chain(registered);
     let mut parts: Vec<_> = globs.map(|glob| methods::among(services, &glob)).collect();
+    // `~` sorts after the characters of names, so a pattern follows what it covers.
     parts.sort_by_cached_key(|part| part.glob.to_string().replace('*', "~"));
     parts.dedup();
     parts
