@@ -111,7 +111,7 @@ fn rates(first: &Sample, last: &Sample) -> Rates {
     }
 }
 
-/// The number of calls by duration: the key is the upper bound of the bucket, in microseconds.
+/// The calls that ended between two samples, counted by duration: the key is the upper bound of the bucket, in microseconds.
 fn between(before: &[DurationCount], now: &[DurationCount]) -> BTreeMap<u64, u64> {
     let mut calls: BTreeMap<u64, u64> =
         now.iter().map(|count| (count.below_microseconds, count.calls)).collect();
@@ -123,15 +123,18 @@ fn between(before: &[DurationCount], now: &[DurationCount]) -> BTreeMap<u64, u64
     calls
 }
 
+/// The upper bound of the bucket within which `share` of the calls have ended; `None` without calls.
 fn quantile(durations: &BTreeMap<u64, u64>, share: f64) -> Option<Duration> {
     let calls: u64 = durations.values().sum();
     let rank = (calls as f64 * share).ceil() as u64;
     let mut seen = 0;
-    let bound = durations.iter().find(|(_, calls)| {
-        seen += **calls;
-        seen > 0 && seen >= rank
-    });
-    bound.map(|(below, _)| Duration::from_micros(*below))
+    for (below, count) in durations {
+        seen += *count;
+        if seen > 0 && seen >= rank {
+            return Some(Duration::from_micros(*below));
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -33,9 +33,9 @@ pub(super) async fn run(
     mut setting: Setting,
 ) -> Outcome {
     let (sender, mut updates) = mpsc::channel(UPDATES);
-    let mut terminated = stop(SignalKind::terminate())?;
-    let mut hung_up = stop(SignalKind::hangup())?;
-    let mut interrupted = stop(SignalKind::interrupt())?;
+    let mut terminated = listen_for(SignalKind::terminate())?;
+    let mut hung_up = listen_for(SignalKind::hangup())?;
+    let mut interrupted = listen_for(SignalKind::interrupt())?;
     let mut model = Model::default();
     first.into_iter().for_each(|update| model.update(update));
     let mut terminal = Terminal::enter()?;
@@ -44,6 +44,7 @@ pub(super) async fn run(
     let mut asking = std::pin::pin!(source.follow(every, &sender));
     let mut outdated = true;
     loop {
+        // An arm that does not `continue` or return leads to a redraw.
         tokio::select! {
             () = &mut asking => return Ok(Exit::Success),
             Some(update) = updates.recv() => {
@@ -78,6 +79,6 @@ pub(super) async fn run(
     }
 }
 
-fn stop(kind: SignalKind) -> Result<Signal, Failure> {
+fn listen_for(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))
 }

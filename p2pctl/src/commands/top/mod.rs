@@ -103,14 +103,14 @@ pub(crate) async fn run(args: &TopArgs, session: &Session<'_>, output: &Output) 
     let mut setting = Setting {
         paint: Paint { color: output.color() },
         now: unix_now(),
-        asking: String::new(),
-        keys: !args.once,
+        interval_text: String::new(),
+        is_live: !args.once,
     };
     let (source, first) = Source::open(session).await?;
     if args.once {
         return once::run(&source, first, view, &setting, width(), (session, output)).await;
     }
-    setting.asking = format!("every {:?}", args.interval);
+    setting.interval_text = format!("every {:?}", args.interval);
     live::run(&source, first, args.interval, view, setting).await
 }
 

@@ -82,14 +82,17 @@ pub(super) struct Model {
     pub(super) services: Vec<ServiceInfo>,
     /// `None` until a node has returned them; an older one never does.
     pub(super) stats: Option<Stats>,
+    /// What each node has reported, by node id.
     told: HashMap<String, Told>,
     /// Newest first.
     events: VecDeque<Happened>,
+    /// The number of the latest event.
     happened: u64,
+    /// Why each failing query fails, the most important first.
     troubles: Vec<(Question, String)>,
 }
 
-/// Whether a node is queried for metrics. Those of other nodes are outdated and dropped.
+/// Whether a node is queried for metrics. The metrics of any other node are outdated, and are dropped.
 fn is_asked(node: &NodeInfo) -> bool {
     match node.state() {
         MemberState::Alive | MemberState::Suspect => true,
@@ -128,8 +131,8 @@ impl Model {
                 }
             }
             Update::EventsAnew => self.events.clear(),
-            Update::Event(evidence) => self.happen(Occurrence::Evidence(evidence)),
-            Update::Missed(missed) => self.happen(Occurrence::Missed(missed)),
+            Update::Event(evidence) => self.add_event(Occurrence::Evidence(evidence)),
+            Update::Missed(missed) => self.add_event(Occurrence::Missed(missed)),
             Update::Trouble(question, trouble) => {
                 self.troubles.retain(|(of, _)| *of != question);
                 self.troubles.extend(trouble.map(|trouble| (question, trouble)));
@@ -161,7 +164,7 @@ impl Model {
         }
     }
 
-    /// Adds the services that are listed only as a pattern.
+    /// Adds each service that has calls but is listed only under a pattern, as a copy of the longest pattern that covers it.
     fn add_called_services(&mut self) {
         let rows = self.stats.iter().flat_map(|stats| &stats.rows);
         for name in rows.filter(|row| row.by == "service").map(|row| &row.service) {
@@ -192,7 +195,7 @@ impl Model {
         lines
     }
 
-    fn happen(&mut self, what: Occurrence) {
+    fn add_event(&mut self, what: Occurrence) {
         self.happened += 1;
         self.events.push_front(Happened { number: self.happened, what });
         self.events.truncate(EVENTS);

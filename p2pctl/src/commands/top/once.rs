@@ -73,8 +73,8 @@ pub(super) async fn run(
         // A silent node has made this take seconds, in which the members may have changed.
         if model.stats.as_ref().is_some_and(|stats| !stats.missing.is_empty()) {
             model.update(source.stats().await);
-            for status in [false, true] {
-                source.cluster(status).await?.into_iter().for_each(|update| model.update(update));
+            for wants_status in [false, true] {
+                source.cluster(wants_status).await?.into_iter().for_each(|update| model.update(update));
             }
         }
         source.past().await
@@ -90,6 +90,7 @@ pub(super) async fn run(
     Ok(Exit::Success)
 }
 
+/// Queries the metrics of all nodes once, and adds them to `model` as they arrive.
 async fn ask_nodes(source: &Source, model: &mut Model) {
     let (sender, mut updates) = mpsc::channel(1);
     let asked = async {

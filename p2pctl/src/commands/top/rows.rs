@@ -28,11 +28,18 @@ impl SortBy {
     const ALL: [Self; 7] =
         [Self::State, Self::Node, Self::Calls, Self::Errors, Self::P99, Self::Gossip, Self::Cert];
 
-    /// The next order, or the previous one.
-    pub(super) fn step(self, forward: bool) -> Self {
+    pub(super) fn next(self) -> Self {
+        self.advanced(1)
+    }
+
+    pub(super) fn previous(self) -> Self {
+        self.advanced(Self::ALL.len() - 1)
+    }
+
+    /// The order that comes `steps` later in [`Self::ALL`], which wraps around.
+    fn advanced(self, steps: usize) -> Self {
         let at = Self::ALL.iter().position(|by| *by == self).unwrap_or(0);
-        let step = if forward { 1 } else { Self::ALL.len() - 1 };
-        Self::ALL[(at + step) % Self::ALL.len()]
+        Self::ALL[(at + steps) % Self::ALL.len()]
     }
 
     pub(super) fn word(self) -> &'static str {

@@ -37,7 +37,7 @@ impl Source {
         Ok((source, vec![Update::Status(status), Update::Members(nodes), Update::Services(services), stats]))
     }
 
-    /// A node of an older release has none.
+    /// The statistics of calls, or why they are missing: a node of an older release has none.
     pub(super) async fn stats(&self) -> Update {
         let failed = |error: CallError| {
             Update::Trouble(Question::Stats, Some(format!("no statistics of calls: {error}")))
@@ -47,13 +47,13 @@ impl Source {
 
     async fn follow_stats(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<Infallible> {
         loop {
-            // They cover a minute, and all requests of a client share a rate limit.
+            // Half the usual rate is enough: the statistics cover a minute, and all requests of a client share a rate limit.
             sleep(2 * every).await;
             updates.send(self.stats().await).await.ok()?;
         }
     }
 
-    /// Polls until the receiver of `updates` is dropped.
+    /// Polls until the receiver of `updates` is dropped, which is also the only reason for which a `follow_*` method returns.
     pub(super) async fn follow(&self, every: Duration, updates: &mpsc::Sender<Update>) {
         tokio::select! {
             _closed = self.follow_cluster(every, updates) => {}
@@ -65,12 +65,12 @@ impl Source {
 
     async fn follow_cluster(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<Infallible> {
         let mut ticks = ticks(every);
-        let mut status = false;
+        let mut wants_status = false;
         loop {
             ticks.tick().await;
             // Status and services take turns, because they change little and all calls of a client share a rate limit.
-            status = !status;
-            let trouble = match self.cluster(status).await {
+            wants_status = !wants_status;
+            let trouble = match self.cluster(wants_status).await {
                 Ok(answers) => {
                     for answer in answers {
                         updates.send(answer).await.ok()?;
@@ -93,8 +93,9 @@ impl Source {
     }
 
     async fn follow_events(&self, pause: Duration, updates: &mpsc::Sender<Update>) -> Option<Infallible> {
+        let follow = true;
         loop {
-            let why = match self.connection.events(true).await {
+            let why = match self.connection.events(follow).await {
                 Ok(events) => follow_stream(events, updates).await?,
                 Err(error) => error.to_string(),
             };
@@ -104,10 +105,10 @@ impl Source {
     }
 
     /// The members as the answering node sees them, and either the status of the cluster or its services.
-    pub(super) async fn cluster(&self, status: bool) -> Result<[Update; 2], CallError> {
+    pub(super) async fn cluster(&self, wants_status: bool) -> Result<[Update; 2], CallError> {
         let connection = &self.connection;
         let other = async {
-            if status {
+            if wants_status {
                 connection.cluster_status().await.map(Update::Status)
             } else {
                 connection.list_services().await.map(Update::Services)
@@ -141,7 +142,8 @@ impl Source {
 
     /// The events that the node has kept, oldest first.
     pub(super) async fn past(&self) -> Result<Vec<Update>, CallError> {
-        let mut events = self.connection.events(false).await?;
+        let follow = false;
+        let mut events = self.connection.events(follow).await?;
         let mut past = Vec::new();
         while let Some(event) = events.next().await? {
             past.extend(event.event.map(event_update));

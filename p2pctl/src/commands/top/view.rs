@@ -21,15 +21,21 @@ pub(super) enum Pane {
 impl Pane {
     pub(super) const ALL: [Self; 3] = [Self::Services, Self::Nodes, Self::Events];
 
-    fn step(self, forward: bool) -> Self {
-        Self::ALL[(self as usize + if forward { 1 } else { 2 }) % Self::ALL.len()]
+    fn next(self) -> Self {
+        Self::ALL[(self as usize + 1) % Self::ALL.len()]
+    }
+
+    fn previous(self) -> Self {
+        Self::ALL[(self as usize + Self::ALL.len() - 1) % Self::ALL.len()]
     }
 }
 
 /// The selected row of a list. The selection follows its row when others come and go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor {
+    /// What identifies the selected row; see [`View::keys`].
     key: Option<String>,
+    /// The index of the selected row.
     at: usize,
     /// The first visible row.
     pub(super) top: usize,
@@ -50,6 +56,7 @@ impl Cursor {
             self.at = at;
         }
         self.at = self.at.min(keys.len().saturating_sub(1));
+        // The window scrolls as little as it must to show the selected row, and not beyond the end of the list.
         let last = keys.len().saturating_sub(height);
         let lowest = self.at.saturating_sub(height.saturating_sub(1));
         self.top = self.top.clamp(lowest, self.at.max(lowest)).min(last.max(lowest));
@@ -119,13 +126,13 @@ impl View {
             KeyCode::Esc | KeyCode::Backspace if self.detail.is_some() => self.detail = None,
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Char('/') => (self.typing, self.detail) = (true, None),
-            KeyCode::Char('s') => self.sort = self.sort.step(true),
-            KeyCode::Char('S') => self.sort = self.sort.step(false),
+            KeyCode::Char('s') => self.sort = self.sort.next(),
+            KeyCode::Char('S') => self.sort = self.sort.previous(),
             KeyCode::Char('r') => self.reversed = !self.reversed,
-            KeyCode::Tab => (self.pane, self.detail) = (self.pane.step(true), None),
-            KeyCode::BackTab => (self.pane, self.detail) = (self.pane.step(false), None),
+            KeyCode::Tab => (self.pane, self.detail) = (self.pane.next(), None),
+            KeyCode::BackTab => (self.pane, self.detail) = (self.pane.previous(), None),
             KeyCode::Enter => self.detail = self.chosen(model),
-            other => self.walk(other, model),
+            other => self.move_selection(other, model),
         }
         Flow::GoOn
     }
@@ -145,7 +152,7 @@ impl View {
         }
     }
 
-    fn walk(&mut self, key: KeyCode, model: &Model) {
+    fn move_selection(&mut self, key: KeyCode, model: &Model) {
         let keys = self.keys(self.pane, model);
         let page = self.page.max(1);
         let cursor = &mut self.cursors[self.pane as usize];

@@ -47,6 +47,7 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
+    /// Takes the top line off the remaining area, and returns it.
     fn next_line(&mut self) -> Rect {
         let line = Rect { height: self.area.height.min(1), ..self.area };
         self.area = Rect { y: line.bottom(), height: self.area.height - line.height, ..self.area };
@@ -55,16 +56,16 @@ impl Page<'_> {
 
     fn title(&mut self, text: &str) {
         let line = self.next_line();
-        put(self.buffer, line, text, false, Style::new().add_modifier(Modifier::BOLD));
+        put(self.buffer, line, text, Style::new().add_modifier(Modifier::BOLD));
     }
 
     fn fact(&mut self, name: &str, text: &str, tone: Tone) {
         let line = self.next_line();
         let left = NAME_WIDTH.min(line.width);
-        put(self.buffer, Rect { width: left, ..line }, name, false, self.setting.paint.style(Tone::Dim));
+        put(self.buffer, Rect { width: left, ..line }, name, self.setting.paint.style(Tone::Dim));
         let text = if text.is_empty() { NOTHING } else { text };
         let rest = Rect { x: line.x + left, width: line.width - left, ..line };
-        put(self.buffer, rest, text, false, self.setting.paint.style(tone));
+        put(self.buffer, rest, text, self.setting.paint.style(tone));
     }
 
     fn node(&mut self, node: &NodeInfo, model: &Model) {
@@ -92,6 +93,7 @@ impl Page<'_> {
         self.events(&node.node_id, model);
     }
 
+    /// Draws the metrics that the node has reported about itself.
     fn told(&mut self, told: &Told) {
         let rates = told.history.rates();
         let Some(latest) = told.history.latest() else { return };
@@ -125,9 +127,10 @@ impl Page<'_> {
         });
         let columns = events::columns(self.area.width, "EVENTS".to_owned());
         let rows = of_node.map(|happened| events::cells(happened, self.setting.now));
-        grid(self.buffer, self.area, &columns, rows, None, false, self.setting.paint);
+        unfocused_grid(self.buffer, self.area, &columns, rows, self.setting);
     }
 
+    /// Draws the facts of `service`, and its calls by instance, caller and method.
     fn service(&mut self, service: &ServiceInfo, model: &Model) {
         self.title(&service.name);
         self.fact("state", service.state().word(), list::tone(service.state()));
@@ -164,12 +167,25 @@ impl Page<'_> {
             // The worst come first, so the rest may be cut off to leave room for the next list.
             let height = u16::try_from(rows.len() + 1).unwrap_or(u16::MAX).min((self.area.height / 2).max(2));
             let area = Rect { height, ..self.area }.intersection(self.area);
-            grid(self.buffer, area, &columns, cells, None, false, self.setting.paint);
+            unfocused_grid(self.buffer, area, &columns, cells, self.setting);
             for _ in 0..height {
                 self.next_line();
             }
         }
     }
+}
+
+/// Draws a list in which no row can be selected.
+fn unfocused_grid(
+    buffer: &mut Buffer,
+    area: Rect,
+    columns: &[Column],
+    rows: impl Iterator<Item = Vec<Cell>>,
+    setting: &Setting,
+) {
+    let chosen = None;
+    let focused = false;
+    grid(buffer, area, columns, rows, chosen, focused, setting.paint);
 }
 
 /// The curve of calls per second, the latest on the right, and its peak.

@@ -83,13 +83,25 @@ fn line(buffer: &mut Buffer, row: Rect, columns: &[Column], cells: &Vec<Cell>, s
     for (column, Cell(text, tone)) in columns.iter().zip(cells) {
         let width = column.width.min(row.right().saturating_sub(x));
         let style = style.patch(paint.style(*tone));
-        put(buffer, Rect { x, width, ..row }, text, column.figures, style);
+        put_aligned(buffer, Rect { x, width, ..row }, text, column.figures, style);
         x = x.saturating_add(column.width + GAP).min(row.right());
     }
 }
 
+/// Writes `text` at the left end of `row`.
+pub(super) fn put(buffer: &mut Buffer, row: Rect, text: &str, style: Style) {
+    let to_the_right = false;
+    put_aligned(buffer, row, text, to_the_right, style);
+}
+
+/// Writes `text` at the right end of `row`.
+pub(super) fn put_right(buffer: &mut Buffer, row: Rect, text: &str, style: Style) {
+    let to_the_right = true;
+    put_aligned(buffer, row, text, to_the_right, style);
+}
+
 /// Writes `text` into one row, and marks it if it is truncated.
-pub(super) fn put(buffer: &mut Buffer, row: Rect, text: &str, to_the_right: bool, style: Style) {
+fn put_aligned(buffer: &mut Buffer, row: Rect, text: &str, to_the_right: bool, style: Style) {
     if row.is_empty() {
         return;
     }

@@ -3,7 +3,7 @@
 use super::{
     super::{model::Model, units},
     Setting, Tone,
-    grid::GAP,
+    grid::{GAP, put_right},
     put,
 };
 use crate::commands::services::stats;
@@ -15,15 +15,15 @@ use ratatui::{
 
 /// The height of the header, in lines.
 pub(super) fn lines(model: &Model) -> u16 {
-    2 + u16::from(wrong(model).is_some())
+    2 + u16::from(problem_line(model).is_some())
 }
 
 pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, setting: &Setting) {
     let row = |index: u16| Rect { y: area.y + index, height: 1, ..area }.intersection(area);
     members(buffer, row(0), model, setting);
     sums(buffer, row(1), model, setting);
-    if let Some((text, tone)) = wrong(model) {
-        put(buffer, row(2), &text, false, setting.paint.style(tone));
+    if let Some((text, tone)) = problem_line(model) {
+        put(buffer, row(2), &text, setting.paint.style(tone));
     }
 }
 
@@ -32,7 +32,7 @@ fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
     let status = &model.status;
     let paint = setting.paint;
     let clock = clock(setting.now);
-    put(buffer, row, &clock, true, paint.style(Tone::Dim));
+    put_right(buffer, row, &clock, paint.style(Tone::Dim));
     let (health, tone) =
         stats::verdict(stats::is_degraded(status, model.stats.as_ref()), model.stats.is_some());
     let mut words = vec![
@@ -62,25 +62,29 @@ fn sums(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
     let calls = units::rate(calls);
     let errors = units::rate(errors);
     let text = format!("{calls} calls/s  {errors} errors/s  {}/s gossip sent", units::bytes(gossip));
-    put(buffer, row, &text, false, Style::new());
+    put(buffer, row, &text, Style::new());
     let mut seen = format!("seen by {}", model.status.node_id);
-    if setting.keys {
-        seen.push_str(&format!(", {}", setting.asking));
+    if setting.is_live {
+        seen.push_str(&format!(", {}", setting.interval_text));
     }
     let left = u16::try_from(text.len()).unwrap_or(u16::MAX).saturating_add(GAP).min(row.width);
     let rest = Rect { x: row.x + left, width: row.width - left, ..row };
-    put(buffer, rest, &seen, true, setting.paint.style(Tone::Dim));
+    put_right(buffer, rest, &seen, setting.paint.style(Tone::Dim));
 }
 
-/// Why the view is out of date, or else the first problem of the cluster.
-fn wrong(model: &Model) -> Option<(String, Tone)> {
+/// The third line, if there is one: why the view is out of date, or else the first problem of the cluster, or else the nodes that
+/// are too old to give a viewer their metrics.
+fn problem_line(model: &Model) -> Option<(String, Tone)> {
     if let Some(trouble) = model.trouble() {
         return Some((format!("Not up to date: {trouble}"), Tone::Bad));
     }
     let problems = model.problems();
     let Some((first, others)) = problems.split_first() else {
         let old = model.too_old();
-        return (!old.is_empty()).then(|| (format!("Too old for --view: {}", old.join(", ")), Tone::Warn));
+        if old.is_empty() {
+            return None;
+        }
+        return Some((format!("Too old for --view: {}", old.join(", ")), Tone::Warn));
     };
     let text = if others.is_empty() { first.clone() } else { format!("(1 of {}) {first}", others.len() + 1) };
     Some((text, Tone::Warn))

@@ -61,9 +61,9 @@ pub(super) struct Setting {
     /// Unix time in seconds.
     pub(super) now: i64,
     /// The polling interval, as shown to the user.
-    pub(super) asking: String,
+    pub(super) interval_text: String,
     /// Whether the screen is live and takes keys.
-    pub(super) keys: bool,
+    pub(super) is_live: bool,
 }
 
 /// The number of lines needed to show everything.
@@ -79,22 +79,24 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut Vi
             "{}x{} is too small; use {}x{}",
             area.width, area.height, SMALLEST.width, SMALLEST.height
         );
-        put(buffer, Rect { height: area.height.min(1), ..area }, &text, false, Style::new());
+        put(buffer, Rect { height: area.height.min(1), ..area }, &text, Style::new());
         return;
     }
     let above = header::lines(model);
-    let below = u16::from(setting.keys);
+    let below = u16::from(setting.is_live);
     header::draw(buffer, Rect { height: above, ..area }, model, setting);
     let body = Rect { y: area.y + above + 1, height: area.height.saturating_sub(above + 1 + below), ..area };
     match &view.detail {
         Some(of) => detail::draw(buffer, body, of, model, setting),
         None => lists(buffer, body, model, view, setting),
     }
-    if setting.keys {
+    if setting.is_live {
         footer(buffer, Rect { y: area.bottom() - 1, height: 1, ..area }, view, setting.paint);
     }
 }
 
+/// Draws the three lists, one below the other. Scrolls each to its selected row, and keeps the height of the focused one in
+/// `view`.
 fn lists(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, setting: &Setting) {
     let heights = heights(area.height, wants(model, view), view.pane);
     let mut y = area.y;
@@ -107,7 +109,7 @@ fn lists(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, settin
         let rows = usize::from(height - 1);
         let at = view.cursor(pane).place(&keys, rows);
         let top = view.cursor(pane).top;
-        let focused = setting.keys && view.pane == pane;
+        let focused = setting.is_live && view.pane == pane;
         if focused {
             view.page = rows;
         }
@@ -135,7 +137,7 @@ impl List {
     /// Shows below the header why there are no rows.
     fn empty(&self, buffer: &mut Buffer, why: &str, paint: Paint) {
         let row = Rect { y: self.area.y + 1, height: 1, ..self.area }.intersection(self.area);
-        put(buffer, row, why, false, paint.style(Tone::Dim));
+        put(buffer, row, why, paint.style(Tone::Dim));
     }
 }
 
@@ -152,6 +154,7 @@ fn heights(total: u16, wants: [u16; 3], focus: Pane) -> [u16; 3] {
     let Some(mut left) = total.checked_sub(2 + heights.iter().sum::<u16>()) else {
         return Pane::ALL.map(|pane| if pane == focus { total } else { 0 });
     };
+    // The focused list has the first claim on the lines that are left.
     for pane in std::iter::once(focus).chain(Pane::ALL) {
         let more = left.min(wants[pane as usize] - heights[pane as usize]);
         heights[pane as usize] += more;
@@ -179,5 +182,5 @@ fn footer(buffer: &mut Buffer, row: Rect, view: &View, paint: Paint) {
             view.sort.word()
         )
     };
-    put(buffer, row, &text, false, paint.style(Tone::Dim));
+    put(buffer, row, &text, paint.style(Tone::Dim));
 }

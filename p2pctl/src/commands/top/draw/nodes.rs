@@ -113,11 +113,11 @@ pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View,
     let node_width = u16::try_from(widest).unwrap_or(NODE_MOST).clamp(NODE_LEAST, NODE_MOST);
     let facts = facts(list.area.width, node_width);
     let mut columns = vec![Column {
-        sorts: view.sort == SortBy::Node && setting.keys,
+        sorts: view.sort == SortBy::Node && setting.is_live,
         ..Column::text(title("NODES", nodes.len(), model.nodes.len()), node_width)
     }];
     columns.extend(facts.iter().map(|fact| {
-        let sorts = fact.sorts() == Some(view.sort) && setting.keys;
+        let sorts = fact.sorts() == Some(view.sort) && setting.is_live;
         Column { sorts, ..fact.column() }
     }));
     let rows = nodes.iter().skip(list.top).map(|node| {

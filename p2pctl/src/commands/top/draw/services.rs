@@ -99,12 +99,13 @@ fn providers(service: &ServiceInfo, model: &Model) -> String {
         return NOTHING.to_owned();
     }
     let problem = |provider| {
+        // The rows come worst first, so the search ends at the first one without a problem.
         let mut rows = model.calls_by("instance").take_while(|row| !row.problem.is_empty());
         rows.find(|row| row.service == service.name && row.name == place(provider))
             .map(|row| row.problem.as_str())
     };
     let mut troubled: Vec<_> = service.providers.iter().map(|it| (it, problem(it).or(trouble(it)))).collect();
-    // The column is often cut off.
+    // Instances in trouble come first, because the column is often cut off.
     troubled.sort_by_key(|(_, why)| why.is_none());
     let shown = troubled.into_iter().map(|(provider, why)| match why {
         None => place(provider),
@@ -113,6 +114,7 @@ fn providers(service: &ServiceInfo, model: &Model) -> String {
     shown.collect::<Vec<_>>().join(",")
 }
 
+/// Why `provider` gets no calls, judged by its state and by the answering node's circuit for it.
 fn trouble(provider: &ServiceProvider) -> Option<&'static str> {
     match (provider.state(), provider.circuit()) {
         (ServiceState::Serving, CircuitState::Open) => Some("ejected"),

@@ -190,7 +190,7 @@ fn stats() -> Stats {
 }
 
 fn setting() -> Setting {
-    Setting { paint: Paint { color: true }, now: NOW, asking: "every 2s".to_owned(), keys: true }
+    Setting { paint: Paint { color: true }, now: NOW, interval_text: "every 2s".to_owned(), is_live: true }
 }
 
 fn view() -> View {
