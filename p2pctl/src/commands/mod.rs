@@ -37,6 +37,7 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
     if cli.command.connects() || matches!(cli.command, Command::Context(_)) {
         crate::context::Contexts::load().unwrap_or_default().warn_of_unknown_keys(output);
     }
+    // The context supplies what the flags leave open. A broken one does not stop a verb that can do without a cluster.
     if cli.command.connects()
         && let Err(failure) = crate::context::complete(&mut cli.global, cli.command.shows_token())
         && !matches!(&cli.command, Command::Policy(command) if command.works_offline())

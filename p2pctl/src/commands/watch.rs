@@ -38,6 +38,7 @@ pub(super) async fn watch<T: Watched>(session: &Session<'_>, output: &Output) ->
     until_interrupted(look_on::<T>(session, output)).await
 }
 
+/// Polls without end. On a terminal, each response replaces the screen; elsewhere, one is printed only if it has changed.
 async fn look_on<T: Watched>(session: &Session<'_>, output: &Output) -> Result<Infallible, Failure> {
     let mut cluster = Lasting::open(session, output).await?;
     // Structured output is for programs, even on a terminal.

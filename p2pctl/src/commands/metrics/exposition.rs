@@ -33,6 +33,7 @@ impl Family {
     }
 }
 
+/// Whether `name` is that of `family`, with one of the [`SUFFIXES`].
 fn is_in(name: &str, family: &str) -> bool {
     name.strip_prefix(family).is_some_and(|rest| SUFFIXES.contains(&rest))
 }

@@ -143,6 +143,7 @@ fn row(cells: &[Cell; 4]) -> Table {
     table
 }
 
+/// The outcome of the broadcast, given the number of nodes that `answered` and the ids of those that `failed`.
 fn verdict(answered: usize, failed: &[String]) -> Outcome {
     if failed.is_empty() {
         return Ok(Exit::Success);

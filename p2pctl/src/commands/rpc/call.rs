@@ -68,6 +68,7 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
 /// Runs the verb.
 pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
+    // The lookup of the schema waits for a rate limit; the call itself does not.
     let unpaced = connection.waiting_for_rate_limits(std::time::Duration::ZERO);
     let descriptors = connection.descriptors(args.method.service(), args.method.method());
     let method = method(session.lookup("p2pctl rpc list", descriptors).await?, &args.method)?;
@@ -90,6 +91,7 @@ pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output)
     }
 }
 
+/// Finds the method `path` in the encoded schema. The failure suggests a similar name.
 fn method(descriptors: Vec<u8>, path: &MethodPath) -> Result<MethodDescriptor, Failure> {
     let schema = Schema::decode(descriptors).context("the node sent an invalid schema")?;
     schema.method(path).ok_or_else(|| {
@@ -107,6 +109,7 @@ fn method(descriptors: Vec<u8>, path: &MethodPath) -> Result<MethodDescriptor, F
     })
 }
 
+/// The metadata of the call: the user's headers, the node that must serve it, and its `timeout`.
 fn headers(args: &CallArgs, timeout: Option<Duration>) -> Result<HeaderMap, Failure> {
     let mut headers = HeaderMap::new();
     for (name, value) in &args.headers {
@@ -117,6 +120,7 @@ fn headers(args: &CallArgs, timeout: Option<Duration>) -> Result<HeaderMap, Fail
         headers.insert("p2p-target-node", node);
     }
     if let Some(timeout) = timeout {
+        // The value of `grpc-timeout` has at most eight digits; `m` stands for milliseconds.
         let millis = format!("{}m", timeout.as_millis().min(99_999_999));
         headers.insert("grpc-timeout", HeaderValue::try_from(millis).context("invalid timeout")?);
     }
@@ -149,6 +153,7 @@ fn requests(
     Ok(stream::unfold(receiver, |mut receiver| async move { Some((receiver.recv().await?, receiver)) }))
 }
 
+/// Encodes each JSON value of `arg` as a request of `method`, and sends it as soon as it is read.
 fn read_all(arg: &str, method: &MethodDescriptor, sender: &mpsc::Sender<Bytes>) -> Result<(), Failure> {
     for value in payload::values(arg)? {
         // The call has ended and takes no more requests.

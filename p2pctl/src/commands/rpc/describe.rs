@@ -103,6 +103,7 @@ fn describe(descriptors: &[u8], target: &Target) -> Result<Description, Failure>
     Ok(Description { service: name.to_owned(), methods, proto: proto_text::service(&service, &chosen) })
 }
 
+/// The methods of `service` that `target` names: all, or one.
 fn chosen(service: &ServiceDescriptor, target: &Target) -> Result<Vec<MethodDescriptor>, Failure> {
     let Target::Method(path) = target else {
         return Ok(service.methods().collect());
@@ -115,7 +116,7 @@ fn chosen(service: &ServiceDescriptor, target: &Target) -> Result<Vec<MethodDesc
     })
 }
 
-/// `service` includes the namespace, which descriptors lack.
+/// Describes one method. `service` includes the namespace, which descriptors lack.
 fn method(service: &str, method: &MethodDescriptor) -> Method {
     let example_text = example::request(&method.input());
     Method {

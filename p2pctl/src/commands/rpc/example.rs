@@ -24,16 +24,17 @@ impl Example {
             return known.to_owned();
         }
         let shown: Vec<_> = message.fields().filter(is_shown).collect();
-        let Some(left) = self.fields.get().checked_sub(shown.len()).filter(|_| depth < MAX_DEPTH) else {
+        if depth >= MAX_DEPTH || shown.len() > self.fields.get() {
             return "{}".to_owned();
-        };
-        self.fields.set(left);
+        }
+        self.fields.set(self.fields.get() - shown.len());
         let fields = shown.iter();
         let fields =
             fields.map(|field| format!("{}:{}", quoted(field.json_name()), self.value(field, depth)));
         format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
     }
 
+    /// An example of `field`; a map or a list gets one entry.
     fn value(&self, field: &FieldDescriptor, depth: usize) -> String {
         if let (true, Kind::Message(entry)) = (field.is_map(), field.kind()) {
             let kind = entry.map_entry_key_field().kind();
@@ -49,6 +50,7 @@ impl Example {
         if field.is_list() { format!("[{single}]") } else { single }
     }
 
+    /// An example of one value of `kind`.
     fn single(&self, kind: &Kind, depth: usize) -> String {
         match kind {
             Kind::Message(message) => self.object(message, depth + 1),

@@ -48,7 +48,9 @@ enum Reached {
 struct Printer {
     text: String,
     package: String,
+    /// The full names of the messages and enums that were queued so far.
     seen: BTreeSet<String>,
+    /// The messages and enums that are still to be printed.
     waiting: std::collections::VecDeque<Reached>,
 }
 
@@ -106,6 +108,7 @@ impl Printer {
         self.line(0, &format!("message {} {{", self.short(message.full_name())));
         let mut printed = BTreeSet::new();
         for field in message.fields() {
+            // A oneof is printed whole, at its first field. A synthetic one only marks a field as `optional`.
             match field.containing_oneof().filter(|oneof| !oneof.is_synthetic()) {
                 None => self.field(1, &field),
                 Some(oneof) if printed.insert(oneof.name().to_owned()) => self.oneof(&oneof),

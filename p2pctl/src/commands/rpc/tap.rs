@@ -93,6 +93,7 @@ async fn print(tap: &mut Tap, session: &Session<'_>, output: &Output) -> Result<
     }
 }
 
+/// The line of one call, which begins with its time of day in UTC.
 fn line(call: &CallRecord) -> Table {
     let (seconds, nanos) = call.time.map_or((0, 0), |time| (time.seconds.rem_euclid(86_400), time.nanos));
     let instance = match (call.node.as_str(), call.instance.as_str()) {

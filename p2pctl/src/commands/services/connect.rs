@@ -108,9 +108,13 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
     let address = listener.local_addr().context("the port has no address")?;
     if !args.allow_all_users {
+        // A trial lookup shows at once whether this system can name a connection's user.
         tcp::owner(address, address).map_err(users_unknown)?;
     }
-    let is_http = args.protocol.as_ref().map_or_else(OnceLock::new, |protocol| (protocol == "http").into());
+    let is_http = match &args.protocol {
+        Some(protocol) => OnceLock::from(protocol == "http"),
+        None => OnceLock::new(),
+    };
     let port = Port { path, is_http: Arc::new(is_http), namespace: args.namespace.clone(), node };
     until_interrupted(port.serve(listener, address, args.allow_all_users, output)).await
 }
@@ -161,6 +165,7 @@ fn confined<B>(mut request: Request<B>, namespace: Option<&Namespace>) -> Reques
     request
 }
 
+/// Carries one connection to the TCP service of `path` over standard input and output.
 async fn over_stdio(
     path: &MethodPath,
     namespace: Option<&Namespace>,
@@ -195,6 +200,7 @@ async fn over_stdio(
 /// What the connections to the port share.
 #[derive(Clone)]
 struct Port {
+    /// The TCP method of the service that the command names; `None` if the port leads to all gRPC and HTTP services.
     path: Option<MethodPath>,
     /// Whether the service of `path` speaks HTTP, once that is known.
     is_http: Arc<OnceLock<bool>>,
@@ -203,6 +209,8 @@ struct Port {
 }
 
 impl Port {
+    /// Accepts connections without end, and serves each in a task of its own. Refuses those of other Unix users, unless
+    /// `allows_all_users`.
     async fn serve(
         self,
         listener: TcpListener,
@@ -243,7 +251,7 @@ impl Port {
     }
 
     /// Whether `service` is listed as an HTTP service; `None` if that may show later.
-    async fn look_up(&self, service: &str) -> Option<bool> {
+    async fn speaks_http(&self, service: &str) -> Option<bool> {
         let methods = match self.node.list_methods().await {
             Ok(methods) => methods,
             Err(CallError::Status(status))
@@ -259,9 +267,11 @@ impl Port {
         if has(tcp::METHOD) { Some(false) } else { has("GET").then_some(true) }
     }
 
+    /// Serves one connection: as a stream of bytes if the named service is not known to speak HTTP, and otherwise request by
+    /// request.
     async fn serve_one(self, stream: TcpStream) -> anyhow::Result<()> {
         if let (Some(path), None) = (&self.path, self.is_http.get())
-            && let Some(is_http) = self.look_up(path.service()).await
+            && let Some(is_http) = self.speaks_http(path.service()).await
         {
             self.is_http.set(is_http).ok();
         }
@@ -279,6 +289,7 @@ impl Port {
         }
     }
 
+    /// Serves the HTTP requests of one connection, and then what it was upgraded to, such as a WebSocket.
     async fn serve_requests(self, stream: TcpStream, channel: Channel) -> anyhow::Result<()> {
         stream.set_nodelay(true)?;
         let (adapter, stream) = Adapter::new(stream);
@@ -297,7 +308,7 @@ impl Port {
         Ok(())
     }
 
-    /// The full name of the HTTP service that a request is for.
+    /// The full name of the HTTP service that a request is for; `None` if it is to be forwarded as a call.
     async fn http_service(&self, head: &Request<()>) -> Option<String> {
         if let Some(path) = &self.path {
             return Some(path.service().to_owned());
@@ -307,14 +318,16 @@ impl Port {
         }
         let name = service_in_host(head)?.to_ascii_lowercase();
         let name = self.namespace.as_ref().map(|namespace| format!("{namespace}.{name}")).unwrap_or(name);
+        // A path like `/package.Service/Method` counts as a call, unless the host is known to name an HTTP service.
         let may_be_call =
             head.uri().path().parse().is_ok_and(|path: MethodPath| path.service().contains('.'));
-        if may_be_call && self.look_up(&name).await != Some(true) {
+        if may_be_call && self.speaks_http(&name).await != Some(true) {
             return None;
         }
         Some(name)
     }
 
+    /// Forwards one request to its HTTP service, or else as a call.
     async fn forward(
         self,
         adapter: Arc<Adapter>,
@@ -339,6 +352,8 @@ impl Port {
         Ok(adapter.forward(&service, &[], request, send, |_, _| Poll::Pending).await)
     }
 
+    /// Passes a gRPC, Connect or gRPC-Web call to the node over HTTP/2, and responds in the client's version of HTTP. Refuses
+    /// what may come from a web page.
     async fn forward_call(self, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let refusal = |status, text: String| {
             let mut response = Response::new(Body::new(text));

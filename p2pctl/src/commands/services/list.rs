@@ -252,12 +252,14 @@ fn protocol(service: &ServiceInfo) -> String {
     if service.protocol.is_empty() { Protocol::Grpc.word().to_owned() } else { service.protocol.clone() }
 }
 
+/// The state of one process, which counts as not serving while it is enabled but unhealthy.
 fn state_of(upstream: &UpstreamInfo) -> ServiceState {
     let failing = upstream.state() == ServiceState::Serving && !upstream.healthy;
     if failing { ServiceState::NotServing } else { upstream.state() }
 }
 
-/// Its first methods: some services have a hundred. `rpc list` and `-o json` have all.
+/// The first methods of `service`, since some have a hundred; a single further one is named instead of counted. `rpc list` and
+/// `-o json` have all.
 fn methods(service: &ServiceInfo) -> String {
     match service.methods.split_at_checked(METHODS_SHOWN) {
         Some((first, more @ [_, _, ..])) => format!("{} and {} more", first.join(","), more.len()),

@@ -42,7 +42,7 @@ pub(super) struct Controlled<'a> {
     target: &'a Target,
     node: Option<&'a NodeId>,
     connection: Connection,
-    /// Whether it had another state before.
+    /// Whether the command changes the state; assumed unless [`Self::before`] has found otherwise.
     changed: bool,
 }
 
@@ -55,12 +55,16 @@ impl<'a> Controlled<'a> {
     /// Sets its state, and returns the service as its node lists it then.
     pub(super) async fn set_state(&self, to: ServiceState) -> Result<ServiceInfo, CallError> {
         match self.node {
-            Some(node) => Ok(self.control(node, to, false).await?.service.unwrap_or_default()),
+            Some(node) => {
+                let end_streams = false;
+                Ok(self.control(node, to, end_streams).await?.service.unwrap_or_default())
+            }
             None => self.connection.set_service_state(&self.target.to_string(), to).await,
         }
     }
 
-    /// Sets its state. A long `wait` extends that for a rate limit. Further requests go to the same node.
+    /// Connects, and sets the state of `target`. At the connected node, a long `wait` also extends the wait for a rate limit.
+    /// Further requests of the result go to the same node.
     async fn set(
         target: &'a Target,
         at: &'a At,
@@ -88,7 +92,8 @@ impl<'a> Controlled<'a> {
         session.at_first_coordinator(output, set).await
     }
 
-    /// Only structured output says whether the state changes, so only that costs a request.
+    /// `target` before its state is set `to` a new one. Only structured output says whether the state changes, so only that costs
+    /// a request.
     async fn before(
         to: ServiceState,
         target: &'a Target,
@@ -105,6 +110,7 @@ impl<'a> Controlled<'a> {
         this
     }
 
+    /// Has the coordinator act on the service at `node`. `ServiceState::Unspecified` leaves its state as it is.
     async fn control(
         &self,
         node: &NodeId,
@@ -134,7 +140,10 @@ impl<'a> Controlled<'a> {
 
     pub(super) async fn end_streams(&self) -> Result<u32, CallError> {
         match self.node {
-            Some(node) => Ok(self.control(node, ServiceState::Unspecified, true).await?.ended),
+            Some(node) => {
+                let end_streams = true;
+                Ok(self.control(node, ServiceState::Unspecified, end_streams).await?.ended)
+            }
             None => self.connection.end_streams(&self.target.to_string()).await,
         }
     }
@@ -142,7 +151,10 @@ impl<'a> Controlled<'a> {
     /// Its current state. The caller bounds the wait for a rate limit.
     pub(super) async fn look(&self) -> Result<ServiceInfo, CallError> {
         let found = match self.node {
-            Some(node) => self.control(node, ServiceState::Unspecified, false).await?.service,
+            Some(node) => {
+                let end_streams = false;
+                self.control(node, ServiceState::Unspecified, end_streams).await?.service
+            }
             None => self
                 .connection
                 .list_services()
@@ -230,7 +242,7 @@ pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Ou
         let serving = serving::until_serving(&enabled, &mut service, wait, session, output);
         result = waiting("waiting until it serves", serving).await;
     }
-    show(&service, &args.target, &args.at, &output.changed(enabled.changed))?;
+    print_states(&service, &args.target, &args.at, &output.changed(enabled.changed))?;
     match result {
         Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
         result => result?,
@@ -250,7 +262,7 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
     let (disabled, service) =
         Controlled::set(&args.target, &args.at, ServiceState::Disabled, Duration::ZERO, session, output)
             .await?;
-    show(&service, &args.target, &args.at, &output.changed(disabled.changed))?;
+    print_states(&service, &args.target, &args.at, &output.changed(disabled.changed))?;
     Ok(Exit::Success)
 }
 
@@ -273,7 +285,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
         let wait = args.wait.min(2 * QUIET);
         settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;
     }
-    show(&service, target, &args.at, &output.changed(drained.changed))?;
+    print_states(&service, target, &args.at, &output.changed(drained.changed))?;
     if settled {
         return Ok(Exit::Success);
     }
@@ -324,18 +336,19 @@ fn was_last(service: &ServiceInfo, target: &Target) -> bool {
     target.upstreams(service).any(|upstream| upstream.healthy) && !is_served(service)
 }
 
+/// Whether some provider serves, and is neither ejected nor unresponsive, suspect or unreachable.
 fn is_served(service: &ServiceInfo) -> bool {
     let mut serving = service.providers.iter().filter(|it| it.state() == ServiceState::Serving);
     serving.any(|it| it.condition.is_empty() && it.ejection.is_empty())
 }
 
-fn show(service: &ServiceInfo, target: &Target, at: &At, output: &Output) -> Result<(), Failure> {
+fn print_states(service: &ServiceInfo, target: &Target, at: &At, output: &Output) -> Result<(), Failure> {
     output.object("Service", service, |_| {
-        target.upstreams(service).map(|upstream| told(&service.name, upstream, at.name())).collect()
+        target.upstreams(service).map(|upstream| state_line(&service.name, upstream, at.name())).collect()
     })
 }
 
-fn told(name: &str, upstream: &UpstreamInfo, node: &str) -> String {
+fn state_line(name: &str, upstream: &UpstreamInfo, node: &str) -> String {
     let (state, problem) = match (upstream.state(), upstream.problem.as_str()) {
         (ServiceState::Serving, problem) if upstream.standby_accepts => {
             ("on standby", format!("; {problem}"))
@@ -363,15 +376,15 @@ mod tests {
             ..UpstreamInfo::default()
         };
         assert_eq!(
-            told("shop.Orders", &service(ServiceState::Draining, "it is gone"), "this node"),
+            state_line("shop.Orders", &service(ServiceState::Draining, "it is gone"), "this node"),
             "shop.Orders is draining on this node, 2 calls in flight\n"
         );
         assert_eq!(
-            told("shop.Orders", &service(ServiceState::Serving, ""), "this node"),
+            state_line("shop.Orders", &service(ServiceState::Serving, ""), "this node"),
             "shop.Orders is serving on this node, 2 calls in flight\n"
         );
         assert_eq!(
-            told("shop.Orders", &service(ServiceState::Serving, "it is gone"), "this node"),
+            state_line("shop.Orders", &service(ServiceState::Serving, "it is gone"), "this node"),
             "shop.Orders is not serving yet on this node, 2 calls in flight; the process is not ready: it is gone\n"
         );
     }

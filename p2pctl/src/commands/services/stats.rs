@@ -101,7 +101,7 @@ pub(crate) fn is_degraded(status: &p2p_proto::v1::ClusterStatus, stats: Option<&
         || stats.is_some_and(|it| it.degraded.unwrap_or_else(|| !findings(it).is_empty()))
 }
 
-/// That verdict as it is printed. Without statistics, it vouches only for the members.
+/// The verdict on the cluster as it is printed. Without statistics, it vouches only for the members.
 pub(crate) fn verdict(is_degraded: bool, has_stats: bool) -> (&'static str, Tone) {
     if is_degraded {
         ("degraded", Tone::Warn)
@@ -140,11 +140,16 @@ fn state(row: &StatsRow) -> String {
     }
 }
 
+/// The table of `rows`. `part` is the title of the column that `--by` adds.
 fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
     let has_tcp = rows.iter().any(|row| row.tcp);
     let mut titles = vec!["SERVICE"];
-    titles.extend(part.into_iter().chain(["CALLS/S", "ERRORS", "P50", "P99", "IN-FLIGHT"]));
-    titles.extend(has_tcp.then_some("BYTES").into_iter().chain(["PROBLEM", "STATUSES"]));
+    titles.extend(part);
+    titles.extend(["CALLS/S", "ERRORS", "P50", "P99", "IN-FLIGHT"]);
+    if has_tcp {
+        titles.push("BYTES");
+    }
+    titles.extend(["PROBLEM", "STATUSES"]);
     let has_states = rows.iter().any(|row| row.state_seconds.is_some());
     if has_states {
         titles.push("STATE");
@@ -152,7 +157,9 @@ fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
     let mut table = Table::new(&titles).yielding(&["P50"]);
     for row in rows {
         let mut cells: Vec<Cell> = vec![row.service.as_str().into()];
-        cells.extend(part.map(|_| row.name.as_str().into()));
+        if part.is_some() {
+            cells.push(row.name.as_str().into());
+        }
         cells.extend([
             units::rate(Some(row.calls_per_second)).into(),
             Cell::new(percent(error_share(row)), if row.failed > 0 { Tone::Bad } else { Tone::Plain }),
@@ -162,9 +169,10 @@ fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
         ]);
         let [from, to] =
             [row.request_bytes, row.response_bytes].map(|bytes| units::bytes(Some(bytes as f64)));
-        cells.extend(
-            has_tcp.then(|| if row.tcp { format!("{from} in, {to} out") } else { String::new() }.into()),
-        );
+        if has_tcp {
+            let bytes = if row.tcp { format!("{from} in, {to} out") } else { String::new() };
+            cells.push(bytes.into());
+        }
         cells.extend([Cell::new(row.problem.as_str(), Tone::Bad), statuses(row).into()]);
         if has_states {
             cells.push(state(row).into());

@@ -70,7 +70,8 @@ pub(crate) async fn run(args: &InspectArgs, session: &Session<'_>, output: &Outp
     })
 }
 
-/// Connects without the token: the node would refuse a request that is authenticated with an invalid one.
+/// Asks the node whether it accepts `token`. Connects without the token: the node would refuse a request that is authenticated
+/// with an invalid one.
 async fn verdict(token: &str, session: &Session<'_>) -> Result<Verdict, Failure> {
     let connection = session.connect_to_show(token.parse().ok().as_ref()).await?;
     let answer = session.answer(connection.verify_token(token)).await?;
@@ -81,6 +82,7 @@ async fn verdict(token: &str, session: &Session<'_>) -> Result<Verdict, Failure>
 
 type Object = Map<String, Value>;
 
+/// Decodes the header and the claims of `token`, without verifying its signature.
 fn read(token: &str) -> Result<(Object, Object), Failure> {
     let none = || {
         Failure::usage(

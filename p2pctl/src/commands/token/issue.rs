@@ -91,6 +91,7 @@ fn deployed(text: &str) -> Result<ServiceName, &'static str> {
     )
 }
 
+/// The scope that the flags ask for. A bare service stands for all its methods.
 fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
     // One --scope may hold several globs, like the scope in the token.
     let words = args.scope.iter().flat_map(|text| text.split_whitespace());
@@ -108,7 +109,7 @@ fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
         globs.push(ISSUE_TOKEN.to_owned());
     }
     let scope = Scope::parse(&globs).map_err(|error| Failure::usage(format!("--scope: {error}")))?;
-    // An older coordinator would issue the mixture.
+    // An older coordinator would issue a mixture of rights and methods that this check refuses.
     scope.check_rights().map_err(|error| Failure::usage(error.to_string()))?;
     Ok(scope)
 }
@@ -123,6 +124,7 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
         may_issue: args.may_issue.iter().map(ToString::to_string).collect(),
     };
     let issue = async |connection: &Connection| connection.issue_token(request.clone()).await;
+    // Over TLS, a token that may write is requested only of a node that shows a coordinator's certificate.
     let issued = if scope.may_write() {
         session.at_coordinator(output, issue).await?
     } else {
@@ -132,6 +134,7 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
     if info.may_issue.len() < args.may_issue.len() {
         return Err(Failure::other("the coordinator is too old for --may-issue; upgrade it"));
     }
+    // The rights in the signed token show whether the coordinator has understood those that were asked for.
     let signed = issued.token.parse().ok().as_ref().and_then(Token::scope);
     if signed.is_some_and(|signed| !signed.rights().eq(scope.rights())) {
         return Err(Failure::other("the coordinator is too old for --deploy; upgrade it"));
@@ -162,14 +165,16 @@ fn why_unusable(glob: &MethodGlob) -> Option<String> {
             nearest(&text, paths.iter().map(String::as_str)).map(|it| format!("; did you mean {it}?"));
         return Some(format!("{glob} matches no built-in method{}", guess.unwrap_or_default()));
     };
-    matching.all(|path| matches!(access_of(path), Access::Admin | Access::Node)).then(|| {
-        match flag_for(first) {
-            Some(flag) => format!("no token can call {glob} by its --scope; use {flag}"),
-            None => format!("no token can call {glob}, which takes a certificate"),
-        }
+    if !matching.all(|path| matches!(access_of(path), Access::Admin | Access::Node)) {
+        return None;
+    }
+    Some(match flag_for(first) {
+        Some(flag) => format!("no token can call {glob} by its --scope; use {flag}"),
+        None => format!("no token can call {glob}, which takes a certificate"),
     })
 }
 
+/// What a token with the scope `globs` can do, in words. Globs that no token can use are left out.
 fn abilities(globs: &[String]) -> String {
     let mut abilities = Vec::new();
     let mut methods = Vec::new();

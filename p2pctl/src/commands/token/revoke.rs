@@ -60,7 +60,7 @@ fn time(at: &Option<Timestamp>) -> Option<String> {
     at.as_ref().map(|at| rfc3339(at.seconds))
 }
 
-/// Unix seconds.
+/// Parses `--before`, a future date or a duration from now, into Unix seconds.
 fn before(text: &str) -> Result<i64, String> {
     if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
         let time = time.unix_timestamp();

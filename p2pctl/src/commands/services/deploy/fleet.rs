@@ -22,6 +22,7 @@ pub(super) struct Fleet {
     pub(super) connection: Connection,
     /// Whether the connected node is a coordinator that acts on others, and not the only host.
     is_forwarded: bool,
+    /// The only instance to deploy on each host; `None` for all.
     instance: Option<InstanceName>,
     /// Whether the connected node can say what a drain does to calls.
     pub(super) can_check: bool,
@@ -87,6 +88,7 @@ impl Fleet {
         session.answer(Self::survey(args, &connection)).await
     }
 
+    /// Asks `connection` which hosts provide the services, and sorts them into those to restart and those to leave out.
     async fn survey(args: &DeployArgs, connection: &Connection) -> Result<Self, CallError> {
         let mut fleet = Self {
             connection: connection.waiting_for_rate_limits(RATE_LIMIT_WAIT),
@@ -158,7 +160,8 @@ impl Fleet {
         Ok(nodes)
     }
 
-    /// The providers of `name` that the policy excludes. The first such question also shows whether the node knows it.
+    /// The providers of `name` that the policy excludes. If the node is too old for this request, clears `can_check` and returns
+    /// none.
     async fn excluded_providers(&mut self, name: &ServiceName) -> Result<Vec<String>, CallError> {
         let mut request = CheckDrainRequest::default();
         request.name = name.to_string();
@@ -199,6 +202,7 @@ impl Fleet {
         self.look(host.node.clone(), host.names.clone()).await
     }
 
+    /// Asks `node` for its instances of `names`, except the disabled ones. Fails if it provides a name only as part of a pattern.
     async fn look(&self, node: NodeId, names: Vec<ServiceName>) -> Result<Host, CallError> {
         let mut instances = Vec::new();
         for name in &names {

@@ -112,6 +112,7 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
     Ok(if misses_a_host { Exit::Degraded } else { Exit::Success })
 }
 
+/// Deploys the hosts in turn, and records each in `report`. After each host, checks that the earlier ones still serve.
 async fn deploy_each(args: &DeployArgs, routing: &Routing<'_>, report: &mut Report) -> Result<(), Failure> {
     let Routing { fleet, session, output, .. } = *routing;
     let mut stop = Stop::listen()?;

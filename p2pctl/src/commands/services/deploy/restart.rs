@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// How long calls in flight may take by default.
 const DRAIN_WAIT: Duration = Duration::from_secs(30);
-/// The same while new calls wait, whose `queue_timeout` must also cover the restart.
+/// How long calls in flight may take while new calls wait, whose `queue_timeout` must also cover the restart.
 const DRAIN_WAIT_WITH_QUEUE: Duration = Duration::from_secs(5);
 /// How long enabling is tried again while a node cannot be reached.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -176,6 +176,7 @@ impl Restart<'_> {
         }
     }
 
+    /// Waits for at most `--wait` until the enabled `instance` is ready, and says if it stands by or was drained before.
     async fn await_serving(&self, instance: &Instance, mut service: ServiceInfo) -> Result<(), Failure> {
         let enabled = self.controlled(instance);
         let result = until_serving(&enabled, &mut service, self.args.wait, self.session, self.output).await;

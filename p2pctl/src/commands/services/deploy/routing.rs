@@ -20,7 +20,7 @@ const NAMED_MAX: usize = 3;
 /// What becomes of new calls while a host is drained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewCalls {
-    /// They go elsewhere, or fail by the user's leave.
+    /// New calls go elsewhere, or fail because the user has passed `--allow-outage`.
     DoNotWait,
     /// Some wait. This is the shortest `queue_timeout` among them.
     Wait(Duration),
@@ -62,7 +62,8 @@ impl Routing<'_> {
         Ok(())
     }
 
-    /// Checks `host` just before its drain.
+    /// Checks `host` just before its drain. A refusal counts only after [`SPREAD_TIMEOUT`], since the connected node may not have
+    /// heard yet that the host before serves again.
     pub(super) async fn check_now(&self, host: &Host) -> Result<NewCalls, Failure> {
         if !self.fleet.can_check {
             return Ok(NewCalls::DoNotWait);
@@ -111,6 +112,8 @@ impl Routing<'_> {
     }
 }
 
+/// The request that checks a drain of `name` at `host`. Instances at `earlier` hosts that do not serve now, but will
+/// after their restart, count as serving.
 fn request(name: &ServiceName, host: &Host, earlier: &[Host]) -> CheckDrainRequest {
     let mut request = CheckDrainRequest::default();
     request.name = name.to_string();

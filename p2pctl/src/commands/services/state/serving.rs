@@ -84,7 +84,7 @@ fn standby_obstacle(standby: &UpstreamInfo, service: &ServiceInfo) -> Option<&'s
     if !standby.standby_accepts {
         return Some("its node has not seen its port accept a connection");
     }
-    (!is_served(service)).then_some("no other instance serves")
+    if is_served(service) { None } else { Some("no other instance serves") }
 }
 
 struct Progress<'a> {
@@ -95,6 +95,7 @@ struct Progress<'a> {
 }
 
 impl Progress<'_> {
+    /// Polls the node until every instance of the target is ready.
     async fn until_healthy(&mut self) -> Result<(), CallError> {
         let started = Instant::now();
         loop {
@@ -108,7 +109,8 @@ impl Progress<'_> {
         }
     }
 
-    /// The requests go through the connected node, and so reach nodes behind NAT.
+    /// Polls up to [`NODES_MAX`] other nodes until each knows that the instances serve. The requests go through the connected
+    /// node, and so reach nodes behind NAT.
     async fn until_known(&mut self, output: &Output) -> Result<(), CallError> {
         "other nodes have not been asked yet".clone_into(&mut self.obstacle);
         let connection = &self.enabled.connection;
