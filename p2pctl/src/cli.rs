@@ -166,6 +166,7 @@ impl Cli {
 /// The reference to the global options in the help of each verb.
 const GLOBAL_OPTIONS: &str = "\n\nFor global options, such as --endpoint and -o json: `p2pctl --help`";
 
+/// Appends [`GLOBAL_OPTIONS`] to the help of `verb`, and of all verbs below it.
 fn naming_global_options(verb: clap::Command) -> clap::Command {
     let below = verb.get_after_help().map(ToString::to_string).unwrap_or_default();
     verb.after_help(below + GLOBAL_OPTIONS).mut_subcommands(naming_global_options)
@@ -189,6 +190,7 @@ fn with_a_suggestion(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     let word = word.clone();
     let root = Cli::command();
+    // The words before the unknown one lead to the group in which it was typed.
     let before = std::env::args_os().skip(1).take_while(|typed| *typed != *word);
     let group = before.fold(&root, |group, typed| group.find_subcommand(typed).unwrap_or(group));
     let verbs = group.get_subcommands().filter(|verb| !verb.is_hide_set()).map(clap::Command::get_name);

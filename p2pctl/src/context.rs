@@ -141,7 +141,8 @@ impl Context {
     }
 }
 
-/// Fills in what flags and environment leave open. `shows_token`: whether --token authenticates the caller.
+/// Fills in what flags and environment leave open, from the context or else with this host's socket. `shows_token` says whether
+/// `--token` authenticates the caller.
 pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<(), Failure> {
     let contexts = Contexts::load()?;
     let context = match &global.context {
@@ -166,9 +167,10 @@ pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<
         global.endpoint_of = Some(context.name.clone());
     }
     // With another CA or other credentials, those of the context do not apply.
-    let evidence = global.cert.is_some() || global.key.is_some() || (shows_token && global.token.is_some());
+    let has_credentials =
+        global.cert.is_some() || global.key.is_some() || (shows_token && global.token.is_some());
     global.chosen = Some(context.clone());
-    if !evidence && global.ca.is_none() {
+    if !has_credentials && global.ca.is_none() {
         global.cert.clone_from(&context.cert);
         global.key.clone_from(&context.key);
         if shows_token {
@@ -202,7 +204,7 @@ pub(crate) fn socket_denied() -> Option<String> {
     Some(format!("you may not open {SOCKET}, the socket of this host's node. {advice}"))
 }
 
-/// `groups` has the format of group(5).
+/// How to get the rights of the group `gid`. `groups` has the format of group(5).
 fn group_advice(gid: u32, groups: &str) -> String {
     if gid == 0 {
         return "Its group is root, so use sudo".to_owned();

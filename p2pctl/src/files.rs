@@ -78,6 +78,7 @@ pub(crate) fn rewrite(target: &Path, text: &str, metadata: &Metadata) -> io::Res
     }
 }
 
+/// Gives `to` the access control list of `from`, or none if that has none.
 fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
     let mut acl = vec![0; ACL_MAX];
     match getxattr(from, ACL, &mut acl[..]) {
@@ -114,6 +115,7 @@ fn write(
     File::open(directory(target))?.sync_all()
 }
 
+/// Writes `text` to `file`, and syncs it. With `like`, the file also gets that owner and mode, and the ACL of `target`.
 fn fill(mut file: File, target: &Path, text: &str, like: Option<&Metadata>) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     if let Some(like) = like {

@@ -88,6 +88,8 @@ impl<'a> Session<'a> {
         self.connect_as(&guarded(self.options_without_token()?, token)?).await
     }
 
+    /// Connects with `options`. If they require a coordinator for the token's sake, a TLS failure is explained by
+    /// [`Self::withheld`].
     async fn connect_as(&self, options: &ConnectOptions) -> Result<Connection, Failure> {
         match self.dial(options).await {
             Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
@@ -105,7 +107,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// The connection follows the files that `options` came from, since a command may outlive their contents.
+    /// Connects while showing progress. The connection follows the files that `options` came from, since a command may outlive
+    /// their contents.
     async fn dial(&self, options: &ConnectOptions) -> Result<Connection, ConnectError> {
         let connection = waiting(&format!("connecting to {}", options.endpoint), connect(options)).await?;
         let mut files = CredentialFiles::default();
@@ -147,7 +150,7 @@ impl<'a> Session<'a> {
         output: &Output,
         act: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
-        self.at_coordinator_as(proven(self.connect_options()?), output, act).await
+        self.at_coordinator_as(coordinators_only(self.connect_options()?), output, act).await
     }
 
     /// Like [`Self::at_coordinator`], for a change of a service at another member, which only the first coordinator makes.
@@ -156,6 +159,7 @@ impl<'a> Session<'a> {
         output: &Output,
         act: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
+        // `LOCAL_ADVICE` helps only if no coordinator has answered; a referral to another one is no answer.
         let has_answered = Cell::new(false);
         let watched = async |connection: &Connection| {
             let result = act(connection).await;
@@ -176,7 +180,7 @@ impl<'a> Session<'a> {
         output: &Output,
         act: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
-        self.at_coordinator_as(proven(self.options_without_token()?), output, act).await
+        self.at_coordinator_as(coordinators_only(self.options_without_token()?), output, act).await
     }
 
     /// Like [`Self::at_coordinator`], for actions whose result proves itself, such as an issued access token. Any trusted
@@ -189,6 +193,8 @@ impl<'a> Session<'a> {
         self.at_coordinator_as(self.connect_options()?, output, act).await
     }
 
+    /// Performs `act` at the node of `options`. If that refuses and names coordinators, performs it at the first of those that
+    /// can be reached.
     async fn at_coordinator_as<T>(
         &self,
         options: ConnectOptions,
@@ -235,6 +241,7 @@ impl<'a> Session<'a> {
     async fn refusal(&self, options: &ConnectOptions) -> Result<CallError, Failure> {
         let anybody = ConnectOptions { role: None, ..options.clone() };
         let connection = self.dial(&anybody).await.map_err(|error| self.connect_failure(&error))?;
+        // A token with rights asks for the history of the policy, and any other caller for the join tokens.
         let request = async {
             if options.token.as_ref().and_then(Token::scope).is_some_and(|it| it.rights().next().is_some()) {
                 connection.policy_history().await.map(drop)
@@ -301,7 +308,7 @@ impl<'a> Session<'a> {
         let mut options = ConnectOptions::new(self.global.endpoint.clone());
         options.timeout = self.global.timeout;
         options.strict = self.global.timeout_given();
-        self.show(&mut options, [&self.global.ca, &self.global.cert, &self.global.key])?;
+        self.load_certificates(&mut options, [&self.global.ca, &self.global.cert, &self.global.key])?;
         Ok(options)
     }
 
@@ -313,13 +320,17 @@ impl<'a> Session<'a> {
             && options.ca_pem.is_none()
             && let Some(admin) = Context::admin_at_hand(cluster)
         {
-            self.show(&mut options, [&admin.ca, &admin.cert, &admin.key])?;
+            self.load_certificates(&mut options, [&admin.ca, &admin.cert, &admin.key])?;
         }
         Ok(options)
     }
 
     /// Sets the CA and the client certificate of `options`.
-    fn show(&self, options: &mut ConnectOptions, files: [&Option<PathBuf>; 3]) -> Result<(), Failure> {
+    fn load_certificates(
+        &self,
+        options: &mut ConnectOptions,
+        files: [&Option<PathBuf>; 3],
+    ) -> Result<(), Failure> {
         let [ca, cert, key] = files;
         options.ca_pem = ca.as_deref().map(|ca| self.read(ca)).transpose()?;
         options.identity = match (cert, key) {
@@ -337,6 +348,7 @@ impl<'a> Session<'a> {
     pub(crate) fn connect_failure(&self, error: &ConnectError) -> Failure {
         let failure = self.advise(error);
         let global = &self.global;
+        // The context is in use if it has supplied the endpoint or the CA.
         let in_use = global.chosen.as_ref().filter(|it| global.endpoint_of.is_some() || it.ca == global.ca);
         match in_use.map(|context| format!("context {}", context.name)) {
             Some(context) if !failure.message.contains(&context) => {
@@ -346,6 +358,7 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// The failure for `error`, with the advice that fits it. Of the arms for one kind of error, the most specific comes first.
     fn advise(&self, error: &ConnectError) -> Failure {
         let message = error.to_string();
         let stopped =
@@ -466,6 +479,7 @@ impl<'a> Session<'a> {
         failure
     }
 
+    /// The flags `--ca`, `--cert` and `--key` with their files, for a message.
     fn files(&self) -> String {
         let named = [("--ca", &self.global.ca), ("--cert", &self.global.cert), ("--key", &self.global.key)];
         let named =
@@ -475,7 +489,7 @@ impl<'a> Session<'a> {
 }
 
 /// The options, restricted to nodes whose certificate has the coordinator role.
-fn proven(options: ConnectOptions) -> ConnectOptions {
+fn coordinators_only(options: ConnectOptions) -> ConnectOptions {
     ConnectOptions { role: Some(Role::Coordinator), ..options }
 }
 
@@ -490,11 +504,12 @@ fn guarded(options: ConnectOptions, token: Option<&Token>) -> Result<ConnectOpti
     if options.endpoint.is_plain() && !is_local_deploy {
         Err(not_sent(&options))
     } else {
-        Ok(proven(options))
+        Ok(coordinators_only(options))
     }
 }
 
-/// Whether `refusal` is an older node's of a method that a right of `token` includes. Such nodes say it only in words.
+/// Whether `refusal` names a method that a right of `token` includes, which means that the node is too old to know that right.
+/// Such nodes name the method only in their message.
 pub(crate) fn is_refused_for_age(token: Option<&Token>, refusal: &str) -> bool {
     let Some(scope) = token.and_then(Token::scope) else { return false };
     let rest = ["scope does not include ", " may not use "].into_iter().find_map(|it| refusal.split_once(it));

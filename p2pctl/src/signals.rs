@@ -21,6 +21,7 @@ impl Stop {
         })
     }
 
+    /// Waits for one of the signals.
     pub(crate) async fn asked(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

@@ -24,6 +24,7 @@ pub(crate) struct Contexts {
     pub(crate) current: Option<String>,
     #[serde(default)]
     pub(crate) contexts: Vec<Context>,
+    /// Fields written by another release, which are kept.
     #[serde(flatten)]
     other: BTreeMap<String, Value>,
     #[serde(skip)]
@@ -78,6 +79,7 @@ impl Contexts {
         path().map_or_else(|| Ok(Self::default()), Self::read)
     }
 
+    /// Parses the file at `path`. Refuses a context that has a token in place of the path of its file.
     fn read(path: PathBuf) -> Result<Self, Failure> {
         let text = match files::read_pem(&path) {
             Err(error) if is_nowhere(&path, &error) => return Ok(Self { path, ..Self::default() }),
@@ -218,6 +220,20 @@ impl Contexts {
         }
         current
     }
+
+    /// Says that the context `name` was saved, and which context is the current one.
+    fn saved_note(&self, name: &str, is_current: bool) -> String {
+        let path = self.path.display();
+        if is_current {
+            return format!(
+                "Saved context {name} to {path}. It is the current context, which p2pctl uses by default."
+            );
+        }
+        let current = self.current.as_deref().unwrap_or_default();
+        format!(
+            "Saved context {name} to {path}. The current context is still {current}; `p2pctl context use {name}` switches to it."
+        )
+    }
 }
 
 impl Context {
@@ -241,21 +257,11 @@ impl Context {
             Ok((current, contexts != before, contexts))
         });
         match kept {
-            Ok((current, false, _)) => Some(current),
-            Ok((true, true, contexts)) => {
-                output.note(&format!(
-                    "Saved context {name} to {}. It is the current context, which p2pctl uses by default.",
-                    contexts.path.display()
-                ));
-                Some(true)
-            }
-            Ok((false, true, contexts)) => {
-                output.note(&format!(
-                    "Saved context {name} to {}. The current context is still {}; `p2pctl context use {name}` switches to it.",
-                    contexts.path.display(),
-                    contexts.current.unwrap_or_default()
-                ));
-                Some(false)
+            Ok((is_current, has_changed, contexts)) => {
+                if has_changed {
+                    output.note(&contexts.saved_note(&name, is_current));
+                }
+                Some(is_current)
             }
             Err(failure) => {
                 output.note(&format!("No context was saved: {}", failure.message));

@@ -98,6 +98,7 @@ pub(crate) struct Output {
     color: bool,
     /// The width of the terminal in characters; none without a terminal, or with `-o wide`.
     width: Option<usize>,
+    /// The field `changed` of structured output; `None` omits it.
     changed: Option<bool>,
 }
 
@@ -117,7 +118,7 @@ impl Output {
         Self { format, color: terminal && !no_color && !dumb, width, changed: None }
     }
 
-    /// The same, with the field `changed` in structured output, as configuration management needs it.
+    /// This output with the field `changed` in structured output, as configuration management needs it.
     pub(crate) fn changed(&self, changed: bool) -> Self {
         Self { changed: Some(changed), ..*self }
     }

@@ -65,6 +65,7 @@ pub(crate) struct Table {
     header: Vec<&'static str>,
     rows: Vec<Vec<Cell>>,
     indent: &'static str,
+    /// The titles of the columns to omit on a narrow terminal, in this order.
     yields: &'static [&'static str],
 }
 
@@ -145,6 +146,8 @@ impl Table {
         }
     }
 
+    /// Wraps the last column onto further rows, so that lines fit within `limit`, unless that leaves it less than
+    /// [`WRAPPED_MIN`].
     fn wrap_last(&mut self, limit: usize) {
         let columns = self.widths().len();
         let last = self.widths().pop().unwrap_or(0);
@@ -153,7 +156,10 @@ impl Table {
             return;
         }
         let wrap = |row: Vec<Cell>| {
-            let Some(cell) = row.last().filter(|_| row.len() == columns).cloned() else { return vec![row] };
+            if row.len() != columns {
+                return vec![row];
+            }
+            let Some(cell) = row.last().cloned() else { return vec![row] };
             let blank = Cell { text: String::new(), tone: Tone::Plain };
             let mut before = row[..columns - 1].to_vec();
             let mut rows = Vec::new();
@@ -193,9 +199,10 @@ fn line(row: &[Cell], widths: &[usize], color: bool) -> String {
         if index > 0 {
             text.push_str(GAP);
         }
-        match cell.tone.escape().filter(|_| color) {
-            Some(escape) => text.push_str(&format!("{escape}{}\u{1b}[0m", cell.text)),
-            None => text.push_str(&cell.text),
+        if color && let Some(escape) = cell.tone.escape() {
+            text.push_str(&format!("{escape}{}\u{1b}[0m", cell.text));
+        } else {
+            text.push_str(&cell.text);
         }
         if index + 1 < row.len() {
             text.extend(std::iter::repeat_n(' ', width - cell.text.chars().count()));

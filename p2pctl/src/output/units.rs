@@ -27,7 +27,7 @@ pub(crate) fn duration(duration: Option<Duration>) -> String {
     }
 }
 
-/// The same for a number of seconds from another host.
+/// [`duration`] for a number of seconds from another host, which may be invalid.
 pub(crate) fn seconds(seconds: Option<f64>) -> String {
     duration(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()))
 }
@@ -37,6 +37,8 @@ pub(crate) fn percent(share: Option<f64>) -> String {
     share.map_or_else(|| NOTHING.to_owned(), |share| format!("{:.0}%", share * 100.0))
 }
 
+/// `number` with a decimal prefix and `unit`, and with one decimal below 10. The thresholds are those at which it would be
+/// rounded up to 1000 or to 10.
 fn scaled(number: f64, unit: &str) -> String {
     const STEP: f64 = 1_000.0;
     let mut number = number;

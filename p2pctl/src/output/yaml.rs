@@ -9,6 +9,7 @@ pub(crate) fn text(value: &impl Serialize) -> Result<String, Failure> {
     Ok(disambiguate(&text))
 }
 
+/// Rewrites the key and the value of each line of `yaml` with [`scalar`]. The lines of block scalars stay as they are.
 fn disambiguate(yaml: &str) -> String {
     let mut text = String::with_capacity(yaml.len() + 64);
     // The column of the key or dash of a block scalar, while its lines are skipped.

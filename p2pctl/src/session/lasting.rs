@@ -29,7 +29,8 @@ impl Session<'_> {
     }
 }
 
-/// Fallback nodes. There are none for a connection over this host's socket, which has no CA to verify them with.
+/// The addresses of up to [`OTHERS`] fallback nodes. There are none without TLS, or over this host's socket, which has no CA to
+/// verify them with.
 fn others(options: &ConnectOptions, nodes: &[NodeInfo]) -> Vec<Endpoint> {
     if options.endpoint.socket().is_some() || options.endpoint.is_plain() {
         return vec![];
@@ -99,6 +100,7 @@ impl<'a> Lasting<'a> {
         }
     }
 
+    /// Tells the user if another node has answered than before, or the same one `after_silence`.
     async fn answered(&mut self, after_silence: bool) {
         let entry = self.connection.channel().entry().await;
         if entry != self.entry {

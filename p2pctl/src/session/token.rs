@@ -88,7 +88,7 @@ pub(super) fn expiry_warning(lifetime: &Range<i64>, now: i64) -> Option<String> 
     ))
 }
 
-/// A token may be copied from a header.
+/// `text` without a leading `Bearer `, since a token may be copied from a header.
 fn without_scheme(text: &str) -> &str {
     let split = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     split.map_or(text, |(_, token)| token.trim_start())
