@@ -30,6 +30,7 @@ struct Bucket {
 }
 
 impl Bucket {
+    /// Adds one attempt for each `pause` that has passed, up to `most` in all.
     fn refill(&mut self, now: Instant, pause: Duration, most: u32) {
         let gained = now.saturating_duration_since(self.at).as_nanos() / pause.as_nanos();
         let gained = u32::try_from(gained).unwrap_or(u32::MAX);
@@ -41,6 +42,7 @@ impl Bucket {
         }
     }
 
+    /// The time until the next attempt is regained; `None` if one is left.
     fn wait(&self, now: Instant, pause: Duration) -> Option<Duration> {
         (self.left == 0).then(|| (self.at + pause).saturating_duration_since(now))
     }
@@ -50,6 +52,7 @@ impl Bucket {
 #[derive(Debug)]
 pub struct Attempts {
     addresses: HashMap<IpAddr, Bucket>,
+    /// Shared by the addresses that find no room in `addresses`.
     others: Bucket,
     all: Bucket,
 }
@@ -68,6 +71,7 @@ impl Attempts {
     /// How long to wait, if no attempt is left; nothing is charged then.
     pub fn take(&mut self, address: IpAddr, now: Instant) -> Result<(), Duration> {
         self.all.refill(now, ALL_REFILL, IN_ALL);
+        // Buckets that are full again make room for a new address.
         if self.addresses.len() >= MAX_ADDRESSES && !self.addresses.contains_key(&counted(address)) {
             self.addresses.retain(|_, bucket| {
                 bucket.refill(now, ADDRESS_REFILL, PER_ADDRESS);

@@ -133,22 +133,24 @@ impl Enrolment {
             dial_backs: Semaphore::new(DIAL_BACKS_MAX),
             metrics,
         };
-        enrolment.show_tokens();
+        enrolment.update_token_gauge();
         Arc::new(enrolment)
     }
 
-    /// Lets a coordinator cope with hosts that are restored from snapshots, including its own, until gossip ends. Call it
-    /// before serving requests. `knows_members`: whether it has the address of a seed or a member.
+    /// Starts a coordinator's tasks that cope with restores from snapshots: one appends the stored uses and revocations of join
+    /// tokens to the revocation log, and one records each worker's newest certificate until gossip ends. Call it before serving
+    /// requests. `knows_members` says whether this node has the address of a seed or a member.
     pub fn follow(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
         if self.identity.current().spiffe().role != Role::Coordinator {
             return;
         }
-        let loaded = self.replication.start(gossip.clone(), &self.store(), knows_members);
-        // Adds the entries that a crash or an older release has left out.
+        let stored_tokens = self.replication.start(gossip.clone(), &self.store(), knows_members);
+        // A crash or an older release may have left a token's entries out of the log. The missing ones are appended once a
+        // member has sent its copy of the log.
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             if gossip.revocations_compared().await {
-                for id in loaded {
+                for id in stored_tokens {
                     let Some(this) = this.upgrade() else { return };
                     this.replicate(id).await;
                 }
@@ -197,7 +199,7 @@ impl Enrolment {
         lock(&self.refused).list(&self.identity.current(), &view, &self.revocations)
     }
 
-    /// Appends what the revocation log lacks of a token.
+    /// Appends the uses and the revocation of the token `id` to the revocation log, unless the log has them.
     async fn replicate(self: &Arc<Self>, id: TokenId) {
         let this = self.clone();
         let missing = blocking(move || this.replication.missing_entries(&this.store(), id, UnixTime::now()));
@@ -208,7 +210,7 @@ impl Enrolment {
         lock(&self.store)
     }
 
-    fn show_tokens(&self) {
+    fn update_token_gauge(&self) {
         self.metrics.tokens.set(i64::try_from(self.store().tokens().len()).unwrap_or(i64::MAX));
     }
 

@@ -127,7 +127,7 @@ pub async fn join_with_state(
     let token = token.clone();
     let node = joining.node.clone();
     let install = move || {
-        // Before the certificate, with which the node would not join again.
+        // The mark is written first, because a node that has its certificate does not join again.
         if let Some(path) = state {
             marks::set_ephemeral(&path, ephemeral).map_err(|source| WriteError { path, source })?;
         }

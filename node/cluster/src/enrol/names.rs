@@ -73,6 +73,7 @@ impl Names {
         is_local(address) || *address == San::from(self.from) || !self.coordinators.contains(address)
     }
 
+    /// Whether `name` belongs to another node.
     fn are_others(&self, name: &San) -> bool {
         self.coordinators.contains(name) || self.workers.contains(name)
     }

@@ -5,7 +5,7 @@
 //! The connection is anonymous, since nobody accepts an expired certificate. The peer must be a node of the same
 //! cluster, and its answer is checked like any other, so nothing secret is sent and nothing unverified is trusted.
 
-use super::renew::{Failed, How, RenewError, Renewal, Tries, answer, names, own, resolve_all};
+use super::renew::{Failed, How, RenewError, Renewal, Tries, answer, issue_own, names, resolve_all};
 use p2p_auth::revocation::Live;
 use p2p_config::SeedAddress;
 use p2p_core::Role;
@@ -21,8 +21,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Requests a new certificate to replace `expired`. If that was issued under a clock that was behind, the proof is the
-/// certificate that it has replaced.
+/// Requests a new certificate to replace `expired`. If `expired` was issued under a clock that was behind, its kept predecessor
+/// is the newer one, and is tried first as the proof.
 pub(super) async fn ask(
     expired: &Arc<NodeIdentity>,
     files: &IdentityFiles,
@@ -102,7 +102,7 @@ pub async fn recover(recovery: Recovery) -> Result<How, RenewError> {
     if expired.spiffe().role == Role::Coordinator {
         let names = names(&expired, &configured);
         let work = move || -> Result<How, RenewError> {
-            let renewal = own(&expired, &files, &names, ttl, UnixTime::now())?;
+            let renewal = issue_own(&expired, &files, &names, ttl, UnixTime::now())?;
             Ok(renewal.install(&files, &expired, None, UnixTime::now())?)
         };
         return tokio::task::spawn_blocking(work).await?;

@@ -47,7 +47,7 @@ impl CaKeeper {
         let mut trust = self.anchors.subscribe();
         let this = Arc::new(self);
         loop {
-            let mut pause = match this.clone().keep().await {
+            let mut pause = match this.clone().reissue_if_due().await {
                 Ok(()) => LOOK,
                 Err(error) => {
                     p2p_runtime::warn!(
@@ -81,10 +81,10 @@ impl CaKeeper {
     }
 
     /// Has the CA reissued, if that is due, by the first live coordinator that agrees.
-    async fn keep(self: Arc<Self>) -> Result<(), String> {
+    async fn reissue_if_due(self: Arc<Self>) -> Result<(), String> {
         let text = |fault: Fault| fault.to_string();
         let this = self.clone();
-        let Some(own) = blocking(move || this.wanted(UnixTime::now())).await.map_err(text)?? else {
+        let Some(own) = blocking(move || this.own_ca_if_due(UnixTime::now())).await.map_err(text)?? else {
             return Ok(());
         };
         let mut last = "no other coordinator is alive".to_owned();
@@ -102,7 +102,7 @@ impl CaKeeper {
     }
 
     /// Our own CA with a proof of possession, if it should be reissued.
-    fn wanted(&self, now: UnixTime) -> Result<Option<OwnCa>, String> {
+    fn own_ca_if_due(&self, now: UnixTime) -> Result<Option<OwnCa>, String> {
         self.report_expiry();
         let identity = self.identity.current();
         let own =
@@ -121,6 +121,7 @@ impl CaKeeper {
         self.metrics.expires(if is_coordinator { not_after } else { None });
     }
 
+    /// The other coordinators that are alive, with their addresses.
     fn coordinators(&self) -> Vec<(NodeId, SocketAddr)> {
         let own = self.identity.current().spiffe().name.clone();
         let view = self.view.borrow();
@@ -130,6 +131,7 @@ impl CaKeeper {
         others.filter_map(|(node, member)| Some((node.clone(), member.address?))).collect()
     }
 
+    /// Asks the coordinator `node` to reissue the CA in `proof`. Returns the new chain.
     async fn ask(
         &self,
         node: &NodeId,

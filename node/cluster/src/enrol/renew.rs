@@ -181,7 +181,7 @@ impl Renewer {
         if identity.spiffe().role == Role::Coordinator {
             let names = names(&identity, &self.names);
             let ttl = self.ttl;
-            let own = move || own(&identity, &files, &names, ttl, UnixTime::now());
+            let own = move || issue_own(&identity, &files, &names, ttl, UnixTime::now());
             return tokio::task::spawn_blocking(own).await?;
         }
         let node = identity.spiffe().name.clone();
@@ -275,7 +275,7 @@ struct Candidate {
 }
 
 /// Issues a coordinator's own new certificate, with the CA whose key it has.
-pub(super) fn own(
+pub(super) fn issue_own(
     identity: &NodeIdentity,
     files: &IdentityFiles,
     names: &[San],
@@ -342,6 +342,7 @@ pub(super) enum Failed {
     Denied(String),
 }
 
+/// Classifies the error of a coordinator: only `PermissionDenied` is final.
 fn failed(address: SocketAddr, status: &Status) -> Failed {
     match status.code() {
         Code::PermissionDenied => Failed::Denied(status.message().to_owned()),
@@ -367,7 +368,9 @@ fn failed(address: SocketAddr, status: &Status) -> Failed {
 /// The failures at all addresses.
 #[derive(Debug, Default)]
 pub(super) struct Tries {
+    /// The last failure after which another attempt may succeed.
     last: Option<String>,
+    /// The last refusal, with the address of its coordinator.
     denied: Option<(SocketAddr, String)>,
 }
 

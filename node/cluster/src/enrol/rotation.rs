@@ -211,10 +211,12 @@ impl Rotation {
         self.roll_call.get_or_init(|| roll_call);
     }
 
+    /// The expected members that the view lacks.
     fn absent(&self) -> ExpectedMembers {
         self.roll_call.get().map(|roll_call| roll_call.absent()).unwrap_or_default()
     }
 
+    /// Whether a coordinator has retired, forgotten or evicted `node` in this `epoch`.
     fn is_dismissed(&self, node: &NodeId, epoch: Epoch) -> bool {
         self.roll_call.get().is_some_and(|roll_call| roll_call.is_dismissed(node, epoch))
     }
@@ -254,6 +256,7 @@ impl Rotation {
         now.as_secs().saturating_sub(running.advanced_at) >= STALLED_SECONDS
     }
 
+    /// Carries out `action`, and returns the status after it. Blocks on the disk.
     fn run_now(
         &self,
         action: Action,
@@ -366,14 +369,14 @@ impl Rotation {
         let own = &identity.spiffe().name;
         if running.step == Step::Spreading {
             let serial = running.serial;
-            self.look(running, now, |node, member| {
+            self.update_waiting_for(running, now, |node, member| {
                 node == own || member.records.node.bundle_serial >= serial
             });
             return Ok(());
         }
         let root = der(&running.new_root)?;
         let cluster = identity.cluster_id().clone();
-        self.look(running, now, |node, member| {
+        self.update_waiting_for(running, now, |node, member| {
             let record = &member.records.node;
             // Token signers must be below the new root as well, or their tokens would become invalid with the old one.
             let signers = record.token_signers.iter().all(|signer| {
@@ -409,10 +412,15 @@ impl Rotation {
     }
 
     /// Updates the list of members to wait for: those that were seen and are not `ready`.
-    fn look(&self, running: &mut Running, now: UnixTime, ready: impl Fn(&NodeId, &MemberView) -> bool) {
+    fn update_waiting_for(
+        &self,
+        running: &mut Running,
+        now: UnixTime,
+        ready: impl Fn(&NodeId, &MemberView) -> bool,
+    ) {
         // A member that has returned since its retirement is added again below.
         running.waiting_for.retain(|node, _| !self.is_dismissed(node, Epoch(0)));
-        // Before the view is read, so that a member that returns meanwhile is in one of the two.
+        // Absent members are read before the view, so that a member that returns meanwhile is in one of the two.
         for (node, member) in self.absent() {
             if running.waiting_for.len() < MAX_WAITED_FOR {
                 running.waiting_for.insert(node, member.down_since.map_or(now.as_secs(), |ms| ms / 1000));
@@ -442,6 +450,7 @@ impl Rotation {
         running.waiting_for.retain(|_, seen| seen.saturating_add(REMEMBER_SECONDS) >= now.as_secs());
     }
 
+    /// The report for the admin: the step, the members that hold it up, and which of those are away.
     fn status(&self, running: Option<&Running>, forced: &BTreeSet<NodeId>) -> RotateCaStatus {
         let step = match running.map(|running| running.step) {
             None => RotationStep::Idle,
@@ -463,6 +472,7 @@ impl Rotation {
     }
 }
 
+/// Whether the current step waits for a member that is not `forced`.
 fn waits(running: &Running, forced: &BTreeSet<NodeId>) -> bool {
     running.waiting_for.keys().any(|node| !forced.contains(node))
 }

@@ -48,6 +48,7 @@ impl Sighting {
         }
     }
 
+    /// The sighting in the `report` of another `coordinator`, who becomes one of its vouchers. `None` if the report has no key.
     pub(super) fn reported_by(coordinator: &NodeId, report: &GetNewestCertificateResponse) -> Option<Self> {
         if report.key_sha256.len() != aws_lc_rs::digest::SHA256_OUTPUT_LEN {
             return None;
@@ -75,7 +76,8 @@ impl Sighting {
         }
     }
 
-    /// What came from a wrong clock, a stolen coordinator or a former holder must not lock the rightful holder out.
+    /// Whether the sighting is credible: it does not begin in the future, is not a former holder's, and has no banned voucher.
+    /// A wrong clock, a stolen coordinator or a former holder must not lock the rightful holder out.
     fn counts(&self, node: &NodeId, bans: &Bans) -> bool {
         self.not_before <= UnixTime::now().as_secs()
             && self.held_since >= bans.held_since(node)

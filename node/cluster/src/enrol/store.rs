@@ -46,7 +46,8 @@ struct EnrolState {
 }
 
 impl EnrolState {
-    /// Drops certificates that expired before `forget_before`, makes room, and returns the former entry of `node`.
+    /// Stores `newest` for `node`, and returns the former entry. First drops the certificates that expired before
+    /// `forget_before` and, at the limit, the one that expires next.
     fn remember(&mut self, node: &NodeId, newest: Newest, forget_before: u64) -> Option<Newest> {
         self.newest.retain(|_, known| known.not_after >= forget_before);
         if self.newest.len() >= MAX_NEWEST
@@ -59,6 +60,7 @@ impl EnrolState {
         self.newest.insert(node.clone(), newest)
     }
 
+    /// Puts back the entry that `remember` has returned, after a failed save.
     fn restore(&mut self, node: &NodeId, before: Option<Newest>) {
         match before {
             Some(before) => self.newest.insert(node.clone(), before),
@@ -172,7 +174,7 @@ impl TokenStore {
         forget_before: u64,
     ) -> Result<(), PersistError> {
         let Some(index) = self.state.join_tokens.iter().position(|token| token.id == *id) else {
-            // It was revoked in the meantime, and made room for another one.
+            // The token was revoked in the meantime, and has made room for another one.
             return self.record_newest(&redemption.node_id, newest, forget_before);
         };
         let node = redemption.node_id.clone();
@@ -253,6 +255,7 @@ impl TokenStore {
     }
 }
 
+/// An upper bound of the size of `token` in the file, once all its uses are recorded.
 fn bytes_at_most(token: &StoredToken) -> usize {
     let grant: usize = token.grant.iter().flatten().map(|glob| 2 * glob.len() + 16).sum();
     let uses = usize::try_from(token.uses).unwrap_or(usize::MAX);

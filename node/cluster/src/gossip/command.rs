@@ -20,20 +20,26 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 /// A command to the task.
 #[derive(Debug)]
 pub(super) enum Command {
+    /// A stream that a peer has opened was accepted.
     Linked(Link),
+    /// A dial of `node` has ended.
     Dialled {
         node: NodeId,
         urgency: Urgency,
         result: Result<Link, DialFailure>,
     },
+    /// A node has responded at a seed or a remembered address.
     SeedAnswered(PeerConnection),
+    /// A round of dials to seeds has ended.
     SeedsDone,
+    /// This node has a new address.
     Moved(std::net::SocketAddr),
     SetSeeds(Vec<SeedAddress>),
     AdoptPolicy {
         revision: Arc<Revision>,
         done: oneshot::Sender<()>,
     },
+    /// A probe has found out whether the other process with this node's id still listens.
     RivalProbed {
         listens: bool,
     },
@@ -70,6 +76,7 @@ pub(super) enum Command {
     Bans {
         done: oneshot::Sender<p2p_core::revocation::Bans>,
     },
+    /// The write of a batch of revocations has ended.
     Kept {
         made: Vec<Arc<RevocationSegment>>,
         waiters: Vec<Answer>,
@@ -82,6 +89,7 @@ pub(super) enum Command {
         /// The share of the inbox, as for [`Self::Received`]; `None` if no frame was received.
         _room: Option<Room>,
     },
+    /// Asks for the evidence behind the state of `node`.
     Why {
         node: NodeId,
         done: oneshot::Sender<Vec<Arc<Evidence>>>,

@@ -11,7 +11,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 type Members = BTreeMap<NodeId, Arc<MemberView>>;
 
-/// Peers keep passing on the records of a member that has gone, also after its certificate or its CA has ended.
+/// Whether the peer `from` has only passed on the records of a member that is gone. Peers keep doing that after its certificate
+/// or its CA has ended, so the refusal is expected.
 fn is_of_former_member(refusal: &Refusal, from: &NodeId, members: &Members) -> bool {
     let (Refusal::Untrusted { owner, .. } | Refusal::Evicted { owner }) = refusal else { return false };
     let is_gone = |member: &Arc<MemberView>| {

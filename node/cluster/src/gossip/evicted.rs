@@ -28,7 +28,7 @@ pub(super) async fn is_refused(
     tokio::time::timeout(TIMEOUT, is_refused).await.unwrap_or(false)
 }
 
-/// In TLS 1.3, the verdict on a client's certificate arrives after the handshake.
+/// Connects to `address`, and reads one byte. In TLS 1.3, the verdict on a client's certificate arrives after the handshake.
 async fn first_byte(address: SocketAddr, config: Arc<ClientConfig>) -> io::Result<u8> {
     let stream = p2p_transport::connect::dial(address).await?;
     tokio_rustls::TlsConnector::from(config).connect(address.ip().into(), stream).await?.read_u8().await

@@ -73,7 +73,7 @@ impl Gossip {
         self.view.clone()
     }
 
-    /// The coordinators of [`Self::view`], for watchers that no other member concerns. It is never behind that.
+    /// The coordinators of [`Self::view`], for watchers that no other member concerns. The result is never behind that view.
     #[doc(hidden)]
     pub fn coordinators(&self) -> watch::Receiver<Arc<View>> {
         self.coordinators.clone()
@@ -185,7 +185,7 @@ impl Gossip {
         self.seeds.borrow().clone()
     }
 
-    /// Replaces them, and dials the new ones. A stand-alone node ignores this.
+    /// Replaces the seeds, and dials the new ones. A stand-alone node ignores this.
     pub async fn set_seeds(&self, seeds: Vec<SeedAddress>) {
         self.commands.send(Command::SetSeeds(seeds)).await;
     }

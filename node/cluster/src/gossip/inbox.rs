@@ -68,7 +68,7 @@ impl Inbox {
             self.metrics.slowed.inc();
             tokio::time::sleep(wait).await;
         }
-        // Never closed.
+        // The semaphore is never closed.
         self.room.clone().acquire_many_owned(bytes).await.ok()
     }
 }

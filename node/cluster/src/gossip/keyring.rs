@@ -59,7 +59,7 @@ fn is_own(chain: &[Bytes], identity: &NodeIdentity) -> bool {
     chain.iter().map(AsRef::as_ref).eq(identity.chain_der().iter().map(AsRef::<[u8]>::as_ref))
 }
 
-/// The same trust, but in banned nodes, too.
+/// A copy of `trust` that accepts banned nodes, too.
 fn without_bans(trust: &Trust) -> Result<Trust, String> {
     Trust::new(trust.cluster_id().clone(), trust.roots().to_vec()).map_err(|error| error.to_string())
 }

@@ -61,7 +61,8 @@ impl Memory {
         }
     }
 
-    /// Waits until a member is alive at an address that is not saved. Without it, a crash would leave only the seeds.
+    /// Waits until a member is alive at an address that is not saved, since a crash before the next save would leave only the
+    /// seeds. Waits for ever while the view has more than [`FORGOTTEN_MAX`] members.
     async fn new_member(&self) {
         let mut view = self.view.clone();
         loop {
@@ -105,6 +106,7 @@ impl Memory {
     }
 }
 
+/// The error of a save that ran on a blocking thread, if it has failed.
 pub(super) fn failure(saved: Result<Result<bool, PersistError>, tokio::task::JoinError>) -> Option<String> {
     match saved {
         Ok(Ok(_)) => None,

@@ -306,6 +306,8 @@ impl GossipMetrics {
         );
     }
 
+    /// Records for how long comparisons have found differences, how often the node has woken `late` in all, and its `local`
+    /// health score.
     pub(super) fn health(&self, differs: Duration, late: u64, local: u8) {
         self.differs.set(differs.as_secs_f64());
         self.late.inc_by(late.saturating_sub(self.late.get()));
@@ -333,6 +335,7 @@ impl GossipMetrics {
         self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 
+    /// Moves a member from the gauge of its state `before` to that of its state `now`.
     pub(super) fn member(&self, before: Option<&MemberView>, now: Option<&MemberView>) {
         for (member, step) in [(now, 1), (before, -1)] {
             if let Some(member) = member {

@@ -130,6 +130,7 @@ fn frame_of(segments: &[Arc<RevocationSegment>]) -> GossipFrame {
     Outgoing::of(Kind::Revocations(RevocationSegments { segments })).seal(None, None)
 }
 
+/// Sends the revocations in `frame` to `node` over a pooled connection, and returns its receipt.
 async fn tell(
     pool: &Arc<PeerPool>,
     metrics: &GossipMetrics,

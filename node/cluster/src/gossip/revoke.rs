@@ -74,7 +74,7 @@ impl Gossip {
     ///
     /// [`Reason::InvalidArgument`] if the frame holds no segments, [`Reason::ShuttingDown`].
     pub async fn enforce_frame(&self, peer: NodeId, frame: GossipFrame) -> Result<Enforced, Fault> {
-        // Before decoding: however many calls wait, each holds no more than was sent.
+        // Room is taken before decoding, so that a call that waits holds no more than was sent.
         let allowance = self.inbox.allowance(&peer);
         let room = self.inbox.room(&peer, &allowance, &frame).await.ok_or_else(stopped)?;
         let refused = |reason: &'static str, why: String| {
@@ -100,6 +100,7 @@ impl Gossip {
         Ok(self.enforce(own, RevocationSegments::default(), None).await?.connections_closed)
     }
 
+    /// Has the task enforce the `segments` of `peer`. The result counts the connections closed since the last receipt.
     async fn enforce(
         &self,
         peer: NodeId,

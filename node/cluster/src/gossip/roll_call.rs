@@ -34,6 +34,7 @@ pub(super) const PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
 struct Computed {
     roll: Roll,
     view: Arc<View>,
+    /// The version of the table of revocations.
     revocations: u64,
     is_booting: bool,
     /// The Unix times, in ms, for which the list holds.
@@ -100,6 +101,7 @@ impl RollCall {
             return last;
         }
         last.roll.follow(&view, now, |node, epoch| self.is_dismissed(node, epoch));
+        // Once the time for booting is over, a member that the view still lacks counts as down.
         for node in last.roll.give_up(|node| !is_booting && !view.members.contains_key(node), now) {
             p2p_runtime::warn!(member = %node, "a member from before this node's start has not returned");
         }
@@ -142,7 +144,7 @@ impl RollCall {
         nodes
     }
 
-    /// Follows the cluster. Never returns.
+    /// Updates the list as the cluster changes, and saves it. Never returns.
     pub async fn keep(self: Arc<Self>) {
         let mut view = self.view.clone();
         loop {

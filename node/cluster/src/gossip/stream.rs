@@ -109,7 +109,8 @@ impl Streams {
         Ok((self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, None), flow))
     }
 
-    /// Call it before the hello, which promises the peer to keep what it sends.
+    /// Reserves the memory for the compression history of one stream, if any is left. Call it before the hello, which promises
+    /// the peer to keep what it sends.
     fn reserve_history(&self) -> Option<OwnedSemaphorePermit> {
         self.histories.clone().try_acquire_owned().ok()
     }
@@ -149,6 +150,8 @@ impl Streams {
         Ok(hello)
     }
 
+    /// Spawns the reader of a stream whose hellos agree, and returns the sending half. `dialled` is the connection if this side
+    /// has opened the stream.
     fn link(
         &self,
         peer: gossip::Peer,
@@ -181,7 +184,7 @@ impl Streams {
         let mut history = incoming.history_permit.is_some().then(History::default);
         let allowance = self.inbox.allowance(&peer);
         let mut abandoned = pin!(async {
-            // Always an error: the sender is only ever dropped.
+            // The result is always an error, since the sender is only ever dropped.
             let_go.await.ok();
             tokio::time::sleep(LINGER).await;
         });

@@ -107,7 +107,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
             "this worker has no coordinator_addresses, and stays alone until another node dials it"
         );
     }
-    // Before the first call is served.
+    // The stored revocations must be in force before the first call is served.
     task.enforcer.load(&mut task.engine);
     (gossip, tokio::spawn(task.run(receiver, anchors, pool)))
 }
@@ -129,6 +129,8 @@ struct Task {
 }
 
 impl Task {
+    /// Runs until the node leaves. Each turn waits for a command or a deadline, handles the queued commands, verifies some of
+    /// the states that wait, and advances the engine.
     async fn run(
         mut self,
         mut commands: mpsc::Receiver<Command>,
@@ -142,7 +144,7 @@ impl Task {
             let command = tokio::select! {
                 command = commands.recv() => command,
                 changed = trust.changed() => {
-                    // Never an error: `anchors` holds the sender.
+                    // `changed` is never an error, since `anchors` holds the sender.
                     if changed.is_ok() {
                         self.bundles.push(&mut self.links);
                         self.enforcer.tidy_soon();
@@ -155,7 +157,7 @@ impl Task {
                     None
                 }
                 () = tokio::time::sleep_until(wake.into()) => None,
-                // The streams' tasks run first.
+                // While states wait to be verified, the loop goes on at once, but lets the streams' tasks run first.
                 () = tokio::task::yield_now(), if !self.backlog.is_empty() => None,
             };
             let left = match command {
@@ -273,6 +275,7 @@ impl Task {
         None
     }
 
+    /// Introduces the node that has responded at a seed, unless that is this node itself.
     fn seed_answered(&mut self, connection: &PeerConnection) {
         if connection.node == self.engine.own().node {
             return;
@@ -286,6 +289,7 @@ impl Task {
         self.seeds.stop_dialling();
     }
 
+    /// Passes the next slice of the backlog to the engine, which verifies its signatures.
     fn verify_slice(&mut self) {
         for (peer, message) in self.backlog.take_slice() {
             self.receive(&peer, message);
@@ -311,7 +315,7 @@ impl Task {
         }
         self.links.dial_within_budget(&mut self.engine, now);
         self.enforcer.give_receipts();
-        self.enforcer.make_good(&self.engine);
+        self.enforcer.note_comparison(&self.engine);
         self.links.close_idle();
         self.links.prefer_lan(&mut self.engine, now);
         if let Some(address) = self.engine.rival(self.clock.now()) {

@@ -81,7 +81,7 @@ impl PolicyKeeper {
         let document = change.into_document(held.as_deref())?;
         let document = self.check_enforceable(document, held.as_deref()).await?;
 
-        // Above any version that only workers hold, such as one of a coordinator that has been lost.
+        // The new version must exceed any that only workers hold, such as one of a coordinator that has been lost.
         let highest = own.max(announced(&view, |_| true)).max(offered).max(self.held_before.unwrap_or(0));
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
@@ -119,8 +119,8 @@ impl PolicyKeeper {
         Ok(document)
     }
 
-    /// Refuses a policy that needs `feature` while a member lacks it. An absent member may, unless it has said that it is
-    /// permanent, which came with 0.7.0.
+    /// Refuses a policy that needs `feature` while a member lacks it. An absent member may lack `V0_7_FEATURE`, unless it has
+    /// said that it is permanent, which only 0.7.0 and later do.
     fn check_members(&self, feature: &str) -> Result<(), Fault> {
         let view = &self.gossip.roll_call().view_without_retired();
         let old: Vec<_> = Self::too_old(view, feature).take(NAMED_MAX).collect();
@@ -182,6 +182,7 @@ impl PolicyKeeper {
         }
     }
 
+    /// Signs `content`, and fails if other nodes would refuse the result.
     fn sign(&self, content: Bytes, unix_ms: u64) -> Result<Arc<Revision>, PolicyRefusal> {
         let chain =
             self.keyring.0.current().chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect();
@@ -189,6 +190,7 @@ impl PolicyKeeper {
         self.verify(&revision).map(|_| Arc::new(revision))
     }
 
+    /// Verifies `revision` as other nodes do, and returns its signer.
     fn verify(&self, revision: &Revision) -> Result<NodeId, PolicyRefusal> {
         revision
             .verify(self.gossip.cluster(), unix_ms(), &self.keyring, |node| self.revocations.is_evicted(node))

@@ -26,10 +26,12 @@ struct Versions {
 }
 
 impl Versions {
+    /// Appends the version in `content`, after its previous document if this coordinator has missed that. Keeps the last
+    /// [`VERSIONS_MAX`].
     fn add(&mut self, content: &PolicyContent) {
         let PolicyContent { version, applied_by, applied_at_ms, document, previous_document, .. } =
             content.clone();
-        // Those of the same number have lost in a partition.
+        // Known versions with this number or a higher one have lost in a partition.
         self.versions.retain(|known| known.version < version);
         if !previous_document.is_empty()
             && self.versions.last().is_none_or(|last| last.document != previous_document)

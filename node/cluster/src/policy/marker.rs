@@ -32,7 +32,7 @@ impl MarkerFiles {
         self.0.iter().filter_map(|path| read_copy(path, roots)).max()
     }
 
-    /// Writes both copies in place: a torn one counts, too. Blocks.
+    /// Writes both copies in place, since even a torn copy proves that a policy was held. Blocks.
     pub(super) fn write(&self, marker: &Marker) {
         for path in &self.0 {
             if let Err(error) = write_copy(path, marker) {

@@ -50,7 +50,7 @@ const UPKEEP_PAUSE: Duration = Duration::from_secs(1);
 pub enum Wait {
     /// It has no cluster.
     No,
-    /// Until a member responds, or none has.
+    /// Until a member responds, or the seeds have failed or timed out.
     ForSeeds,
     /// Until a member responds: it has just joined, so there is one.
     ForMember,
@@ -101,6 +101,7 @@ struct RunState {
     verified: Option<Verified>,
 }
 
+/// Why user services are closed until a node has heard whether its cluster has a policy.
 const STARTING: &str = "it has not reached a member since its start";
 
 impl PolicyKeeper {
@@ -175,7 +176,7 @@ impl PolicyKeeper {
         let started = Instant::now();
         let mut state = RunState::default();
         loop {
-            // The view first: gossip reports a policy before the members that it came with.
+            // The view is read first: gossip reports a policy before the members that it came with.
             let has_met_others = view.borrow_and_update().members.len() > 1;
             let announcing = coordinators.borrow_and_update().clone();
             let PolicyStatus { held, seeds_failed } = status.borrow_and_update().clone();
@@ -310,6 +311,8 @@ impl PolicyKeeper {
         }
     }
 
+    /// Passes `state` to the enforcer, and publishes the new standing, unless that is unchanged. `enforced` is the version in
+    /// `state`.
     fn put_in_force(&self, enforced: Option<PolicyStamp>, state: PolicyState) {
         let closed = if let PolicyState::Awaited(why) = &state { Some(why.clone()) } else { None };
         let standing = Standing { enforced, closed };
@@ -327,7 +330,7 @@ impl PolicyKeeper {
         self.standing.send_replace(standing);
     }
 
-    /// Notes that this node has held `revision`.
+    /// Writes the markers that prove that this node has held `revision`, and adds it to a coordinator's history.
     async fn remember(self: &Arc<Self>, revision: &Arc<Revision>) {
         let keeper = self.clone();
         let revision = revision.clone();

@@ -152,13 +152,13 @@ impl Enrolment {
         };
         let info = stored.info(now);
         self.store().add(stored, now).map_err(store_fault)?;
-        self.show_tokens();
+        self.update_token_gauge();
         p2p_runtime::info!(token.id = %token.id, by = %new.created_by, uses = new.uses, "join token created");
         Ok((token, info))
     }
 
-    /// Where the bearer of a token finds this coordinator, `own`: at the addresses that it advertised at its start, unless it
-    /// has moved since.
+    /// The addresses at which the bearer of a token finds this coordinator, `own`: those advertised at the start, or the
+    /// present one if the node has moved since.
     fn addresses_for_token(&self, own: &NodeId) -> Vec<SeedAddress> {
         let seed =
             |address: &SocketAddr| SeedAddress { host: SeedHost::Ip(address.ip()), port: address.port() };

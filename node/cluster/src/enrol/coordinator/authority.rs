@@ -39,6 +39,7 @@ impl Authority {
         Ok(ca)
     }
 
+    /// Issues the certificate of the CA that the coordinator `node` runs with `key`.
     pub(super) fn certify_coordinator(
         &self,
         root: &Ca,

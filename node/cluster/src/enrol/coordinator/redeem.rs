@@ -56,6 +56,7 @@ pub(super) struct Proven {
     ca_key: Option<Vec<u8>>,
     node: NodeId,
     address: SocketAddr,
+    /// Whether the token admits the names that match a pattern.
     has_pattern: bool,
 }
 
@@ -140,6 +141,7 @@ impl Enrolment {
         Ok(self.replication.merged(found.ok_or(Refusal::Unknown)?))
     }
 
+    /// Enrols within the rate limit: the sender is charged one attempt, and gets it back on success.
     async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
         let from = request.from;
         self.charge(from)?;
@@ -148,6 +150,8 @@ impl Enrolment {
         Ok(enrolled)
     }
 
+    /// Verifies the request, dials the node back, and issues its certificate. Also returns the result as a word for metrics and
+    /// logs: `ok`, or `again` for a key that has redeemed the token before.
     async fn enrol_proven(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
         if request.forwarded {
             return Err(Refusal::Forwarded);
@@ -180,6 +184,7 @@ impl Enrolment {
         Ok((self.answer(issued), "ok"))
     }
 
+    /// The chains of a redemption, with the roots that are trusted now.
     fn answer(&self, given: Use) -> Enrolled {
         let trust = self.identity.current().trust();
         let below =
@@ -334,6 +339,7 @@ impl Enrolment {
 
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
+        // An outbound-only node was not dialled, so its certificate gets the loopback address instead.
         let dialled = if proven.address == OUTBOUND_ONLY {
             std::net::Ipv4Addr::LOCALHOST.into()
         } else {
@@ -393,7 +399,7 @@ fn token_id(request: &Request) -> Option<TokenId> {
     request.token_id.as_slice().try_into().ok().map(TokenId::new)
 }
 
-/// The node id for the certificate.
+/// Parses the id that a node has `asked` for. Fails if the token is for another node, or its pattern does not match.
 fn node_for(token: &StoredToken, asked: &str) -> Result<NodeId, Refusal> {
     let malformed = |error| Refusal::Malformed(format!("the node id {:?} is invalid: {error}", shown(asked)));
     let asked: NodeId = asked.parse().map_err(malformed)?;
@@ -410,6 +416,7 @@ fn node_for(token: &StoredToken, asked: &str) -> Result<NodeId, Refusal> {
     }
 }
 
+/// Parses the address that a joining node advertises, which must be fit to dial or be `OUTBOUND_ONLY`.
 fn advertised(text: &str) -> Result<SocketAddr, Refusal> {
     let malformed =
         |why: String| Refusal::Malformed(format!("the address {:?} cannot be dialled: {why}", shown(text)));

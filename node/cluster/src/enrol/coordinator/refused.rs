@@ -29,7 +29,9 @@ struct Refused {
 
 struct OwnFailure {
     reason: String,
+    /// This node's key at the time of the failure.
     public_key: Vec<u8>,
+    /// Whether a coordinator has refused; otherwise none could renew the certificate.
     is_refusal: bool,
 }
 
@@ -49,6 +51,7 @@ impl RefusedRenewals {
         }
     }
 
+    /// Remembers why this node's own renewal has failed, unless the cause is local.
     pub(super) fn note_own(&mut self, error: &RenewError, identity: &NodeIdentity) {
         let (reason, is_refusal) = match error {
             RenewError::Refused { message, .. } => (message.clone(), true),

@@ -80,6 +80,8 @@ impl Enrolment {
         };
         let mut word = "renewed";
         let mut result = self.issue_anew(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
+        // A host that was restored from a snapshot presents a superseded key, and gets a second attempt if the newer key is
+        // lost.
         if let (Err(Refusal::Superseded(_)), Some(presented)) = (&result, presented)
             && let Some(until) = self.workers.lost_by(presented).await
         {
@@ -89,7 +91,7 @@ impl Enrolment {
                 .await
                 .inspect(|_| on_restored());
         }
-        self.tell(word, request.from, presented, result)
+        self.conclude(word, request.from, presented, result)
     }
 
     /// Issues a new certificate to a node whose certificate has expired.
@@ -99,15 +101,16 @@ impl Enrolment {
     /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
     pub async fn recover(self: &Arc<Self>, request: RecoverRequest) -> Result<Enrolled, Refusal> {
         let from = request.from;
-        // Unverified, unless the result says otherwise.
+        // The certificate is only parsed here; `recover_now` verifies it.
         let named = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
         let result = self
             .issue_anew(from, named.as_ref(), move |this| this.recover_now(&request, UnixTime::now()))
             .await;
-        self.tell("recovered", from, named.as_ref(), result)
+        self.conclude("recovered", from, named.as_ref(), result)
     }
 
-    /// Charges an attempt even for a request that succeeds: nobody needs many, and each waits for the disk.
+    /// Runs `work` on a blocking thread, after asking the other coordinators for the newest certificate of the node in
+    /// `consult_about`. Charges an attempt even for a request that succeeds: nobody needs many, and each waits for the disk.
     async fn issue_anew(
         self: &Arc<Self>,
         from: IpAddr,
@@ -122,7 +125,9 @@ impl Enrolment {
         blocking(move || work(&this)).await.map_err(|_| Refusal::Interrupted)?
     }
 
-    fn tell(
+    /// Counts and logs the `result` of a renewal or recovery, and builds the response. `word` is the label of a success. A
+    /// refusal that needs an operator is also remembered for `p2pctl doctor`.
+    fn conclude(
         &self,
         word: &'static str,
         from: IpAddr,
@@ -153,6 +158,7 @@ impl Enrolment {
         }
     }
 
+    /// Checks that the connection's certificate is still valid, and reissues it for the requested key. Blocks on the disk.
     pub(super) fn renew_now(
         &self,
         request: &RenewRequest,
@@ -170,6 +176,8 @@ impl Enrolment {
         self.reissue(presented, &public_key, request.from, newer_key, now)
     }
 
+    /// Checks the request's signature and `recover_window`, and reissues the old certificate for the new key. Blocks on the
+    /// disk.
     pub(super) fn recover_now(
         &self,
         request: &RecoverRequest,

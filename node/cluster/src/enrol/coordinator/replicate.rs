@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 /// How long after its start a coordinator waits for a member's revocations. All members may be gone for good, so the wait
 /// ends before a joining node gives up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same if it knows no member: long enough for those that joined after a snapshot to dial it.
+/// The wait of a coordinator that knows no member: long enough for those that joined after a snapshot to dial it.
 const CATCH_UP_TIMEOUT_ALONE: Duration = Duration::from_secs(6);
 /// How often a coordinator that has just started checks whether it knows the members.
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
@@ -43,6 +43,7 @@ pub(super) struct Replication {
     start: OnceLock<Start>,
 }
 
+/// What a coordinator knew at its start.
 struct Start {
     gossip: Gossip,
     /// The tokens that were read from disk, whose state may be out of date.
@@ -50,6 +51,7 @@ struct Start {
     /// The members before this start.
     saved: BTreeSet<NodeId>,
     started: Instant,
+    /// When requests stop waiting for the members and their revocations.
     catch_up_deadline: Instant,
 }
 
@@ -58,7 +60,7 @@ impl Replication {
         Self { revocations, start: OnceLock::new() }
     }
 
-    /// Returns the tokens that were read from disk.
+    /// Notes the tokens and members that are known from disk, and begins the time for catching up. Returns those tokens.
     pub(super) fn start(&self, gossip: Gossip, store: &TokenStore, knows_members: bool) -> BTreeSet<TokenId> {
         let loaded = store.tokens().iter().map(|token| token.id).collect();
         let timeout = if knows_members { CATCH_UP_TIMEOUT } else { CATCH_UP_TIMEOUT_ALONE };
@@ -97,8 +99,8 @@ impl Replication {
         self.start.get().is_some_and(|it| it.gossip.knows_members() || is_long_ago(it.catch_up_deadline))
     }
 
-    /// Whether `node` was a member before this start, and nobody who was has been met since. Hosts that have joined
-    /// meanwhile know no more than this coordinator.
+    /// Whether `node` was a member before this start, and the view has none of the members of that time; never after
+    /// [`ALONE_AFTER`]. Hosts that have joined meanwhile do not count, since they know no more than this coordinator.
     pub(super) fn is_cut_off_from(&self, node: &NodeId, view: &View) -> bool {
         self.start.get().is_some_and(|it| {
             it.saved.contains(node)
@@ -170,10 +172,12 @@ fn is_long_ago(start: Instant) -> bool {
     start.elapsed() >= ALONE_AFTER
 }
 
+/// The text with which all log entries of `token` begin.
 fn prefix(token: &StoredToken) -> String {
     format!("{JOIN_TOKEN_PREFIX}{} ", token.id)
 }
 
+/// The log entry of a use, without its prefix: the start of the key's hash, and the node.
 fn use_entry(used: &Use) -> String {
     format!("{:.KEY_CHARS$} {}", String::from(used.key_sha256.clone()), used.node_id)
 }

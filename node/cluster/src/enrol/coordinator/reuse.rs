@@ -159,6 +159,7 @@ fn may_be_cut_off(view: &View, node: &NodeId, holder: &MemberView) -> bool {
         MemberState::Suspect => true,
         MemberState::Down => {
             Duration::from_millis(member.since_unix_ms.abs_diff(holder.since_unix_ms)) <= SAME_OUTAGE
+                // A coordinator that is left alone also counts all members that went down after the holder.
                 || (alive <= 1 && member.since_unix_ms > holder.since_unix_ms)
         }
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => false,

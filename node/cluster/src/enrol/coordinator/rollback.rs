@@ -29,6 +29,7 @@ pub(super) struct Workers {
 
 #[derive(Default)]
 struct Observed {
+    /// The last view whose certificates were noted.
     view: Arc<View>,
     sightings: Sightings,
     is_unsaved: bool,
@@ -43,7 +44,8 @@ impl Workers {
         Self { identity, view, observed: Mutex::new(Observed { sightings, ..Observed::default() }) }
     }
 
-    /// Updated on every access, so that it is never behind a view that the caller has seen.
+    /// Locks the sightings, after noting the certificates that workers have published since the last access. So the sightings
+    /// are never behind a view that the caller has seen.
     fn observed(&self) -> MutexGuard<'_, Observed> {
         let mut observed = lock(&self.observed);
         let view = self.view.borrow().clone();
@@ -83,7 +85,8 @@ impl Workers {
         self.observed().sightings.get(node, self.identity.bans()).cloned()
     }
 
-    /// Notes a certificate that the worker has not published here. The addresses that it has published count for more.
+    /// Notes a certificate that was issued here or reported by another coordinator. A known sighting of the same key is
+    /// replaced only if the worker has not published it here, and `seen` has addresses.
     pub(super) fn note_unpublished(&self, node: &NodeId, seen: Sighting) {
         let bans = self.identity.bans();
         let mut observed = self.observed();
@@ -114,8 +117,9 @@ impl Workers {
         }
     }
 
-    /// The start of the newest certificate of its name, if `presented` has taken its place: it responds at an address that
-    /// the newest one published, and no other key of that name responds at any.
+    /// Checks whether the host with the `presented` certificate has lost the newest one of its name, and returns the Unix time
+    /// at which that begins. The newest is lost if the presented key responds at one of its addresses, and no other key of that
+    /// name responds at any.
     pub(super) async fn lost_by(&self, presented: &PeerCertificate) -> Option<u64> {
         let newest = self.sighting(&presented.spiffe.name)?;
         let own = self.identity.current();
@@ -126,6 +130,7 @@ impl Workers {
     }
 }
 
+/// Asks another `coordinator` for the newest certificate of the worker `node`.
 async fn ask(
     pool: &Arc<PeerPool>,
     coordinator: &NodeId,
@@ -140,6 +145,7 @@ async fn ask(
     Sighting::reported_by(coordinator, response.get_ref())
 }
 
+/// The certificate that the node at `address` shows in a new handshake.
 async fn certificate_at(address: SocketAddr, own: &NodeIdentity) -> Option<PeerCertificate> {
     // A pooled connection or a resumed session could show a certificate from before a renewal.
     let config = own.anonymous_client_config().ok()?;

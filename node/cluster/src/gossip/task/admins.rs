@@ -16,7 +16,8 @@ pub(super) struct RevokedAdmins {
 }
 
 impl RevokedAdmins {
-    /// Returns whether the verified `segment` revokes an admin.
+    /// Records the revocations of admins in a verified `segment`, and returns whether it has any that count. `own` is this
+    /// node.
     pub(super) fn add(&mut self, segment: &RevocationSegment, own: &NodeId) -> bool {
         let body = RevocationBody::decode(&*segment.body).unwrap_or_default();
         let mut has_revoked = false;
@@ -40,7 +41,7 @@ impl RevokedAdmins {
         &self.all
     }
 
-    /// What only others have signed, and is in force at `unix_s`.
+    /// The revocations that are in force at `unix_s`, and that only other coordinators have signed.
     pub(super) fn unsigned(&self, unix_s: u64) -> Vec<Notice> {
         let mut unsigned = Vec::new();
         for (name, before) in &self.all {

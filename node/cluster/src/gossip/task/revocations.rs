@@ -240,11 +240,13 @@ impl Enforcer {
         self.revoking.keeper.keep_later(vec![segment]);
     }
 
+    /// Enforces the new set of `banned` nodes and the handovers of ids: refuses their certificates, closes their connections,
+    /// and has the records of each reassigned id verified again.
     pub(super) fn banned(&mut self, engine: &mut Engine, banned: BTreeSet<NodeId>) {
         for node in &banned {
             self.pool.let_go(node);
         }
-        // First for handshakes and certificate chains, so that connections closed below cannot come back.
+        // Handshakes and certificate chains are refused first, so that the connections closed below cannot come back.
         self.identity.bans().set(banned.clone());
         let held_since = engine.bans().held_since().clone();
         let before = self.identity.bans().hand_over(held_since.clone());
@@ -324,8 +326,9 @@ impl Enforcer {
         }
     }
 
-    /// Clears the incomplete state once a peer has sent all its revocations, which replaces those lost on disk.
-    pub(super) fn make_good(&mut self, engine: &Engine) {
+    /// Publishes whether a peer has sent all its revocations. Those replace any that were lost on disk, so the table is
+    /// complete again.
+    pub(super) fn note_comparison(&mut self, engine: &Engine) {
         let compared = engine.has_compared_revocations();
         self.compared.send_if_modified(|shown| std::mem::replace(shown, compared) != compared);
         let table = &self.revoking.table;
@@ -336,18 +339,18 @@ impl Enforcer {
         }
     }
 
-    /// Returns the number of connections closed.
+    /// Enforces the revocations of admins in `segment`. Returns the number of connections closed.
     fn revoke_admins(&mut self, segment: &RevocationSegment) -> usize {
         if !self.admins.add(segment, &self.own.node) {
             return 0;
         }
-        // First for handshakes, so that closed connections cannot come back.
+        // Handshakes are refused first, so that closed connections cannot come back.
         self.identity.bans().set_revoked_admins(self.admins.all().clone());
         self.revoking.table.close_admins(self.admins.all())
     }
 
-    /// Signs what others have revoked. Their signatures stop counting when their root is dropped, or their name goes to a
-    /// coordinator that joins.
+    /// Signs the revocations of admins that only other coordinators have signed. Such a signature stops counting when its root
+    /// is dropped, or its signer's name goes to a coordinator that joins.
     fn countersign_admins(&mut self, engine: &mut Engine, unix_s: u64) {
         let unsigned = self.admins.unsigned(unix_s);
         if !unsigned.is_empty() && may_revoke_admins(self.identity.current().chain_der()) {
@@ -363,6 +366,7 @@ impl Enforcer {
     }
 }
 
+/// The log entry for a request at `now`, in Unix ms. A handover is a readmission that also has `held_since`.
 fn entry(engine: &Engine, what: Revoke, now: u64) -> Revocation {
     let (node, readmitted, held_since) = match what {
         Revoke::Entry(entry) => return entry,

@@ -188,7 +188,7 @@ impl Seeds {
             if self.is_coordinator_absent()
                 || takes_turn_for_lost(addresses.len(), others_alive, &mut rand::rng())
             {
-                sample.extend(lost(addresses.into_iter(), reached, is_alone));
+                sample.extend(sample_lost(addresses.into_iter(), reached, is_alone));
             }
         }
         sample
@@ -234,6 +234,7 @@ impl Seeds {
         }
     }
 
+    /// Whether a coordinator that is not evicted cannot serve, or a node that may have peers knows no coordinator.
     fn is_coordinator_absent(&self) -> bool {
         let known = self.coordinators.borrow();
         // An office that has restarted without its uplink knows none.
@@ -280,7 +281,7 @@ fn sample_size(is_alone: bool) -> usize {
 }
 
 /// A random sample of the `remembered` addresses without a live member.
-fn lost(
+fn sample_lost(
     remembered: impl Iterator<Item = SocketAddr>,
     reached: &HashSet<SocketAddr>,
     is_alone: bool,
@@ -290,6 +291,7 @@ fn lost(
 }
 
 impl Round {
+    /// Dials `place`. A response goes to the task, and a failure to the log.
     async fn look_at(&self, place: Place) {
         match place {
             Place::Seed { seed, warns } => {
@@ -350,9 +352,9 @@ mod tests {
         let at = |port| SocketAddr::from(([10, 0, 0, 1], port));
         let reached: HashSet<SocketAddr> = (1..40).map(at).collect();
         let remembered = || (1..41).map(at);
-        assert_eq!(lost(remembered(), &reached, false), [at(40)]);
-        assert_eq!(lost(remembered(), &HashSet::new(), false).len(), 1);
-        assert_eq!(lost(remembered(), &HashSet::new(), true).len(), REMEMBERED);
-        assert!(lost(remembered().take(39), &reached, true).is_empty());
+        assert_eq!(sample_lost(remembered(), &reached, false), [at(40)]);
+        assert_eq!(sample_lost(remembered(), &HashSet::new(), false).len(), 1);
+        assert_eq!(sample_lost(remembered(), &HashSet::new(), true).len(), REMEMBERED);
+        assert!(sample_lost(remembered().take(39), &reached, true).is_empty());
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Bundles {
     metrics: GossipMetrics,
     /// Whether a received bundle is being processed.
     is_taking: bool,
-    /// Why the last one was refused, if it was.
+    /// Why the last received bundle was refused, if it was.
     refusal: Option<String>,
     repair_at: Instant,
 }
@@ -91,11 +91,12 @@ impl Bundles {
         });
     }
 
+    /// Ends the processing of a received bundle, and reports a refusal.
     pub(super) fn taken(&mut self, taken: &BundleTaken) {
         self.is_taking = false;
         if let Some(error) = &taken.error {
             self.metrics.refused("trust_bundle");
-            // It is resent until it is accepted, so one warning is enough.
+            // The peer resends the bundle until it is accepted, so one warning is enough.
             if self.refusal.as_ref() != Some(error) {
                 p2p_runtime::warn!(peer.id = %taken.peer, error, "trust bundle refused");
             }
