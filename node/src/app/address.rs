@@ -115,7 +115,8 @@ async fn publish(publisher: &Publisher) {
     }
 }
 
-/// Waits until the advertised address is no longer the right one.
+/// Waits until the advertised address is no longer the right one, and returns its successor. `on_one_host` says that the seeds
+/// are on this host, so that a loopback address may stay.
 async fn next_address(
     listening: SocketAddr,
     on_one_host: bool,

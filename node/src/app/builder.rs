@@ -119,7 +119,7 @@ impl NodeBuilder {
         self.start_announcing(&AtomicBool::default()).await
     }
 
-    /// Sets `is_visible` before other nodes can hear of this one. From then on, each wait is bounded.
+    /// Starts the node, and sets `is_visible` before other nodes can hear of it. From then on, each wait is bounded.
     pub(super) async fn start_announcing(self, is_visible: &AtomicBool) -> Result<Node, StartError> {
         let Self { config, services, join, accept_state_loss, reload_source, parked } = self;
         // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.

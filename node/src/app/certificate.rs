@@ -101,6 +101,7 @@ async fn create_if_missing(
     blocking(move || make(&config, &files, may_join)).await?
 }
 
+/// The blocking part of [`create_if_missing`]. First completes a join or renewal that was interrupted.
 fn make(config: &Config, files: &IdentityFiles, may_join: bool) -> Result<Created, StartError> {
     if enrolled::complete(files).map_err(JoinError::from)? {
         tracing::info!(certificate = %files.cert.display(), "completed an interrupted join or renewal");
@@ -116,6 +117,7 @@ fn make(config: &Config, files: &IdentityFiles, may_join: bool) -> Result<Create
     Ok(created)
 }
 
+/// Joins the cluster with the token from `source`, which writes the node's certificate files.
 async fn enrol(
     config: &Config,
     source: JoinSource,

@@ -36,6 +36,7 @@ fn create_runtime_directory(socket: &Path) -> io::Result<()> {
     })
 }
 
+/// How the node secures its connections: with TLS, or else in plain text, where every caller is an admin.
 pub(super) fn security(config: &Config, identity: &Arc<IdentityStore>, cluster: &ClusterId) -> Security {
     if config.https_enabled {
         return Security::Tls(identity.clone());

@@ -21,11 +21,13 @@ pub fn named_config_file(path: PathBuf, mut sets: Vec<String>, join: Option<&Joi
     ConfigFile::new(path, sets)
 }
 
+/// Whether the node is to take its name from its certificate, and nothing sets `node_id`.
 fn is_nameless(config: &Config) -> bool {
     config.node_id_from_certificate
         && keys().iter().any(|key| key.name == "node_id" && config.given_by(key) == GivenBy::default())
 }
 
+/// The name in the node's certificate or, without one, in its join token.
 fn name(config: &Config, join: Option<&JoinSource>) -> Option<NodeId> {
     if let Ok(text) = std::fs::read(&config.ssl_cert_file) {
         let chain = pem::certificates(&text).ok()?;

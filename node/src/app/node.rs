@@ -68,9 +68,9 @@ impl Node {
         let Parts { gossip, router, upstreams, limits, .. } = &parts.shared;
         ready::upstreams(upstreams).await;
         publisher.publish().await?;
-        // First, because the publication waits for it if the certificate has expired since it was loaded.
+        // Renewal starts first: if the certificate has expired since it was loaded, the publication waits for its successor.
         let renewing = renewal.map(tokio::spawn);
-        // The view follows a moment later, and a node that has started should list itself, and not as its previous life ended.
+        // The view follows a moment later. A node that has started should list itself, and not with the record of its last stop.
         let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), gossip.view());
         let listed = view.wait_for(|view| view.members.get(&own).is_some_and(|it| !it.records.node.stopping));
         tokio::time::timeout(OWN_VIEW_TIMEOUT, listed).await.ok();
@@ -174,6 +174,7 @@ impl Node {
         }
         match publisher.rotate_signers().await {
             Ok(false) => {}
+            // New signers must be published.
             Ok(true) => publisher.publish().await?,
             Err(error) => tracing::warn!(error, "this coordinator cannot issue access tokens"),
         }
@@ -333,7 +334,7 @@ mod tests {
             tokio::task::yield_now().await;
 
             let zone = format!("zone-{spent}");
-            let later = publisher.speak_of(zone.clone(), crate::config::Labels::default());
+            let later = publisher.set_zone_and_labels(zone.clone(), crate::config::Labels::default());
             tokio::try_join!(biased; later, earlier).expect("published");
             let shown = views.wait_for(|view| view.members.values().any(|it| it.records.node.zone == zone));
             assert!(

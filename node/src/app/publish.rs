@@ -74,8 +74,10 @@ impl Expiry {
 /// How far a node's stop has come, as others must know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Departure {
+    /// The node still serves, but only as a last resort.
     Stopping,
-    /// If it is `detaching`, it is about to hand its TCP connections over to the next process.
+    /// Other nodes are to send no more calls. A node that is `detaching` is about to hand its TCP connections over to the next
+    /// process.
     Leaving {
         exits_within: Duration,
         detaching: bool,
@@ -98,13 +100,15 @@ pub(super) struct Publisher {
     relay_enabled: bool,
     /// Whether the node is ephemeral, if it knows.
     pub(super) ephemeral: watch::Sender<Option<bool>>,
+    /// Whether the node is known to be permanent, by its configuration or its join. Its name then stays reserved while it is
+    /// away.
     pub(super) keeps_name: watch::Sender<bool>,
     /// Whether its stop is its retirement.
     pub(super) is_retiring: watch::Sender<bool>,
-    /// The node's zone and labels.
-    spoken_of: std::sync::Mutex<(String, Labels)>,
+    zone_and_labels: std::sync::Mutex<(String, Labels)>,
     policy: watch::Receiver<Standing>,
     expiry: Expiry,
+    /// The token signers that this node publishes because their coordinators do not.
     orphaned_signers: watch::Sender<Vec<TokenSigner>>,
     departure: watch::Sender<Option<Departure>>,
     /// Held while certificates change, so that the last publication matches the certificate in force.
@@ -153,7 +157,7 @@ impl Publisher {
             ephemeral: watch::Sender::default(),
             keeps_name: watch::Sender::default(),
             is_retiring: watch::Sender::default(),
-            spoken_of: (config.zone.clone(), config.labels.clone()).into(),
+            zone_and_labels: (config.zone.clone(), config.labels.clone()).into(),
             policy,
             expiry,
             orphaned_signers: watch::Sender::default(),
@@ -201,7 +205,7 @@ impl Publisher {
         let signers = self.issuer.chains().into_iter();
         let signers = signers
             .map(|chain| TokenSigner { certificate_chain: chain.into_iter().map(Bytes::from).collect() });
-        let (zone, labels) = self.spoken_of.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (zone, labels) = self.zone_and_labels.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let outbound_only = self.advertised() == Some(relay::OUTBOUND_ONLY);
         let departure = *self.departure.borrow();
         // The record of a node that is not leaving.
@@ -254,8 +258,8 @@ impl Publisher {
     }
 
     /// Publishes a new zone and new labels.
-    pub(super) async fn speak_of(&self, zone: String, labels: Labels) -> Result<(), Refusal> {
-        *self.spoken_of.lock().unwrap_or_else(PoisonError::into_inner) = (zone, labels);
+    pub(super) async fn set_zone_and_labels(&self, zone: String, labels: Labels) -> Result<(), Refusal> {
+        *self.zone_and_labels.lock().unwrap_or_else(PoisonError::into_inner) = (zone, labels);
         self.publish().await
     }
 

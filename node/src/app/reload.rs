@@ -97,6 +97,7 @@ struct Labels {
 #[derive(Clone, Debug)]
 pub(super) struct LiveParts {
     pub(super) shared: Parts,
+    /// The coordinators that the node's join token has named.
     pub(super) joined_at: Vec<crate::config::SeedAddress>,
     /// Whether its join has made the node ephemeral, if the coordinator could tell.
     pub(super) joined_ephemeral: Option<bool>,
@@ -196,6 +197,7 @@ impl Live {
         }
     }
 
+    /// Tries once to open the unavailable parts, and applies those that work now.
     async fn retry(&self) -> Result<(), JoinError> {
         // The disk is read without the lock: a file that blocks must not keep a reload from removing it.
         let before = self.applied.lock().await.clone();
@@ -205,6 +207,7 @@ impl Live {
         let lacks_log = before.unavailable.iter().any(|part| matches!(part, Part::AccessLog(_)));
         let log = if lacks_log { self.open_log(&mut prepared).await? } else { None };
         let mut applied = self.applied.lock().await;
+        // A reload has come in between, so `prepared` is out of date.
         if !Arc::ptr_eq(&applied, &before) {
             return Ok(());
         }
@@ -222,11 +225,12 @@ impl Live {
         Ok(())
     }
 
+    /// Applies the configuration that `load` returns, all or nothing, and counts the result.
     pub(super) async fn reload(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
     ) -> Result<Report, ReloadError> {
-        let outcome = self.take_over(load).await;
+        let outcome = self.check_and_apply(load).await;
         let result = if outcome.is_ok() { "applied" } else { "refused" };
         self.reloads.get_or_create(&Labels { result }).inc();
         self.last_refused.set(outcome.is_err().into());
@@ -261,7 +265,8 @@ impl Live {
         }
     }
 
-    async fn take_over(
+    /// Reloads: first takes every step that can fail, and then puts the configuration into force.
+    async fn check_and_apply(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
     ) -> Result<Report, ReloadError> {
@@ -346,7 +351,8 @@ impl Live {
         let has_record_changed = before.zone != config.zone
             || before.labels != config.labels
             || before.ephemeral != config.ephemeral;
-        if has_record_changed && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
+        if has_record_changed
+            && let Err(refusal) = parts.publisher.set_zone_and_labels(config.zone, config.labels).await
         {
             tracing::error!(error = %refusal, "the node's new settings could not be published");
         }
@@ -365,6 +371,7 @@ impl Live {
     }
 }
 
+/// Waits for `read` for at most [`READ_TIMEOUT`].
 async fn in_time<T>(read: impl Future<Output = Result<T, JoinError>>) -> Result<T, ReloadError> {
     Ok(tokio::time::timeout(READ_TIMEOUT, read).await.map_err(|_elapsed| ReloadError::Slow)??)
 }

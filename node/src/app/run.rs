@@ -47,7 +47,8 @@ pub fn run_with_services(
 
 type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, ServiceError> + 'a>;
 
-/// Not generic, or every program that calls it would compile the node's start and its tasks again.
+/// Loads the configuration, starts logging and the runtime, and serves. Sets `is_started` once the node has started. This
+/// function is not generic, or every program that calls it would compile the node's start and its tasks again.
 #[inline(never)]
 fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCode {
     fdstore::inherit();
@@ -101,7 +102,7 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
     }
 }
 
-/// The usual soft limit of 1,024 protects programs that use select(2), which a node does not.
+/// Raises the soft limit to the hard one. The usual 1,024 protects programs that use select(2), which a node does not.
 fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum
@@ -111,10 +112,10 @@ fn raise_open_files_limit() {
     }
 }
 
-/// Single-threaded on a single CPU: there is no other worker to share tasks with, and the overhead of sharing is an eighth of
-/// the cost of a hop.
+/// Builds the main runtime, which is single-threaded on a single CPU: there is no other worker to share tasks with, and the
+/// overhead of sharing is an eighth of the cost of a hop.
 ///
-/// Without calls it has one worker. Gossip would move between several, and each would keep the memory that it has used there.
+/// A runtime `without_calls` has one worker. Gossip would move between several, and each would keep the memory used there.
 fn runtime(without_calls: bool) -> std::io::Result<Runtime> {
     let alone = std::thread::available_parallelism().is_ok_and(|processors| processors.get() == 1);
     let mut builder = if alone { Builder::new_current_thread() } else { Builder::new_multi_thread() };
@@ -124,6 +125,7 @@ fn runtime(without_calls: bool) -> std::io::Result<Runtime> {
     build_runtime(builder)
 }
 
+/// Starts the node, handles reloads and the watchdog until a signal arrives, and then shuts the node down.
 async fn serve(
     builder: NodeBuilder,
     file: &ConfigFile,
@@ -173,6 +175,7 @@ async fn serve(
     shut_down(async { Ok(node) }, stop).await
 }
 
+/// Stops `node` gracefully, after its start if that is still under way. A second signal ends the wait.
 async fn shut_down(
     node: impl Future<Output = Result<Node, StartError>>,
     mut stop: StopSignals,
@@ -214,6 +217,7 @@ async fn reload(node: &Node, file: &ConfigFile, log: &LogFilter, request: Reload
     }
 }
 
+/// Logs the outcome of a reload, after applying a new `log_level`.
 fn log_outcome(node: &Node, log: &LogFilter, outcome: &Result<Report, ReloadError>) {
     let report = match outcome {
         Ok(report) => report,
@@ -260,6 +264,7 @@ impl StopSignals {
 
 /// Prints an error to stderr, for failures before logging has started.
 fn complain(text: &str) {
+    // The journal reads the prefix `<3>` as the priority of an error.
     let priority = if telemetry::stderr_is_journal() { "<3>" } else { "" };
     // If stderr is closed, the exit code has to do.
     for line in text.lines() {

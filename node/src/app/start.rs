@@ -88,7 +88,8 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Comes before the certificate: the port determines the address to advertise, and a coordinator dials it at a join.
+    /// Opens the port and the local socket, and starts the call threads. This step comes before the certificate: the port
+    /// determines the address to advertise, and a coordinator dials it at a join.
     pub(super) async fn bind(config: &Config, is_daemon: bool) -> Result<Self, StartError> {
         let address = SocketAddr::new(config.bind_address, config.port);
         let listener = listen(address).await?;
@@ -107,9 +108,11 @@ impl Ports {
 
 /// Who and where this node is, and its connections, which all later steps need.
 pub(super) struct Host {
-    /// With the seeds of the join token, if it names none.
+    /// The configuration of the start, with the join token's coordinators as seeds if it names none.
     config: Config,
+    /// The configuration as reloads change it.
     in_force: watch::Sender<Config>,
+    /// The errors of the parts that the node runs without.
     unavailable: watch::Sender<Vec<String>>,
     identity: Arc<IdentityStore>,
     anchors: Arc<Anchors>,
@@ -129,7 +132,7 @@ pub(super) struct Host {
     shutdown: ShutdownWatch,
 }
 
-/// What follows the cluster.
+/// Gossip, and the parts that follow it.
 #[derive(Debug)]
 pub(super) struct Membership {
     gossip: Gossip,
@@ -141,6 +144,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
+    /// Whether the node knows a seed or a member to dial.
     pub(super) fn has_cluster(&self) -> bool {
         !matches!(self.wait, Wait::No)
     }
@@ -298,6 +302,7 @@ impl Host {
         Membership { gossip, task, file, keeper_ended, policy, wait }
     }
 
+    /// Builds enrolment, whose handovers of ids go into gossip's revocation log.
     fn enrolment(&self, membership: &Membership, tokens: TokenStore) -> Arc<Enrolment> {
         let Self { config, identity, advertised, revocations, metrics, .. } = self;
         let gossip = &membership.gossip;

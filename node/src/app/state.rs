@@ -33,6 +33,7 @@ pub(super) struct State {
 pub(super) fn open(config: &Config) -> Result<State, StartError> {
     let directory = StateDirectory::open(&config.state_directory)?;
     tracing::info!(directory = %directory.path().display(), "state directory");
+    // Each pair is the default name of a state file, and its configured one.
     directory.follow_names(&[
         ("gossip_state.json", config.gossip_state_file.as_str()),
         ("jwt_blacklist.json", config.jwt_blacklist_file.as_str()),

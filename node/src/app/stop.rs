@@ -47,15 +47,14 @@ const _: () = assert!(DETACHING.as_millis() == p2p_core::relay::RELEASE_MARGIN.a
 
 /// The longest time from the announcement that a node is leaving to its exit.
 fn longest_exit(grace: Duration) -> Duration {
-    Step::Leave(Direction::Inbound)
-        .timeout(grace)
-        .saturating_add(grace)
-        .saturating_add(LEAVE_MIN + FAREWELL + DETACHING)
+    let leave = Step::Leave(Direction::Inbound).timeout(grace).saturating_add(LEAVE_MIN);
+    let cut_over = Step::CutOver.timeout(grace).saturating_add(FAREWELL + DETACHING);
+    leave.saturating_add(cut_over)
 }
 
 /// The longest time that a stop takes.
 pub(super) fn longest(grace: Duration) -> Duration {
-    longest_exit(grace).saturating_add(grace)
+    Step::Finish.timeout(grace).saturating_add(longest_exit(grace))
 }
 
 /// The stop of one node.
@@ -98,7 +97,7 @@ impl<'a> Stop<'a> {
     /// Makes this stop the node's retirement if `p2pctl leave` has asked for that.
     async fn heed_retirement(&self) {
         let directory = self.node.live.config().state_directory;
-        // `p2pctl leave` reports a request that is still there.
+        // A failure is not logged here: `p2pctl leave` reports a request that was not taken.
         if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || marks::take_retirement(&directory)).await {
             tracing::info!("retiring: the other nodes will not expect this one back");
             self.node.publisher.is_retiring.send_replace(true);
@@ -191,8 +190,8 @@ impl Stop<'_> {
         until(time_left, || self.are_listeners_unused()).await;
     }
 
-    /// Whether no call is held, and no client may be about to reuse its connection. Once it has left, the node would not hear
-    /// that the provider or relay of a held call is back.
+    /// Whether no call is held, and no client may be about to reuse its connection. Held calls count because a node that has
+    /// left gossip would not hear that their provider or relay is back.
     fn are_listeners_unused(&self) -> bool {
         let holds_calls = self.node.shared.router.registry().holds_calls() || self.pool.holds_calls();
         !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_PAUSE)
@@ -201,7 +200,9 @@ impl Stop<'_> {
     /// Drains the listeners that lead to this host's own servers, since no announcement keeps their clients away.
     async fn finish_local_calls(&self, began: Instant) {
         self.node.server.drain_listeners_of_local_services();
-        self.await_drained_calls(&[Direction::Local], began + LEAVE_MIN).await;
+        // The wait for inbound calls may have used up the step's timeout, so this wait is timed from a later start.
+        let timed_from = began + LEAVE_MIN;
+        self.await_drained_calls(&[Direction::Local], timed_from).await;
     }
 
     /// Waits for the calls of listeners that were just drained, whose last requests need a moment to arrive.
@@ -251,6 +252,7 @@ impl Stop<'_> {
             sleep(ARRIVALS_AFTER_GOAWAY).await;
             self.pool.release_own_tunnels();
         };
+        // Only `closed` ends the wait; `release` runs in the background until then.
         beside(release, closed).await;
     }
 
@@ -268,8 +270,9 @@ impl Stop<'_> {
         }
     }
 
-    /// Waits until only expired calls are open. Without an expired call it waits for ever: what then keeps a connection open is
-    /// a response that is still being sent.
+    /// Waits until only expired calls are open. Never returns if no call has expired, since what then keeps a connection open
+    /// is a response that is still being sent. Never returns either if the end of a tunnel has not responded, so the caller
+    /// needs a timeout.
     async fn only_expired_calls_remain(&self) {
         let began = Instant::now();
         let (awaited, ()) =

@@ -41,6 +41,7 @@ fn tell(states: &[NotifyState<'_>]) {
 
 /// Keep-alive notifications for `WatchdogSec=`: if they stop, systemd restarts the process.
 pub(super) struct Watchdog {
+    /// The timer of the notifications, and how long the node may take to answer before each; `None` without a watchdog.
     beat: Option<(Interval, Duration)>,
 }
 

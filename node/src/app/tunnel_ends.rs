@@ -14,7 +14,7 @@ use tokio::time::timeout;
 pub(super) struct TunnelEnds(Vec<TunnelEndServiceClient<Connection>>);
 
 impl TunnelEnds {
-    /// Comes before the cut-over, after which no outbound-only member can be dialled.
+    /// Connects to the `ends`. Call it before the cut-over, after which no outbound-only member can be dialled.
     pub(super) async fn connect(pool: &Arc<PeerPool>, view: &View, ends: &BTreeSet<NodeId>) -> Self {
         let mut dials = Vec::new();
         for end in ends {
@@ -31,14 +31,14 @@ impl TunnelEnds {
         Self(clients)
     }
 
-    /// Waits for the calls that have reached them through tunnels.
+    /// Waits for the calls that have reached these members through tunnels.
     pub(super) async fn await_calls(&mut self, grace: Duration) {
         let mut request = AwaitRelayedCallsRequest::default();
         request.grace_ms = grace.as_millis().try_into().unwrap_or(u32::MAX);
         join_all(self.0.iter_mut().map(|end| end.await_relayed_calls(request))).await;
     }
 
-    /// Lets their TCP connections detach.
+    /// Tells these members to let their TCP connections detach.
     pub(super) async fn release(mut self) {
         join_all(self.0.iter_mut().map(|end| end.release_tunnels(ReleaseTunnelsRequest::default()))).await;
     }

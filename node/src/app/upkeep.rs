@@ -120,7 +120,7 @@ pub(super) async fn follow_trust(publisher: Arc<Publisher>) {
 enum Due {
     /// Its renewal time has come.
     BySchedule,
-    /// It was issued while a clock was ahead, or ours is behind. Nobody accepts it in the first case.
+    /// The issuer's clock was ahead, in which case nobody accepts the certificate, or this node's clock is behind.
     NotYetValid,
     /// Another root has become the issuer in this trust bundle.
     NewRoot(Bundle),

@@ -244,24 +244,25 @@ impl<'a> Preflight<'a> {
         }
     }
 
+    /// Runs all probes, and loads the services that are not among `loaded`.
     fn run(mut self, loaded: &[Service]) -> Prepared {
         let config = self.config;
-        self.identity();
-        self.owner_of_state();
-        self.port();
-        self.listeners();
-        self.log("audit_log", "the audit log", config.audit_log.as_ref());
-        self.log("access_log", "the access log", config.access_log.as_ref());
-        self.written("state_directory", "the directory", &config.state_directory, probe::directory);
-        self.room_for_state();
+        self.check_identity();
+        self.check_owner_of_state();
+        self.check_port();
+        self.check_listeners();
+        self.check_log("audit_log", "the audit log", config.audit_log.as_ref());
+        self.check_log("access_log", "the access log", config.access_log.as_ref());
+        self.check_writable("state_directory", "the directory", &config.state_directory, probe::directory);
+        self.check_room_for_state();
         if let Some(path) = &config.listen_socket {
-            self.written("listen_socket", "the socket", path, probe::socket);
+            self.check_writable("listen_socket", "the socket", path, probe::socket);
         }
         let mut services = Vec::new();
         for entry in config.services.entries() {
             match loaded.iter().find(|(known, _)| known == entry) {
                 Some(service) => services.push(service.clone()),
-                None => services.extend(self.service(entry)),
+                None => services.extend(self.load_service(entry)),
             }
         }
         Prepared {
@@ -273,7 +274,7 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    /// Whether a key that starts with one of `prefixes` is new.
+    /// Whether a key that starts with one of `prefixes` differs from the previous configuration. Without one, all keys do.
     fn changed(&self, prefixes: &[&str]) -> bool {
         self.previous.is_none_or(|previous| {
             let keys = previous.differences(self.config);
@@ -295,7 +296,8 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    fn identity(&mut self) {
+    /// Warns of certificate files that the unit may not read, and loads the certificates whose keys have changed.
+    fn check_identity(&mut self) {
         let config = self.config;
         // A node that has a certificate does not read its join token.
         let join_token = if config.ssl_cert_file.exists() { None } else { config.join_token_file.as_ref() };
@@ -337,7 +339,8 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    fn owner_of_state(&mut self) {
+    /// Reports a state directory that is another node's.
+    fn check_owner_of_state(&mut self) {
         if self.changed(&["node_id", "state_directory"])
             && let Err(error) = super::state::check_owner(self.config)
         {
@@ -346,8 +349,9 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    /// A start stores its epoch beside the old gossip state, while a node that runs goes on with a full disk.
-    fn room_for_state(&mut self) {
+    /// Reports a disk that is too full for a start, which stores its epoch beside the old gossip state. A running node goes on
+    /// with a full disk, so a reload checks only a new directory.
+    fn check_room_for_state(&mut self) {
         if !self.changed(&["state_directory"]) {
             return;
         }
@@ -368,17 +372,18 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    fn port(&mut self) {
+    fn check_port(&mut self) {
         let address = SocketAddr::new(self.config.bind_address, self.config.port);
         if self.changed(&["port", "bind_address"])
-            && let Err(error) = self.bind(Port::Node, address)
+            && let Err(error) = self.try_bind(Port::Node, address)
         {
             let key = if error.kind() == ErrorKind::AddrNotAvailable { "bind_address" } else { "port" };
             self.issues.push(Issue::new(key, listen_error(&address, &error), (&error).into()));
         }
     }
 
-    fn listeners(&mut self) {
+    /// Reports listeners on the node's own port, and new ones that cannot be bound.
+    fn check_listeners(&mut self) {
         let config = self.config;
         let own = config.bind_address.to_canonical();
         for (index, listener) in config.listeners.iter().enumerate() {
@@ -391,7 +396,8 @@ impl<'a> Preflight<'a> {
                 let why = format!("cannot listen on {address}: it is the node's own port; choose another");
                 let issue = Issue::new("listeners", why, Cause::Content);
                 self.issues.push(issue.in_item(config, "listeners", Some(index)));
-            } else if is_new && let Err(error) = self.bind(Port::Listener, address) {
+            } else if is_new && let Err(error) = self.try_bind(Port::Listener, address) {
+                // The node binds an address that the host does not have yet with `IP_FREEBIND`.
                 let may_wait_for_address = error.kind() == ErrorKind::AddrNotAvailable && !ip.is_loopback();
                 if !may_wait_for_address {
                     self.issues.push(Issue::listener(config, address, &error));
@@ -400,8 +406,9 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    /// Fails only if the node would: it may hold the port itself, or start with a capability that this process lacks.
-    fn bind(&mut self, port: Port, address: SocketAddr) -> io::Result<()> {
+    /// Probes `address`, and fails only if the node would: the node may hold the port itself, or start with a capability that
+    /// this process lacks.
+    fn try_bind(&mut self, port: Port, address: SocketAddr) -> io::Result<()> {
         let key = port.key();
         let node = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
         let Err(error) = probe::port(address) else {
@@ -441,7 +448,8 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    fn log(&mut self, key: &str, what: &str, target: Option<&AuditTarget>) {
+    /// Probes the file of a log, and objects to a name such as `off`. `what` names the log in messages.
+    fn check_log(&mut self, key: &str, what: &str, target: Option<&AuditTarget>) {
         let Some(path) = target.and_then(AuditTarget::file) else { return };
         if NOT_FILE_NAMES.iter().any(|word| path.as_os_str().eq_ignore_ascii_case(word)) {
             let name = path.display();
@@ -454,11 +462,11 @@ impl<'a> Preflight<'a> {
             }
             self.warnings.push(format!("{key}: {why}"));
         }
-        self.written(key, what, path, probe::log);
+        self.check_writable(key, what, path, probe::log);
     }
 
     /// Probes a path that the node writes to. A failure is an issue only if `key` is new.
-    fn written(&mut self, key: &str, what: &str, path: &Path, probe: fn(&Path) -> io::Result<()>) {
+    fn check_writable(&mut self, key: &str, what: &str, path: &Path, probe: fn(&Path) -> io::Result<()>) {
         let error = match probe(path) {
             Err(error) if self.changed(&[key]) => error,
             result => return self.hint(key, path, result.is_err(), hardening::write_hint),
@@ -472,7 +480,8 @@ impl<'a> Preflight<'a> {
         self.issues.push(Issue::new(key, why, (&error).into()));
     }
 
-    fn service(&mut self, entry: &UpstreamConfig) -> Option<Service> {
+    /// Reads the files of one entry of `services`; a failure becomes an issue.
+    fn load_service(&mut self, entry: &UpstreamConfig) -> Option<Service> {
         let files =
             [&entry.descriptors, &entry.tls_ca, &entry.tls_cert, &entry.tls_key].into_iter().flatten();
         let files = files.chain(&entry.proto).chain(&entry.import_paths);

@@ -42,7 +42,9 @@ pub(super) fn holds_port(process: &Path, port: u16) -> Option<bool> {
     let suffix = format!(":{port:04X}");
     let holds = tables.iter().flat_map(|table| table.lines()).any(|line| {
         let column = |index| line.split_whitespace().nth(index).unwrap_or_default();
-        column(1).ends_with(&suffix) && files.contains(Path::new(&format!("socket:[{}]", column(9))))
+        let local_address = column(1);
+        let inode = column(9);
+        local_address.ends_with(&suffix) && files.contains(Path::new(&format!("socket:[{inode}]")))
     });
     (!files.is_empty()).then_some(holds)
 }
@@ -51,7 +53,7 @@ pub(super) fn readable(path: &Path) -> io::Result<()> {
     Ok(access(path, Access::READ_OK)?)
 }
 
-/// A file that is appended to, and created if it is missing.
+/// Whether a log at `path` could be appended to, or created if it is missing.
 pub(super) fn log(path: &Path) -> io::Result<()> {
     owner::check_links(path)?;
     match fs::metadata(path) {
@@ -64,6 +66,7 @@ pub(super) fn log(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Whether a Unix socket could be bound at `path`.
 pub(super) fn socket(path: &Path) -> io::Result<()> {
     // The socket is bound in a private directory, whose path must fit into an address.
     UnixAddress::from_pathname(path.with_file_name(".01234567/s"))?;
@@ -74,7 +77,7 @@ pub(super) fn socket(path: &Path) -> io::Result<()> {
     writable_directory(parent(path))
 }
 
-/// The state directory, which is created with its parents if it is missing.
+/// Whether the state directory at `path` could be written, or created with its parents if it is missing.
 pub(super) fn directory(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     owner::check_links(&path.join("lock"))?;
