@@ -74,6 +74,7 @@ impl AuthService for AccessTokens {
 }
 
 impl AccessTokens {
+    /// Issues an access token. A caller that has a token itself gets no more than that token allows.
     async fn issue(&self, caller: &Caller, message: IssueTokenRequest) -> Result<IssueTokenResponse, Fault> {
         let now = UnixTime::now();
         let mut new = NewAccessToken {
@@ -151,7 +152,8 @@ impl AccessTokens {
     }
 }
 
-/// A token cannot grant more scope or a longer life than it has itself, and what it issues is revoked with it.
+/// Fails if `new` has more scope or a longer life than the caller's `own` token. Shortens the default lifetime to fit, and
+/// records the minters, so that `new` is revoked with them.
 fn within_minter(own: &AccessToken, new: &mut NewAccessToken, now: UnixTime) -> Result<(), Fault> {
     if let Some(beyond) = new.scope.first_beyond(&own.scope) {
         return Err(Fault::new(

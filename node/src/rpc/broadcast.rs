@@ -57,7 +57,7 @@ impl Filter {
         }
     }
 
-    fn means(&self, member: &MemberView) -> bool {
+    fn selects(&self, member: &MemberView) -> bool {
         let own = &member.records.node.labels;
         self.role.is_none_or(|role| role == member.role())
             && self.labels.iter().all(|(name, value)| own.get(name) == Some(value))
@@ -138,7 +138,7 @@ pub(super) async fn broadcast(parts: &Parts, request: Request<BroadcastRequest>)
     tokio::spawn(async move {
         let _room = room;
         let all = broadcast.run(targets, &sender);
-        // It ends early if its reader is gone or too slow.
+        // The broadcast ends early if its reader is gone or too slow.
         tokio::select! {
             () = sender.closed() => {}
             ended = within(Some(end), all) => {
@@ -193,7 +193,7 @@ fn targets(parts: &Parts, method: &Method, filter: &Filter) -> Vec<Arc<Provider>
     let mut targets = Vec::new();
     for state in [MemberState::Alive, MemberState::Suspect] {
         for (node, member) in &view.members {
-            if !member.current || member.state != state || !filter.means(member) {
+            if !member.current || member.state != state || !filter.selects(member) {
                 continue;
             }
             if node == own {
@@ -214,7 +214,7 @@ impl Broadcast {
     /// Calls all targets. Returns the first code that is not OK, otherwise OK.
     async fn run(&self, targets: Vec<Arc<Provider>>, sender: &mpsc::Sender<BroadcastResponse>) -> Code {
         let mut code = Code::Ok;
-        let calls = targets.into_iter().map(|provider| async move { self.one(&provider).await });
+        let calls = targets.into_iter().map(|provider| async move { self.response_of(&provider).await });
         let mut results = std::pin::pin!(stream::iter(calls).buffer_unordered(FAN_OUT));
         while let Some(result) = results.next().await {
             if let (Code::Ok, Some(NodeResult::Error(error))) = (code, &result.result) {
@@ -227,7 +227,7 @@ impl Broadcast {
         code
     }
 
-    async fn one(&self, provider: &Arc<Provider>) -> BroadcastResponse {
+    async fn response_of(&self, provider: &Arc<Provider>) -> BroadcastResponse {
         let result = self.ask(provider).await.unwrap_or_else(|fault| Err(fault.to_status()));
         self.parts.router.count_result(result.is_ok());
         let elapsed = self.started.elapsed().as_millis();
@@ -248,6 +248,7 @@ impl Broadcast {
         within(Some(self.deadline), encode(&self.parts, method, &self.payload)).await?.map(Some)
     }
 
+    /// Calls one provider. The outer error is a fault on the way, and the inner one is the provider's own status.
     async fn ask(&self, provider: &Arc<Provider>) -> Result<Result<NodeResult, Status>, Fault> {
         if Instant::now() >= self.deadline {
             return Err(Fault::new(

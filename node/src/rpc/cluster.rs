@@ -129,7 +129,8 @@ pub(super) fn unix_seconds() -> i64 {
     Timestamp::from(SystemTime::now()).seconds
 }
 
-/// The relays through which this node reaches a member.
+/// The relays through which this node reaches a member: none on the same LAN, else its detour, else those that the member
+/// lists.
 pub(super) fn via(parts: &Parts, node: &NodeId, member: &MemberView) -> Vec<String> {
     if !local_address(parts, node, member).is_empty() {
         return Vec::new();

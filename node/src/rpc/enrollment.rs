@@ -26,7 +26,8 @@ pub(super) struct Enrollment {
 }
 
 impl Enrollment {
-    /// A coordinator that was restored under a banned id meets nobody, so it would rotate alone and report success.
+    /// Whether this coordinator is alone because other nodes refuse it as evicted. One that was restored under a banned id
+    /// meets nobody, so it would rotate alone and report success.
     async fn is_shut_out(&self) -> bool {
         let is_alone = self.gossip.view().borrow().members.values().filter(|it| it.serves()).count() < 2;
         is_alone && self.gossip.is_refused_as_evicted().await

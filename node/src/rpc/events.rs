@@ -51,6 +51,7 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
     })
 }
 
+/// The response for an expected member of which this node has no records.
 fn why_missing(
     parts: &Parts,
     NodeInfo { node_id, state, last_change, outbound_only, .. }: NodeInfo,
@@ -105,6 +106,7 @@ pub(super) async fn events(parts: &Parts, follow: bool) -> Result<Events, Fault>
     Ok(kept.chain(following(coming, parts.shutdown.clone())).map(Ok).chain(stopped).boxed())
 }
 
+/// The events to come, until gossip ends or the node drains.
 fn following(
     coming: Receiver<Arc<gossip::Evidence>>,
     shutdown: ShutdownWatch,

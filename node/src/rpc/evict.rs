@@ -37,7 +37,8 @@ pub(super) async fn evict(
     let already = parts.revocations.is_evicted(&node);
     let banned_with = dependants(&view, &node);
     let may_hold_root = may_hold_root(parts, &view, &node);
-    let (receipt, ban_changes) = say(parts, &node, false, &banned_with).await?;
+    let (receipt, ban_changes) = announce(parts, &node, Statement::Evict, &banned_with).await?;
+    // The statements of an evicted coordinator do not count.
     if !parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
@@ -93,11 +94,12 @@ pub(super) async fn readmit(
     coordinator_only(parts)?;
     let node = node_id(&request.node_id)?;
     if !parts.revocations.is_evicted(&node) {
+        // The limit applies only to tokens and subjects; evicted nodes are always listed.
         let evicted = parts.revocations.list(0).nodes;
         let hint = meant(&node, &evicted);
         return Err(Fault::new(Reason::NotFound, format!("node {node} is not evicted{hint}")));
     }
-    let (receipt, ban_changes) = say(parts, &node, true, &[]).await?;
+    let (receipt, ban_changes) = announce(parts, &node, Statement::Readmit, &[]).await?;
     if parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
@@ -113,13 +115,21 @@ pub(super) async fn readmit(
     })
 }
 
+/// What a coordinator states about a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Statement {
+    Evict,
+    Readmit,
+}
+
 /// Publishes the eviction or readmission, and waits for all other members to enforce it, except those `banned_with` the node.
-async fn say(
+async fn announce(
     parts: &Parts,
     node: &NodeId,
-    readmit: bool,
+    statement: Statement,
     banned_with: &[NodeId],
 ) -> Result<(Receipt, BanChanges), Fault> {
+    let readmit = statement == Statement::Readmit;
     let before = parts.gossip.bans().await?;
     let segments =
         parts.gossip.revoke_and_tell(Revoke::Node { node: node.clone(), readmit }, banned_with).await?;

@@ -39,14 +39,15 @@ fn is_running(parts: &Parts, at_listener: bool) -> bool {
     at_listener || parts.shutdown.phase() == Phase::Running
 }
 
-/// `None` if the service is unknown. One whose calls wait for a node's restart is serving.
+/// The status of `service`, or of the node for an empty name; `None` if the service is unknown. A service whose calls wait for
+/// a node's restart is serving.
 fn serving(parts: &Parts, service: &str, at_listener: bool) -> Option<ServingStatus> {
     let running = is_running(parts, at_listener);
     if service.is_empty() {
         return Some(status(running));
     }
     let registry = parts.router.registry();
-    // Before the lookup, or a provider that returns in between would be missed.
+    // The restart is checked before the lookup, or a provider that returns in between would be missed.
     let is_restarting = registry.is_restarting(service);
     registry.table().is_served(service).map(|served| status(running && (served || is_restarting)))
 }
@@ -73,6 +74,7 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
+/// [`serving`] for a caller that is confined to `namespace`, to whom other services are unknown.
 fn serving_in(
     parts: &Parts,
     namespace: Option<&Namespace>,

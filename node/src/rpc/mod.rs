@@ -229,7 +229,8 @@ fn coordinator_only(parts: &Parts) -> Result<(), Fault> {
     Err(not_coordinator(&own, "", &parts.gossip.view().borrow()))
 }
 
-/// Refuses unless other members accept this node in [`from_root_coordinator`].
+/// Refuses unless this node is a coordinator that the root has certified. Other members refuse any other in
+/// [`from_root_coordinator`].
 fn root_coordinator_only(parts: &Parts) -> Result<(), Fault> {
     let identity = parts.gossip.pool().identity().current();
     crate::auth::check_acts_for_admins(identity.spiffe(), &parts.gossip.view().borrow())?;
@@ -291,7 +292,8 @@ fn calling_peer(extensions: &Extensions) -> Result<SpiffeId, Status> {
     }
 }
 
-/// Refuses all but a coordinator, over its own connection. It acts for an admin, which a stolen worker must not.
+/// Refuses all callers but a coordinator, over its own connection. The caller acts for an admin, which a stolen worker must
+/// not.
 fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
     if calling_peer(extensions)?.role != Role::Coordinator {
         return Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status());
@@ -299,7 +301,8 @@ fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
     Ok(())
 }
 
-/// Also refuses a coordinator that has joined. It cannot make an admin, so its word that one has asked counts for nothing.
+/// Like [`from_coordinator`], but also refuses a coordinator that has joined. Such a coordinator cannot make an admin, so its
+/// word that one has asked counts for nothing.
 fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
     from_coordinator(extensions)?;
     if caller(extensions)?.connection.certificate.as_deref().is_some_and(crate::auth::has_joined) {

@@ -53,7 +53,7 @@ struct Session {
 #[derive(Debug, Default)]
 struct Catalog {
     schemas: Vec<(String, Arc<Schema>)>,
-    /// Why any are missing.
+    /// Why a schema could not be fetched, if one could not.
     missing: Option<Fault>,
 }
 
@@ -87,7 +87,8 @@ impl Catalog {
         encoded.into_iter().map(|file| rename(file, |name| aliases.get(name)?.clone())).collect()
     }
 
-    /// The first result of `find`.
+    /// The first result of `find` among the schemas. Without one, the error says why a schema is missing, or else that there is
+    /// no `what`.
     fn first<T>(&self, what: &str, find: impl Fn(&str, &Schema) -> Option<T>) -> Result<T, Fault> {
         let found = self.schemas.iter().find_map(|(service, schema)| find(service, schema));
         found.ok_or_else(|| {
@@ -113,7 +114,8 @@ impl Session {
         Ok(Self { router: router.clone(), restricted, namespace: namespace::of(request.metadata().as_ref()) })
     }
 
-    /// Every service of the namespace that can be called now and has a schema, by one of its methods: those of the system, then by name.
+    /// One method for each service of the namespace that the caller may see, that can be called now and that has a schema. The
+    /// services of the system come first, and then the others by name.
     fn services(&self) -> Vec<Arc<Method>> {
         let table = self.router.registry().table();
         let mut services = BTreeMap::<_, &Arc<Method>>::new();
@@ -167,6 +169,7 @@ impl Session {
         self.catalog(self.services(), Duration::MAX).await
     }
 
+    /// The file with this `name` or alias, with its imports. Counts a conflict if services have different files of that name.
     async fn file(&self, name: &str) -> Result<Vec<Bytes>, Fault> {
         let catalog = self.all().await;
         let mut namesakes = catalog.schemas.iter().filter_map(|(_, schema)| schema.file(name));
@@ -189,6 +192,7 @@ impl Session {
             let method = services[position].clone();
             let schema = self.router.schema(&method).await?;
             if let Some(file) = file_of_symbol(&schema, symbol) {
+                // Only the services before this one can change the names of its files.
                 services.truncate(position);
                 let mut catalog = self.catalog(services, NAMING_TIMEOUT).await;
                 catalog.schemas.push((method.info.path.service().to_owned(), schema.clone()));

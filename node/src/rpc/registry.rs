@@ -59,6 +59,7 @@ impl RegistryService for Methods {
         self.may_read(&caller, &service).map_err(|fault| fault.to_status())?;
         let method = method_of(self.0.router.registry(), &service, &method);
         let method = method.map_err(|fault| fault.to_status())?;
+        // A forwarded request is answered only from this node's own services.
         if forwarded && !method.is_here() {
             let fault = Fault::new(Reason::NotProvided, format!("this node does not provide {service}"));
             return Err(fault.to_status());
@@ -166,7 +167,7 @@ impl RegistryService for Methods {
         request: Request<ControlServiceRequest>,
     ) -> Result<Response<ControlServiceResponse>, Status> {
         note(request.extensions(), || controlled(request.get_ref()));
-        // The member will see only this node.
+        // A token is checked here, because the member will see only this node as its caller.
         let request = Permitted::check(request)?;
         let node_id = &request.message().node_id;
         let is_own = self.0.facts.role == Role::Coordinator && node_id == self.0.facts.node.as_str();
@@ -205,6 +206,7 @@ impl RegistryService for Methods {
     }
 }
 
+/// What a control request concerns, for the audit log.
 fn controlled(request: &ControlServiceRequest) -> String {
     format!("service {} at {}: {}", request.name, request.node_id, request.state().as_str_name())
 }

@@ -59,6 +59,8 @@ impl RelayService for Relay {
         let (metadata, _, messages) = request.into_parts();
         let text = |name| metadata.as_ref().get(name)?.to_str().ok();
         let to: Option<NodeId> = text(TUNNEL_TO).and_then(|text| text.parse().ok());
+        // A tunnel ends at this node, is relayed to another member, or is the one with which an outbound-only node accepts an
+        // incoming tunnel.
         let back = match (to, text(TUNNEL_ID).and_then(|text| text.parse().ok())) {
             (Some(to), _) if to == self.parts.facts.node => pool.deliver(node, received(messages))?,
             (Some(to), _) => {

@@ -60,6 +60,7 @@ fn id_of(parts: &Parts, token: &str, now: UnixTime) -> Result<(String, u64), Tok
     }
 }
 
+/// Checks the request, and builds its log entry, which expires only after all tokens that it covers.
 fn entry(parts: &Parts, request: RevokeTokenRequest, now: UnixTime) -> Result<Revocation, Fault> {
     let invalid = |why: String| Fault::new(Reason::InvalidArgument, why);
     // No existing token lives longer. The store keeps the entry for some minutes more.
@@ -120,7 +121,8 @@ fn info(entry: &Revocation) -> RevocationInfo {
     }
 }
 
-/// A time of 0 means none. The end is that of the entry itself, some minutes after that of what it revokes.
+/// One revocation for display. A Unix time of 0 means none. The end that is shown is that of the entry itself, some minutes
+/// after that of what it revokes.
 fn row(kind: &str, name: String, before: u64, expires_at: u64) -> RevocationInfo {
     let time = |seconds: u64| {
         (seconds != 0).then(|| Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 })

@@ -145,6 +145,7 @@ impl SystemService for System {
     }
 }
 
+/// Reads the CPU and memory usage of the host and of this process. Blocks.
 fn read(readings: &Mutex<Readings>, started: Instant) -> Result<GetMetricsResponse, sysinfo::Error> {
     let mut readings = readings.lock().unwrap_or_else(PoisonError::into_inner);
     let Readings { system, taken } = &mut *readings;

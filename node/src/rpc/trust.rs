@@ -79,6 +79,7 @@ fn respond<T>(result: Result<T, Fault>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|fault| fault.to_status())
 }
 
+/// Declares a member that is down or has left gone for good, and tells every live member.
 async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeResponse, Fault> {
     coordinator_only(parts)?;
     let node = node_id(node)?;
@@ -148,6 +149,8 @@ async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> Elsewhere {
     Elsewhere { last_epoch: credible.max(), silent }
 }
 
+/// Signs the evictions and handovers of `coordinator` again in this node's name, so that they outlast its eviction. A `dry_run`
+/// only lists them.
 async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {
     coordinator_only(parts)?;
     let coordinator = node_id(coordinator)?;
@@ -164,7 +167,7 @@ async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<Ke
             let signing: Vec<_> = entries.map(|entry| parts.gossip.revoke(Revoke::Entry(entry))).collect();
             let mut segments = try_join_all(signing).await?.concat();
             segments.dedup();
-            // They must arrive before the eviction.
+            // The statements must reach the members before the eviction does.
             parts.gossip.enforce_everywhere(&segments, &[coordinator.clone()].into(), 0).await;
         }
     }
@@ -182,6 +185,7 @@ async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<Ke
     Ok(KeepBansResponse { evicted, reassigned, banned_with })
 }
 
+/// Voids all certificates that were issued to the admin `name` so far, and tells every live member.
 async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<RevokeAdminResponse, Fault> {
     check_acts_for_admins(parts.gossip.pool().identity().current().spiffe(), &parts.gossip.view().borrow())?;
     coordinator_only(parts)?;
@@ -210,7 +214,7 @@ async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<Revok
 
 /// Signs `notices` and sends them to every live member. Also returns the members that only store them.
 async fn announce(parts: &Parts, notices: &[Notice]) -> Result<(Receipt, Vec<String>), Fault> {
-    // What earlier revocations have closed is not this one's doing.
+    // Reading the count resets it, so that connections closed by earlier revocations are not reported.
     parts.gossip.closed_here().await?;
     let sign = |notice: &Notice| parts.gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs())));
     let mut segments = try_join_all(notices.iter().map(sign)).await?.concat();
@@ -219,6 +223,7 @@ async fn announce(parts: &Parts, notices: &[Notice]) -> Result<(Receipt, Vec<Str
     let view = parts.gossip.view().borrow().clone();
     let mut receipt = parts.gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await;
     let too_old: Vec<String> = PolicyKeeper::too_old(&view, Notice::FEATURE).map(str::to_owned).collect();
+    // A member that is too old confirms the notices without enforcing them.
     for (node, member) in &view.members {
         let has_confirmed = member.state == MemberState::Alive && !receipt.missing.contains(node);
         if has_confirmed && too_old.iter().any(|old| old == node.as_str()) {

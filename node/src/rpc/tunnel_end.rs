@@ -20,7 +20,8 @@ use std::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
-/// Each wait polls all calls. A node has few relays, and one that is refused only takes longer to stop.
+/// The maximum number of concurrent waits, each of which polls all calls. A node has few relays, and one that is refused only
+/// takes longer to stop.
 const WAITS_MAX: usize = 8;
 
 pub(crate) fn service(calls: InFlight, pool: Arc<PeerPool>) -> Result<LocalService, ServiceError> {

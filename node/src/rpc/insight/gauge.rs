@@ -43,8 +43,8 @@ impl Collector for FindingsGauge {
     }
 }
 
-/// Every coordinator reports. While none is alive, the first live worker does, preferably one that is not outbound-only. If all
-/// nodes reported, each would ask every other.
+/// Whether this node reports the findings. Every coordinator does. While none is alive, the first live worker does, preferably
+/// one that is not outbound-only. If all nodes reported, each would ask every other.
 fn is_reporter(parts: &Parts) -> bool {
     if parts.facts.role == Role::Coordinator {
         return true;

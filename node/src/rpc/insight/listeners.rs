@@ -35,6 +35,8 @@ pub(super) fn list(parts: &Parts) -> Vec<ListenerInfo> {
     parts.running.in_force().listeners.iter().map(info).collect()
 }
 
+/// Whether `listener` leads to `service`, within its namespace: to the one service that it names, or else to every user service
+/// that is not TCP.
 fn reaches(listener: &Listener, service: &ServiceInfo) -> bool {
     let full_name = service.name.as_str();
     let name = listener.namespace.as_ref().map_or(Some(full_name), |namespace| namespace.strip(full_name));

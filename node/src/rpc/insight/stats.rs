@@ -44,8 +44,8 @@ fn row_of(service: &ServiceInfo, provider: &ServiceProvider) -> StatsRow {
     StatsRow { service: service.name.clone(), by: "instance".to_owned(), name, ..StatsRow::default() }
 }
 
-/// The members, whose services count as serving while they get calls as a last resort. Those that have left have only the
-/// services that miss them.
+/// The members, with their services as routing sees them. An unresponsive service counts as serving, since it gets calls as a
+/// last resort. A member that has left keeps only the services that miss it.
 fn members_as_routed(parts: &Parts) -> Vec<NodeInfo> {
     parts.gossip.roll_call().with(|roll, view| {
         let mut members = cluster::listed(parts, roll, view, |_| true);
@@ -111,8 +111,10 @@ fn has_lasting_line(parts: &Parts, service: &ServiceInfo, provider: &ServiceProv
     provider.state() == ServiceState::Serving && parts.router.is_overloaded(&name, &node)
 }
 
-/// Whether `upstream` hangs. While a member is too old for `long_poll`, a health URL is the only way to excuse long polls.
+/// Whether `upstream` hangs. While a member is too old for `long_poll`, a health URL is the only way to excuse long polls, so
+/// an upstream that has one does not count.
 fn hangs(parts: &Parts, upstream: &UpstreamInfo) -> bool {
+    // The field has either the name of a health check or a URL.
     let has_url = upstream.health.parse::<crate::config::HealthCheck>().is_err();
     let lacks_key = || {
         PolicyKeeper::too_old(&parts.gossip.roll_call().view_without_retired(), V0_7_FEATURE).next().is_some()
@@ -277,11 +279,14 @@ pub(super) fn of_node(parts: &Parts) -> Stats {
 /// The sum of the members' responses.
 struct Gathered {
     table: Table,
+    /// The services to which a member has admitted calls.
     admitted: BTreeSet<String>,
+    /// What the members have found about themselves.
     reported: Vec<Finding>,
 }
 
 impl Gathered {
+    /// Adds the response of `node`. An older release does not list the services that admit calls, so its rows stand in.
     fn add(&mut self, node: &NodeId, stats: Stats) {
         let of_old_node = findings::admitted_in(&stats.rows).filter(|_| !stats.has_findings);
         let names = stats.admitted.iter().chain(of_old_node).filter(|it| ServiceName::or_pattern(it).is_ok());
@@ -332,7 +337,7 @@ pub(super) async fn gather(parts: &Parts, pause: Option<Duration>) -> Stats {
     let published = services::list(parts);
     let table = Table::new(published.iter().map(|service| service.providers.len()).sum::<usize>() + ROWS_MAX);
     let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
-    // First, so that no member's rows can crowd these out.
+    // The published instances come first, so that no member's rows can crowd them out.
     instances(published).for_each(|row| gathered.add_row(row));
     let mut own = of_node(parts);
     let listeners = std::mem::take(&mut own.listeners);

@@ -41,7 +41,8 @@ pub(super) async fn of_cluster(parts: &Parts, request: TapRequest) -> Result<Res
     Ok(stream::select(own, ReceiverStream::new(others)).boxed())
 }
 
-/// Keeps a task for each live member. Each of the first holds `opening` until its first attempt has ended.
+/// Keeps a task that taps each live member, until the reader is gone. The tasks of the first round each hold `opening` until
+/// their first attempt has ended, so the channel closes when all have tried.
 async fn follow_members(parts: Parts, request: TapRequest, sender: Sender, opening: mpsc::Sender<()>) {
     let mut tasks = BTreeMap::new();
     let mut opening = Some(opening);
@@ -52,8 +53,13 @@ async fn follow_members(parts: Parts, request: TapRequest, sender: Sender, openi
             view.members.iter().filter(|(node, member)| **node != parts.facts.node && member.may_serve())
         {
             tasks.entry(node.clone()).or_insert_with(|| {
-                let task =
-                    follow(parts.clone(), node.clone(), request.clone(), sender.clone(), opening.clone());
+                let task = forward_member(
+                    parts.clone(),
+                    node.clone(),
+                    request.clone(),
+                    sender.clone(),
+                    opening.clone(),
+                );
                 AbortOnDropHandle::new(tokio::spawn(task))
             });
         }
@@ -64,7 +70,9 @@ async fn follow_members(parts: Parts, request: TapRequest, sender: Sender, openi
     }
 }
 
-async fn follow(
+/// Forwards the tap of `node` to `sender`, and reopens it whenever it ends. The reader gets a notice when the node's calls go
+/// missing, and when they are back.
+async fn forward_member(
     parts: Parts,
     node: NodeId,
     request: TapRequest,

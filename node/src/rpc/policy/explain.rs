@@ -133,7 +133,8 @@ fn as_meant(who: Allow, policy: &Policy) -> Allow {
     format!("workload:{who}").parse().unwrap_or(who)
 }
 
-/// For a workload that does not run here: what the first of its live nodes says.
+/// Explains the call of a workload that does not run here, by asking the first of its live nodes. Without a response, this node
+/// explains the call, and gives the reason from the policy alone.
 async fn at_home(parts: &Parts, policy: &Policy, workload: &Workload, path: &MethodPath) -> ExplainResponse {
     let here = &parts.facts.node;
     let view = parts.gossip.view().borrow().clone();
@@ -179,6 +180,7 @@ async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault>
     parts.router.auth().authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
 }
 
+/// The Unix user on this host that `who` names, directly or as a workload that runs here.
 async fn local_uid(parts: &Parts, who: &Allow) -> Option<u32> {
     if let Allow::User(uid) = who {
         return Some(*uid);
@@ -297,7 +299,7 @@ fn request_for(requester: &Requester<'_>, path: &MethodPath) -> ExplainForwarded
     request
 }
 
-/// For a call that `entry` would forward.
+/// Explains what this node, as a provider, decides about a call that the node `entry` would forward.
 pub(super) fn at_provider(
     parts: &Parts,
     entry: &SpiffeId,

@@ -92,6 +92,7 @@ impl Policies {
         Ok(PolicyInfo { version, document, applied_by, applied_at, ..counts })
     }
 
+    /// Parses a policy, and warns of names that the cluster lacks and of workloads that share a Unix user.
     async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
         let document = tokio::task::spawn_blocking(move || review(&text)).await.map_err(Fault::internal)?;
         let document =
@@ -173,6 +174,7 @@ impl PolicyService for Policies {
             format!("{} on version {base_version}", if rollback { "rollback" } else { "document" })
         });
         coordinator_only(&self.parts).map_err(|fault| fault.to_status())?;
+        // The check runs beside the apply and only adds warnings, so its failure is ignored.
         let check = self.check(message.document.clone());
         let (applied, check) = tokio::try_join!(self.apply(message, by), async { Ok(check.await.ok()) })?;
         Ok(Response::new(PolicyInfo { check, ..applied }))

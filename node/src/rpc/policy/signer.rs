@@ -26,7 +26,8 @@ fn preferred(parts: &Parts) -> Vec<NodeId> {
     live.map(|(node, _)| node.clone()).collect()
 }
 
-/// `None` if no other coordinator takes the change.
+/// Offers the change to the [`preferred`] coordinators in turn. Returns the first success or conflict, or `None` if no other
+/// coordinator takes the change.
 async fn forward(
     parts: &Parts,
     request: &ForwardPolicyRequest,
@@ -41,7 +42,7 @@ async fn forward(
                 let details = status.details().to_vec();
                 return Some(Err(Status::with_details(status.code(), status.message(), details.into())));
             }
-            // It is older or in trouble, or this node will find the same mistake.
+            // That coordinator is older or in trouble, or this node will find the same mistake.
             Err(_) => {}
         }
     }
@@ -49,6 +50,7 @@ async fn forward(
 }
 
 impl Policies {
+    /// Has a preferred coordinator sign `change`, or signs it here if none does within [`FORWARD_TIMEOUT`].
     pub(super) async fn sign(
         &self,
         change: ApplyPolicyRequest,
@@ -70,7 +72,7 @@ impl Policies {
         let ApplyPolicyRequest { base_version, document, rollback } = request.change.unwrap_or_default();
         let change = if rollback { Change::Rollback } else { Change::Document(document) };
         let keeper = self.keeper.clone();
-        // In a task, so that a caller that goes away cannot leave it stored but not spread.
+        // A task of its own applies the change, so that a caller that goes away cannot leave it stored but not spread.
         let applied =
             tokio::spawn(async move { keeper.apply(change, base_version, request.applied_by).await }).await;
         let revision = applied.map_err(Fault::internal).flatten().map_err(|fault| fault.to_status())?;

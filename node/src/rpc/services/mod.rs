@@ -19,6 +19,7 @@ use p2p_proto::v1::{
     DeregisterServiceResponse, EndStreamsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
 };
 
+/// The service `name`, as `list` shows it.
 fn one(parts: &Parts, name: &ServiceName) -> Result<ServiceInfo, Fault> {
     let found = list(parts).into_iter().find(|service| service.name == name.as_str());
     found.ok_or_else(|| Fault::new(Reason::NotFound, format!("{name} was deregistered in the meantime")))
