@@ -112,7 +112,8 @@ impl Anchors {
     ///
     /// # Errors
     ///
-    /// If the bundle is not trusted or cannot be stored; the current roots are kept.
+    /// If the bundle is not trusted or cannot be stored, the current one stays in force. If only the reload of the identity
+    /// fails, the bundle is stored and announced all the same, but handshakes use the old roots until a reload succeeds.
     pub fn accept(&self, wire: &TrustBundle, now: UnixTime) -> Result<bool, BundleError> {
         let bundle = Bundle::parse(wire)?;
         let mut kept = self.kept();
@@ -130,10 +131,12 @@ impl Anchors {
                 return Ok(false);
             }
         }
-        let reloaded = self.identity.rewrite(now, |identity| {
+        // The `?` covers only the writes. The result of the reload that follows them is checked last.
+        let reload_result = self.identity.rewrite(now, |identity| {
             let roots = trusted(&bundle, identity, now)?;
             self.identity.files().check_replaceable()?;
-            write_all(vec![NewFile::certificate(self.identity.files().ca_cert.clone(), roots, true)])?;
+            let replace = true;
+            write_all(vec![NewFile::certificate(self.identity.files().ca_cert.clone(), roots, replace)])?;
             kept.file.save(&Kept { serial, bundle: STANDARD.encode(bundle.wire().encode_to_vec()) })?;
             kept.bundle = Some(bundle);
             Ok::<_, BundleError>(())
@@ -141,12 +144,16 @@ impl Anchors {
         drop(kept);
         self.changes.send_replace(serial);
         p2p_runtime::info!(serial, "new trust bundle in force");
-        reloaded.map(|_| true).map_err(|error| Box::new(error).into())
+        match reload_result {
+            Ok(_) => Ok(true),
+            Err(error) => Err(Box::new(error).into()),
+        }
     }
 }
 
-/// The certificates that the node trusts once `bundle` is adopted, as PEM: the bundle's roots and the existing
-/// standalone certificates.
+/// The certificates that the node trusts once `bundle` is adopted, as PEM: the bundle's roots and the existing standalone
+/// certificates. Fails unless a root that is trusted now has signed the bundle, and one of its roots covers our own
+/// certificate.
 fn trusted(bundle: &Bundle, identity: &NodeIdentity, now: UnixTime) -> Result<String, BundleError> {
     let trust = identity.trust();
     if !bundle.is_signed_by(trust.roots()) {

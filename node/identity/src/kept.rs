@@ -41,12 +41,18 @@ pub(super) fn keep(files: &IdentityFiles, present: &NodeIdentity, now: UnixTime)
     }
     let key = pem::sections(&files.key, "PRIVATE KEY");
     let is_its_key = NodeKey::from_pem(key.as_bytes()).is_ok_and(|it| it.belongs_to(&certificate.public_key));
-    let Some(path) = paths(files).find(|path| is_its_key && !path.exists()) else { return Ok(()) };
+    // A certificate proves nothing without its key.
+    if !is_its_key {
+        return Ok(());
+    }
+    // If all slots are taken, the certificates in them stay, and this one is not kept.
+    let Some(path) = paths(files).find(|path| !path.exists()) else { return Ok(()) };
     let chain: String = present.chain_der().iter().map(|der| pem::to_text(der)).collect();
-    write_all(vec![NewFile::key(path, key + &chain, true)]).map(drop)
+    let replace = true;
+    write_all(vec![NewFile::key(path, key + &chain, replace)]).map(drop)
 }
 
-/// Removes those whose validity has begun, since the certificate that was just installed is newer.
+/// Removes the kept certificates whose validity has begun, since the certificate that was just installed is newer.
 pub(super) fn discard_older(files: &IdentityFiles, now: UnixTime) {
     for (path, _) in certificates(files).filter(|(_, kept)| kept.not_before <= now) {
         if let Err(error) = p2p_runtime::owner::remove_file(&path) {
@@ -65,6 +71,7 @@ pub fn newer_than(files: &IdentityFiles, present: &NodeIdentity, now: UnixTime) 
     };
     let load = |(path, kept): (PathBuf, PeerCertificate)| {
         let files = IdentityFiles { cert: path.clone(), key: path, ..files.clone() };
+        // Checked as of its last valid moment: a certificate that has expired since can still be the proof for a recovery.
         NodeIdentity::load(&files, &expected, kept.not_after).ok()
     };
     certificates(files)
