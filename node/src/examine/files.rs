@@ -71,6 +71,7 @@ fn open_bits(path: &Path, bits: u32) -> Option<u32> {
     (mode & bits != 0).then_some(mode)
 }
 
+/// `path` as an argument of a shell command.
 fn argument(path: &Path) -> String {
     p2p_core::stats::findings::quoted(&path.to_string_lossy())
 }
@@ -86,7 +87,7 @@ fn chmod(mode: &str, path: &Path) -> String {
         );
     }
     let is_own = fs::metadata(path).is_ok_and(|it| it.uid() == geteuid().as_raw());
-    // Without the rights of others, the node itself could no longer read it.
+    // Another user's file must change its owner, or the node could no longer read it. `go-w` takes no right to read.
     let chown = if is_own || mode == "go-w" {
         String::new()
     } else {
@@ -95,6 +96,7 @@ fn chmod(mode: &str, path: &Path) -> String {
     format!("on its host, `{chown}chmod {mode} {}`", argument(path))
 }
 
+/// The finding if other users have any access to the secret at `path`.
 fn secret(path: &Path) -> Option<Finding> {
     let mode = open_bits(path, OTHERS)?;
     Some(finding(
@@ -105,6 +107,7 @@ fn secret(path: &Path) -> Option<Finding> {
     ))
 }
 
+/// The finding if other users may change the configuration file at `path`.
 fn configuration(path: &Path) -> Option<Finding> {
     let mode = open_bits(path, OTHERS_WRITE)?;
     Some(finding(
@@ -115,6 +118,7 @@ fn configuration(path: &Path) -> Option<Finding> {
     ))
 }
 
+/// Checks that the state directory is private and writable, has room, and holds no damaged files.
 fn state_directory(path: &Path) -> Vec<Finding> {
     let shown = path.display();
     let mut findings = Vec::new();
@@ -176,7 +180,8 @@ fn set_aside(directory: &Path) -> Vec<String> {
     damaged
 }
 
-/// Only a root needs a backup: a coordinator's own CA, which a root has signed, is replaced by joining again.
+/// The finding if the root's key was never backed up. A coordinator's own CA, which a root has signed, needs no backup: it is
+/// replaced by joining again.
 fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
     if backup::disposable_mark(key).exists() {
         return None;
@@ -197,7 +202,8 @@ fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
     ))
 }
 
-/// A coordinator need not have a CA. That it had one shows in the files that belong beside the key.
+/// The finding if the CA's key is missing. A coordinator need not have a CA; the files that belong beside the key show that it
+/// had one.
 fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
     if key.try_exists().unwrap_or(true) {
         return None;
@@ -205,7 +211,7 @@ fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
     let fix = if issuer_cert_path(key).exists() {
         "put the file back, or let this host leave and join again as a coordinator".to_owned()
     } else {
-        // Only if there is the marker of a backup does `last` read the key, and fail.
+        // `last` reads the missing key, and fails, only if a backup has left its marker. Without one, nothing shows a lost CA.
         if backup::last(key).is_ok() {
             return None;
         }

@@ -110,6 +110,7 @@ fn broken_leg(
     }
 }
 
+/// The leg to report, with the error of `answered` as its reason. `None` if the member is alive and has answered.
 fn leg(node: NodeId, address: String, state: MemberState, answered: Result<(), String>) -> Option<Leg> {
     if answered.is_ok() && state == MemberState::Alive {
         return None;
@@ -135,7 +136,7 @@ enum Unanswered {
     Other(String),
 }
 
-/// Any response shows that the node can be reached, even one that says that it is shutting down.
+/// Calls the health check of `node`. Any response shows that it can be reached, even one that says that it is shutting down.
 async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -> Result<(), Unanswered> {
     let address = address.ok_or_else(|| Unanswered::Other("its current address is not known".to_owned()))?;
     let connection = match pool.get(node, address).await {

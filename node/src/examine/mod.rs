@@ -68,9 +68,10 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
         tokio::task::spawn_blocking(move || files::all(&config, role, file.as_deref()))
     };
     let views = gossip.view();
+    let dry_run = true;
     let (on_disk, drift, mut legs, seeds) = tokio::join!(
         on_disk,
-        running.reload(true),
+        running.reload(dry_run),
         legs::walk(gossip.pool(), node, &views),
         seeds::check(role, gossip)
     );
@@ -90,6 +91,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
     let silent = legs.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
     let is_alone = silent == legs.called as usize;
     if revocations.is_evicted(node) || (is_alone && gossip.is_refused_as_evicted().await) {
+        // Other nodes refuse an evicted one, so this finding replaces its broken legs.
         legs.broken.clear();
         findings.push(evicted(node, role));
     }
@@ -218,6 +220,7 @@ impl OpenFiles {
     }
 }
 
+/// The finding if the node is close to its limit of open files, or the limit is less than twice `connections_max`.
 fn open_files(config: &Config, file: Option<&Path>, files: OpenFiles) -> Option<Finding> {
     let limit = files.limit?;
     let wanted = u64::from(config.connections_max.get()).saturating_mul(2);
@@ -276,7 +279,7 @@ pub(crate) fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
     Finding { subject: node.to_string(), ..found }
 }
 
-/// Whether another process was recently noticed to hold this node's id.
+/// The finding if another process was recently noticed to hold this node's id.
 fn twin(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding> {
     let ago = now.duration_since(noticed?).unwrap_or_default();
     if ago >= TWIN_REMEMBERED {

@@ -11,11 +11,11 @@ const HIDDEN_BY: [(&str, &str); 3] = [
     (UNIT, OWN_UNIT),
 ];
 const OWN_UNIT: &str = "/etc/systemd/system/p2p-node.service";
-/// Without these, a restart is a stop and a start.
+/// The unit's settings without which a restart is a stop and a start.
 const RESTART_SETTINGS: [&str; 2] = ["RestartKillSignal", "FileDescriptorStoreMax"];
 const UNIT: &str = "/lib/systemd/system/p2p-node.service";
 
-/// The finding if this host has the package, but uses other files. A link leads somewhere on purpose.
+/// The finding if this host has the package, but uses other files. Symbolic links do not count: they are made on purpose.
 pub fn hidden_package() -> Option<Finding> {
     let is_file = |path: &str| fs::symlink_metadata(path).is_ok_and(|it| it.is_file());
     let hiding = HIDDEN_BY.iter().filter(|(packaged, other)| is_file(packaged) && is_file(other));

@@ -20,6 +20,7 @@ fn overruled(parts: &Parts) -> Vec<Finding> {
     all.retain(|it| parts.facts.role == Role::Coordinator || it.node == parts.facts.node);
     let report = |Overruled { service, node, cause }| {
         let (why, fix) = match cause {
+            // The policy says who may provide the service, which is the remedy below.
             Cause::Outranked { permitted: true, .. } => return None,
             Cause::Outranked { .. } => (
                 "any node can take a service's calls in this way, with the callers' metadata",

@@ -32,6 +32,7 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     let coordinators = || view.members.values().filter(|it| it.role() == Role::Coordinator && !it.evicted);
     let seeds = gossip.seeds();
     let listed = timeout(DIAL_TIMEOUT, resolve_all(&seeds)).await.unwrap_or_default();
+    // A node that knows only itself has no other address to advise, but can tell whether a seed stalls.
     if view.members.len() <= 1 {
         let findings = join_all(listed.into_iter().map(|address| stalled(address, gossip))).await;
         return findings.into_iter().flatten().next();
@@ -45,6 +46,7 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     if coordinators().any(|it| it.state != MemberState::Alive) {
         return None;
     }
+    // No listed address is advertised, but one may still lead to a coordinator. Only a handshake tells.
     let alive = coordinators().filter_map(|it| it.address);
     let alive = alive.filter(|it| *it != p2p_core::relay::OUTBOUND_ONLY).take(ADVISED_MAX).collect();
     let (found, advised) = tokio::join!(with_coordinator(listed, gossip), with_coordinator(alive, gossip));
