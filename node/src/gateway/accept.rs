@@ -34,7 +34,8 @@ fn says_nothing(headers: &HeaderMap) -> bool {
     entries(headers, header::ACCEPT).next().is_none()
 }
 
-/// The quality of the most specific entry; of equally specific ones the highest.
+/// The quality of the most specific entry of the header `name`; of equally specific ones the highest. `exactness` says how
+/// specific an entry is, or `None` if it does not apply.
 fn best(headers: &HeaderMap, name: HeaderName, exactness: impl Fn(&str) -> Option<u8>) -> Option<f32> {
     let fitting = entries(headers, name).filter_map(|(range, quality)| Some((exactness(range)?, quality)));
     fitting

@@ -112,6 +112,7 @@ impl Endpoint {
         }
     }
 
+    /// The HTTP methods that it supports, as the value of `Allow`.
     pub(super) fn allow(self) -> &'static str {
         match self {
             Self::Rpc => "POST, OPTIONS",

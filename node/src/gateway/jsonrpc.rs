@@ -53,6 +53,7 @@ struct Call<'a> {
     id: Option<&'a RawValue>,
 }
 
+/// Deserializes a field that is there as `Some`, even if it is null.
 fn present<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<&'de RawValue>, D::Error> {
     Deserialize::deserialize(value).map(Some)
 }
@@ -139,7 +140,8 @@ fn calls(text: &[u8]) -> Result<Calls<'_>, String> {
     Ok(Calls::Many(many))
 }
 
-/// Borrows the body, so that the stack can still drain one that is too large before it answers.
+/// Reads a body of at most `limit` bytes. The body is borrowed, so that the stack can still drain one that is too large before
+/// it answers.
 async fn read(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
     let body = Limited::new(body, limit).collect().await.map_err(|error| {
         if error.downcast_ref::<LengthLimitError>().is_some() {
@@ -292,6 +294,7 @@ impl Batch<'_> {
         if takes_list { params } else { "{}" }
     }
 
+    /// The node that the request names in `p2p-target-node`, if any.
     fn target_node(&self) -> Result<Option<NodeId>, Fault> {
         let invalid = || Fault::new(Reason::InvalidArgument, "p2p-target-node is not a node id");
         let parsed =
@@ -320,6 +323,7 @@ fn is_id(json: &str) -> bool {
     !json.starts_with(['t', 'f', '[', '{'])
 }
 
+/// Checks the call's version, and the type of its id.
 fn check(call: &Call<'_>) -> Result<(), &'static str> {
     if call.jsonrpc != "2.0" {
         return Err("jsonrpc must be \"2.0\"");
@@ -394,6 +398,7 @@ fn from_fault(fault: &Fault) -> Failure {
     Failure { code, message: fault.message.clone(), data }
 }
 
+/// The text of an error response. `id` is JSON already.
 fn failure(id: &str, code: i64, message: &str, data: Option<Value>) -> String {
     let mut error = json!({"code": code, "message": message});
     if let Some(data) = data {

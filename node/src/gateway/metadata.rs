@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Those of HTTP, browsers and proxies; and those that the node sets itself.
+/// The headers that are not passed on: those of HTTP, browsers and proxies, and those that the node sets itself.
 const OMITTED: [&str; 16] = [
     "accept",
     "accept-encoding",
@@ -23,13 +23,14 @@ const OMITTED: [&str; 16] = [
 ];
 const OMITTED_PREFIXES: [&str; 6] = ["content-", "grpc-", "p2p-", "proxy-", "sec-", "x-forwarded-"];
 
-/// The cluster's token has been removed from `headers` by now.
+/// The `headers` that are passed on as metadata. The cluster's token has been removed from them by now.
 pub(super) fn of(headers: &HeaderMap) -> HeaderMap {
     let passed = headers.iter().filter(|(name, value)| is_metadata(name, value));
     passed.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Servers fail a call for characters that gRPC does not allow (gRPC over HTTP/2, "Custom-Metadata").
+/// Whether a header is passed on. One with characters that gRPC does not allow is not, since servers would fail the call (gRPC
+/// over HTTP/2, "Custom-Metadata").
 pub(crate) fn is_metadata(name: &HeaderName, value: &HeaderValue) -> bool {
     let name = name.as_str();
     !OMITTED.contains(&name)

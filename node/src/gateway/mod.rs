@@ -195,6 +195,7 @@ impl Gateway {
         self.parts.shutdown.phase() == Phase::Running
     }
 
+    /// The response to `/readyz`: 503 while the node stops or lacks the cluster's policy.
     fn ready(&self, query: Option<&str>) -> Response<Body> {
         let view = self.parts.gossip.view();
         let is_stopping =
@@ -270,6 +271,7 @@ impl Gateway {
         scrape::of_member(&self.parts, node, headers).await
     }
 
+    /// This node's own metrics, in the format that the client prefers.
     async fn metrics(&self, headers: &HeaderMap) -> Result<Response<Body>, Fault> {
         let format = metrics_format(headers);
         let text = self.metrics.encode(format).map_err(Fault::internal)?;

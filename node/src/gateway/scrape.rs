@@ -13,6 +13,7 @@ use tower::ServiceExt as _;
 /// Maximum size of a member's metrics, in bytes.
 const METRICS_MAX: usize = 16 * 1024 * 1024;
 
+/// Fetches `/metrics` from the member `name` over a peer connection, and returns them as this node's response.
 pub(super) async fn of_member(
     parts: &Parts,
     name: &str,

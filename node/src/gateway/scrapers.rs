@@ -14,7 +14,8 @@ impl Scrapers {
         self.0.store(users.into());
     }
 
-    /// Whether the user of `connection` may use `endpoint`. A request that may come from a web page has no user.
+    /// Whether the user of `connection` may use `endpoint`. A request that may come from a web page has no user. Only listeners
+    /// without `service` and `workload` admit scrapers.
     pub(crate) fn admit(&self, endpoint: Endpoint, connection: &Connection) -> bool {
         ENDPOINTS.contains(&endpoint)
             && connection.listener().is_some_and(|it| it.service.is_none() && it.workload.is_none())

@@ -10,6 +10,7 @@ use std::{cmp::Reverse, collections::HashMap};
 
 /// One group for each node: its preferred address, and labels that tell its series from those of others.
 pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
+    // How many targets advertise each address.
     let mut claims = HashMap::<&String, usize>::new();
     for address in nodes.iter().filter(|node| is_target(node)).flat_map(|node| &node.addresses) {
         *claims.entry(address).or_default() += 1;
