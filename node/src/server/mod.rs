@@ -167,9 +167,13 @@ impl Server {
         }
         self.set_ready();
         self.open_listeners(listeners);
-        let orphans =
-            parked.clients.into_iter().map(|client| self.resume_client(client)).filter(Option::is_none);
-        resets::report(orphans.count(), "their listener has changed, or is gone");
+        let mut orphans = 0;
+        for client in parked.clients {
+            if self.resume_client(client).is_none() {
+                orphans += 1;
+            }
+        }
+        resets::report(orphans, "their listener has changed, or is gone");
     }
 
     fn set_ready(&self) {
@@ -247,6 +251,7 @@ impl Server {
         self.connections.wait().await;
     }
 
+    /// Counts and logs a failed accept.
     fn not_accepted(&self, error: &std::io::Error) {
         self.metrics.refused("accept");
         static WARNINGS: p2p_runtime::log::Throttle = p2p_runtime::log::Throttle::new();
@@ -273,7 +278,8 @@ impl Server {
 
     fn admit_local(self: &Arc<Self>, stream: std::os::unix::net::UnixStream, shutdown: ShutdownWatch) {
         let server = self.clone();
-        self.spawn(local::ADDRESS, true, "the local socket", move |thread, ticket| async move {
+        let exempt = true;
+        self.spawn(local::ADDRESS, exempt, "the local socket", move |thread, ticket| async move {
             let _thread = thread;
             accept::serve_local(&server, stream, ticket, shutdown).await
         });
@@ -286,14 +292,18 @@ impl Server {
         shutdown: ShutdownWatch,
     ) {
         let server = self.clone();
-        self.spawn(p2p_core::relay::OUTBOUND_ONLY.ip(), true, "a tunnel", move |thread, ticket| async move {
+        // All tunnels share this address.
+        let address = p2p_core::relay::OUTBOUND_ONLY.ip();
+        let exempt = true;
+        self.spawn(address, exempt, "a tunnel", move |thread, ticket| async move {
             let _thread = thread;
             accept::serve_tunnel(&server, &relay, tunnel, ticket, shutdown).await
         });
     }
 
-    /// Admits a connection from `address`, and lets a call thread `serve` it. That thread counts it while its handle is held.
-    /// Returns the thread's runtime.
+    /// Admits a connection from `address`, which may be `exempt` from the limit per address, and lets a call thread `serve` it.
+    /// The connection counts as that thread's load until `serve` drops the guard. Returns the thread's runtime, or `None` if a
+    /// limit has refused the connection.
     fn spawn<F: Future<Output = Result<(), accept::Refusal>> + Send + 'static>(
         self: &Arc<Self>,
         address: IpAddr,

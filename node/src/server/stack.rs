@@ -126,13 +126,13 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
         Route::Options => return Ok(options_of_all()),
     };
     // Statistics follow the call through its waits and attempts.
-    call::follow(exchange, deadline);
+    call::track_attempts(exchange, deadline);
     // Without an instance, a call may wait for a node's restart, or for its `queue_timeout`.
     if call::lacks_instance(exchange, method, &caller) {
         Box::pin(call::await_instance(exchange, method, &caller)).await?;
     }
     // What only TCP and HTTP services need.
-    call::prepare(exchange, method, &caller)?;
+    call::prepare_for_protocol(exchange, method, &caller)?;
     // Resumable TCP connections, Connect and gRPC-Web reach the router through an adapter.
     if let Some(adapter) = call::adapter(exchange) {
         return Box::pin(adapter.call(exchange, method, &caller, deadline)).await;

@@ -57,7 +57,7 @@ impl HttpBody for AnswerBody {
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         };
         this.accounting.responded();
-        // The deadline, a revoked token, a new policy, idleness, or a drain.
+        // The deadline, a revoked token, a new policy, idleness or a drain may end the response in place of this frame.
         if let Some(frame) = &next
             && let Some(fault) = this.timer.check(context, frame)
         {
@@ -68,7 +68,7 @@ impl HttpBody for AnswerBody {
             Some(Ok(frame)) => Some(Ok(this.pass(frame))),
             end @ (Some(Err(_)) | None) => end,
         };
-        // Metrics, the audit log and the span; the end frees the call's places in the limits.
+        // The last frame ends the call in the metrics, the audit log and its span, and frees its places in the limits.
         this.accounting.record(next.as_ref(), &this.inner);
         Poll::Ready(next)
     }
@@ -125,7 +125,8 @@ impl AnswerBody {
         Self { inner: wrap(self.inner), ..self }
     }
 
-    /// Attaches the call to its connection.
+    /// Counts the call on its connection until the body ends. A call that is dropped before its body was polled counts as
+    /// cancelled; an empty body need not be polled, so its call is marked as answered here.
     pub(in crate::server) fn of_connection(mut self, mut begun: Begun) -> Self {
         if self.is_end_stream() {
             begun.answered();
@@ -144,8 +145,7 @@ impl AnswerBody {
     /// Moves a stream into a task of its own, where it ends in time even if nobody polls the returned body. For protocols that
     /// carry the status in the body: their client finds it when it reads on.
     pub(in crate::server) fn detach(mut self) -> Self {
-        let is_stream = self.timer.boundary.is_some();
-        if !is_stream || self.is_end_stream() {
+        if !self.timer.is_stream() || self.is_end_stream() {
             return self;
         }
         let (sender, mut frames) = mpsc::channel(1);
@@ -183,11 +183,11 @@ impl AnswerBody {
 
     /// Turns a frame of the service into the one that the client gets.
     fn pass(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        // After the deadline or a drain, only the rest of a message.
+        // After the deadline or a drain, only the rest of the current message passes.
         let frame = frame.map_data(|data| self.timer.pass(data, &mut self.inner));
-        // The limits on messages and trailers.
+        // An oversized message or oversized trailers fail the call.
         let frame = refuse_oversized(frame, self.header_limit);
-        // The time that the client has to read it.
+        // An unauthenticated client has limited time to read the data.
         self.accounting.hand_over(frame)
     }
 

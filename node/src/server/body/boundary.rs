@@ -1,5 +1,6 @@
 //! Where the messages of a gRPC body end, found from their length prefixes without keeping their bytes.
 
+/// The length of a message's prefix: a flag, and four bytes of length.
 const PREFIX: u8 = 5;
 
 /// The position within the current message.

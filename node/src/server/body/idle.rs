@@ -54,13 +54,13 @@ impl Activity {
         self.0.responded_at.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether it is no stream, as far as is known. Without a schema, a gRPC call `may_be_unary` until it has responded. Until
-    /// then, a long poll counts as a stream.
+    /// Whether the call is no stream, as far as is known. Before its first response, a gRPC call without a schema
+    /// `may_be_unary`, and a long poll counts as a stream.
     pub(in crate::server) fn ends_by_itself(&self, may_be_unary: bool) -> bool {
-        match self.has_responded() {
-            true => self.is_finite(),
-            false => !self.0.is_long_poll && (self.is_finite() || may_be_unary),
+        if self.has_responded() {
+            return self.is_finite();
         }
+        !self.0.is_long_poll && (self.is_finite() || may_be_unary)
     }
 
     /// Waits until no message has passed for `pause`, and the last one was not the client's.

@@ -3,7 +3,7 @@
 //! If a provider is lost within a message, the client then gets none of it. grpc-go would report the part as INTERNAL, whatever
 //! status follows.
 
-use super::boundary::Boundary;
+use super::{answer::GRPC_OK, boundary::Boundary};
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame};
 use p2p_transport::flow::{Budget, Charge};
@@ -35,19 +35,24 @@ struct Held {
     parts: VecDeque<Bytes>,
     /// Small parts that follow those.
     merged: BytesMut,
-    /// For the whole message, once its length is known.
+    /// The share of the buffer budget for the whole message, once its length is known.
     charge: Option<Charge>,
+    /// Whether the parts may go to the client.
     released: bool,
     /// Trailers that came in place of its rest.
     trailers: Option<Frame<Bytes>>,
 }
 
 impl Held {
+    /// Adds a `part` that has passed `boundary`. Releases the message if it is complete, too large, or beyond the budget.
     fn push(&mut self, part: Bytes, boundary: &Boundary) {
         self.released = !boundary.is_within_message();
-        if let Some(missing) = boundary.missing().filter(|_| self.charge.is_none()) {
-            self.charge =
-                (missing <= HELD_MAX).then(|| Budget::global().try_charge(part.len() + missing)).flatten();
+        if self.charge.is_none()
+            && let Some(missing) = boundary.missing()
+        {
+            if missing <= HELD_MAX {
+                self.charge = Budget::global().try_charge(part.len() + missing);
+            }
             self.released = self.charge.is_none();
         }
         if !self.merged.is_empty() && self.merged.len() + part.len() >= MERGED_BELOW {
@@ -60,9 +65,15 @@ impl Held {
         }
     }
 
+    /// The next frame for the client: the parts in their order, then the trailers.
     fn pop(&mut self) -> Option<Frame<Bytes>> {
-        let merged = || (!self.merged.is_empty()).then(|| take(&mut self.merged).freeze());
-        self.parts.pop_front().or_else(merged).map(Frame::data).or_else(|| self.trailers.take())
+        if let Some(part) = self.parts.pop_front() {
+            return Some(Frame::data(part));
+        }
+        if !self.merged.is_empty() {
+            return Some(Frame::data(take(&mut self.merged).freeze()));
+        }
+        self.trailers.take()
     }
 }
 
@@ -123,7 +134,8 @@ impl HttpBody for WholeMessages {
             };
             match (frame.into_data(), &mut this.held) {
                 (Ok(data), _) => this.unread = data,
-                // Without the part, a truncated response would pass for a complete one.
+                // A partial message is sent before an OK status: without it, a truncated response would pass for a complete
+                // one.
                 (Err(trailers), Some(held)) if is_ok(&trailers) => {
                     held.trailers = Some(trailers);
                     held.released = true;
@@ -142,7 +154,7 @@ impl HttpBody for WholeMessages {
 }
 
 fn is_ok(trailers: &Frame<Bytes>) -> bool {
-    trailers.trailers_ref().and_then(p2p_transport::status::code).is_some_and(|code| code == "0")
+    trailers.trailers_ref().and_then(p2p_transport::status::code).is_some_and(|code| code == GRPC_OK)
 }
 
 #[cfg(test)]

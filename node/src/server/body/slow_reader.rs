@@ -28,20 +28,23 @@ type Timer = Arc<AbortOnDropHandle<()>>;
 pub(in crate::server) struct Unread(Arc<Mutex<Option<Timer>>>);
 
 impl Unread {
-    /// Calls `late` if `part` has not been sent in time.
+    /// Returns `part` with a timer that calls `late` unless the bytes are sent, and so dropped, in time.
     pub(in crate::server) fn within_time(&self, part: Bytes, late: impl FnOnce() + Send + 'static) -> Bytes {
         let more = Duration::from_secs(u64::try_from(part.len() / SLOWEST).unwrap_or(u64::MAX));
         let start = |shared: Option<Arc<Mutex<Option<Timer>>>>| {
             Arc::new(AbortOnDropHandle::new(tokio::spawn(async move {
                 sleep(SHARED_FOR).await;
+                // Later parts start a new timer. From here, only the parts that hold this one keep it running.
                 drop(shared.map(|shared| lock(&shared).take()));
                 sleep(TAKEN.saturating_add(more)).await;
                 late();
             })))
         };
-        let timer = match more.is_zero() {
-            true => lock(&self.0).get_or_insert_with(|| start(Some(self.0.clone()))).clone(),
-            false => start(None),
+        let is_small = more.is_zero();
+        let timer = if is_small {
+            lock(&self.0).get_or_insert_with(|| start(Some(self.0.clone()))).clone()
+        } else {
+            start(None)
         };
         Bytes::from_owner(Waiting { part, _timer: timer })
     }

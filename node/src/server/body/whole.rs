@@ -25,7 +25,7 @@ const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct WholeBody {
     /// `None` once it has ended.
     inner: Option<Incoming>,
-    /// That of its connection at a node, and when the body began.
+    /// The call counter of its connection, and when the body began. `None` outside a node.
     activity: Option<(Activity, u64)>,
 }
 
@@ -77,6 +77,7 @@ impl Drop for WholeBody {
     fn drop(&mut self) {
         let rest = self.inner.take().filter(|inner| !inner.is_end_stream());
         let Some((mut rest, runtime)) = rest.zip(tokio::runtime::Handle::try_current().ok()) else { return };
+        // The rest counts as a call in flight on its connection, but not as a cancelled one.
         let mut begun = self.activity.as_ref().map(|(activity, _)| activity.begin());
         if let Some(begun) = &mut begun {
             begun.answered();

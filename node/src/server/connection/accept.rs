@@ -362,7 +362,7 @@ fn register<S>(
     ticket: &Ticket,
 ) -> Result<Proven<Box<TlsStream<S>>>, Refusal> {
     if connection.certificate.is_some() {
-        ticket.is_member();
+        ticket.mark_as_member();
     }
     if connection.peer().is_some() {
         let (_socket, state) = tls.get_mut();

@@ -96,7 +96,7 @@ impl Admission {
             end: CancellationToken::new(),
         });
         let number = table.add(&entry);
-        self.show(&table);
+        self.update_gauges(&table);
         drop(table);
         Ok(Ticket { admission: self.clone(), number, entry })
     }
@@ -128,6 +128,7 @@ impl Admission {
         Ok(())
     }
 
+    /// Whether an HTTP/1.1 client that was not told to close has had a response within `pause`.
     pub(in crate::server) fn expects_requests(&self, pause: Duration) -> bool {
         let now = Instant::now();
         locked(&self.table)
@@ -136,7 +137,7 @@ impl Admission {
             .any(|it| it.keeps_alive.load(Ordering::Relaxed) && it.idle(now) < pause)
     }
 
-    fn show(&self, table: &Table) {
+    fn update_gauges(&self, table: &Table) {
         let number = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.metrics.open.set(number(table.open.len()));
         self.metrics.opening.set(number(table.opening.len()));
@@ -152,19 +153,19 @@ pub(in crate::server) struct Ticket {
 }
 
 impl Ticket {
-    /// The client has reached HTTP.
+    /// Records that the client has reached HTTP, so that the connection no longer counts as opening.
     pub(super) fn speaks(&self) {
         let mut table = locked(&self.admission.table);
         // A connection that had to make room is no longer counted.
         if table.open.contains_key(&self.number) && !self.entry.speaks.swap(true, Ordering::Relaxed) {
             table.leave_opening(self.number);
-            self.admission.show(&table);
+            self.admission.update_gauges(&table);
         }
     }
 
     /// The client has presented a certificate of this cluster: the connection no longer counts towards its address, which
     /// others may share, and does not make room for others.
-    pub(super) fn is_member(&self) {
+    pub(super) fn mark_as_member(&self) {
         self.entry.member.store(true, Ordering::Relaxed);
         locked(&self.admission.table).leave_address(self.number, &self.entry);
     }
@@ -212,7 +213,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut table = locked(&self.admission.table);
         table.remove(self.number);
-        self.admission.show(&table);
+        self.admission.update_gauges(&table);
         drop(table);
         if let Some(why) = *locked(&self.entry.ended) {
             self.admission.metrics.ended(match why {
@@ -271,7 +272,7 @@ pub(in crate::server) struct Begun {
 }
 
 impl Begun {
-    /// The response is being fetched, or has no body.
+    /// Records that the response is being fetched, or has no body.
     pub(in crate::server) fn answered(&mut self) {
         self.answered = true;
     }

@@ -25,7 +25,9 @@ const NAMES: [&[u8]; 2] = [b":authority", b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f"];
 
 /// Follows the frames that a client sends.
 pub(in crate::server) struct Authority {
+    /// Whether the connection speaks HTTP/2. HTTP/1 passes unchanged.
     http2: bool,
+    /// What has arrived of the next frame's head.
     head: Vec<u8>,
     /// Bytes left of the current frame.
     payload: usize,
@@ -79,6 +81,7 @@ impl Authority {
         Self { http2, head: Vec::new(), payload: PREFACE_LEN, fragment: None, field: Field::Start }
     }
 
+    /// Follows the frames in the next `bytes` from the client, and overwrites each value of `:authority` in place.
     pub(in crate::server) fn mend(&mut self, mut bytes: &mut [u8]) {
         while self.http2 && !bytes.is_empty() {
             let wanted = if self.payload > 0 { self.payload } else { FrameHead::LEN - self.head.len() };
@@ -100,6 +103,7 @@ impl Authority {
         }
     }
 
+    /// Passes the header block in `part` of the current frame to [`Field::next`], without the padding and priority around it.
     fn mend_payload(&mut self, part: &mut [u8]) {
         let left = self.payload;
         self.payload -= part.len();
@@ -116,11 +120,13 @@ impl Authority {
 }
 
 impl Field {
-    /// RFC 7541 § 5 and § 6.
+    /// Consumes a `byte` of a header block (RFC 7541 § 5 and § 6), and overwrites it if it belongs to the value of
+    /// `:authority`.
     fn next(self, byte: &mut u8) -> Self {
         let (low, goes_on) = (usize::from(*byte & 0x7f), *byte & 0x80 != 0);
         match self {
             Self::Start => {
+                // In order: an indexed field, a literal that is added to the table, a new table size, and any other literal.
                 let (mask, has_value) = match *byte {
                     0x80.. => (0x7f, false),
                     0x40..0x80 => (0x3f, true),
@@ -172,6 +178,7 @@ impl Field {
         }
     }
 
+    /// The state at the offset `at` of a string. At its end, a value follows a name, and the next field follows a value.
     fn within(of: Text, at: usize, length: usize) -> Self {
         match of {
             _ if at < length => Self::Bytes { of, at, length },

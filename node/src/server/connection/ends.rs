@@ -20,7 +20,7 @@ pub(super) struct Ends {
     /// Tells how long the connection has been idle; `idle` is its timeout.
     pub(super) ticket: Arc<Ticket>,
     pub(super) idle: Option<Duration>,
-    /// Whether the client has sent anything.
+    /// Tells whether the client has begun to speak HTTP.
     pub(super) heads: Arc<Heads>,
 }
 
@@ -61,7 +61,8 @@ impl Ends {
             self.ticket.ends_idle();
         }
         drain(serving.as_mut());
-        // Boxed, so that the open connection does not keep the memory that only its end needs.
+        // `over` ends the time for calls in flight. Boxed, so that the open connection does not keep the memory that only its
+        // end needs.
         let over = Box::pin(async {
             match why {
                 Drain::Shutdown => std::future::pending().await,
@@ -113,10 +114,13 @@ pub(super) enum Offence {
 impl Offence {
     /// The client's offence behind an error of HTTP/1, if there is one.
     pub(super) fn of_http1(error: &hyper::Error) -> Option<Self> {
-        error.is_parse().then(|| if error.is_parse_too_large() { Self::HeadTooLarge } else { Self::Head })
+        if !error.is_parse() {
+            return None;
+        }
+        Some(if error.is_parse_too_large() { Self::HeadTooLarge } else { Self::Head })
     }
 
-    /// The same for HTTP/2.
+    /// The client's offence behind an error of HTTP/2. Only errors that h2 has raised itself count.
     pub(super) fn of_http2(error: &h2::Error) -> Option<Self> {
         let calm = error.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM);
         error.is_library().then_some(if calm { Self::Resets } else { Self::Frames })

@@ -55,8 +55,11 @@ pub(super) async fn serve(
         stack.gateway().pool().end_with_member(peer, flow.pinger());
     }
     let mut is_draining = false;
+    // The timer that closes a draining connection without streams.
     let mut idle = None;
+    // Whether that timer has closed the connection of a client, which may not be reading its socket.
     let mut is_unread = false;
+    // What the connection's requests for HTTP services share; created for the first of them.
     let mut client = None;
     let is_tunnel = connection.address == p2p_core::relay::OUTBOUND_ONLY.ip();
     poll_fn(|context| {
@@ -68,11 +71,13 @@ pub(super) async fn serve(
             let Some((mut request, mut responder)) = accepted else {
                 return Poll::Ready(Ok::<_, h2::Error>(()));
             };
-            // Counted here: by the time its task runs, a busy node would take the reset for a late one.
+            // A request that is reset already is counted here: by the time its task runs, a busy node would take the reset for
+            // a late one.
             if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 activity.broke_off(activity.now());
                 continue;
             }
+            // The calls in a tunnel drain with its signal, not only with the node's.
             if is_tunnel {
                 request.extensions_mut().insert(shutdown.clone());
             }

@@ -50,7 +50,9 @@ pub(in crate::server) struct ConnectionMetrics {
     ended: Family<Labels, Counter>,
     refused: Family<Labels, Counter>,
     malformed: Family<Labels, Counter>,
+    /// The limits on connections, those per address, opening ones, and streams, in this order.
     limits: [Gauge; 4],
+    /// The timeouts of the handshake, of a head, and of an idle connection, in this order.
     times: [Gauge<f64, AtomicU64>; 3],
 }
 
@@ -137,6 +139,7 @@ impl ConnectionMetrics {
         metrics
     }
 
+    /// Sets the gauges of the limits and timeouts.
     pub(super) fn show_limits(&self, limits: &ServerLimits) {
         let counts = [limits.connections, limits.per_address, limits.opening];
         let counts = counts.map(|count| i64::try_from(count).unwrap_or(i64::MAX));

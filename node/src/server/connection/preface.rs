@@ -30,12 +30,14 @@ pub(super) type PrefaceDeadline<S> = Tap<S, Waiting>;
 /// The state of request heads, for those who no longer hold the stream.
 #[derive(Debug, Default)]
 pub(super) struct Heads {
-    /// The client has sent something.
+    /// Whether the client has sent [`ENOUGH`] bytes, or a whole head.
     spoken: AtomicBool,
+    /// Whether a deadline has passed.
     missed: AtomicBool,
     /// A head has ended since the last read.
     ended: AtomicBool,
-    any: AtomicBool,
+    /// Whether any head of HTTP/1 has ended so far.
+    has_had_request: AtomicBool,
 }
 
 /// Which deadline was missed.
@@ -48,11 +50,11 @@ pub(super) enum Missed {
 }
 
 impl Heads {
-    /// A head is complete: there is a request. Requests of HTTP/1.0 may be shorter than [`ENOUGH`].
+    /// Records that a head of HTTP/1 is complete. Requests of HTTP/1.0 may be shorter than [`ENOUGH`].
     pub(super) fn ended(&self) {
         self.spoken.store(true, Ordering::Relaxed);
         self.ended.store(true, Ordering::Relaxed);
-        self.any.store(true, Ordering::Relaxed);
+        self.has_had_request.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn is_spoken(&self) -> bool {
@@ -60,29 +62,31 @@ impl Heads {
     }
 
     pub(super) fn missed(&self) -> Option<Missed> {
-        let which = if self.any.load(Ordering::Relaxed) { Missed::Later } else { Missed::First };
+        let which = if self.has_had_request.load(Ordering::Relaxed) { Missed::Later } else { Missed::First };
         self.missed.load(Ordering::Relaxed).then_some(which)
     }
 }
 
 /// Enforces the deadline on reads.
 pub(super) struct Waiting {
+    /// The bytes that have arrived, counted until they are [`ENOUGH`].
     read: usize,
     timeout: Duration,
+    /// Set while a head is awaited.
     deadline: Option<Pin<Box<Sleep>>>,
     heads: Arc<Heads>,
-    /// The calls of an HTTP/1 connection: bytes that arrive while none is in flight belong to a head.
-    calls: Option<Activity>,
-    /// Called when the first bytes have arrived.
+    /// The calls of an HTTP/1 connection: bytes that arrive while none is in flight belong to a head. `None` in HTTP/2.
+    http1_calls: Option<Activity>,
+    /// Called once, when the client has sent [`ENOUGH`] bytes or a whole head.
     on_spoken: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Waiting {
-    /// Reads `stream`. `calls` is given for HTTP/1 only.
+    /// Reads `stream`. `http1_calls` is given for HTTP/1 only.
     pub(super) fn on<S>(
         stream: S,
         timeout: Duration,
-        calls: Option<Activity>,
+        http1_calls: Option<Activity>,
         on_spoken: impl FnOnce() + Send + 'static,
     ) -> PrefaceDeadline<S> {
         let waiting = Self {
@@ -90,7 +94,7 @@ impl Waiting {
             timeout,
             deadline: Some(Box::pin(tokio::time::sleep(timeout))),
             heads: Arc::default(),
-            calls,
+            http1_calls,
             on_spoken: Some(Box::new(on_spoken)),
         };
         Tap::through(stream, waiting)
@@ -103,6 +107,7 @@ impl Waiting {
 }
 
 impl Waiting {
+    /// Records that the client speaks HTTP.
     fn speaks(&mut self) {
         self.heads.spoken.store(true, Ordering::Relaxed);
         if let Some(tell) = self.on_spoken.take() {
@@ -110,20 +115,24 @@ impl Waiting {
         }
     }
 
-    /// Counts bytes that have arrived.
-    fn note(&mut self, bytes: usize) {
+    /// Counts `bytes` that have arrived, and clears or sets the deadline if they end a preface or begin a head.
+    fn record_read(&mut self, bytes: usize) {
         if self.read < ENOUGH {
             self.read += bytes;
             if self.read >= ENOUGH {
                 self.speaks();
             }
         }
-        match &self.calls {
-            None if self.read >= ENOUGH => self.deadline = None,
-            Some(calls) if bytes > 0 && self.deadline.is_none() && calls.are_none() => {
-                self.deadline = Some(Box::pin(tokio::time::sleep(self.timeout)));
+        let Some(calls) = &self.http1_calls else {
+            // In HTTP/2, only the preface has a deadline.
+            if self.read >= ENOUGH {
+                self.deadline = None;
             }
-            None | Some(_) => {}
+            return;
+        };
+        let begins_head = bytes > 0 && self.deadline.is_none() && calls.are_none();
+        if begins_head {
+            self.deadline = Some(Box::pin(tokio::time::sleep(self.timeout)));
         }
     }
 }
@@ -135,14 +144,16 @@ impl Reading for Waiting {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.calls.is_some() && self.heads.ended.swap(false, Ordering::Relaxed) {
+        // A complete head of HTTP/1 clears the deadline, until the next head begins.
+        let is_http1 = self.http1_calls.is_some();
+        if is_http1 && self.heads.ended.swap(false, Ordering::Relaxed) {
             self.deadline = None;
             self.speaks();
         }
         let before = buffer.filled().len();
         match stream.poll_read(context, buffer) {
             Poll::Ready(result) => {
-                self.note(buffer.filled().len() - before);
+                self.record_read(buffer.filled().len() - before);
                 Poll::Ready(result)
             }
             Poll::Pending => {

@@ -28,6 +28,7 @@ pub(super) struct Explained<S> {
     stream: S,
     /// What remains to be sent of the answer in place of hyper's.
     answer: Vec<u8>,
+    /// Whether the connection has carried a request for an HTTP service. `None` if it cannot.
     has_forwarded: Option<Arc<AtomicBool>>,
 }
 
@@ -36,6 +37,7 @@ impl<S: AsyncWrite + Unpin> Explained<S> {
         Self { stream, answer: Vec::new(), has_forwarded }
     }
 
+    /// Writes what remains of the replacing answer.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.answer.is_empty() {
             let sent = ready!(Pin::new(&mut self.stream).poll_write(context, &self.answer))?;
@@ -93,13 +95,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Explained<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let is_own = this.has_forwarded.as_ref().is_none_or(|it| !it.load(Ordering::Relaxed));
-        match is_own.then(|| explained(bytes)).flatten() {
-            Some(answer) => {
-                this.answer = answer;
-                Poll::Ready(Ok(bytes.len()))
-            }
-            None => Pin::new(&mut this.stream).poll_write(context, bytes),
+        if is_own && let Some(answer) = explained(bytes) {
+            // hyper's answer counts as written. The next flush sends ours.
+            this.answer = answer;
+            return Poll::Ready(Ok(bytes.len()));
         }
+        Pin::new(&mut this.stream).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(

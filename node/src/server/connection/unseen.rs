@@ -94,11 +94,14 @@ impl Frames {
                 }
                 None
             }
-            // The end of a response, or all of it.
-            HEADERS => (self.ends_unanswered(stream) && length <= BARE).then(|| {
-                self.too_large = stream;
-                Unseen::Head
-            }),
+            // These headers end a response. If they are all of it, and hold only a status, they are h2's 431.
+            HEADERS => {
+                if self.ends_unanswered(stream) && length <= BARE {
+                    self.too_large = stream;
+                    return Some(Unseen::Head);
+                }
+                None
+            }
             DATA if ends => {
                 self.answering.remove(&stream);
                 None

@@ -34,6 +34,7 @@ fn authority<B>(request: &Request<B>) -> &str {
         .unwrap_or_default()
 }
 
+/// `authority` without its port and trailing dots.
 fn host_of(authority: &str) -> &str {
     let split = authority.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     split.map_or(authority, |(host, _)| host).trim_end_matches('.')
@@ -45,7 +46,7 @@ pub fn service_in_host<B>(request: &Request<B>) -> Option<&str> {
     domain.eq_ignore_ascii_case("localhost").then_some(name)
 }
 
-/// Refuses a name that a web site could have pointed at this host, unless it is one of `hosts`.
+/// Tells who has caused `request`. Refuses a name that a web site could have pointed at this host, unless it is one of `hosts`.
 pub(in crate::server) fn check<B>(
     request: &Request<B>,
     hosts: &[String],
@@ -65,7 +66,8 @@ pub(in crate::server) fn check<B>(
     let is_allowed = allowed_origins.iter().any(|it| it.covers(origin.unwrap_or_default().as_bytes()));
     let is_own = match text(request, FETCH_SITE) {
         Some(site) => matches!(site, "same-origin" | "none"),
-        // Browsers send it only to loopback and over TLS. A proxy in front may have replaced Host, or dropped its port.
+        // Browsers send `Sec-Fetch-Site` only to loopback and over TLS, so `Origin` decides. A listed host counts as the
+        // service's own, since a proxy in front may have replaced `Host`, or dropped its port.
         None => origin.is_none_or(|origin| {
             let page = origin.split_once("://").map(|(_, page)| page);
             page.is_some_and(|page| page.eq_ignore_ascii_case(authority) || is_listed(host_of(page)))
@@ -74,7 +76,7 @@ pub(in crate::server) fn check<B>(
     Ok(if is_allowed || is_own || is_link(request) { Initiator::Client } else { Initiator::ForeignPage })
 }
 
-/// The page that has caused such a request cannot read the response.
+/// Whether `request` follows a link. The page that has caused such a request cannot read the response.
 fn is_link<B>(request: &Request<B>) -> bool {
     [Method::GET, Method::HEAD].contains(request.method())
         && text(request, FETCH_MODE) == Some("navigate")

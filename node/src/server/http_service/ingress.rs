@@ -124,6 +124,7 @@ impl Ingress {
         Some(Ok(named.service))
     }
 
+    /// Answers a request with the response of its `service`, or with a problem document if that is an error or the call fails.
     pub(in crate::server) async fn answer(
         &self,
         stack: &Stack,
@@ -142,6 +143,8 @@ impl Ingress {
         response.map(AnswerBody::new)
     }
 
+    /// Calls `service` through the stack. A request that a foreign page may have caused is sent as anonymous; if it is then
+    /// refused for lack of credentials, the refusal names the page and the remedy.
     async fn forward(
         &self,
         stack: &Stack,

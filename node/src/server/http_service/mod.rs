@@ -93,6 +93,7 @@ impl Adapter {
         }
         let (call, upgrade) = http_call::to_call(service, request)?;
         let response = http_call::from_call_response(send(call).await?)?;
+        // The only informational response that may come here accepts an upgrade, whose protocol runs once hyper is done.
         if response.status().is_informational() {
             let upgrade = upgrade
                 .filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS)
@@ -127,6 +128,7 @@ impl Adapter {
         }
     }
 
+    /// Waits until nothing outlasts the last response.
     fn poll_unfinished(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut unfinished = lock(&self.unfinished);
         unfinished.take_if(|it| it.poll_unpin(context).is_ready());

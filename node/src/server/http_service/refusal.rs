@@ -52,11 +52,13 @@ pub(super) fn lan_name(host: &str) -> String {
     )
 }
 
+/// The HTTP response for a call that has failed with `status`, with the cause in `Proxy-Status`.
 pub(super) fn response(status: &Status) -> Response<Body> {
     let mut fault = Fault::from(status.clone());
     if let Some(info) = status.get_details_error_info() {
         let named = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason);
         fault.reason = named.unwrap_or(fault.reason);
+        // Two facts override the reason: a message was too large, or access ended after the request was sent.
         if info.metadata.contains_key("oversized") {
             fault.reason = Reason::UpstreamInvalid;
         } else if info.metadata.contains_key(SENT) {

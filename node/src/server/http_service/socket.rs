@@ -43,11 +43,13 @@ impl SocketControl {
     }
 }
 
+/// A client's TCP stream, which obeys its [`SocketControl`].
 pub(super) struct ClientSocket {
     stream: TcpStream,
     keepalive: Keepalive,
     ack: HttpAck,
     control: Arc<SocketControl>,
+    /// Whether closing the socket resets the connection.
     resets: bool,
 }
 
@@ -56,6 +58,7 @@ impl ClientSocket {
         Self { keepalive: Keepalive::new(&stream), ack: HttpAck::default(), stream, control, resets: false }
     }
 
+    /// The stream to write to. Before a response that ends with the connection, a linger of zero makes closing it a reset.
     fn writer(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         if self.control.ends_with_connection.load(Ordering::Relaxed) && !self.resets {
             set_socket_linger(&self.stream, Some(Duration::ZERO))?;
@@ -110,6 +113,7 @@ impl AsyncWrite for ClientSocket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A shutdown is the proper end of the response, so closing must no longer reset the connection.
         if self.resets {
             set_socket_linger(&self.stream, None)?;
         }

@@ -30,7 +30,7 @@ impl Accepted {
 
 pub(super) struct Acceptor<F> {
     pub(super) server: Arc<Server>,
-    /// Registered with no runtime, whose thread each connection would wake.
+    /// The listening socket. It is registered with no runtime, since each connection would wake that runtime's thread.
     pub(super) socket: Arc<std::net::TcpListener>,
     pub(super) stopped: CancellationToken,
     /// Serves a connection. Returns the runtime on which the next is best accepted, if any.
@@ -50,6 +50,7 @@ impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
         tracker.spawn_on(task, runtime);
     }
 
+    /// Accepts on this runtime, with a pause after each error, and returns the runtime to move to.
     async fn accept_here(&self) -> Handle {
         loop {
             match self.accept_until_moved().await {
@@ -62,7 +63,8 @@ impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
         }
     }
 
-    /// It moves only when the backlog is empty, because the other thread may be busy.
+    /// Accepts until `admit` names another runtime, and returns that. The acceptor moves only when the backlog is empty,
+    /// because the other thread may be busy.
     async fn accept_until_moved(&self) -> io::Result<Handle> {
         let socket = TcpListener::from_std(self.socket.try_clone()?)?;
         let here = Handle::current().id();

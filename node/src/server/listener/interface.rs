@@ -33,7 +33,7 @@ pub(super) fn bridge_of(
 ) -> Result<Option<Arc<str>>, Stranger> {
     let local = local.to_canonical();
     let peer = peer.to_canonical();
-    // The kernel binds such a socket to its interface.
+    // The kernel binds a socket with a link-local address to its interface, so its clients are behind that.
     if peer.is_loopback() || (is_link_local(local) && listener.workload.is_some()) {
         return Ok(None);
     }

@@ -55,8 +55,9 @@ const CLOSED_EARLY: &str = "the client closed its socket before its Unix user wa
 /// An open listener.
 #[derive(Debug)]
 struct Port {
-    /// Without its `hosts` and `allowed_origins`, which are checked for each request.
+    /// Its settings without `hosts` and `allowed_origins`, which are checked for each request.
     config: Arc<Listener>,
+    /// All its settings, as of the last reload.
     current: ListenerConfig,
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
@@ -90,6 +91,7 @@ fn has_written_and_closed(accepted: &Accepted) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Listeners(Mutex<BTreeMap<SocketAddr, Open>>);
 
+/// A listener's socket, its state, and the guard that closes it with its connections when it is dropped.
 type Open = (Arc<TcpListener>, Arc<Port>, DropGuard);
 
 /// Listeners with their sockets, which accept nothing yet.
@@ -106,19 +108,21 @@ impl Listeners {
     /// Binds those of `wanted` that are not open yet. Also returns the addresses that cannot be used.
     pub(crate) fn bind(&self, wanted: &[Listener]) -> (Bound, Vec<(SocketAddr, io::Error)>) {
         let open = lock(&self.0);
-        let bind = |config: &Listener| match open.get(&config.listen) {
-            Some((socket, ..)) => Ok((config.clone(), socket.clone())),
-            None => {
-                let replaced = open.iter().filter(|(address, _)| config.overlaps(**address));
-                let replaced: Vec<_> = replaced.map(|(_, (socket, ..))| &**socket).collect();
-                super::stop::fdstore::listen(config.listen, &replaced)
-                    .map(|socket| (config.clone(), Arc::new(socket)))
-                    .map_err(|error| (config.listen, error))
-            }
-        };
+        let mut bound = Vec::new();
         let mut failed = Vec::new();
-        let bound = wanted.iter().filter_map(|config| bind(config).map_err(|error| failed.push(error)).ok());
-        (Bound(bound.collect()), failed)
+        for config in wanted {
+            if let Some((socket, ..)) = open.get(&config.listen) {
+                bound.push((config.clone(), socket.clone()));
+                continue;
+            }
+            let replaced = open.iter().filter(|(address, _)| config.overlaps(**address));
+            let replaced: Vec<_> = replaced.map(|(_, (socket, ..))| &**socket).collect();
+            match super::stop::fdstore::listen(config.listen, &replaced) {
+                Ok(socket) => bound.push((config.clone(), Arc::new(socket))),
+                Err(error) => failed.push((config.listen, error)),
+            }
+        }
+        (Bound(bound), failed)
     }
 
     /// Frees the ports, and lets their connections go on.
@@ -142,26 +146,42 @@ impl Server {
             config.hosts.clear();
             config.allowed_origins.clear();
             let address = config.listen;
-            let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
-                tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
-                super::stop::fdstore::store_tcp(address, &socket);
-                let narrower = before.extract_if(.., |_, (_, port, _)| port.is_widened_by(&config)).next();
-                let (port, guard) = match narrower {
-                    Some((_, (replaced, port, guard))) => (port.hand_over(&replaced, config), guard),
-                    None => {
-                        let port = Port::new(config, current.clone());
-                        let guard = port.closed.clone().drop_guard();
-                        (port, guard)
-                    }
-                };
-                self.stack.insight().show_listener(address, &port.activity);
-                let port = Arc::new(port);
-                tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
-                (socket, port, guard)
-            });
-            entry.1.current.store(current);
-            open.insert(address, entry);
+            let unchanged = before.remove(&address).filter(|(_, port, _)| *port.config == config);
+            let (socket, port, guard) = match unchanged {
+                Some(unchanged) => unchanged,
+                None => self.open_listener(config, current.clone(), socket, &mut before),
+            };
+            port.current.store(current);
+            open.insert(address, (socket, port, guard));
         }
+        // Dropping `before` closes the listeners that are left in it.
+    }
+
+    /// Begins to accept at `socket`. If `config` only widens one of the listeners from `before`, it takes that one's place, and
+    /// keeps its connections.
+    fn open_listener(
+        self: &Arc<Self>,
+        config: Listener,
+        current: Arc<Listener>,
+        socket: Arc<TcpListener>,
+        before: &mut BTreeMap<SocketAddr, Open>,
+    ) -> Open {
+        let address = config.listen;
+        tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
+        super::stop::fdstore::store_tcp(address, &socket);
+        let narrower = before.extract_if(.., |_, (_, port, _)| port.is_widened_by(&config)).next();
+        let (port, guard) = match narrower {
+            Some((_, (replaced, port, guard))) => (port.hand_over(&replaced, config), guard),
+            None => {
+                let port = Port::new(config, current);
+                let guard = port.closed.clone().drop_guard();
+                (port, guard)
+            }
+        };
+        self.stack.insight().show_listener(address, &port.activity);
+        let port = Arc::new(port);
+        tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
+        (socket, port, guard)
     }
 
     /// The listeners for gRPC and HTTP.
@@ -221,8 +241,9 @@ impl Server {
         signal.advance(Phase::Stopped);
     }
 
-    /// Returns the runtime that serves the connection, if that may accept the next. For a TCP service it may not: a client can close
-    /// right after it has written, and a busy thread would be too late to find its user.
+    /// Finds out who has connected, and hands the connection to a call thread. Returns that thread's runtime, if it may accept
+    /// the next connection. For a TCP service it may not: a client can close right after it has written, and a busy thread
+    /// would be too late to find its user.
     fn admit_at(
         self: &Arc<Self>,
         port: &Arc<Port>,
@@ -253,7 +274,9 @@ impl Server {
         let port = port.clone();
         if !port.config.protocol.carries_connections() {
             let counted = port.activity.count_connection();
-            return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
+            // No limit per address applies at a listener.
+            let exempt = true;
+            return self.spawn(peer.ip(), exempt, peer, move |thread, ticket| async move {
                 let _thread = thread;
                 let _counted = counted;
                 let connection = server.connection_at(&port, &origin).await;
@@ -308,7 +331,7 @@ impl Server {
         }
     }
 
-    /// Goes on with a connection of the previous process, unless its listener has changed.
+    /// Goes on with a connection of the previous process. Returns `None`, and drops it, if its listener has changed or is gone.
     pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) -> Option<()> {
         let end = &parked.end;
         let port = lock(&self.listeners.0)
@@ -320,13 +343,16 @@ impl Server {
         let origin =
             Origin { address: end.address, uid: end.uid, bridge: end.bridge.as_deref().map(Arc::from) };
         let server = self.clone();
-        self.spawn_tcp(port.clone(), origin.bridge.clone(), false, move || async move {
+        let closed_early = false;
+        self.spawn_tcp(port.clone(), origin.bridge.clone(), closed_early, move || async move {
             server.client_at(&port, &origin).await?.serve_parked(parked).await
         });
         Some(())
     }
 
-    /// Lets a call thread `serve` a connection for a TCP service. It takes a function, because the task would hold a future twice.
+    /// Lets a call thread `serve` a connection for a TCP service, and reports its failure. `closed_early` says that the client
+    /// had closed its socket before its user was found, which explains a denial. `serve` is a function, because the task would
+    /// hold a future twice.
     fn spawn_tcp<F: Future<Output = Result<(), Broken>> + Send>(
         self: &Arc<Self>,
         port: Arc<Port>,
@@ -367,6 +393,7 @@ impl Server {
         self.connections.spawn_on(task, &runtime);
     }
 
+    /// The caller at `port`: anonymous, but known by its Unix user or its bridge.
     async fn connection_at(&self, port: &Port, origin: &Origin) -> Connection {
         let node = self.stack.gateway().pool().identity().current().spiffe().clone();
         let connection = Connection::new(origin.address.to_canonical(), Principal::Anonymous)
@@ -379,6 +406,7 @@ impl Server {
         }
     }
 
+    /// The caller at `port` as a client of that listener's TCP service.
     async fn client_at(&self, port: &Port, origin: &Origin) -> io::Result<Client<'_>> {
         let service = port.config.service.as_ref().map_or("", ServiceName::as_str);
         let path: MethodPath = format!("{service}/{}", tcp::METHOD).parse().map_err(io::Error::other)?;
@@ -423,7 +451,7 @@ impl Port {
         }
     }
 
-    /// A client of a TCP service sees only a reset.
+    /// Records and logs why a connection has failed, since a client of a TCP service sees only a reset.
     fn report(&self, why: &str) {
         self.activity.record_refusal(why);
         // Another address, port or duration is not another cause.

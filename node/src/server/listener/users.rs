@@ -26,6 +26,7 @@ static LOOKUPS: Mutex<BTreeMap<u32, Lookup>> = Mutex::new(BTreeMap::new());
 /// The latest result for each uid, with the time at which it expires.
 static RECENT: Mutex<BTreeMap<u32, (Option<String>, Instant)>> = Mutex::new(BTreeMap::new());
 
+/// Joins the running lookup of `uid`, or starts one on a blocking thread.
 fn look_up(uid: u32) -> Lookup {
     let find = move || {
         let name = User::from_uid(uid.into()).ok().flatten().map(|user| user.name);

@@ -114,6 +114,7 @@ impl<'a> Client<'a> {
                 lock(&self.stack.parking.clients).push(*parked);
                 break;
             };
+            // A socket without an id has never had a call.
             let socket = match parked.id {
                 Some(_) => accepted.end.resume(parked.socket)?,
                 None => {
@@ -127,7 +128,8 @@ impl<'a> Client<'a> {
         Ok(())
     }
 
-    /// In a restart, a call must be accepted while there is time to detach it. A claim gets longer, since a cut may use up its id.
+    /// Opens a call that offers or claims the connection, and waits until a provider accepts it. In a restart, that must happen
+    /// while there is time to detach the call. A claim gets longer, since a cut may use up its id.
     async fn call(&self, ask: Resume, provider: Option<NodeId>) -> Result<Box<Accepted>, Broken> {
         let call = Resumable::new(ask, provider);
         let (end, mut request) = CallerEnd::open(&self.path);
@@ -168,7 +170,7 @@ impl<'a> Client<'a> {
         *response.headers_mut() = http::HeaderMap::new();
         *response.extensions_mut() = http::Extensions::new();
         let detached = match end.carry(&socket, response.body_mut(), AnswerBody::poll_overdue).await {
-            // The restart has reported it.
+            // The restart has ended this call, and has reported that already.
             Err(_) if *self.stack.parking.restart.borrow() == Restart::Over => None,
             carried => carried?,
         };
@@ -178,7 +180,8 @@ impl<'a> Client<'a> {
         Ok(Some(Box::new(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })))
     }
 
-    /// The call that resumes or opens `parked`; `None` if the next process must make it.
+    /// Repeats the call that resumes or opens `parked` while its provider is unavailable, until the socket expires. `None` if
+    /// this node drains, so that the next process must make the call.
     async fn await_call(&self, parked: &ParkedClient) -> Result<Option<Box<Accepted>>, Broken> {
         let parking = &self.stack.parking;
         let provider = &parked.end.provider;
@@ -190,6 +193,7 @@ impl<'a> Client<'a> {
         let claim = async {
             let mut pause = Duration::ZERO;
             loop {
+                // The socket counts as an open connection while it waits.
                 let slot = parking.limits.keep_connection(None);
                 let back = async {
                     sleep(pause).await;
@@ -231,7 +235,8 @@ impl Parking {
         self.is_restarting() && self.shutdown.phase() >= Phase::Leaving
     }
 
-    /// After a restart, waits to hear of a member with the TCP service of `listener`. Those who could tell may restart, too.
+    /// After a restart, waits to hear of a member with the TCP service of `listener`, for at most `PARK_TIMEOUT`: the members
+    /// that could tell may be restarting, too. Returns at once for other listeners.
     pub(in crate::server) async fn await_service_of(&self, listener: &Listener) {
         let service = listener.service.as_ref().filter(|_| listener.protocol.carries_connections());
         let Some((service, restarted_at)) = service.zip(fdstore::restarted_at()) else { return };

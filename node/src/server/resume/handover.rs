@@ -82,6 +82,7 @@ impl Client {
         }
     }
 
+    /// The settings of `listener` from which its clients' rights come, as one text to compare.
     pub(in crate::server) fn settings_of(listener: &Listener) -> String {
         [
             listener.protocol.word(),
@@ -185,6 +186,7 @@ impl Record {
         }
     }
 
+    /// The end that the record describes; `None` if a field is invalid.
     fn end(&self) -> Option<End> {
         let node = self.node.parse().ok()?;
         if self.listen.is_empty() {
@@ -205,7 +207,7 @@ impl Record {
         }))
     }
 
-    /// `None` if it has expired.
+    /// Joins the record with its `socket`. `None` if it has expired, or its id is invalid.
     fn into_waiting<E>(self, socket: OwnedFd, end: E) -> Option<Waiting<E>> {
         // The clock may have been set back.
         let left = Duration::from_millis(self.expires_unix_ms.checked_sub(unix_ms())?).min(PARK_TIMEOUT);
@@ -260,7 +262,7 @@ fn pack(Sockets { clients, servers, resets, .. }: &Sockets) -> io::Result<(UnixS
     let of_servers = servers.iter().map(|it| Record::of(it, End::Server(it.end.clone())));
     let mut file = BufWriter::new(memory_file()?);
     file.write_all(HEADER)?;
-    // Every record needs a valid name.
+    // The count of resets needs a node's name, too, or `parse` would refuse its record.
     let of_resets =
         (*resets > 0).then(|| Record { resets: *resets, node: "none".to_owned(), ..Record::default() });
     for record in of_clients.chain(of_servers).chain(of_resets) {
@@ -326,6 +328,7 @@ pub(crate) fn inherit() -> io::Result<Sockets> {
     fdstore::take_parked().map_or_else(|| Ok(Sockets::default()), |pair| unpack(pair.as_fd()))
 }
 
+/// Receives what [`pack`] has sent, and matches the sockets to their records by their order.
 fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
     let mut descriptors = Vec::new();
     while let batch = receive(pair)?
@@ -341,6 +344,7 @@ fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
     let mut records = parse(&bytes)?;
+    // A record without a socket holds the count of resets, or else stands for one socket that did not fit.
     let without_socket = records.split_off(descriptors.len().min(records.len()));
     sockets.resets =
         without_socket.iter().map(|(record, _)| record.resets.max(1)).fold(0, u64::saturating_add);

@@ -75,6 +75,7 @@ impl Resumable {
         Arc::new(Self { ask, provider, end: SetOnce::new() })
     }
 
+    /// Whether the call resumes a parked connection, instead of opening a new one.
     pub(super) fn is_claim(&self) -> bool {
         self.ask != Resume::Offer
     }
@@ -164,6 +165,7 @@ impl Parking {
         self.restart.subscribe().wait_for(|now| *now >= stage).await.ok();
     }
 
+    /// Resolves when the node drains for a stop, and never in a restart.
     async fn stops_for_good(&self) {
         self.shutdown.clone().reached(Phase::Draining).await;
         if self.is_restarting() {
@@ -181,7 +183,8 @@ impl Parking {
             || self.member(other).is_some_and(|member| member.records.node.detaching)
     }
 
-    /// What `request` asks for. A client's header is removed, also if an older entry node has passed it on.
+    /// The offer or claim of `request`, if this node or an entry node with the feature has made it. A client's header is
+    /// removed and ignored, also if an older entry node has passed it on.
     pub(super) fn resumable(&self, caller: &Caller, request: &mut Request<Body>) -> Option<Arc<Resumable>> {
         if let Some(own) = request.extensions_mut().remove::<Arc<Resumable>>() {
             own.ask.ask(request.headers_mut());
@@ -189,7 +192,10 @@ impl Parking {
         }
         let ask = Resume::take(request.headers_mut())?;
         let entry = self.member(caller.forwarded_by.as_ref()?);
-        (!entry.is_some_and(|entry| lacks_feature(&entry))).then(|| Resumable::new(ask, None))
+        if entry.is_some_and(|entry| lacks_feature(&entry)) {
+            return None;
+        }
+        Some(Resumable::new(ask, None))
     }
 
     /// Routes `call`, and lets it detach if this node is its provider.
@@ -223,6 +229,8 @@ impl Parking {
         mut carrier: ShutdownWatch,
         activity: Activity,
     ) -> Fault {
+        /// A TCP connection is always a stream.
+        const MAY_BE_UNARY: bool = false;
         carrier.reached(Phase::Draining).await;
         // Boxed, so that an open connection does not keep the memory that only its end needs.
         Box::pin(async {
@@ -233,14 +241,14 @@ impl Parking {
                 () = self.stops_for_good() => None,
                 () = self.reached(Restart::Over) => None,
             };
-            let Some(end) = end else { return drain::stream(carrier, activity, false).await };
+            let Some(end) = end else { return drain::stream(carrier, activity, MAY_BE_UNARY).await };
             if self.shutdown.phase() < Phase::Draining {
                 // Only the tunnel's relay is leaving.
                 end.detach();
                 self.shutdown.clone().reached(Phase::Draining).await;
             }
             if !self.is_restarting() {
-                return drain::stream(carrier, activity, false).await;
+                return drain::stream(carrier, activity, MAY_BE_UNARY).await;
             }
             self.reached(Restart::Detaching).await;
             end.detach();
@@ -256,7 +264,7 @@ fn lacks_feature(member: &MemberView) -> bool {
     member.may_serve() && !member.records.node.features.iter().any(|it| it == FEATURE)
 }
 
-/// A claim that finds its provider away is repeated, and is no failure.
+/// Marks the `fault` of a claim as planned if its provider is away: such a claim is repeated, and is no failure.
 pub(super) fn planned(fault: Fault) -> Fault {
     if fault.reason.row().code == tonic::Code::Unavailable { fault.planned("restart") } else { fault }
 }

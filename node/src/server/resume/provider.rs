@@ -62,6 +62,7 @@ fn warn_of_reset(Server { entry, instance, .. }: &Server, why: &str) {
 }
 
 impl Parking {
+    /// The node at which the call of `caller` has entered the cluster.
     fn entry_of<'a>(&'a self, caller: &'a Caller) -> &'a NodeId {
         caller.forwarded_by.as_ref().unwrap_or(self.router.registry().node())
     }
@@ -74,11 +75,14 @@ impl Parking {
             call.ask.grant(response.headers_mut());
             end
         });
+        // If this node is the entry node, too, the client's end is set instead.
         if caller.forwarded_by.is_some() {
             call.end.set(end).ok();
         }
     }
 
+    /// Lets a server's `end` detach when this node or the entry node restarts, and parks its socket then. A restart waits for
+    /// that.
     fn let_detach(self: &Arc<Self>, end: &Detachable, instance: TcpInstance, caller: &Caller) {
         end.on_overflow(resets::report_overflow);
         let entry = self.entry_of(caller).clone();
@@ -93,6 +97,7 @@ impl Parking {
         });
     }
 
+    /// Holds a detached `socket`, and returns the id by which the entry node can claim it.
     fn park(self: &Arc<Self>, end: Server, socket: Parked) -> Option<ParkId> {
         let id = ParkId(rand::random());
         self.hold(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end }).then_some(id)
@@ -118,6 +123,7 @@ impl Parking {
         true
     }
 
+    /// Drops the socket `id` when it `expires`, with a warning, or earlier when its instance has `ended`.
     async fn expire(self: Arc<Self>, id: ParkId, expires: Instant, ended: impl Future) {
         let has_expired = timeout_at(expires, ended).await.is_err();
         let held = lock(&self.servers.0).remove(&id);

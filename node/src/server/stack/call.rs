@@ -14,13 +14,15 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::body::Body;
 
-pub(super) fn follow(exchange: &mut Exchange<'_>, deadline: Option<Instant>) {
+/// Gives the call's statistics its deadline, and lets the router record its attempts there.
+pub(super) fn track_attempts(exchange: &mut Exchange<'_>, deadline: Option<Instant>) {
     if let Some(tracked) = &exchange.tracked {
         tracked.follow(&mut exchange.request, deadline);
     }
 }
 
-/// Only the entry node lets a call wait. A resumed connection has its instance already.
+/// Whether the call has to wait for an instance. Only the entry node lets a call wait, and a claim, which resumes a TCP
+/// connection, has its instance already.
 pub(super) fn lacks_instance(exchange: &Exchange<'_>, method: &Method, caller: &Caller) -> bool {
     caller.forwarded_by.is_none()
         && !exchange.is_claim()
@@ -41,12 +43,15 @@ pub(super) async fn await_instance(
     Ok(())
 }
 
-pub(super) fn prepare(
+/// Does what only TCP and HTTP services need before the router: a connection falls back to closed ports and has its bytes
+/// counted, and an HTTP request is checked and loses its access token.
+pub(super) fn prepare_for_protocol(
     exchange: &mut Exchange<'_>,
     method: &mut Arc<Method>,
     caller: &Caller,
 ) -> Result<(), Fault> {
     if method.protocol().carries_connections() {
+        // If no other instance can take a new connection, it tries those whose port was found closed.
         if !exchange.is_claim()
             && let Some(closed) = exchange.stack.router.at_closed_ports(method, caller.forwarded_by.is_some())
         {
@@ -54,7 +59,8 @@ pub(super) fn prepare(
         }
         if let Some(tracked) = &exchange.tracked {
             let body = exchange.request.body_mut();
-            *body = tracked.count_bytes(std::mem::take(body), true);
+            let is_request = true;
+            *body = tracked.count_bytes(std::mem::take(body), is_request);
         }
     } else if method.protocol().rules().carries_http {
         http_only::prepare_request(exchange)?;
@@ -62,14 +68,20 @@ pub(super) fn prepare(
     Ok(())
 }
 
+/// What takes a call to the router if it cannot go there as it is.
 pub(super) enum Adapter {
+    /// A TCP connection that may outlast its call.
     Resumable(Arc<Resumable>),
+    /// A call by Connect or gRPC-Web, whose messages are translated.
     Web(Arc<Dialect>),
 }
 
+/// The adapter that the call needs, if any.
 pub(super) fn adapter(exchange: &Exchange<'_>) -> Option<Adapter> {
-    let web = || exchange.request.extensions().get().cloned().map(Adapter::Web);
-    exchange.resumable.clone().map(Adapter::Resumable).or_else(web)
+    if let Some(call) = &exchange.resumable {
+        return Some(Adapter::Resumable(call.clone()));
+    }
+    exchange.request.extensions().get().cloned().map(Adapter::Web)
 }
 
 impl Adapter {
@@ -90,6 +102,8 @@ impl Adapter {
     }
 }
 
+/// Readies the provider's `response` for the caller. An endless HTTP response counts as a connection, which a limit may refuse,
+/// and a gRPC client gets only whole messages.
 pub(super) fn admit_response(
     exchange: &mut Exchange<'_>,
     method: &Method,
@@ -99,6 +113,8 @@ pub(super) fn admit_response(
     if method.protocol().rules().carries_http {
         http_only::admit_response(exchange, caller, response.headers())?;
     }
+    // A client may report a partial message in place of the status. Its entry node holds that back, so a peer needs no such
+    // care.
     let is_for_grpc_client = exchange.connection.peer().is_none() && method.protocol().is_grpc();
     Ok(if is_for_grpc_client { response.map(WholeMessages::wrap) } else { response })
 }

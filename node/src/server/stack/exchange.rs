@@ -34,7 +34,7 @@ pub(super) enum Target {
 }
 
 impl Target {
-    /// The method, if the request is for a user service. It is empty if unknown, so that the error says that.
+    /// The method, if the request is for a user service. The path is empty for an unknown method, so that an error says that.
     pub(super) fn user_method(&self) -> Option<&str> {
         match self {
             Self::Grpc(Some(method)) => (!method.info.path.is_reserved()).then(|| method.info.path.as_str()),
@@ -44,6 +44,7 @@ impl Target {
         }
     }
 
+    /// How the request counts in the limits.
     pub(super) fn asked(&self) -> Asked<'_> {
         match self {
             Self::Grpc(method) => Asked::of_call(method.as_deref()),
@@ -143,7 +144,7 @@ impl<'a> Exchange<'a> {
         })
     }
 
-    /// Whether it resumes a TCP connection.
+    /// Whether the call resumes a parked TCP connection.
     pub(super) fn is_claim(&self) -> bool {
         self.resumable.as_ref().is_some_and(|call| call.is_claim())
     }
@@ -163,6 +164,8 @@ impl<'a> Exchange<'a> {
             Ok(response) => response,
             Err(fault) => self.refuse(fault).await,
         };
+        // The unread body of an HTTP or web request is drained first, unless its client may wait for the response before it
+        // ends the request.
         if let Target::Http(endpoint) = self.target {
             response = self.finish_http(endpoint, response).await;
         } else if self.request.extensions().get::<Arc<Dialect>>().is_some_and(|it| !it.may_be_duplex()) {
@@ -171,7 +174,7 @@ impl<'a> Exchange<'a> {
         self.finish(response)
     }
 
-    /// The response for `fault`, which is delayed for a client that is refused again and again.
+    /// Records `fault` and turns it into a response, which is delayed for a client that is refused again and again.
     async fn refuse(&mut self, mut fault: Fault) -> Response<AnswerBody> {
         if self.is_claim() {
             fault = resume::planned(fault);
@@ -185,7 +188,8 @@ impl<'a> Exchange<'a> {
         if self.is_anonymous && self.target.user_method().is_some() {
             hide_nodes(&mut fault);
         }
-        // Acts that a limit refuses are only counted: anybody could fill the disk with their entries.
+        // A request without a slot has not reached the audit layer, so its entry begins here. Acts that a limit refuses are
+        // only counted: anybody could fill the disk with their entries.
         if self.slot.is_none()
             && !matches!(fault.reason, Reason::RateLimited | Reason::TooManyCalls | Reason::Overloaded)
         {
@@ -227,7 +231,8 @@ impl<'a> Exchange<'a> {
             && method.protocol().carries_connections()
             && !response.body().is_end_stream()
         {
-            response = response.map(|body| body.map(|inner| tracked.count_bytes(inner, false)));
+            let is_request = false;
+            response = response.map(|body| body.map(|inner| tracked.count_bytes(inner, is_request)));
         }
         match (&mut self.call, self.tracked) {
             (Some(call), _) => call.note(response.headers()),

@@ -16,10 +16,13 @@ use std::net::IpAddr;
 pub(in crate::server) fn check_named<T>(request: &Request<T>) -> Result<(), Fault> {
     let is_host = |value: &header::HeaderValue| value.is_empty() || authority(value).is_some();
     let mut named = request.headers().get_all(header::HOST).iter();
-    match (request.version(), named.next(), named.next()) {
-        (Version::HTTP_11, None, _) | (_, Some(_), Some(_)) => {}
-        (_, Some(host), None) if !is_host(host) => {}
-        (_, None | Some(_), _) => return Ok(()),
+    let is_valid = match (named.next(), named.next()) {
+        (None, _) => request.version() != Version::HTTP_11,
+        (Some(host), None) => is_host(host),
+        (Some(_), Some(_)) => false,
+    };
+    if is_valid {
+        return Ok(());
     }
     Err(Fault::new(
         Reason::InvalidArgument,
@@ -27,7 +30,7 @@ pub(in crate::server) fn check_named<T>(request: &Request<T>) -> Result<(), Faul
     ))
 }
 
-/// Some clients name a Unix socket by its path. No browser does.
+/// Replaces an invalid `Host` with `localhost`. Some clients name a Unix socket by its path; no browser does.
 pub(in crate::server) fn replace_path(headers: &mut header::HeaderMap) {
     if let Some(host) = headers.get_mut(header::HOST).filter(|host| authority(host).is_none()) {
         *host = header::HeaderValue::from_static("localhost");
@@ -77,7 +80,10 @@ pub(in crate::server) fn lan_name<T>(
     request: &Request<T>,
     hosts: &[String],
 ) -> Option<String> {
-    connection.user.and(connection.listener()).filter(|listener| listener.admits_bridges())?;
+    let is_beyond_loopback = connection.listener().is_some_and(|listener| listener.admits_bridges());
+    if connection.user.is_none() || !is_beyond_loopback {
+        return None;
+    }
     let named = named(request)?;
     let host = named.host().trim_end_matches('.');
     let is_own = address(host).is_some_and(|ip| ip.is_loopback())
@@ -86,6 +92,7 @@ pub(in crate::server) fn lan_name<T>(
     (!is_own).then(|| host.to_owned())
 }
 
+/// Whether a web site could have the name `host`: it has a dot, and is neither an address nor a local name.
 pub(in crate::server) fn may_be_of_a_site(host: &str) -> bool {
     let host = host.trim_end_matches('.');
     address(host).is_none() && host.contains('.') && !is_local_name(host)

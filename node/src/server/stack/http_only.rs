@@ -11,6 +11,7 @@ use p2p_core::Principal;
 use p2p_transport::http_call;
 use std::sync::Arc;
 
+/// Refuses a caller without credentials, unless it has come through a listener or the local socket.
 pub(super) fn authorize(caller: &Caller) -> Result<(), Fault> {
     let connection = &caller.connection;
     let is_local = connection.listener().is_some() || connection.user.is_some();
@@ -36,11 +37,14 @@ pub(super) fn admit_response(
     caller: &Caller,
     response: &HeaderMap,
 ) -> Result<(), Fault> {
-    match http_call::is_endless(response).then(|| exchange.stack.limits.enter_connection(caller)) {
-        Some(Ok(slot)) => exchange.slot = Some(slot),
-        Some(Err(fault)) if http_call::is_upgrade(response) => return Err(fault),
-        // An event stream may be the response to a POST, which a refusal would have repeated elsewhere.
-        Some(Err(_)) | None => {}
+    if !http_call::is_endless(response) {
+        return Ok(());
+    }
+    match exchange.stack.limits.enter_connection(caller) {
+        Ok(slot) => exchange.slot = Some(slot),
+        Err(fault) if http_call::is_upgrade(response) => return Err(fault),
+        // An event stream stays a call: it may be the response to a POST, which a refusal would have repeated elsewhere.
+        Err(_) => {}
     }
     Ok(())
 }

@@ -39,12 +39,15 @@ impl<'a> Asked<'a> {
 
     pub(in crate::server) fn of_call(method: Option<&'a RegisteredMethod>) -> Self {
         method.map_or(Self::UNKNOWN, |method| {
-            let weight = match (method.access == Access::Node, is_observation(method.class)) {
-                (true, _) => Weight::Vital,
-                // It lasts as long as its caller likes.
-                (false, true) if is_stream(method.info.streaming) => Weight::Watch,
-                (false, true) => Weight::Vital,
-                (false, false) => Weight::Client,
+            let weight = if method.access == Access::Node {
+                Weight::Vital
+            } else if !is_observation(method.class) {
+                Weight::Client
+            } else if is_stream(method.info.streaming) {
+                // A watch lasts as long as its caller likes.
+                Weight::Watch
+            } else {
+                Weight::Vital
             };
             Self { class: method.class, path: method.info.path.as_str(), weight }
         })
@@ -58,7 +61,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// A node at its limits must remain observable.
+/// Whether `class` is that of health checks or metrics. A node at its limits must remain observable.
 fn is_observation(class: RateClass) -> bool {
     match class {
         RateClass::Health | RateClass::Metrics => true,

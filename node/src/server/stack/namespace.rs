@@ -21,11 +21,13 @@ pub(super) fn enter<B>(
     request: &mut Request<B>,
     is_grpc: bool,
 ) -> Result<(), Fault> {
+    // A path that has its full name already may say which namespace it expects.
     if let Some(value) = request.headers_mut().remove(EXPECTED_NAMESPACE) {
         let expected: Namespace = value.to_str().unwrap_or_default().parse().map_err(invalid)?;
         let path: MethodPath = request.uri().path().parse().map_err(invalid)?;
         confine(registry, Some(&expected), path.service())?;
     }
+    // The listener and all headers must name the same namespace.
     let mut namespace = connection.listener().and_then(|listener| listener.namespace.clone());
     for value in request.headers().get_all(NAMESPACE) {
         let named: Namespace = value.to_str().unwrap_or_default().parse().map_err(invalid)?;
@@ -36,18 +38,17 @@ pub(super) fn enter<B>(
         }
     }
     let Some(namespace) = namespace else { return Ok(()) };
-    match request.uri().path().parse::<MethodPath>().ok().filter(|path| is_grpc && !path.is_reserved()) {
-        Some(path) => {
-            let full = namespace.method(&path).map_err(invalid)?;
-            confine(registry, Some(&namespace), full.service())?;
-            *request.uri_mut() = full.as_wire().parse().map_err(invalid)?;
-            request.headers_mut().remove(NAMESPACE);
-        }
-        None => drop(
-            request
-                .headers_mut()
-                .insert(NAMESPACE, HeaderValue::from_str(namespace.as_str()).map_err(invalid)?),
-        ),
+    if is_grpc
+        && let Ok(path) = request.uri().path().parse::<MethodPath>()
+        && !path.is_reserved()
+    {
+        let full = namespace.method(&path).map_err(invalid)?;
+        confine(registry, Some(&namespace), full.service())?;
+        *request.uri_mut() = full.as_wire().parse().map_err(invalid)?;
+        request.headers_mut().remove(NAMESPACE);
+    } else {
+        let value = HeaderValue::from_str(namespace.as_str()).map_err(invalid)?;
+        request.headers_mut().insert(NAMESPACE, value);
     }
     Ok(())
 }

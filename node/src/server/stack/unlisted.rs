@@ -17,7 +17,8 @@ use http::Response;
 use std::{future::pending, sync::Arc};
 use tokio::time::Instant;
 
-/// Runs a call that the layers have refused with `fault` once its method is listed, or else returns the fault.
+/// Waits until the method of a call that the layers have refused with `fault` is listed, and runs the call again. Returns the
+/// fault if the call may not wait, or the method does not come.
 pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<Response<AnswerBody>, Fault> {
     // Only an authorized call at its entry node is refused for this reason.
     if fault.reason != Reason::NoProvider || exchange.is_claim() {
@@ -28,7 +29,7 @@ pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<R
     let path = path.clone();
     let stack = exchange.stack;
     let deadline = deadline_of_caller(exchange, &caller);
-    call::follow(exchange, deadline);
+    call::track_attempts(exchange, deadline);
     let withdrawn = stack.auth().withdrawn(&caller).unwrap_or_else(|| Box::pin(pending()));
     let found = tokio::select! {
         biased;

@@ -30,7 +30,7 @@ pub(in crate::server) async fn idle(mut shutdown: ShutdownWatch) {
     sleep(QUIET).await;
 }
 
-/// Resolves when one of the node's own watches should end. `at_listener`, that follows the GOAWAY: a client whose watch of
+/// Resolves when one of the node's own watches should end. At a listener, that is after the GOAWAY: a client whose watch of
 /// health ends first would fail its calls, instead of connecting again.
 pub(in crate::server) async fn watch(mut shutdown: ShutdownWatch, at_listener: bool) -> Fault {
     if at_listener {
@@ -60,7 +60,8 @@ pub(in crate::server) async fn stream(
     Fault::new(Reason::NoProvider, "a node that carries this stream is shutting down").planned("shutdown")
 }
 
-/// Serves a tunnel with a signal that also drains it when it is `ending` with its relay, which cannot tell calls from streams inside.
+/// Serves a tunnel with a shutdown signal of its own, which drains it with the node, or when it is `ending` with its relay: the
+/// relay cannot tell calls from streams inside. After a drain, waits a moment for the tunnel to be `closed`.
 pub(in crate::server) async fn tunnel<F: Future>(
     mut node: ShutdownWatch,
     ending: impl Future<Output = ()>,

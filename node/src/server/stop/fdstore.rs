@@ -66,7 +66,7 @@ pub(in crate::server) fn store_parked(pair: impl AsFd) -> io::Result<()> {
     sd_notify::notify_with_fds(&states, &[pair.as_fd()])
 }
 
-/// Takes it out of the store.
+/// Takes the pair that holds the parked connections out of the store.
 pub(in crate::server) fn take_parked() -> Option<OwnedFd> {
     let pair = lock(STORED.get()?).remove(PARKED)?;
     remove(PARKED);
@@ -123,12 +123,14 @@ pub(in crate::server) fn store_unix(path: &Path, socket: &UnixListener) -> bool 
     unix_name(path).is_some_and(|name| store(name, socket))
 }
 
+/// A non-blocking duplicate of the socket that is stored under `name`, if there is one.
 fn find(name: &str) -> Option<io::Result<OwnedFd>> {
     let socket = lock(STORED.get()?).get(name)?.try_clone();
     // systemd may pass it in blocking mode.
     Some(socket.and_then(|socket| Ok(rustix::io::ioctl_fionbio(&socket, true).map(|()| socket)?)))
 }
 
+/// Stores `socket` under `name`, unless one is there already. Returns whether the store now has one of that name.
 fn store(name: String, socket: impl AsFd) -> bool {
     let Some(mut stored) = STORED.get().map(lock) else { return false };
     if stored.contains_key(&name) {
@@ -145,12 +147,13 @@ fn store(name: String, socket: impl AsFd) -> bool {
     .is_ok()
 }
 
-/// Colons separate the names in `LISTEN_FDNAMES`.
+/// The name of a listener in the store. It has no colons, which separate the names in `LISTEN_FDNAMES`.
 fn tcp_name(address: SocketAddr) -> String {
     format!("{PREFIX}tcp-{address}").replace(':', "_")
 }
 
-/// By inode, because no client can reach a socket whose file was removed or replaced.
+/// The name of the local socket in the store: its inode, because no client can reach a socket whose file was removed or
+/// replaced.
 fn unix_name(path: &Path) -> Option<String> {
     fs::symlink_metadata(path).ok().map(|file| format!("{PREFIX}unix-{}-{}", file.dev(), file.ino()))
 }

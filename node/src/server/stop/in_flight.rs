@@ -33,17 +33,24 @@ pub(in crate::server) struct Entry {
 }
 
 impl Entry {
-    /// `None` once it has turned out to be a stream.
+    /// The entry as a call that a stop may wait for; `None` once it has turned out to be a stream.
     fn as_call(&self, now: Instant) -> Option<OpenCall> {
-        let activity = self.activity.as_ref();
-        activity.is_none_or(|it| it.ends_by_itself(self.may_be_unary)).then(|| OpenCall {
-            age: now.saturating_duration_since(self.arrived),
-            direction: self.direction,
-            is_repeatable: self.is_repeatable && !activity.is_some_and(Activity::has_responded),
-        })
+        let mut is_repeatable = self.is_repeatable;
+        if let Some(activity) = &self.activity {
+            if !activity.ends_by_itself(self.may_be_unary) {
+                return None;
+            }
+            // A call whose response has begun cannot be repeated.
+            if activity.has_responded() {
+                is_repeatable = false;
+            }
+        }
+        let age = now.saturating_duration_since(self.arrived);
+        Some(OpenCall { age, direction: self.direction, is_repeatable })
     }
 }
 
+/// The registered calls of a node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InFlight([Shard; SHARDS]);
 
@@ -58,6 +65,7 @@ impl Drop for Registration {
 }
 
 impl InFlight {
+    /// Adds `entry` to this thread's shard, until the registration is dropped.
     pub(in crate::server) fn register(&self, entry: Entry) -> Registration {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static OWN: usize = THREADS.fetch_add(1, Relaxed) % SHARDS);
@@ -65,15 +73,17 @@ impl InFlight {
         Registration(shard.clone(), lock(shard).insert(entry))
     }
 
+    /// Whether any call passes `test`. Streams are skipped.
     fn any(&self, now: Instant, test: impl Fn(OpenCall) -> bool) -> bool {
         self.0.iter().any(|shard| lock(shard).iter().filter_map(|(_, it)| it.as_call(now)).any(&test))
     }
 
+    /// Whether no call is open. Streams do not count.
     pub(crate) fn is_empty(&self) -> bool {
         !self.any(Instant::now(), |_| true)
     }
 
-    /// Whether a call has lasted for `age`.
+    /// Whether a call other than a stream has been open for at least `age`.
     pub(crate) fn has_call_of(&self, age: Duration) -> bool {
         self.any(Instant::now(), |call| call.age >= age)
     }

@@ -37,7 +37,8 @@ struct Codec {
     request_limit: usize,
 }
 
-/// Borrows the request until it is sent, so that the stack can drain one that is refused.
+/// Translates a web request to gRPC, routes it, and translates the messages of its response. The request is borrowed until it
+/// is sent, so that the stack can drain one that is refused.
 pub(in crate::server) async fn call(
     router: &Router,
     mut method: &Method,
@@ -157,6 +158,7 @@ fn of_provider(fault: &Fault, reason: Reason) -> Fault {
 }
 
 impl Codec {
+    /// Turns a `message` of the client into protobuf, in gRPC's envelope.
     fn request(&self, message: &[u8]) -> Result<Bytes, Fault> {
         let Some(json) = &self.json else { return Ok(envelope(0, message)) };
         // `curl --json @FILE` sends a file as it was saved.
@@ -165,7 +167,8 @@ impl Codec {
         Ok(envelope(0, &json.encode(&text)?))
     }
 
-    /// Read before the call is sent, so that a bad request reaches no provider.
+    /// Reads and translates the single message of a request. That happens before the call is sent, so that a bad request
+    /// reaches no provider.
     async fn only_request(&self, body: &mut Body) -> Result<Bytes, Fault> {
         let (dialect, limit) = (&self.dialect, self.request_limit);
         let mut messages = Messages::new(body, dialect.encoding, limit);
@@ -181,6 +184,8 @@ impl Codec {
         self.request(&message)
     }
 
+    /// Translates the messages of a request stream as they arrive. A bad one fails the stream, and becomes the dialect's
+    /// mistake.
     fn requests(self, body: Body) -> Body {
         let messages = Messages::new(body, self.dialect.encoding, self.request_limit);
         Body::new(StreamBody::new(try_unfold((self, messages), |(codec, mut messages)| async move {
@@ -191,6 +196,7 @@ impl Codec {
         })))
     }
 
+    /// Turns a `message` of the provider into the client's codec and compression, in an envelope.
     fn response(&self, message: Bytes) -> Result<Bytes, Fault> {
         Ok(match &self.json {
             Some(json) => packed(json.decode(message, self.limit)?.as_bytes(), self.dialect.takes_gzip),
@@ -198,7 +204,7 @@ impl Codec {
         })
     }
 
-    /// One frame for each message, then trailers.
+    /// Translates the provider's response: one frame for each message, then trailers.
     fn responses(self, body: Body, encoding: Encoding) -> Body {
         let messages = Messages::new(body, encoding, self.limit.bytes);
         Body::new(StreamBody::new(unfold(Some((self, messages)), |state| async move {
@@ -216,6 +222,7 @@ impl Codec {
                     .ok_or_else(|| Fault::new(Reason::ProviderLost, "the provider sent no status")),
                 Err(fault) => Err(fault),
             };
+            // A mistake in the request replaces whatever has ended the response.
             let end = codec.dialect.mistake.get().cloned().map_or(end, Err);
             Some((Ok(Frame::trailers(end.unwrap_or_else(|fault| fault.to_trailers()))), None))
         })))

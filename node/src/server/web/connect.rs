@@ -50,7 +50,7 @@ impl Reply {
     }
 }
 
-/// Waits for the status, which the HTTP status has to tell.
+/// Turns `response` into a unary Connect response. Reads it to its end first, because the HTTP status depends on gRPC's.
 pub(super) async fn unary(dialect: &Dialect, response: Response<AnswerBody>) -> Response<Body> {
     let (mut head, mut body) = response.into_parts();
     let Reply { message, trailers, mut status } = Reply::read(&head.headers, &mut body).await;
@@ -108,7 +108,7 @@ fn retry_after(status: &Status) -> Option<u64> {
     Some(millis.div_ceil(1000).max(1))
 }
 
-/// The status and the trailers become the last envelope.
+/// Turns `response` into a Connect stream, whose last envelope holds the status and the trailers.
 pub(super) fn stream(response: Response<AnswerBody>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     let body =
@@ -122,7 +122,8 @@ pub(super) fn stream(response: Response<AnswerBody>) -> Response<Body> {
     Response::from_parts(head, body)
 }
 
-/// The metadata of a trailers-only response is trailers. What nodes have added stays in the `headers`.
+/// Splits the trailers off the `headers` of a trailers-only response; `None` for any other. What nodes have added stays in the
+/// `headers`.
 fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
     let mut trailers = headers.contains_key(Status::GRPC_STATUS).then(|| headers.clone())?;
     let is_served = headers.contains_key(SERVED_BY);
@@ -138,6 +139,7 @@ fn status_in(trailers: &HeaderMap) -> Status {
     status::read(trailers).unwrap_or_else(|| Status::internal("the provider sent no status"))
 }
 
+/// The envelope that ends a stream: its error, if any, and its trailers as JSON.
 fn end(trailers: &HeaderMap) -> Bytes {
     let (status, mut end) = (status_in(trailers), json!({}));
     if status.code() != Code::Ok {
@@ -153,6 +155,7 @@ fn end(trailers: &HeaderMap) -> Bytes {
     envelope(END, end.to_string().as_bytes())
 }
 
+/// `status` as Connect's error object.
 fn error(status: &Status) -> Value {
     let mut error = json!({"code": name_and_http(status.code()).0, "message": status.message()});
     let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;

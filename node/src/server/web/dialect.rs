@@ -64,6 +64,7 @@ pub(super) enum Protocol {
     /// Connect, with envelopes.
     Stream,
     GrpcWeb {
+        /// Whether the body is base64.
         text: bool,
     },
 }
@@ -89,7 +90,7 @@ impl Protocol {
     }
 }
 
-/// Travels with its request as an extension.
+/// The protocol and options of a web request. It travels with its request as an extension.
 #[derive(Debug)]
 pub(in crate::server) struct Dialect {
     pub(super) protocol: Protocol,
@@ -201,7 +202,7 @@ fn message_in(query: &str) -> Result<Bytes, Fault> {
     Ok(message.into())
 }
 
-/// As bytes, because a binary message may be percent-encoded.
+/// The decoded value of the parameter `name`: as bytes, because a binary message may be percent-encoded.
 fn parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     Some(percent_encoding::percent_decode_str(&value.replace('+', " ")).collect())

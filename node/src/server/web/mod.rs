@@ -42,7 +42,8 @@ use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service as _, service_fn};
 
-/// Headers by which a provider could instruct browsers in the name of this node's origin.
+/// Headers by which a provider could instruct browsers in the name of this node's origin. An entry that ends with `-` is a
+/// prefix.
 const NOT_FROM_SERVICES: &[&str] = &[
     "accept-ch",
     "access-control-",
@@ -83,26 +84,31 @@ const NOT_FROM_SERVICES: &[&str] = &[
 impl Stack {
     /// Whether `request` needs [`Self::answer_web`].
     pub(super) fn is_of_web(&self, connection: &Connection, request: &Request<Body>) -> bool {
-        match is_grpc(request) {
+        if is_grpc(request) {
             // A page that has passed a preflight can send native gRPC, too.
-            true => self.origins.allowed(request.headers()).is_some() && connection.peer().is_none(),
-            false => self.names_a_method(request.uri().path()),
+            self.origins.allowed(request.headers()).is_some() && connection.peer().is_none()
+        } else {
+            self.names_a_method(request.uri().path())
         }
     }
 
-    /// Without a package, an unknown one is more likely a misspelt endpoint.
+    /// Whether `path` is that of a method, not of an endpoint. An unknown method without a package does not count: it is more
+    /// likely a misspelt endpoint.
     pub(super) fn names_a_method(&self, path: &str) -> bool {
         let is_likely =
             |method: MethodPath| method.service().contains('.') || self.registry().find(path).is_some();
         Endpoint::ALL.iter().all(|(known, _)| *known != path) && path.parse().is_ok_and(is_likely)
     }
 
+    /// Answers a request that may come from a browser: a call by Connect or gRPC-Web, a preflight, or native gRPC of an allowed
+    /// origin. Adds the headers of CORS.
     pub(super) async fn answer_web(
         &self,
         mut connection: Arc<Connection>,
         request: Box<Request<Body>>,
     ) -> Response<AnswerBody> {
         let cors = self.origins.cors(&request);
+        // A request that another site may have caused loses the rights of its connection.
         if origin::is_of_another_site(&request)
             || (!is_grpc(&request) && host::check(&connection, &request).is_err())
         {
@@ -110,9 +116,10 @@ impl Stack {
         }
         let mut response = match Dialect::of(&request).filter(|_| host::check_named(&request).is_ok()) {
             Some(dialect) => self.translate(Arc::new(dialect), connection, *request).await,
-            // It cannot have the page's token, so it would use up the rate limit of anonymous callers. Refusing costs no less.
+            // A preflight cannot have the page's token, so in the stack it would use up the rate limit of anonymous callers.
+            // Refusing it costs no less than this answer.
             None if cors.is_allowed_preflight() => options_of_all().map(AnswerBody::new),
-            // Another preflight, or a mistake.
+            // Native gRPC, another preflight, or a mistake.
             None => self.answer_native(connection, request).await,
         };
         secure(response.headers_mut());
@@ -121,6 +128,7 @@ impl Stack {
         response
     }
 
+    /// Runs `request` through the stack as a gRPC call, and returns the response in its `dialect`.
     async fn translate(
         &self,
         dialect: Arc<Dialect>,
@@ -155,9 +163,10 @@ impl Stack {
             Protocol::Unary | Protocol::Stream => {
                 headers.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
                 let response = self.answer_native(connection, Box::new(request)).await;
-                match dialect.protocol == Protocol::Unary {
-                    true => connect::unary(&dialect, response).await,
-                    false => connect::stream(response.map(AnswerBody::detach)),
+                if dialect.protocol == Protocol::Unary {
+                    connect::unary(&dialect, response).await
+                } else {
+                    connect::stream(response.map(AnswerBody::detach))
                 }
             }
         };
@@ -166,7 +175,8 @@ impl Stack {
     }
 }
 
-/// Each chunk of gRPC-Web text may be padded, but tonic-web takes padding only at the end of what it has read.
+/// Splits the frames of `body` after each run of `=`. Each chunk of gRPC-Web text may be padded, but tonic-web takes padding
+/// only at the end of what it has read.
 fn split_at_padding(body: Body) -> Body {
     let parts = |mut data: Bytes| {
         stream::iter(std::iter::from_fn(move || {
@@ -194,6 +204,7 @@ pub(super) fn page_header(request: &Request<Body>) -> &'static str {
     sent.unwrap_or(if origin::is_of_another_site(request) { "user-agent" } else { "host" })
 }
 
+/// Whether a page of another origin may have caused `request`, or it is no gRPC call and names a host that a site could have.
 pub(super) fn may_come_from_another_site(request: &Request<Body>) -> bool {
     origin::is_of_another_site(request) || (!is_grpc(request) && host::site(request).is_some())
 }
@@ -209,6 +220,8 @@ fn is_shown(name: &header::HeaderName, value: &HeaderValue) -> bool {
     name.as_str().starts_with("p2p-") || (is_metadata(name, value) && !NOT_FROM_SERVICES.iter().any(is_named))
 }
 
+/// Whether a `WWW-Authenticate` may name a second scheme: an item after a comma is no parameter, or a backslash may escape a
+/// quote.
 fn has_second_challenge(value: &[u8]) -> bool {
     let is_parameter = |item: &[u8]| {
         item.trim_ascii().split(u8::is_ascii_whitespace).next().is_some_and(|word| word.contains(&b'='))
@@ -218,6 +231,7 @@ fn has_second_challenge(value: &[u8]) -> bool {
     value.contains(&b'\\') || !unquoted.split(|byte| *byte == b',').skip(1).all(is_parameter)
 }
 
+/// Removes each header with a value that `keep` refuses, together with its other values.
 fn retain(headers: &mut HeaderMap, keep: impl Fn(&header::HeaderName, &HeaderValue) -> bool) {
     let unwanted = headers.iter().filter(|(name, value)| !keep(name, value));
     for name in unwanted.map(|(name, _)| name.clone()).collect::<Vec<_>>() {

@@ -15,8 +15,9 @@ pub(in crate::server) struct Origins(ArcSwap<Vec<WebOrigin>>);
 
 /// What a response tells the browser.
 pub(super) struct Cors {
+    /// The request's origin, if it is allowed.
     allowed: Option<HeaderValue>,
-    /// The headers that a preflight asks about.
+    /// Set for a preflight, with the headers that it asks about, if any.
     preflight: Option<Option<HeaderValue>>,
 }
 
@@ -46,6 +47,7 @@ impl Cors {
         self.allowed.is_some() && self.preflight.is_some()
     }
 
+    /// Adds the headers of CORS to a response. An origin that is not allowed gets only `Vary`.
     pub(super) fn write(self, headers: &mut HeaderMap) {
         headers.append(header::VARY, HeaderValue::from_static("origin"));
         let Some(origin) = self.allowed else { return };

@@ -21,7 +21,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};
 
-/// Each part is set by the layer that it belongs to.
+/// Everything that counts a call until its response ends. Each part is set by the layer that it belongs to.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
     pub(super) call: Option<Call>,
@@ -41,6 +41,7 @@ impl Accounting {
         self.call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming))
     }
 
+    /// Tells the connection that the response is being fetched, so that the call does not count as cancelled.
     pub(super) fn responded(&mut self) {
         if let Some(begun) = &mut self.begun {
             begun.answered();
@@ -49,13 +50,14 @@ impl Accounting {
 
     /// Tracks data on its way to the client. Streams are exempt: their flow control lets clients wait as long as they like.
     pub(super) fn hand_over(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        match self.begun.as_ref().filter(|_| !self.may_stream()) {
-            Some(begun) => frame.map_data(|part| begun.hands_over(part)),
-            None => frame,
+        let Some(begun) = &self.begun else { return frame };
+        if self.may_stream() {
+            return frame;
         }
+        frame.map_data(|part| begun.hands_over(part))
     }
 
-    /// Records what the body returns, of which `rest` is left.
+    /// Counts the `next` frame as activity, and ends the call if it is the last: trailers, an error, or data with no `rest`.
     pub(super) fn record(&mut self, next: Option<&Result<Frame<Bytes>, Status>>, rest: &Body) {
         if let Some(activity) = &self.activity {
             activity.note();
@@ -69,6 +71,7 @@ impl Accounting {
         }
     }
 
+    /// Ends the call with the status in `trailers`. Dropping its parts records it, and frees its places.
     pub(super) fn end(&mut self, trailers: Option<&HeaderMap>) {
         if let (Some(call), Some(trailers)) = (&mut self.call, trailers) {
             call.note(trailers);
@@ -158,6 +161,7 @@ impl Drop for Call {
             act.ended(code_word(code));
         }
         let now = Instant::now();
+        // The statistics decide the outcome of a tracked call.
         let outcome =
             self.tracked.take().map_or(self.outcome.with_timeout(self.timeout, self.is_stream), |tracked| {
                 tracked.release(now.into_std())

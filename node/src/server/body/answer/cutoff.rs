@@ -100,9 +100,14 @@ impl CutoffTimer {
         self.enforce(context, Window::Open)
     }
 
+    /// Whether the response is a stream that may send more data. Only then are its messages followed.
+    pub(super) fn is_stream(&self) -> bool {
+        self.boundary.is_some()
+    }
+
     /// Whether the response is no stream, has never had to wait, and cannot be drained.
     fn is_prompt_unary(&self) -> bool {
-        self.boundary.is_none() && self.timer.is_none() && self.cutoff.drain.is_none()
+        !self.is_stream() && self.timer.is_none() && self.cutoff.drain.is_none()
     }
 
     /// Waits for the fault with which the response must end.

@@ -48,14 +48,18 @@ pub(super) struct Entry {
     pub(super) counted: AtomicBool,
     /// The credentials that it depends on, once they are known; never set for users of this host.
     pub(super) live: OnceLock<LiveConnection>,
+    /// The number of calls in flight.
     pub(super) calls: AtomicU32,
     /// Whether its last response was one of HTTP/1.1 that lets the client send another request.
     pub(super) keeps_alive: AtomicBool,
     /// End of the last call, in milliseconds since `opened`; 0 until one has ended.
     pub(super) idle_since: AtomicU64,
+    /// The client's recent cancellations.
     pub(super) resets: Mutex<Resets>,
+    /// Why this node has closed the connection, if it has.
     pub(super) ended: Mutex<Option<Ended>>,
     pub(super) unread: super::Unread,
+    /// Cancelled to close the connection at once.
     pub(super) end: CancellationToken,
 }
 
@@ -98,7 +102,8 @@ impl Entry {
         u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The client has cancelled a call that began at `began`. Nodes are exempt: they pass on the cancellations of their clients.
+    /// Counts the cancellation of a call that began at `began`, and closes the connection if there are too many. Members are
+    /// exempt: nodes pass on the cancellations of their clients.
     pub(super) fn taken_back(&self, began: u64) {
         let (now, milliseconds) = (self.age(), Duration::from_millis);
         let after = milliseconds(now.saturating_sub(began));
@@ -109,6 +114,7 @@ impl Entry {
     }
 }
 
+/// The open connections by their numbers, which ascend, and how many of them each address has.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) next: u64,
@@ -151,6 +157,7 @@ impl Table {
         }
     }
 
+    /// Stops counting the connection towards the limit of its address.
     pub(super) fn leave_address(&mut self, number: u64, entry: &Entry) {
         if !entry.counted.swap(false, Ordering::Relaxed) {
             return;
@@ -220,6 +227,7 @@ impl Table {
     /// never the `newest`.
     pub(super) fn keep_few_of(&mut self, node: &NodeId, newest: u64) {
         let own = self.open.iter().filter(|(_, entry)| entry.is_of(node));
+        // Pairs of "is busy" and the number, so that the least is idle if any is, and then the oldest.
         let own: Vec<(bool, u64)> =
             own.map(|(number, entry)| (entry.calls.load(Ordering::Relaxed) > 0, *number)).collect();
         if own.len() > PER_NODE {
@@ -228,6 +236,7 @@ impl Table {
         }
     }
 
+    /// Closes the connection `number` to make room; returns whether there was one.
     pub(super) fn end(&mut self, number: Option<u64>) -> bool {
         let ended = number.and_then(|number| self.remove(number));
         if let Some(entry) = &ended {

@@ -59,7 +59,7 @@ async fn an_address_that_opens_connections_without_end_keeps_out_only_itself() {
     assert_eq!(flood.iter().map(is_ended).collect::<Vec<_>>(), [true, false, false, false, false]);
     assert!(!is_ended(&first) && !is_ended(&second));
     // Members do not count towards their address, even before they have reached HTTP.
-    flood[1..4].iter().for_each(Ticket::is_member);
+    flood[1..4].iter().for_each(Ticket::mark_as_member);
     let none = admission.admit(IpAddr::from([192, 0, 2, 3]), false);
     assert_eq!(none.expect_err("one of A, two of B, three members"), "opening_limit");
     drop((flood, first, second));
@@ -72,7 +72,7 @@ async fn a_full_node_ends_the_stranger_that_has_been_idle_longest() {
     let admission = admission(4, 100, 100);
     let tickets: Vec<Ticket> = (0..4).map(|_| admission.admit(A, false).expect("room")).collect();
     tickets.iter().for_each(Ticket::speaks);
-    tickets[0].is_member();
+    tickets[0].mark_as_member();
     let _busy = tickets[1].activity().begin();
     assert_eq!(admission.admit(B, false).expect_err("none is idle for long"), "limit");
     tokio::time::advance(FAIR_IDLE).await;
@@ -139,7 +139,7 @@ async fn one_address_does_not_take_the_places_of_others_and_members_do_not_count
     assert_eq!(admission.admit(A, false).expect_err("two are all"), "address_limit");
     admission.admit(B, false).expect("another address");
     admission.admit(A, true).expect("a proxy");
-    first.is_member();
+    first.mark_as_member();
     tokio::time::advance(FAIR_IDLE).await;
     let third = admission.admit(A, false).expect("a member does not count");
     third.speaks();
@@ -153,7 +153,7 @@ async fn a_node_that_opens_connections_without_end_keeps_few_of_them_and_others_
     let (admission, live) = (admission(1000, 1000, 1000), Live::default());
     let connect = |id: &str| {
         let ticket = admission.admit(A, false).expect("room");
-        ticket.is_member();
+        ticket.mark_as_member();
         ticket.speaks();
         let principal = Principal::Certificate(id.parse().expect("an id"));
         ticket.rests_on(&live.register(principal, Vec::new()));
@@ -188,7 +188,7 @@ async fn lower_limits_hold_for_connections_that_are_opened_from_then_on() {
 async fn a_client_that_takes_back_call_after_call_is_ended() {
     let admission = admission(10, 10, 10);
     let (ticket, node) = (admission.admit(A, false).expect("room"), admission.admit(B, false).expect("room"));
-    node.is_member();
+    node.mark_as_member();
     let patient = ticket.activity().begin();
     tokio::time::advance(AT_ONCE * 2).await;
     for _ in 0..RESETS_MAX {

@@ -13,12 +13,14 @@ use std::{
 };
 use tonic::{Code, Status, body::Body};
 
-/// If it breaks off, that counts against its connection: the client has cancelled the call, violated HTTP, or is gone.
+/// The body of a request. If it breaks off, that counts against its connection: the client has cancelled the call, violated
+/// HTTP, or is gone.
 pub(super) struct RequestBody {
     stream: RecvBody,
-    /// By `content-length`, which h2 enforces.
+    /// The bytes still to come according to `content-length`, which h2 enforces.
     remaining: Option<u64>,
     activity: Activity,
+    /// When the call began, in milliseconds since the connection was opened.
     began: u64,
 }
 

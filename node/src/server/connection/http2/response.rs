@@ -28,6 +28,7 @@ pub(in crate::server) async fn respond<F: Future<Output = Response<AnswerBody>>>
         return;
     };
     let sent = poll_fn(|context| match sender.poll_send(context, &mut body) {
+        // A sender that waits for window does not poll the body, so the deadline is checked here.
         Poll::Pending if sender.is_blocked() => {
             body.poll_overdue(context).map(|trailers| sender.end(trailers))
         }
@@ -54,7 +55,8 @@ fn send_head(
     (!ends).then(|| (BodySender::new(stream), body))
 }
 
-/// h2 refuses them (RFC 9113 § 8.2.2), and a service in this process may have set some.
+/// Removes the headers of HTTP/1 connections. h2 refuses them (RFC 9113 § 8.2.2), and a service in this process may have set
+/// some.
 fn remove_connection_headers(headers: &mut HeaderMap) {
     let is_of_connection = |name: &&HeaderName| {
         matches!(
