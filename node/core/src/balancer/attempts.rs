@@ -76,9 +76,12 @@ pub enum Progress {
 pub struct Attempts {
     tiers: Tiers,
     idempotent: bool,
+    /// The endpoint of each attempt, of which the first `count` were made.
     tried: [usize; ATTEMPTS_MAX],
     count: usize,
+    /// How many attempts before the latest may have been processed.
     processed: u32,
+    /// How many attempts a server itself has closed or reset.
     cuts: u8,
     /// The hedges that the provider of each attempt may make among its own instances.
     lent: [u32; ATTEMPTS_MAX],
@@ -122,6 +125,7 @@ impl Attempts {
 
     /// Makes the first attempt at the `endpoint` that a [`Picker`](super::Picker) has chosen, and returns that.
     pub fn first_at(&mut self, endpoint: usize) -> usize {
+        // Nothing was sent before, so nothing counts as processed.
         self.begin(endpoint, RetryReason::NotSent)
     }
 
@@ -154,7 +158,8 @@ impl Attempts {
         self.cuts = self.cuts.saturating_add(1);
     }
 
-    /// The endpoint to try after an attempt at `failed` has ended for `reason`.
+    /// The endpoint to try after an attempt at `failed` has ended for `reason`: one that was not tried yet, or else one that
+    /// gets a second chance. An endpoint earns that if its only attempt has reached it, and was not refused.
     pub fn retry(
         &mut self,
         failed: usize,
@@ -192,19 +197,24 @@ impl Attempts {
         let occupied = pending.iter().filter(|(_, progress)| *progress != Progress::Replaced);
         let occupied: Vec<_> = occupied.map(|(endpoint, _)| *endpoint).collect();
         let mut healthy = |excluded| self.tiers.choose_healthy(excluded, &look, rng);
+        // The best is a healthy endpoint that was not tried, and the next best one at which the call no longer waits.
         let chosen = healthy(self.tried()).or_else(|| healthy(&occupied)).or_else(|| match occupied[..] {
-            // It waits only on connections that were replaced, so any endpoint is better.
+            // The call waits only on connections that were replaced, so any endpoint is better.
             [] => self.tiers.choose(&[], &look, rng),
+            // Otherwise, only an ejected endpoint that is due for a trial is worth a hedge.
             _ => (0..self.tiers.count()).find(|at| !occupied.contains(at) && look(*at).gate == Gate::Trial),
         })?;
         Some(self.begin(chosen, reason))
     }
 
+    /// Whether another attempt may follow one that has ended or stalled for `reason`. After an attempt that may have been
+    /// processed, that takes an idempotent call with repetitions left.
     fn allows(&self, reason: RetryReason) -> bool {
         let repeatable = self.idempotent && self.repetitions_left() > 0;
         self.count < ATTEMPTS_MAX && self.cuts < CUTS_MAX && (repeatable || !reason.is_possibly_processed())
     }
 
+    /// Records an attempt at `endpoint`, and returns that. `after` is what became of the attempt before.
     fn begin(&mut self, endpoint: usize, after: RetryReason) -> usize {
         self.processed += u32::from(after.is_possibly_processed());
         self.tried[self.count] = endpoint;

@@ -38,9 +38,11 @@ pub enum Change {
     Restored,
 }
 
+/// An endpoint's circuit, and what decides which outcomes count against it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Breaker {
     pub(super) circuit: Circuit,
+    /// Why the circuit is open or half open; `None` while it is closed.
     pub(super) ejection: Option<Ejection>,
     /// When the last error or reset was counted. Calls that fail together count once.
     failed_at: Moment,
@@ -49,6 +51,8 @@ pub(super) struct Breaker {
 }
 
 impl Breaker {
+    /// Passes the `outcome` of a call to the circuit, and to the `stats` of its method. Returns the change if that has ejected
+    /// or restored the endpoint.
     pub(super) fn record(
         &mut self,
         now: Moment,
@@ -60,7 +64,7 @@ impl Breaker {
         let (verdict, why) = match outcome {
             Success | ClientError | Unimplemented => {
                 if self.circuit.failures_in_a_row() == 0 {
-                    stats.count(false);
+                    stats.count_response();
                 }
                 stats.responded_at = now;
                 (Outcome::Answered, None)
@@ -68,6 +72,7 @@ impl Breaker {
             ServerError(status) => self.server_error(now, ticket, status, stats),
             Overloaded => self.server_error(now, ticket, "RESOURCE_EXHAUSTED", stats),
             ConnectFailure => (Outcome::Failed, Some(Ejection::Unreachable)),
+            // Calls that were in flight together are reset together, and count once.
             Reset if ticket.began >= self.failed_at => {
                 self.failed_at = now;
                 (Outcome::Failed, Some(Ejection::Broken))
@@ -75,18 +80,29 @@ impl Breaker {
             Reset | Cancelled | Timeout | Refused | Denied | Planned => (Outcome::Unknown, None),
         };
         let has_opened = match (why, self.ejection) {
+            // `server_error` has decided to eject, so the circuit's own thresholds do not apply.
             (Some(Ejection::Errors(_)), None) => self.circuit.eject(now),
             _ => self.circuit.ended(now, ticket.trial, verdict),
         };
-        match (self.circuit.state(now), why.filter(|_| has_opened)) {
-            (CircuitState::Open { left }, Some(why)) => {
-                Some(Change::Ejected { why, pause: left, again: self.ejection.replace(why).is_some() })
-            }
-            (state, _) => self.ejection.take_if(|_| state == CircuitState::Closed).map(|_| Change::Restored),
+        let state = self.circuit.state(now);
+        if has_opened
+            && let CircuitState::Open { left } = state
+            && let Some(why) = why
+        {
+            let again = self.ejection.replace(why).is_some();
+            return Some(Change::Ejected { why, pause: left, again });
         }
+        if state == CircuitState::Closed && self.ejection.is_some() {
+            self.ejection = None;
+            return Some(Change::Restored);
+        }
+        None
     }
 
-    /// An error counts only if the method has responded without one since the last, which was then at another endpoint.
+    /// Judges an error `status`. Returns the verdict for the circuit, and the reason if the endpoint is to be ejected.
+    ///
+    /// An error counts only if the method has responded without one since the last, which was then at another endpoint. Errors
+    /// that count eject once their run is improbable, or if the endpoint is already ejected for errors.
     fn server_error(
         &mut self,
         now: Moment,
@@ -99,7 +115,7 @@ impl Breaker {
         let counts = is_new && stats.responded_at > self.failed_at;
         if counts {
             if self.circuit.failures_in_a_row() == 0 {
-                stats.count(true);
+                stats.count_server_error();
             }
             self.circuit.count_error();
             self.failed_at = now;

@@ -55,6 +55,7 @@ pub enum CircuitState {
 /// The circuit of one provider.
 #[derive(Clone, Debug, Default)]
 pub struct Circuit {
+    /// `None` while the circuit is closed. The value stays after its time is up, which is the half-open state.
     open: Option<Open>,
     /// Consecutive ejections.
     ejections: u32,
@@ -131,13 +132,13 @@ impl Circuit {
     pub fn ended(&mut self, now: Moment, trial: bool, outcome: Outcome) -> bool {
         if let Some(open) = &mut self.open {
             if !trial {
-                // It began before the ejection, so it adds no evidence.
+                // The call began before the ejection, so it adds no evidence.
                 return false;
             }
             open.trials = open.trials.saturating_sub(1);
             return match outcome {
                 Outcome::Unknown => false,
-                // Calls that had nowhere else to go do not prolong it.
+                // Calls that had nowhere else to go do not prolong the ejection.
                 Outcome::Failed if now < open.until => false,
                 Outcome::Failed => self.eject(now),
                 Outcome::Answered => {
@@ -174,6 +175,8 @@ impl Circuit {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
 
+    /// Opens the circuit, for twice as long as the last time unless that is forgiven. Always returns true, which callers pass
+    /// on as "ejected".
     pub(super) fn eject(&mut self, now: Moment) -> bool {
         if self.open.is_none() && now.since(self.closed_at) >= FORGIVEN {
             self.ejections = 0;

@@ -39,6 +39,7 @@ pub struct Ticket {
     pub is_busy: bool,
     /// Whether it has no outcome yet.
     is_pending: bool,
+    /// Whether the history of its method still has to be told that the wait for its response is over.
     is_waiting: bool,
     /// Whether it has turned out to be something like a long poll, whose time says nothing about the endpoint.
     is_overtaken: bool,
@@ -81,15 +82,19 @@ pub struct EndpointState(OnceLock<Box<Mutex<State>>>);
 struct State {
     /// Healthy instances beyond the first.
     more_instances: u32,
+    /// The calls in flight that count as load.
     busy: u32,
     load: LoadModel,
+    /// The history of each method, by its id.
     methods: BTreeMap<u64, History>,
     breaker: Breaker,
     condition: Condition,
     is_stopping: bool,
+    /// Until when the endpoint counts as failing, because it has refused a call.
     backoff_until: Moment,
     /// When an HTTP request last probed it, unless it has responded since.
     probed_at: Option<Moment>,
+    /// The average that is shown, and when it last changed.
     latency: Option<(Duration, Moment)>,
 }
 
@@ -105,6 +110,7 @@ impl State {
         self.busy / (self.more_instances + 1)
     }
 
+    /// The gate that follows from the circuit and the condition. An endpoint whose node is stopping is only a last resort.
     fn gate(&self, now: Moment) -> Gate {
         match self.condition.gate(self.breaker.circuit.gate(now)) {
             Gate::Free | Gate::Trial if self.is_stopping => Gate::Shut { left: Duration::ZERO },
@@ -112,6 +118,7 @@ impl State {
         }
     }
 
+    /// Ends a call's wait and its load, each only once. A call that was overtaken has stopped counting as load already.
     fn stop_waiting(&mut self, now: Moment, method: &MethodState, ticket: &mut Ticket) {
         if std::mem::take(&mut ticket.is_waiting)
             && let Some(history) = self.methods.get_mut(&method.id)
@@ -122,7 +129,8 @@ impl State {
         self.busy = self.busy.saturating_sub(was_busy.into());
     }
 
-    /// An HTTP request that `began` then has succeeded, so those that were already of that `age` hold nothing up.
+    /// Stops counting the calls that were older than `age` when a successful HTTP request `began`. They have not held that up,
+    /// so they may be long polls.
     fn overtake(&mut self, now: Moment, began: Moment, age: Duration) {
         for history in self.methods.values_mut().filter(|it| it.waited(began) > age) {
             self.busy = self.busy.saturating_sub(history.overtake(now));
@@ -144,10 +152,12 @@ impl State {
 }
 
 impl EndpointState {
+    /// Locks the state for a change, and allocates it at the first one.
     fn state(&self) -> MutexGuard<'_, State> {
         lock(self.0.get_or_init(Box::default))
     }
 
+    /// Locks the state without allocating it: all unused endpoints share one default.
     fn read(&self) -> impl Deref<Target = State> {
         static UNUSED: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
         lock(self.0.get().map_or(&*UNUSED, Box::as_ref))
@@ -197,6 +207,7 @@ impl EndpointState {
         self.assess(now, method, &stats, relayed).candidate
     }
 
+    /// What a choice needs to know of this endpoint for a call of `method`, whose `stats` are those over all endpoints.
     pub(super) fn assess(
         &self,
         now: Moment,
@@ -312,6 +323,7 @@ impl EndpointState {
             state.backoff_until = now + BACKOFF;
         }
         let change = state.breaker.record(now, ticket, outcome, stats);
+        // Only the start is kept, so that a stream's second outcome ends no load or trial again.
         *ticket = Ticket { began: ticket.began, ..Ticket::default() };
         change
     }

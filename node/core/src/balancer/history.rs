@@ -11,6 +11,7 @@ const TOLERANCE: f64 = 1.5 / WINDOW;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
+    /// The number of calls in the rates, at most [`WINDOW`].
     samples: f64,
     error_rate: f64,
     client_error_rate: f64,
@@ -27,6 +28,7 @@ pub(super) struct History {
 }
 
 impl History {
+    /// Records that a call begins to wait.
     pub(super) fn begin(&mut self, now: Moment) {
         if self.pending == 0 {
             self.oldest_since = now;
@@ -52,6 +54,8 @@ impl History {
         count
     }
 
+    /// Stops counting `count` calls, of which `of_oldest` are among the oldest. Once none of those is left, all remaining calls
+    /// are the oldest, and their age counts from `now`.
     fn remove(&mut self, now: Moment, count: u32, of_oldest: u32) {
         self.pending = self.pending.saturating_sub(count);
         self.oldest = self.oldest.saturating_sub(of_oldest).min(self.pending);
@@ -61,8 +65,12 @@ impl History {
         }
     }
 
+    /// Adds the `outcome` of a call to the rates. A client error under more load than ever succeeded counts as the endpoint's
+    /// error, unless most calls end with client errors.
     pub(super) fn end(&mut self, ticket: &Ticket, outcome: CallOutcome) {
-        self.proven_load = self.proven_load.max((outcome == CallOutcome::Success).then_some(ticket.ahead));
+        if outcome == CallOutcome::Success {
+            self.proven_load = self.proven_load.max(Some(ticket.ahead));
+        }
         let is_client_error = outcome == CallOutcome::ClientError;
         // A server may shed load with any status, but rare successes say little about its limit.
         let is_shed = is_client_error
@@ -92,7 +100,9 @@ impl History {
 
     /// Whether its last calls have failed. One is enough if clearly more of them do than the method's `usual` share.
     pub(super) fn is_failing(&self, usual: f64) -> bool {
-        self.consecutive_errors >= if self.error_rate > TOLERANCE + 2.0 * usual { 1 } else { 3 }
+        let fails_unusually_often = self.error_rate > TOLERANCE + 2.0 * usual;
+        let errors_needed = if fails_unusually_often { 1 } else { 3 };
+        self.consecutive_errors >= errors_needed
     }
 
     /// How long its oldest call has been waiting, at least.
@@ -102,6 +112,7 @@ impl History {
 
     /// Whether it may take the turn of `owner`: its calls end no worse, and none has been waiting for `overdue`.
     pub(super) fn may_replace(&self, owner: &Self, now: Moment, overdue: Duration) -> bool {
+        // A rate may exceed the other by the tolerance, and by one standard error over the window.
         let is_no_worse = |own: f64, theirs: f64| {
             let variance = (own * (1.0 - own)).min(theirs * (1.0 - theirs));
             own <= theirs + TOLERANCE + (variance / WINDOW).sqrt()

@@ -12,6 +12,7 @@ use std::time::Duration;
 pub struct Latency(EndpointState);
 
 impl Latency {
+    /// Records a call without a method or a ticket, neither of which this interface has.
     fn settle(&self, now: Moment, took: Duration, outcome: CallOutcome) {
         self.0.end(now, &MethodState::default(), &mut Ticket::default(), outcome, Some(took));
     }

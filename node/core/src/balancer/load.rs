@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Added to every latency: differences below it are noise of the scheduler.
 const JITTER: Duration = Duration::from_millis(1);
-/// The same for HTTP, whose paths differ anyway. With [`TOLERANCE`], latencies within 5 ms are equal.
+/// Replaces [`JITTER`] for HTTP, whose paths differ anyway. With [`TOLERANCE`], latencies within 5 ms are equal.
 const HTTP_JITTER: Duration = Duration::from_millis(20);
 /// The number of calls that a method's mean follows. While it lags behind a change, whichever endpoint gets the calls looks slow.
 const MEAN_WINDOW: f64 = 10.0;
@@ -29,6 +29,7 @@ const INITIAL_INCREASE: f64 = 0.2;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Baseline {
     pub(super) is_http: bool,
+    /// The mean and the variance of the logarithm of the latency in seconds.
     mean: f64,
     variance: f64,
     samples: f64,
@@ -60,9 +61,11 @@ pub(super) struct LoadModel {
     excess: f64,
     samples: f64,
     measured: Moment,
+    /// The variance of the method that was observed last.
     variance: f64,
-    /// Of each instance.
+    /// How many calls each instance serves at once without a queue.
     concurrency: f64,
+    /// The step by which `concurrency` grows; see [`INITIAL_INCREASE`].
     increase: f64,
 }
 
@@ -80,6 +83,7 @@ impl Default for LoadModel {
 }
 
 impl LoadModel {
+    /// The share of their weight that the measurements still have at `now`.
     fn decay(&self, now: Moment) -> f64 {
         (-now.since(self.measured).div_duration_f64(DECAY)).exp()
     }
@@ -100,7 +104,8 @@ impl LoadModel {
         slowness.exp() * queueing * (1.0 + 0.8 * LOCALITY * ahead / (ahead + 1.0))
     }
 
-    /// Records a successful call.
+    /// Records a successful call that had others `ahead` of it. Only a call that did not queue changes the mean and the
+    /// variance of what is `usual` for its method.
     pub(super) fn observe(&mut self, now: Moment, ahead: f64, took: Duration, usual: &mut Baseline) {
         if !usual.is_known() {
             *usual = Baseline {
@@ -119,12 +124,15 @@ impl LoadModel {
         usual.peak = took.max(usual.peak.mul_f64(1.0 - 1.0 / MEAN_WINDOW));
     }
 
+    /// Learns the concurrency from a call that may have queued, and the slowness from one that has not. `excess` is the
+    /// logarithm of how much longer than usual the call took, and `variance` that of its method.
+    ///
     /// Returns by how much the prediction was too low, unless the call may have queued.
     fn update(&mut self, now: Moment, ahead: f64, excess: f64, variance: f64) -> Option<f64> {
         self.variance = variance;
         let load = (ahead + 1.0) / self.concurrency;
         let queueing = load.max(1.0);
-        // Not if few were ahead of it, or it took longer than all of them in turn.
+        // A call has not queued if few were ahead of it. Nor does a queue explain that it took longer than all of them in turn.
         let queued = ahead > 0.0 && load > 0.5 && excess <= (ahead + 1.0).ln() + TOLERANCE + variance.sqrt();
         let excess = excess - queueing.ln();
         let (estimate, slowness) = self.slowness(now);

@@ -14,7 +14,8 @@ use std::{
 const OVERDUE_UNMEASURED: Duration = Duration::from_secs(3);
 /// A busy host delays any call by this much.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
-/// Long polls raise the usual latency of their verb, so that alone would not tell them.
+/// An HTTP request of this age may always be a long poll. Long polls raise the usual latency of their verb, so that alone would
+/// not reveal them.
 const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// How long a large response makes the next ones of its method count as large.
@@ -55,7 +56,17 @@ pub(super) struct MethodStats {
 }
 
 impl MethodStats {
-    pub(super) fn count(&mut self, is_server_error: bool) {
+    /// Counts a response that is no server error.
+    pub(super) fn count_response(&mut self) {
+        self.count(false);
+    }
+
+    pub(super) fn count_server_error(&mut self) {
+        self.count(true);
+    }
+
+    /// Adds a call to both sums, which decay so that they follow about the last [`WINDOW`] calls.
+    fn count(&mut self, is_server_error: bool) {
         self.calls += 1.0 - self.calls / WINDOW;
         self.errors += f64::from(is_server_error) - self.errors / WINDOW;
     }
@@ -75,7 +86,8 @@ impl MethodStats {
         self.latency.is_http.then(|| self.overdue(CallKind::Unary).min(POLL_AGE_MAX))
     }
 
-    /// After how long a call is so late that its endpoint gets no further turns of others.
+    /// After how long a call is so late that its endpoint gets no further turns of others: four times a latency that is already
+    /// rare, plus [`OVERDUE_MIN`].
     pub(super) fn overdue(&self, workload: CallKind) -> Duration {
         let unmeasured = if workload == CallKind::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
         self.latency.above_mean(4.0).map_or(unmeasured, |rare| 4 * rare + OVERDUE_MIN)
@@ -100,7 +112,7 @@ impl MethodState {
         self.sends_bytes.store(true, Relaxed);
     }
 
-    /// Whether one ever has.
+    /// Whether a server of this TCP service has ever sent bytes.
     pub fn sends_bytes(&self) -> bool {
         self.sends_bytes.load(Relaxed)
     }
@@ -124,7 +136,9 @@ impl MethodState {
     /// busy with calls like it.
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {
         let latency = lock(&self.stats).latency;
-        waited > latency.above_mean(0.0).map_or(OVERDUE_UNMEASURED, |mean| 3 * latency.peak.min(4 * mean))
+        let Some(mean) = latency.above_mean(0.0) else { return waited > OVERDUE_UNMEASURED };
+        let longest_recent = latency.peak.min(4 * mean);
+        waited > longest_recent * 3
     }
 }
 
