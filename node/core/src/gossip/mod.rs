@@ -206,6 +206,7 @@ impl Engine {
         self.anti_entropy.connected(node);
         self.defence.told(peer.known_epoch);
         let known = cx.membership.get(node).is_some_and(|(life, _)| *life == peer.identity);
+        // A peer that is already active in this life needs no introduction.
         if !known || !cx.membership.is_active(node) {
             cx.membership.announce(now, peer.identity.clone());
             AntiEntropy::open(cx, &peer.identity);
@@ -255,7 +256,7 @@ impl Engine {
             Kind::Revocations(segments) => {
                 // A peer that is told what we hold sends what we lack. After a refusal, this would repeat without end.
                 if self.receive_revocations(now, unix_ms, peer, segments)? {
-                    self.revocations.send_positions(&mut self.cx, peer, false);
+                    self.revocations.send_positions(&mut self.cx, peer);
                 }
             }
             Kind::RevocationPositions(theirs) => {
@@ -269,6 +270,7 @@ impl Engine {
         Ok(())
     }
 
+    /// Stores the states from `peer`, and tells the other parts which owners have a new one.
     fn receive_states(
         &mut self,
         now: Moment,
@@ -288,6 +290,7 @@ impl Engine {
         received.error.map_or(Ok(()), Err)
     }
 
+    /// Merges segments from `peer`, and puts the evictions among them into effect. Returns whether all were accepted.
     fn receive_revocations(
         &mut self,
         now: Moment,
@@ -338,8 +341,9 @@ impl Engine {
             self.anti_entropy.reschedule(now + self.interval.current());
             let waited = self.roster.awaits_life_for(now);
             if let Some(peer) = self.anti_entropy.exchange(cx, now, &self.neighbours, waited) {
-                // Also without any: whoever has missed the first revocation or policy would never ask.
-                self.revocations.send_positions(cx, &peer, true);
+                // Both are sent even if this node holds nothing: whoever has missed the first revocation or policy would never
+                // ask.
+                self.revocations.exchange_positions(cx, &peer);
                 self.policy.send_stamp(cx, &peer);
             }
         }
@@ -386,7 +390,10 @@ impl Engine {
             self.missing.update(cx, &node);
             let Some(Transition { from, to }) = self.roster.update(cx, now, unix_ms, &node) else { continue };
             match to {
-                MemberState::Down | MemberState::Left => self.gone.add(now, node.clone(), from.is_some()),
+                MemberState::Down | MemberState::Left => {
+                    let witnessed = from.is_some();
+                    self.gone.add(now, node.clone(), witnessed)
+                }
                 MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => {
                     self.gone.remove(&node)
                 }
@@ -399,11 +406,12 @@ impl Engine {
             self.anti_entropy.compare_soon(cx, now);
         }
         if missing_before == 0 && self.missing.count() > 0 {
-            // They are most likely on their way.
+            // The missing records are most likely on their way.
             self.missing.wait(cx, now);
         }
     }
 
+    /// Once per [`PURGE_PAUSE`], drops what the parts no longer need, and forgets the members that have been gone long enough.
     fn purge(&mut self, now: Moment) {
         if now < self.purge_at {
             return;
@@ -726,7 +734,8 @@ impl Engine {
 
     /// What this node has seen of every log, to be saved on disk.
     pub fn revocation_positions(&self) -> RevocationPositions {
-        self.revocations.positions(false)
+        let reply_wanted = false;
+        self.revocations.positions(reply_wanted)
     }
 
     /// Whether a peer that lacks nothing has sent everything that it holds since this node started, and all of it was
@@ -768,7 +777,7 @@ impl Engine {
         self.revocations.doubt_clock(now, unix_s);
     }
 
-    /// Another host's clock agrees with `unix_s`.
+    /// Records that another host's clock agrees with `unix_s`, which ends [`Self::doubt_clock`].
     pub fn confirm_clock(&mut self, now: Moment, unix_s: u64) {
         self.revocations.clock().confirm(now, unix_s);
     }

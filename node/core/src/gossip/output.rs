@@ -22,6 +22,7 @@ impl Output {
         take_first(&mut self.events)
     }
 
+    /// Queues an effect. If the queue is full, the effect is dropped, and [`Event::Overflow`] reports that.
     pub(super) fn act(&mut self, effect: Effect) {
         if self.effects.len() < QUEUE_LIMIT {
             self.effects.push_back(effect);
@@ -30,6 +31,7 @@ impl Output {
         }
     }
 
+    /// Queues an event. If the queue is full, [`Event::Overflow`] replaces its last one.
     pub(super) fn note(&mut self, event: Event) {
         if self.events.len() < QUEUE_LIMIT {
             self.events.push_back(event);

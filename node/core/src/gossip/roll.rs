@@ -45,7 +45,7 @@ impl Roll {
 
     /// Takes over what `view` shows. `is_dismissed` says whether a coordinator has retired or evicted a start of a member.
     pub fn follow(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
-        let share = SERVICES_MAX / view.members.len().max(self.members.len()).max(1);
+        let services_per_member = SERVICES_MAX / view.members.len().max(self.members.len()).max(1);
         for (node, member) in &view.members {
             let known = self.members.get(node);
             if is_gone(member) && known.is_some_and(|known| known.epoch > member.epoch) {
@@ -57,7 +57,7 @@ impl Roll {
                 self.remove(view, node, member);
                 continue;
             }
-            let entry = entry(member, known, share);
+            let entry = entry(member, known, services_per_member);
             if known != Some(&entry) {
                 self.is_unsaved = true;
                 self.members.insert(node.clone(), entry);
@@ -67,6 +67,7 @@ impl Roll {
         self.age(view, unix_ms, is_dismissed);
     }
 
+    /// Stops expecting `node`. If it has retired, remembers the services that no other member provides.
     fn remove(&mut self, view: &View, node: &NodeId, member: &MemberView) {
         if self.members.remove(node).is_none() {
             return;

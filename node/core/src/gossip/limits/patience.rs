@@ -28,7 +28,9 @@ const PEERS_LIMIT: usize = crate::membership::MAX_LIVES;
 pub(crate) struct Patience {
     /// Refused states, and when each was last verified.
     refused: BTreeMap<Hash, Moment>,
+    /// The keys of `refused`, oldest first.
     oldest: VecDeque<Hash>,
+    /// What each peer's refused states and segments have cost.
     debts: BTreeMap<NodeId, LeakyBucket>,
     /// The members that each peer has accused, and when.
     accused: BTreeMap<NodeId, BTreeMap<NodeId, Moment>>,
@@ -41,17 +43,17 @@ impl Patience {
     }
 
     /// Whether this very state was refused a moment ago.
-    pub(crate) fn knows(&self, now: Moment, state: &Hash) -> bool {
+    pub(crate) fn was_just_refused(&self, now: Moment, state: &Hash) -> bool {
         self.refused.get(state).is_some_and(|at| now.since(*at) < REFUSED_PAUSE)
     }
 
     /// Whether no refused states are remembered, so that states need not be hashed.
-    pub(crate) fn is_fresh(&self) -> bool {
+    pub(crate) fn remembers_none(&self) -> bool {
         self.refused.is_empty()
     }
 
     /// Records that a state or revocations from `peer` were refused.
-    pub(crate) fn wear(&mut self, now: Moment, peer: &NodeId) {
+    pub(crate) fn charge(&mut self, now: Moment, peer: &NodeId) {
         if self.debts.len() < PEERS_LIMIT || self.debts.contains_key(peer) {
             self.debts.entry(peer.clone()).or_default().add(now, REFUSAL_COST);
         }
@@ -59,7 +61,7 @@ impl Patience {
 
     /// Records that a state from `peer` was refused. Returns whether it had been refused before.
     pub(crate) fn refused(&mut self, now: Moment, peer: &NodeId, state: Hash) -> bool {
-        self.wear(now, peer);
+        self.charge(now, peer);
         if self.refused.insert(state, now).is_some() {
             return true;
         }
@@ -121,11 +123,11 @@ mod tests {
     #[test]
     fn a_refused_state_is_looked_at_again_later_and_told_of_once() {
         let mut patience = Patience::default();
-        assert!(patience.is_fresh());
+        assert!(patience.remembers_none());
         assert!(!patience.refused(at_ms(0), &node("a"), hash(1)));
-        assert!(patience.knows(at_ms(4_999), &hash(1)));
-        assert!(!patience.knows(at_ms(4_999), &hash(2)));
-        assert!(!patience.knows(at_ms(5_000), &hash(1)));
+        assert!(patience.was_just_refused(at_ms(4_999), &hash(1)));
+        assert!(!patience.was_just_refused(at_ms(4_999), &hash(2)));
+        assert!(!patience.was_just_refused(at_ms(5_000), &hash(1)));
         assert!(patience.refused(at_ms(5_000), &node("b"), hash(1)), "refused before");
     }
 

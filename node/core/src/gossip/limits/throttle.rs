@@ -29,7 +29,7 @@ impl Throttle {
         self.count_as(now, self.interval);
     }
 
-    /// Records a batch that stands for another `interval`.
+    /// Records a batch that costs `interval` in place of the usual one. A debt beyond the burst is forgiven first.
     pub(crate) fn count_as(&mut self, now: Moment, interval: Duration) {
         self.bucket.cap(now, self.interval * BURST);
         self.bucket.add(now, interval);

@@ -30,7 +30,9 @@ pub(crate) struct Defence {
     told: Option<Epoch>,
     /// The time from which an unproven later life of this node is believed again.
     believes_at: Moment,
+    /// When proved later lives have recently made this node take a higher epoch.
     conflicts: VecDeque<Moment>,
+    /// Until then, this node yields to a later life instead of taking a higher epoch.
     quiet_until: Moment,
     /// The time from which a stopped rival ends the silence again.
     resumes_at: Moment,
@@ -123,6 +125,7 @@ impl Defence {
         cx.membership.hold(now);
     }
 
+    /// Records a conflict. At [`CONFLICT_LIMIT`] within the window, this node raises the alarm and stops competing for a while.
     fn count_conflict(&mut self, cx: &mut Context, now: Moment) {
         while self.conflicts.front().is_some_and(|at| now.since(*at) > CONFLICT_WINDOW) {
             self.conflicts.pop_front();

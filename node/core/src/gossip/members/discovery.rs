@@ -27,12 +27,15 @@ impl Discovery {
         self.due = at;
     }
 
+    /// Dials the seeds if that is due. A node that is alone also announces itself to three of the members that it has lost.
     pub(crate) fn tick(&mut self, cx: &mut Context, now: Moment) {
         if now < self.due {
             return;
         }
         let lonely = cx.membership.active_count() == 0;
-        if lonely && self.due > Moment::default() {
+        let was_scheduled = self.due > Moment::default();
+        if lonely && was_scheduled {
+            // Failure detection has no timers without members, so this one measures how late the node runs.
             cx.membership.note_lag(now.since(self.due));
         }
         self.due = now + if lonely { LONELY_PAUSE } else { SEED_PAUSE };

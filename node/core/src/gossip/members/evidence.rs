@@ -43,6 +43,8 @@ impl EvidenceLog {
         Self { entries: VecDeque::new(), counts: ByNode::default(), limit }
     }
 
+    /// Appends `evidence`. If its member has too many entries, the oldest of those makes room; if the log is full, the oldest
+    /// of all.
     fn add(&mut self, evidence: Arc<Evidence>) {
         let count = self.counts.entry(evidence.node.clone()).or_default();
         *count += 1;
@@ -55,6 +57,7 @@ impl EvidenceLog {
         self.entries.push_back(evidence);
     }
 
+    /// Removes the entry at the index `place`, if there is one.
     fn forget(&mut self, place: Option<usize>) {
         let Some(gone) = place.and_then(|place| self.entries.remove(place)) else { return };
         if let Some(count) = self.counts.get_mut(&gone.node) {
@@ -127,6 +130,7 @@ impl EvidenceLog {
         self.report(cx, Evidence { unix_ms, node: node.clone(), from, to, reason });
     }
 
+    /// Adds `evidence` to the log, and emits it as an event.
     fn report(&mut self, cx: &mut Context, evidence: Evidence) {
         let evidence = Arc::new(evidence);
         self.add(evidence.clone());

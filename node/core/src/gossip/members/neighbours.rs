@@ -69,6 +69,7 @@ impl Neighbours {
         let has_grown = members > self.size + self.size / 8;
         if has_grown && members + missing > SMALL_CLUSTER {
             self.size = members;
+            // The wait is `GROWTH_PAUSE`, or on a busy host four stretched intervals.
             self.redraw_at = now + 4 * cx.membership.stretch(GROWTH_PAUSE / 4);
             self.growing_until = Some(self.redraw_at);
         }
@@ -77,8 +78,9 @@ impl Neighbours {
             self.chosen.clone_from(&self.drawn);
         }
         let is_growing = self.growing_until.is_some_and(|until| now < until);
+        // A newcomer has only its seed. If all kept that, or took the first members of its snapshot, those nodes would drown.
+        // So a newcomer waits for the records of half of the members, and then replaces the seed from its sample.
         if is_growing && self.chosen.len() == 1 {
-            // A newcomer has only its seed. If all kept that, or took the first members of its snapshot, these would drown.
             if missing > members {
                 return;
             }

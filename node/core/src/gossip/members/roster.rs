@@ -65,6 +65,7 @@ impl Roster {
         self.has_changed
     }
 
+    /// The present view, which from now on counts as unchanged.
     pub(crate) fn take_view(&mut self) -> &Arc<View> {
         self.has_changed = false;
         self.view()
@@ -105,7 +106,8 @@ impl Roster {
         }
     }
 
-    /// Takes the nodes that need an [`Self::update`].
+    /// Takes the nodes that need an [`Self::update`]. Failure detection first applies the statements that have waited for their
+    /// records.
     pub(crate) fn take_dirty(&mut self, cx: &mut Context, now: Moment) -> BTreeSet<NodeId> {
         self.dirty.append(&mut cx.evictions.take_changed());
         cx.membership.introduce(now, self.dirty.iter().filter(|node| cx.store.get(node).is_some()));
@@ -126,7 +128,7 @@ impl Roster {
         node: &NodeId,
     ) -> Option<Transition> {
         let before = self.view().members.get(node).cloned();
-        let member = self.look_at(cx, now, unix_ms, node, before.as_deref())?;
+        let member = self.compute_entry(cx, now, unix_ms, node, before.as_deref())?;
         if before.as_deref() == Some(&member) {
             return None;
         }
@@ -151,7 +153,7 @@ impl Roster {
     }
 
     /// Computes the entry for `node`. Returns `None` until its records have arrived.
-    fn look_at(
+    fn compute_entry(
         &mut self,
         cx: &Context,
         now: Moment,
@@ -221,6 +223,7 @@ impl Roster {
         if now < until { Some(until) } else { None }
     }
 
+    /// Makes [`Self::tick`] mark `node` for another update `at` that time.
     fn look_again_at(&mut self, at: Moment, node: &NodeId) {
         self.hidden.insert(node.clone(), at);
         self.hidden_until = Some(self.hidden_until.map_or(at, |first| first.min(at)));

@@ -14,6 +14,7 @@ pub(crate) struct Evictions {
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
     /// The highest epoch up to which each member is retired.
     retired: BTreeMap<NodeId, Epoch>,
+    /// The nodes about which there is news for the view.
     changed: BTreeSet<NodeId>,
 }
 

@@ -7,7 +7,8 @@ use crate::Moment;
 
 #[derive(Debug, Default)]
 pub(in crate::gossip) struct ExpiryClock {
-    /// The monotonic time and the wall clock (Unix seconds) when they were first read.
+    /// The monotonic time and the Unix seconds from which passed time is counted: the first reading, unless the clock was
+    /// doubted.
     origin: Option<(Moment, u64)>,
     /// Whether another host has confirmed the wall clock; `None` while that is not in question.
     is_confirmed: Option<bool>,
@@ -31,7 +32,7 @@ impl ExpiryClock {
         }
     }
 
-    /// Another host's clock agrees with `unix_s`.
+    /// Records that another host's clock agrees with `unix_s`. If the wall clock was in doubt, time counts from it again.
     pub(in crate::gossip) fn confirm(&mut self, now: Moment, unix_s: u64) {
         if self.is_confirmed.replace(true) == Some(false) {
             self.origin = Some((now, unix_s));

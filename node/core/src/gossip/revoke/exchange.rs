@@ -52,7 +52,7 @@ impl Revocations {
         let mut is_accepted = true;
         for segment in segments.segments {
             if cx.patience.is_spent(now, peer) {
-                // Not everything that it holds has been accepted.
+                // The comparison with this peer cannot complete, since not all that it holds was accepted.
                 self.spread.comparing.remove(peer);
                 return Err(FrameError::Flood { peer: peer.clone(), what: "bad revocations" });
             }
@@ -65,6 +65,8 @@ impl Revocations {
         Ok(is_accepted)
     }
 
+    /// Merges one segment, and schedules its push if it is new. A segment that contradicts this coordinator's own log makes it
+    /// sign that again.
     fn merge(
         &mut self,
         cx: &mut Context,
@@ -100,6 +102,8 @@ impl Revocations {
         Ok(())
     }
 
+    /// Reports a refused segment once, and gives up the comparison with `peer`, which is charged for it unless room was
+    /// lacking.
     fn refuse(
         &mut self,
         cx: &mut Context,
@@ -111,7 +115,7 @@ impl Revocations {
         self.spread.comparing.remove(peer);
         // A lack of room is not the peer's fault, and its next message may be the eviction that makes some.
         if !matches!(refusal, SegmentRefusal::Full { .. }) {
-            cx.patience.wear(now, peer);
+            cx.patience.charge(now, peer);
         }
         // Everybody who holds the segment will send it again; reporting it once is enough.
         if self.spread.refused.len() >= REFUSED_TOLD {
@@ -161,26 +165,36 @@ impl Revocations {
         self.send_segments(cx, peer, lacking);
         // A peer that received only a part must not take it for everything, and asks again.
         if theirs.reply_wanted && is_all {
-            self.send_positions(cx, peer, false);
+            self.send_positions(cx, peer);
         }
     }
 
     /// Compares revocations with a peer that was just met.
     pub(in crate::gossip) fn compare(&mut self, cx: &mut Context, peer: &NodeId) {
-        let mut positions = self.positions(true);
+        let reply_wanted = true;
+        let mut positions = self.positions(reply_wanted);
         if self.spread.own_asked < OWN_ASKED {
             self.spread.own_asked += 1;
-            // Claims to hold none of its own, so that the peer sends everything that it has.
+            // This node claims to hold none of its own revocations, so that the peer sends all of them.
             let own = cx.node().as_str();
             positions.logs.retain(|log| log.signer != own);
         }
         self.tell_positions(cx, peer, positions);
     }
 
-    pub(in crate::gossip) fn send_positions(&mut self, cx: &mut Context, to: &NodeId, reply_wanted: bool) {
+    /// Tells `to` what this node holds, so that it sends what is lacking here.
+    pub(in crate::gossip) fn send_positions(&mut self, cx: &mut Context, to: &NodeId) {
+        let reply_wanted = false;
         self.tell_positions(cx, to, self.positions(reply_wanted));
     }
 
+    /// Like [`Self::send_positions`], and asks `to` for its own positions.
+    pub(in crate::gossip) fn exchange_positions(&mut self, cx: &mut Context, to: &NodeId) {
+        let reply_wanted = true;
+        self.tell_positions(cx, to, self.positions(reply_wanted));
+    }
+
+    /// Sends `positions`. Until this node has compared with anybody, it remembers whom it has asked for a reply.
     fn tell_positions(&mut self, cx: &mut Context, to: &NodeId, positions: RevocationPositions) {
         if positions.reply_wanted && !self.spread.compared {
             self.spread.comparing.insert(to.clone());
@@ -205,7 +219,7 @@ impl Revocations {
         if self.spread.extra_at.is_some_and(|at| at <= now) {
             self.spread.extra_at = None;
             if let Some(neighbour) = neighbours.chosen(cx).choose(&mut cx.rng) {
-                self.send_positions(cx, &neighbour.node, true);
+                self.exchange_positions(cx, &neighbour.node);
             }
         }
         self.ask_again(cx, now);
@@ -227,7 +241,7 @@ impl Revocations {
             true
         });
         for node in due {
-            self.send_positions(cx, &node, true);
+            self.exchange_positions(cx, &node);
         }
     }
 

@@ -35,9 +35,9 @@ struct Spread {
     /// When to compare with a neighbour after a push.
     extra_at: Option<Moment>,
     unanswered: BTreeMap<NodeId, Unanswered>,
-    /// Peers that were asked for everything that they hold. Cleared once one has answered.
+    /// The peers that were asked for everything that they hold, until `compared` is set.
     comparing: BTreeSet<NodeId>,
-    /// Whether one has answered.
+    /// Whether a peer that lacks nothing has answered, and all that it sent was accepted.
     compared: bool,
     /// Whether this node had lost revocations when it started.
     lost: bool,
@@ -88,6 +88,8 @@ impl Revocations {
         self.spread.lost = true;
     }
 
+    /// What this node holds of every log. The positions are `incomplete` while revocations that it has lost may still be
+    /// lacking.
     pub(super) fn positions(&self, reply_wanted: bool) -> RevocationPositions {
         // Uses the wall clock, as others do. A host that was suspended keeps expired revocations longer by its own time; it
         // would seem to lack what is signed later elsewhere, and would be sent all of it at each comparison.
@@ -128,9 +130,9 @@ impl Revocations {
     pub(super) fn orphaned(&self, cx: &mut Context, left_behind: &BTreeSet<NodeId>) -> Vec<Revocation> {
         let own = cx.node().clone();
         let stays = |signer: &NodeId| cx.takes_part(signer) && !left_behind.contains(signer);
-        let (orphaned, over) =
+        let (orphaned, left_out) =
             self.segments.orphaned(&own, &stays, cx.evictions.bans(), self.clock.lived_s());
-        if over > 0 {
+        if left_out > 0 {
             let what = "some revocations by coordinators that are gone are left out";
             let refusal = SegmentRefusal::Full { named: own.clone(), what };
             cx.output.note(Event::RevocationsRefused { from: own, refusal });
@@ -160,6 +162,7 @@ impl Revocations {
         self.push_own(cx, now, segments);
     }
 
+    /// Schedules an immediate push of segments that were signed here.
     fn push_own(&mut self, cx: &Context, now: Moment, segments: Vec<Arc<RevocationSegment>>) {
         if segments.is_empty() {
             return;
@@ -221,7 +224,7 @@ impl Revocations {
         };
         match self.segments.reopen(&own, unix_ms, cx.keyring.as_ref(), &chain) {
             Ok(made) => {
-                // At other nodes, these would replace the other contents.
+                // Own segments under the old numbers are no longer pushed: at other nodes, they would replace the other contents.
                 self.spread.unkept.clear();
                 self.spread.unpushed.retain(|unpushed| unpushed.from.is_some());
                 for segment in &made {
@@ -239,6 +242,7 @@ impl Revocations {
     }
 }
 
+/// The coordinator that `segment` names as its signer, unverified.
 fn signer(segment: &RevocationSegment) -> Option<NodeId> {
     let body = <p2p_proto::v1::RevocationBody as prost::Message>::decode(&*segment.body).ok()?;
     body.signer.parse().ok()

@@ -33,7 +33,7 @@ const SNAPSHOT_PAUSES: u32 = 3;
 /// connected to. Its records of the neighbours may lack the relays through which they can be reached.
 const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
 
-/// The states of which a peer was just sent many. The peer is not sent them again `until` then.
+/// The hashes of the many states that a peer was just sent. The peer is not sent them again `until` then.
 struct SentSnapshot {
     states: BTreeSet<Hash>,
     until: Moment,
@@ -42,6 +42,7 @@ struct SentSnapshot {
 #[derive(Default)]
 pub(crate) struct AntiEntropy {
     due: Moment,
+    /// The number of comparisons so far, by which peers take turns.
     exchanges: usize,
     snapshots: BTreeMap<NodeId, SentSnapshot>,
     lists: MemberLists,
@@ -163,9 +164,11 @@ impl AntiEntropy {
             snapshot.states.extend(unsent.iter().map(|(_, held)| held.hash));
         }
         let owners: Vec<NodeId> = unsent.into_iter().map(|(owner, _)| owner).collect();
-        states::send(cx, to, &owners, true);
+        let is_answer = true;
+        states::send(cx, to, &owners, is_answer);
     }
 
+    /// Forgets the snapshots that may be sent again.
     pub(crate) fn tidy(&mut self, now: Moment) {
         self.snapshots.retain(|_, snapshot| now < snapshot.until);
     }

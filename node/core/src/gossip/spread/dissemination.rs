@@ -27,10 +27,12 @@ pub(crate) const REFUSED_OF_ONE: usize = 64;
 const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct Dissemination {
-    /// Owners whose newest state is still to be pushed, with the peer that sent it.
+    /// Owners whose newest state is still to be pushed, with the peer that sent it; `None` if it was published here.
     unpushed: BTreeMap<NodeId, Option<NodeId>>,
     push_at: Option<Moment>,
+    /// Limits how often this node pushes.
     pushes: Throttle,
+    /// Limits how much is passed on for each owner.
     pace: Pace,
     wanted: Wanted<NodeId, Version>,
 }
@@ -85,7 +87,7 @@ impl Dissemination {
                 received.error = Some(FrameError::Flood { peer: peer.clone(), what: "bad records" });
                 return received;
             }
-            if !cx.patience.is_fresh() && cx.patience.knows(now, &whole_hash(cx, &state)) {
+            if !cx.patience.remembers_none() && cx.patience.was_just_refused(now, &whole_hash(cx, &state)) {
                 continue;
             }
             match merge(cx, state.clone(), unix_ms) {
@@ -104,7 +106,7 @@ impl Dissemination {
                     if let Refusal::Role { owner, epoch } = &refusal
                         && owner == cx.node()
                     {
-                        // Nodes that heard of it before they heard of us ignore what we publish, until that is newer.
+                        // Nodes that got this state before ours ignore what we publish, until ours has a higher epoch.
                         received.own_epoch = received.own_epoch.max(Some(epoch_above(*epoch)));
                     }
                     let again = cx.patience.refused(now, peer, whole_hash(cx, &state));
@@ -120,6 +122,7 @@ impl Dissemination {
         received
     }
 
+    /// Requests from `peer` the offered versions that are new, unless another peer was already asked for their owner.
     fn receive_versions(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, versions: &[DigestEntry]) {
         let mut owners = Vec::new();
         for (owner, version) in versions.iter().take(VERSIONS_PER_MESSAGE).filter_map(read_entry) {
@@ -197,7 +200,8 @@ fn push_to(cx: &mut Context, target: &NodeId, unpushed: &BTreeMap<NodeId, Option
             versions.push(entry(owner, held.version()));
         }
     }
-    states::send(cx, target, &whole, false);
+    let is_answer = false;
+    states::send(cx, target, &whole, is_answer);
     for chunk in versions.chunks(VERSIONS_PER_MESSAGE) {
         cx.send_known(
             target,
@@ -206,6 +210,7 @@ fn push_to(cx: &mut Context, target: &NodeId, unpushed: &BTreeMap<NodeId, Option
     }
 }
 
+/// Merges `state` into the store, unless its owner is evicted.
 fn merge(cx: &mut Context, state: OwnerState, unix_ms: u64) -> Result<Merge, Refusal> {
     let heading = Heading::peek(&state, &cx.cluster)?;
     if cx.is_banned(&heading.owner) {

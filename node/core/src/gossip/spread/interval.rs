@@ -111,6 +111,7 @@ impl AdaptiveInterval {
         }
     }
 
+    /// Moves the interval towards the target for the present load, by at most a fifth.
     fn step(&mut self) {
         let most = self.current / STEP_PARTS;
         let target = self.settings.target(self.load);

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// The interval between requests.
 const PAUSE: Duration = Duration::from_millis(500);
-/// It doubles up to this while no record arrives: the response may be large, and on its way.
+/// The interval doubles up to this while no record arrives: the response may be large, and on its way.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of owners that are asked directly for their own missing records at once.
 const AT_ONCE: usize = 8;
@@ -76,6 +76,7 @@ impl Missing {
         self.due = now + cx.membership.stretch(self.pause);
         cx.membership.warm_up(now);
         let missing = self.owners.iter().cloned().sample(&mut cx.rng, ASKED);
+        // A member whose records were purged may have nothing newer to offer, so the store must accept those again.
         for node in &missing {
             cx.store.readmit(node);
         }

@@ -14,6 +14,7 @@ const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(crate) struct OwnState {
     records: OwnRecords,
+    /// The number of the last state in the present epoch; 0 before the first.
     sequence: u64,
     /// The last state that this life has published.
     version: Option<Version>,
@@ -52,7 +53,8 @@ impl OwnState {
         let own = cx.membership.own();
         let state = records.seal(&cx.cluster, &own.node, own.epoch, self.sequence, cx.keyring.as_ref());
         let merged = cx.store.merge(state, unix_ms, cx.keyring.as_ref())?;
-        // A node that has lost its relays has probably lost its network, and accuses nobody for a while.
+        // A node that has lost its relays has probably lost its network, and accuses nobody for a while. With a relay, that
+        // ends now.
         if !records.node.relays.is_empty() {
             cx.membership.assume_cut_off(now);
         } else if !self.records.node.relays.is_empty() {

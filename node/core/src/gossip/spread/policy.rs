@@ -47,6 +47,7 @@ pub(crate) struct Replica {
     sent: BTreeMap<NodeId, Moment>,
     /// When each peer last sent a bad one.
     refused: BTreeMap<NodeId, Moment>,
+    /// The request for a newer version. There is only one policy, so the subject is `()`.
     wanted: Wanted<(), PolicyStamp>,
 }
 
@@ -98,6 +99,7 @@ impl Replica {
         }
     }
 
+    /// The stamp of the held version, or the default, which is older than any.
     fn stamp(&self) -> PolicyStamp {
         self.held.current.as_ref().map(|held| held.stamp.clone()).unwrap_or_default()
     }
@@ -180,6 +182,7 @@ impl Replica {
         self.wanted.arrived(now, &(), |offered| Revision::order(offered) > Revision::order(&held));
     }
 
+    /// Records why a document from `peer` was refused, and ignores that peer for [`PAUSE`].
     fn refuse(&mut self, now: Moment, peer: &NodeId, refusal: PolicyRefusal) {
         self.refused.insert(peer.clone(), now);
         self.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));

@@ -17,8 +17,10 @@ const OFFERS_MAX: usize = 8;
 
 #[derive(Debug)]
 struct Fetch<V> {
-    /// Those that were not requested yet, oldest first. Each peer has one place, so a liar costs one timeout.
+    /// The further peers that have offered the subject and were not asked yet, oldest first. Each peer has one place, so a liar
+    /// costs one timeout.
     offers: VecDeque<(NodeId, V)>,
+    /// When the next of them is asked.
     due: Moment,
     timeout: Duration,
 }
