@@ -52,9 +52,11 @@ pub struct Dial {
     pub seeks_relay: bool,
 }
 
+/// A dial that waits or runs, and the messages that wait for it.
 struct Pending {
     address: SocketAddr,
     messages: Vec<Kind>,
+    /// `None` while the dial waits for the budget.
     began: Option<Moment>,
 }
 
@@ -74,7 +76,8 @@ pub(crate) struct Dials {
 }
 
 impl Dials {
-    /// Queues `message` for a dial, unless `node` is in its backoff. Returns false if the queue is full.
+    /// Queues `message` for a dial. Unless a dial is pending anyway, drops it if there is no `need`, or if `node` is in its
+    /// backoff and the need can wait. Returns false only if the queue is full.
     pub(super) fn request(
         &mut self,
         now: Moment,
@@ -102,6 +105,7 @@ impl Dials {
         true
     }
 
+    /// The pending dial of `node`, created if need be, with `address` as its latest one.
     fn entry(&mut self, node: NodeId, address: SocketAddr) -> &mut Pending {
         let pending =
             self.pending.entry(node).or_insert(Pending { address, messages: Vec::new(), began: None });
@@ -161,6 +165,7 @@ impl Dials {
         self.end(node)
     }
 
+    /// Drops the messages of a dial that has failed, and starts or doubles the backoff of `node`.
     pub(crate) fn failed(&mut self, now: Moment, node: &NodeId, rng: &mut StdRng) {
         self.end(node);
         let backoff = self.backoffs.entry(node.clone()).or_insert(Backoff { failures: 0, until: now });
@@ -169,6 +174,7 @@ impl Dials {
         backoff.failures += 1;
     }
 
+    /// Forgets the dial of `node`, and any response that it owes. Returns the messages that have waited.
     fn end(&mut self, node: &NodeId) -> Vec<Kind> {
         self.counted.remove(node);
         self.unanswered.remove(node);
@@ -201,6 +207,7 @@ impl Dials {
         }
     }
 
+    /// Forgets backoffs and unanswered questions after [`MEMORY`].
     pub(crate) fn tidy(&mut self, now: Moment) {
         self.backoffs.retain(|_, backoff| now.since(backoff.until) < MEMORY);
         self.unanswered.retain(|_, since| now.since(*since) < MEMORY);

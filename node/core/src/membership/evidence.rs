@@ -217,7 +217,7 @@ impl Witness {
         after: &Member<LifeId>,
     ) {
         let reason = match cause {
-            Cause::Packet(by) => told(by, before, after),
+            Cause::Packet(by) => reason_of_packet(by, before, after),
             Cause::Own(reason) => reason.clone(),
             Cause::Upkeep => return,
         };
@@ -244,7 +244,7 @@ impl Witness {
 }
 
 /// The reason for a change that a packet from `by` caused.
-fn told(by: &NodeId, before: Option<&Member<LifeId>>, after: &Member<LifeId>) -> Reason {
+fn reason_of_packet(by: &NodeId, before: Option<&Member<LifeId>>, after: &Member<LifeId>) -> Reason {
     let id = after.id();
     let by = by.clone();
     let Some(before) = before else {

@@ -69,6 +69,7 @@ impl fmt::Debug for LifeId {
 }
 
 impl LifeId {
+    /// The key by which the lives of one node are ordered; the greatest is the latest.
     pub(super) fn order(&self) -> (Epoch, u64, u32) {
         (self.epoch, self.generation, self.instance)
     }

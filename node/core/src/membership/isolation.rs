@@ -32,6 +32,7 @@ impl Isolation {
         has_heard
     }
 
+    /// Puts failed probes down to this node itself, `until` then.
     pub(super) fn assume_until(&mut self, until: Moment) {
         self.cut_off_until = until;
     }

@@ -22,6 +22,7 @@ const BUSY_GAIN: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Lag {
+    /// The moving average of how late timers fire.
     average: Duration,
     /// Follows `average` up at once, but down only with answered probes: a starved host has quiet moments.
     probe_timeout: Duration,

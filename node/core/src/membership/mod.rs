@@ -409,7 +409,8 @@ impl Membership {
         self.renewals.look_for_usurper(self.swim.own(), unix_ms, &members);
         let ended = lists::missed_ends(&members, &self.swim.mirror);
         let new = arrival.filter_list(&members, &mut self.swim, &mut self.strangers);
-        self.swim.apply(new, false);
+        let is_gossiped = false;
+        self.swim.apply(new, is_gossiped);
         self.settle(now, &Cause::Packet(peer.clone()));
         for packet in ended.chunks(CONTRADICTIONS).take(MAX_CONTRADICTING) {
             self.tell(&header.src, packet.to_vec());
@@ -477,7 +478,8 @@ impl Membership {
     pub fn expel(&mut self, now: Moment, node: &NodeId) {
         if let Some(member) = self.swim.mirror.active(node) {
             let down = Member::new(member.id().clone(), member.incarnation(), State::Down);
-            self.decide(now, down, &Cause::Upkeep, true);
+            let is_told = true;
+            self.decide(now, down, &Cause::Upkeep, is_told);
         }
     }
 
@@ -540,6 +542,7 @@ impl Membership {
 
 /// Dials. [`crate::gossip::Engine`] explains the caller's part.
 impl Membership {
+    /// Keeps `message` for a dial to `node`, if that is worth one. Returns false if too many messages wait already.
     pub(crate) fn request_dial(
         &mut self,
         now: Moment,
@@ -551,6 +554,7 @@ impl Membership {
         self.dials.request(now, node, address, need, message)
     }
 
+    /// Begins the most urgent dial for which the budget has room.
     pub(crate) fn next_dial(&mut self, now: Moment) -> Option<Dial> {
         // `need` borrows all of `self`, but reads nothing of the dials.
         let mut dials = std::mem::take(&mut self.dials);

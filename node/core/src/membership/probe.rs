@@ -44,6 +44,7 @@ const REFUTATION_INTERVAL: Duration = Duration::from_secs(20);
 const SPARED_PER_ASKER: Duration = Duration::from_millis(500);
 const SPARED_MAX: Duration = Duration::from_secs(30);
 
+/// The probe in progress.
 struct Current {
     target: LifeId,
     /// The incarnation that was probed; a higher one has spoken in the meantime.
@@ -101,9 +102,11 @@ pub(super) struct Prober {
     /// The members still to be probed in this round, last one first. It is refilled when it is empty.
     round: Vec<NodeId>,
     number: u8,
+    /// When the present period ends and the next probe begins; `None` while probing is stopped.
     next_at: Option<Moment>,
     /// `None` from the first probe on.
     warming: Option<Warming>,
+    /// The recent refutations of each member. A level above [`REFUTATION_INTERVAL`] means more than one.
     refutations: BTreeMap<NodeId, LeakyBucket>,
     /// The members that are not probed, and until when.
     spared: BTreeMap<NodeId, Moment>,
@@ -164,6 +167,7 @@ impl Prober {
         self.neighbours = neighbours;
     }
 
+    /// Records that `node` has refuted a suspicion. The cap keeps a series of refutations from counting for more than two.
     pub(super) fn note_refutation(&mut self, now: Moment, node: &NodeId) {
         let recent = self.refutations.entry(node.clone()).or_default();
         recent.cap(now, REFUTATION_INTERVAL);
@@ -255,6 +259,8 @@ impl Prober {
         });
     }
 
+    /// The next member of this round that is still observed, active and not spared. An empty round is first refilled in random
+    /// order.
     fn next_target<'a>(&mut self, swim: &'a Swim, rng: &mut StdRng) -> Option<&'a Member<LifeId>> {
         let observed = self.observed(swim);
         if self.round.is_empty() {
@@ -295,6 +301,7 @@ impl Prober {
         self.current.as_ref().is_some_and(|probe| probe.target.node == *node)
     }
 
+    /// Asks a few other observed members to probe the target of the probe in progress.
     fn ask_helpers(&mut self, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
         let mut others = self.observed(swim);
         let Some(probe) = &mut self.current else { return };

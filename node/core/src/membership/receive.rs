@@ -118,7 +118,8 @@ impl Arrival<'_> {
                 return swim.mirror.is_news(member);
             }
             let is_met = id.node == *self.peer || (self.proven)(&id.node);
-            if !is_met && strangers.keep(self.now, self.peer, member, true) {
+            let is_gossip = true;
+            if !is_met && strangers.keep(self.now, self.peer, member, is_gossip) {
                 swim.mirror.look_again(id.node.clone());
             }
             is_met && swim.room() > 0
@@ -145,8 +146,9 @@ impl Arrival<'_> {
             }
         }
         new.truncate(swim.room());
+        let is_gossip = false;
         for member in unproven {
-            if strangers.keep(self.now, self.peer, &member, false) {
+            if strangers.keep(self.now, self.peer, &member, is_gossip) {
                 swim.mirror.look_again(member.id().node.clone());
             }
         }

@@ -34,7 +34,8 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    /// Records that `member` has refused a connection. Returns whether that counts as evidence.
+    /// Records that `member` has refused a connection. Returns whether that counts as evidence: not within [`EVIDENCE_PAUSE`]
+    /// of the last time, nor if the member has refuted that without speaking to this node, as from behind a firewall.
     pub(super) fn record(&mut self, now: Moment, member: &Member<LifeId>) -> bool {
         let life = member.id();
         if let Some(last) = self.last.get(&life.node) {

@@ -21,6 +21,7 @@ impl Renewals {
         self.last_at = Some(now);
     }
 
+    /// The latest life of this node that others know, while that is later than `own`.
     pub(super) fn usurper(&self, own: &LifeId) -> Option<&LifeId> {
         self.usurper.as_ref().filter(|life| life.supersedes(own))
     }
@@ -30,6 +31,7 @@ impl Renewals {
         self.usurper(own).is_none() && self.last_at.is_none_or(|last| now.since(last) >= RENEWAL_PAUSE)
     }
 
+    /// Remembers the latest life of this node among `members` if it is later than `own`. Epochs in the far future are ignored.
     pub(super) fn look_for_usurper(&mut self, own: &LifeId, unix_ms: u64, members: &[Member<LifeId>]) {
         let lives = members.iter().map(Member::id);
         let lives = lives.filter(|life| life.node == own.node && !life.epoch.is_too_far_ahead(unix_ms));

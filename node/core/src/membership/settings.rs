@@ -17,9 +17,9 @@ pub(super) const HELPERS: usize = 3;
 /// How long a silent suspect has to refute in a small cluster; see [`suspicion_timeout`]. Routing avoids it from the first
 /// moment, so patience costs little: with 3 s, a third of the stalls of 2 to 8 s ended in down, with 7 s none.
 const SUSPICION_BASE: Duration = Duration::from_secs(7);
-/// The same for a suspect that has refused a connection from one member.
+/// The time to refute for a suspect that has refused a connection from one member.
 const REFUSED_BASE: Duration = Duration::from_secs(3);
-/// The same for a suspect that has refused connections from [`ACCUSERS`] members.
+/// The time to refute for a suspect that has refused connections from [`ACCUSERS`] members.
 const REFUSED_MIN: Duration = Duration::from_millis(1_500);
 /// The number of refused members that leads to the shortest time: one, and three that confirm it. Lifeguard (Dadgar et
 /// al. 2018) found that more than three confirmations bring no benefit.
@@ -45,8 +45,11 @@ pub(super) fn probe_period(timeout: Duration) -> Duration {
 /// The time that a suspect has to refute, depending on how many members it has refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Patience {
+    /// The time without any accuser.
     silent: Duration,
+    /// The time with one accuser.
     refused: Duration,
+    /// The time with as many as `accusers`.
     confirmed: Duration,
     accusers: usize,
 }
@@ -90,6 +93,7 @@ impl Patience {
     }
 }
 
+/// foca's configuration for a cluster of `members`, including this node.
 pub(super) fn config(members: usize) -> foca::Config {
     // 12 up to 99 members, and 4 more per further tenfold. `new_lan` uses 4·log10(n+1), with which 15 of 1,500 updates
     // missed a node at n = 16; with 12, none of 10,000 did.

@@ -31,9 +31,9 @@ impl Membership {
         }
         let late = now.since(due);
         let gained = self.lag.note(late);
-        self.suspicions.busy(gained);
+        self.suspicions.add_busy_time(gained);
         if late >= OVERSLEPT {
-            self.suspicions.woke(late);
+            self.suspicions.add_slept_time(late);
         }
         if late >= PROBE_SLACK {
             self.prober.clear();
@@ -111,8 +111,10 @@ impl Membership {
         }
     }
 
+    /// Applies and gossips a suspicion that rests on this node's own `reason`.
     pub(super) fn suspect(&mut self, now: Moment, suspect: Member<LifeId>, reason: Reason) {
-        self.decide(now, suspect, &Cause::Own(reason), true);
+        let is_told = true;
+        self.decide(now, suspect, &Cause::Own(reason), is_told);
     }
 
     /// Holds back the `verdict` of `peer`. Its member is asked if a stream is open, and refutes it for all by a renewal.
@@ -124,7 +126,8 @@ impl Membership {
         let life = known.id();
         if known.state() == State::Alive {
             let suspect = Member::new(life.clone(), known.incarnation(), State::Suspect);
-            self.decide(now, suspect, &Cause::Packet(peer.clone()), false);
+            let is_told = false;
+            self.decide(now, suspect, &Cause::Packet(peer.clone()), is_told);
         }
         if self.suspicions.defer(now, &life.node, peer) {
             self.confront(now, verdict);
@@ -219,7 +222,8 @@ impl Membership {
     /// Makes foca resume probing and gossiping, which it stops when its identity changes until somebody talks to the new
     /// one. If the few packets that announce it are lost, nobody does. An empty update makes it resume at once.
     pub(super) fn reconnect(&mut self, now: Moment) {
-        self.swim.apply(Vec::new(), true);
+        let is_gossiped = true;
+        self.swim.apply(Vec::new(), is_gossiped);
         self.settle(now, &Cause::Upkeep);
     }
 
@@ -245,12 +249,13 @@ impl Membership {
                     self.prober.spare(now, &life.node, count);
                 }
             }
-            self.suspicions.look_at(now, count, member);
+            self.suspicions.watch_one(now, count, member);
             self.witness.note_change(now, cause, before, member);
         });
     }
 
-    /// Passes foca's output to the parts.
+    /// Passes foca's output to the parts: its packets, the members that are down, and this node's renewals. Probing runs only
+    /// while there is another member.
     pub(super) fn drain(&mut self, now: Moment) {
         let output = self.swim.take_output(now, |delay| self.lag.stretch(delay));
         for (to, packet) in output.packets {

@@ -89,6 +89,7 @@ impl Strangers {
         statements
     }
 
+    /// Drops the statements that have waited for [`PATIENCE`], and marks their nodes as changed.
     pub(super) fn expire(&mut self, now: Moment, mirror: &mut Mirror) {
         for (node, _) in self.0.extract_if(|_, told| now.since(told.since) >= PATIENCE) {
             mirror.look_again(node);

@@ -117,8 +117,9 @@ impl Suspicion {
         self.is_asked(now) || (self.is_confronted && !self.is_accused())
     }
 
-    /// Whether a verdict on a silent member has come too early to be believed. A timely one waits only because this node is
-    /// busy. So are the others, whose questions would keep the member down.
+    /// Whether a verdict on a silent member has come too early to be believed, so that the member must be asked. A timely
+    /// verdict waits only because this node is busy. The other nodes are then busy, too, and all their questions would keep the
+    /// member down.
     fn must_ask_about_verdict(&self) -> bool {
         let Some(verdict) = &self.verdict else { return false };
         !self.is_accused() && verdict.asked_at < self.since + self.time_elsewhere() + self.slept
@@ -234,14 +235,14 @@ impl Suspicions {
 
     /// Adds `late`, at least [`OVERSLEPT`], by which this node woke too late, to the time of all suspects, since their
     /// refutations may be waiting to be read.
-    pub(super) fn woke(&mut self, late: Duration) {
+    pub(super) fn add_slept_time(&mut self, late: Duration) {
         for suspicion in self.0.values_mut() {
             suspicion.slept += late;
         }
     }
 
     /// Gives all suspects this much more `time`, because this node is busy.
-    pub(super) fn busy(&mut self, time: Duration) {
+    pub(super) fn add_busy_time(&mut self, time: Duration) {
         for suspicion in self.0.values_mut() {
             suspicion.gained = (suspicion.gained + time).min(BUSY_MAX);
         }
@@ -303,7 +304,7 @@ impl Suspicions {
     }
 
     /// Like [`Self::watch`], for a single member that has changed, active or not.
-    pub(super) fn look_at(&mut self, now: Moment, count: usize, member: &Member<LifeId>) {
+    pub(super) fn watch_one(&mut self, now: Moment, count: usize, member: &Member<LifeId>) {
         let node = &member.id().node;
         let is_suspect = member.state() == State::Suspect;
         if !is_suspect || self.0.get(node).is_some_and(|known| !known.is_of(member)) {
@@ -314,6 +315,7 @@ impl Suspicions {
         }
     }
 
+    /// Starts the suspicion of `member`, unless one is running. `count` is the number of active members without this node.
     fn begin(&mut self, now: Moment, count: usize, member: &Member<LifeId>) {
         self.0.entry(member.id().node.clone()).or_insert_with(|| Suspicion {
             identity: member.id().clone(),
@@ -331,8 +333,8 @@ impl Suspicions {
         });
     }
 
-    /// Starts the time of new suspicions and drops those that were refuted. `members` are all active members except this
-    /// node.
+    /// Starts the time of new suspicions and drops those that were refuted. `members` are all active members except this node,
+    /// and `count` is their number.
     pub(super) fn watch<'a>(
         &mut self,
         now: Moment,

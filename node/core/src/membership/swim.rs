@@ -42,7 +42,7 @@ pub(super) struct Output {
     pub(super) renewals: u64,
 }
 
-/// Each input must be followed by [`Self::take_output`].
+/// foca and what it needs to run. Each input must be followed by [`Self::take_output`].
 pub(super) struct Swim {
     foca: Foca<LifeId, WireCodec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<LifeId>,
@@ -98,6 +98,7 @@ impl Swim {
         self.foca.leave_cluster(&mut self.runtime).ok();
     }
 
+    /// Applies `updates` to foca, which passes on those that change anything only if `is_gossiped`.
     pub(super) fn apply(&mut self, updates: Vec<Member<LifeId>>, is_gossiped: bool) {
         self.foca.apply_many(updates.into_iter(), is_gossiped, &mut self.runtime).ok();
     }
@@ -106,6 +107,7 @@ impl Swim {
         self.foca.handle_data(packet, &mut self.runtime)
     }
 
+    /// Fires one of foca's timers. A node that foca forgets by it leaves the mirror, too.
     pub(super) fn handle_timer(&mut self, timer: Timer<LifeId>) {
         let forgotten: Option<NodeId> =
             if let Timer::RemoveDown(life) = &timer { Some(life.node.clone()) } else { None };
@@ -127,6 +129,7 @@ impl Swim {
         output.packets.retain(|(to, _)| to.node != self.own().node);
         while let Some((after, timer)) = self.runtime.to_schedule() {
             match timer {
+                // `probe` and `suspicion` do the work of these timers.
                 Timer::ChangeSuspectToDown { .. }
                 | Timer::ProbeRandomMember(_)
                 | Timer::SendIndirectProbe { .. } => {}
@@ -136,7 +139,10 @@ impl Swim {
                 | Timer::RemoveDown(_) => self.timers.set(now + stretch(after), timer),
             }
         }
-        self.timers.rest(now, self.foca.updates_backlog() == 0);
+        let has_news = self.foca.updates_backlog() > 0;
+        if has_news {
+            self.timers.resume_gossip(now);
+        }
         let mut has_grown = false;
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
@@ -151,7 +157,7 @@ impl Swim {
             }
         }
         if was_long {
-            // It is empty now, but would keep its memory.
+            // The runtime is empty now, but would keep its memory.
             self.runtime = AccumulatingRuntime::new();
         }
         if has_grown || !output.down.is_empty() {

@@ -21,6 +21,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
+    /// Sets a timer to fire `at` that time. The timer of periodic gossip rests until [`Self::resume_gossip`].
     pub(super) fn set(&mut self, at: Moment, timer: Timer<LifeId>) {
         if matches!(timer, Timer::PeriodicGossip(_)) {
             self.resting = Some((at, timer));
@@ -29,6 +30,7 @@ impl Timers {
         }
     }
 
+    /// Adds a timer to those that wait. A timer that removes a node replaces the earlier one for that node.
     fn push(&mut self, at: Moment, timer: Timer<LifeId>) {
         self.sequence += 1;
         let place = (at, self.sequence);
@@ -40,9 +42,9 @@ impl Timers {
         self.waiting.insert(place, timer);
     }
 
-    /// Resumes periodic gossip, in the same rhythm as before, unless it still `rests` for lack of news.
-    pub(super) fn rest(&mut self, now: Moment, rests: bool) {
-        if !rests && let Some((at, timer)) = self.resting.take() {
+    /// Lets the resting timer of periodic gossip fire again, at the next beat of its former rhythm.
+    pub(super) fn resume_gossip(&mut self, now: Moment) {
+        if let Some((at, timer)) = self.resting.take() {
             let missed = now.since(at).as_nanos().div_ceil(GOSSIP_PERIOD.as_nanos());
             let missed = u32::try_from(missed).unwrap_or(u32::MAX);
             self.push(at + GOSSIP_PERIOD.saturating_mul(missed), timer);
@@ -79,13 +81,12 @@ mod tests {
         let ms = |ms| Moment::at(Duration::from_millis(ms));
         let mut timers = Timers::default();
         timers.set(ms(250), Timer::PeriodicGossip(0));
-        timers.rest(ms(50), true);
         assert_eq!(timers.next(), None, "nothing wakes the node");
-        timers.rest(ms(900), false);
+        timers.resume_gossip(ms(900));
         assert_eq!(timers.next(), Some(ms(1_050)));
         assert!(timers.pop_due(ms(1_050)).is_some());
         timers.set(ms(1_250), Timer::PeriodicGossip(0));
-        timers.rest(ms(1_050), false);
+        timers.resume_gossip(ms(1_050));
         assert_eq!(timers.next(), Some(ms(1_250)), "there is more news");
     }
 }
