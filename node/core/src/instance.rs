@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Consecutive checks without a result after which new calls go elsewhere.
 const MISSES_TO_AVOID: u32 = 2;
-/// The same for ending open streams.
+/// Consecutive checks without a result after which open streams end.
 const MISSES_TO_FENCE: u32 = 3;
 /// Consecutive checks that have not passed, after which that is no longer put down to chance. haproxy's `fall` is the same.
 const FAILURES_TO_REFUSE: u32 = 3;

@@ -102,6 +102,7 @@ pub(crate) fn is_reserved_package(package: &str) -> bool {
         || STANDARD_SERVICES.iter().any(|name| is_below(name, package))
 }
 
+/// Whether `name` lies in `package`, or in a package below that.
 pub(crate) fn is_below(name: &str, package: &str) -> bool {
     name.strip_prefix(package).is_some_and(|rest| rest.starts_with('.'))
 }

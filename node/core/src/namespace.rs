@@ -24,7 +24,7 @@ impl Namespace {
         if name.is_reserved() { Ok(name.clone()) } else { ServiceName::or_pattern(&format!("{self}.{name}")) }
     }
 
-    /// The same for a method.
+    /// The full path of a method in this namespace, like [`Self::service`].
     pub fn method(&self, path: &MethodPath) -> Result<MethodPath, InvalidName> {
         if path.is_reserved() { Ok(path.clone()) } else { format!("{self}.{path}").parse() }
     }

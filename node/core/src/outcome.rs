@@ -138,7 +138,8 @@ impl CallOutcome {
         http.chain(others).chain(Self::statuses())
     }
 
-    /// Takes the percent-encoded `message` of a server's status into account.
+    /// Takes the percent-encoded `message` of a server's status into account: a failure that only rejects an oversized or
+    /// undecodable request is the client's error.
     #[must_use]
     pub fn with_message(self, message: &str) -> Self {
         if !matches!(self, Self::Overloaded | Self::ServerError("INTERNAL")) {
@@ -148,14 +149,16 @@ impl CallOutcome {
         if BAD_REQUESTS.iter().any(|text| message.contains(text)) { Self::ClientError } else { self }
     }
 
-    /// Takes the call's `timeout` into account. A deadline is how many callers end their streams.
+    /// Takes the call's `timeout` into account. A deadline is how many callers end their streams, and a healthy service may
+    /// miss a very short one, so both count as cancelled.
     #[must_use]
     pub fn with_timeout(self, timeout: Option<Duration>, is_stream: bool) -> Self {
         let is_callers_choice = is_stream || timeout.is_some_and(|timeout| timeout < MIN_TIMEOUT);
         if self == Self::Timeout && is_callers_choice { Self::Cancelled } else { self }
     }
 
-    /// Takes into account that the call has ended in the queue, after it had `waited` this long for an instance.
+    /// Takes into account that the call has ended in the queue, after it had `waited` this long for an instance. A call that is
+    /// cancelled or times out there counts as refused, unless its wait was very short.
     #[doc(hidden)]
     #[must_use]
     pub fn in_queue(self, waited: Duration) -> Self {

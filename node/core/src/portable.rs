@@ -5,6 +5,7 @@
 
 use crate::method::{is_hyphenated, is_reserved};
 
+/// The made-up package in which escaped globs lie.
 const PACKAGE: &str = "_hyphenated.";
 
 /// A reserved name is never escaped: wildcards cover the escaped form, and must not come to cover a right.

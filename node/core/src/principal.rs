@@ -40,10 +40,10 @@ impl Subject {
     /// Whether rules use it for another kind of caller. No new token gets such a subject.
     #[doc(hidden)]
     pub fn is_reserved(&self) -> bool {
-        let is = |text: &str, words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
+        let is_one_of = |text: &str, words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
         match self.0.bytes().position(|byte| byte == b':') {
-            Some(colon) => is(&self.0[..colon], &["workload", "uid", "token"]),
-            None => is(&self.0, &["anonymous", "authenticated", "admin", "node", "token"]),
+            Some(colon) => is_one_of(&self.0[..colon], &["workload", "uid", "token"]),
+            None => is_one_of(&self.0, &["anonymous", "authenticated", "admin", "node", "token"]),
         }
     }
 }

@@ -55,7 +55,8 @@ fn user_info(text: &str) -> Option<std::ops::Range<usize>> {
     let start = match before.split_once("://") {
         Some((_, path)) if path.starts_with('/') => return None,
         Some((scheme, _)) => scheme.len() + "://".len(),
-        // Unlike an instance, a mail address or the path of a socket.
+        // Without a scheme, only `user:password@host:port` or `…@host/path` counts: an instance, a mail address and the path of
+        // a socket may have an `@`, too.
         None if before.contains(':') && host.contains([':', '/']) && !before.contains("unix:") => 0,
         None => return None,
     };

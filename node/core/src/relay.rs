@@ -32,7 +32,7 @@ const HOMES: usize = 2;
 const TRIED_MAX: usize = 3;
 /// The time over which the nodes of a lost relay spread their reconnects, if they have another.
 const SPREAD: Duration = Duration::from_secs(2);
-/// The same if they have none.
+/// Replaces [`SPREAD`] for nodes that have no other relay.
 const SPREAD_URGENT: Duration = Duration::from_millis(250);
 /// How long a relay is not tried again after it has failed once. It doubles, up to [`BACKOFF_MAX`].
 const BACKOFF: Duration = Duration::from_millis(500);
@@ -40,10 +40,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Whether `member` is alive, can be dialled, and has `feature`.
 pub fn offers(member: &MemberView, feature: &str) -> bool {
-    member.serves() && !member.records.node.outbound_only && has(member, feature)
+    member.serves() && !member.records.node.outbound_only && has_feature(member, feature)
 }
 
-fn has(member: &MemberView, feature: &str) -> bool {
+fn has_feature(member: &MemberView, feature: &str) -> bool {
     member.records.node.features.iter().any(|known| known == feature)
 }
 
@@ -55,6 +55,7 @@ enum Locality {
     Remote,
 }
 
+/// Where `relay` is, seen from the ends `own` and `target`. A relay without a zone is remote.
 fn locality(view: &View, own: &NodeId, target: &NodeId, relay: &NodeId) -> Locality {
     let zone = |node: &NodeId| {
         view.members.get(node).map(|it| &it.records.node.zone).filter(|zone| !zone.is_empty())
@@ -73,12 +74,12 @@ fn listed<'a>(
 ) -> impl Iterator<Item = (&'a NodeId, &'a Arc<MemberView>)> {
     let listed =
         member.records.node.relays.iter().filter_map(|name| view.members.get_key_value(&name.parse().ok()?));
-    listed.filter(|(_, relay)| relay.may_serve() && has(relay, RELAY)).take(TRIED_MAX)
+    listed.filter(|(_, relay)| relay.may_serve() && has_feature(relay, RELAY)).take(TRIED_MAX)
 }
 
 /// Whether any relay may be in the middle of a restart.
 pub fn may_one_be_restarting(view: &View, unix_ms: u64) -> bool {
-    view.members.values().any(|member| has(member, RELAY) && member.may_be_restarting(unix_ms))
+    view.members.values().any(|member| has_feature(member, RELAY) && member.may_be_restarting(unix_ms))
 }
 
 /// Whether `target` lists a live relay in its zone or that of `own`.
@@ -139,7 +140,7 @@ pub fn towards_preferring(
         return ranked.into_iter().map(|(_, node)| node.clone()).collect();
     }
 
-    if !member.may_serve() || !has(member, TUNNEL) {
+    if !member.may_serve() || !has_feature(member, TUNNEL) {
         return Vec::new();
     }
     let mut ranked = Vec::new();
@@ -192,7 +193,7 @@ pub fn tunnel_lasts(
     rng: &mut impl Rng,
 ) -> Option<Duration> {
     let relay = view.members.get(via).filter(|relay| relay.state == MemberState::Left)?;
-    if !has(relay, RELEASES) || !towards(view, from, to, |_| true, rng).is_empty() {
+    if !has_feature(relay, RELEASES) || !towards(view, from, to, |_| true, rng).is_empty() {
         return Some(Duration::ZERO);
     }
     let exit = relay.since_unix_ms.saturating_add(relay.records.node.exits_within_ms.into());
@@ -234,7 +235,7 @@ impl Homes {
             offers(member, RELAY) && self.is_free(node, now) && (!must_be_near || is_near(node))
         });
         let own_zone = view.members.get(own).map(|member| &member.records.node.zone);
-        // One that has not failed comes first, so that a zone without a working relay holds up nobody.
+        // A relay that has not failed comes first, so that a zone without a working relay holds up nobody.
         let (relay, _) = candidates.min_by_key(|(node, member)| {
             let has_failed = self.failed.contains_key(*node);
             let is_elsewhere = Some(&member.records.node.zone) != own_zone;
@@ -289,7 +290,7 @@ impl DirectPath {
     /// The pause between probes.
     pub const PROBE_PAUSE: Duration = Duration::from_secs(2);
 
-    /// Records the result of a probe, and returns whether to return.
+    /// Records the result of a probe. Returns whether to use the direct path again: after three successes in a row.
     pub fn probed(&mut self, reached: bool) -> bool {
         self.successes = if reached { self.successes + 1 } else { 0 };
         self.successes >= 3

@@ -25,6 +25,7 @@ struct Bucket {
 }
 
 impl RetryBudget {
+    /// The bucket of the present second, emptied if it still holds an earlier one.
     fn bucket(&mut self, now: Moment) -> &mut Bucket {
         let second = now.elapsed().as_secs();
         let length = u64::try_from(SECONDS).unwrap_or(1);

@@ -52,7 +52,8 @@ pub struct MixedRights(MethodGlob);
 
 #[doc(hidden)]
 impl Scope {
-    /// The rights in force. An older coordinator may have issued a mixture, which then cannot write.
+    /// The rights in force. An older coordinator may have issued a scope that mixes writing rights with other globs, and such a
+    /// scope cannot write.
     pub fn rights(&self) -> impl Iterator<Item = Right<'_>> {
         self.globs()
             .iter()

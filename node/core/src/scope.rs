@@ -71,12 +71,13 @@ impl MethodGlob {
         }
     }
 
+    /// Whether the glob matches `service`. A wildcard never matches a reserved one.
     fn reaches(&self, service: &str) -> bool {
-        let named = match &self.service {
+        let may_match = match &self.service {
             Glob::Exactly(_) => true,
             Glob::All | Glob::Below(_) => !is_reserved(service),
         };
-        named && self.service.matches(service)
+        may_match && self.service.matches(service)
     }
 
     /// Whether the glob matches every method that `other` matches.
@@ -85,8 +86,11 @@ impl MethodGlob {
             Glob::Exactly(name) => name.is_reserved(),
             Glob::All | Glob::Below(_) => false,
         };
-        let named = matches!(self.service, Glob::Exactly(_)) || !reserved;
-        named && self.service.covers(&other.service) && (self.method.is_none() || self.method == other.method)
+        // A wildcard never covers a reserved service.
+        let may_cover = matches!(self.service, Glob::Exactly(_)) || !reserved;
+        may_cover
+            && self.service.covers(&other.service)
+            && (self.method.is_none() || self.method == other.method)
     }
 }
 

@@ -54,12 +54,14 @@ impl Step {
     /// Whether it still waits for `call` after the time `elapsed`.
     pub fn awaits(self, call: OpenCall, elapsed: Duration, grace: Duration) -> bool {
         let is_awaited = match self {
+            // Only calls that began before this step are awaited.
             Self::Finish => call.age >= elapsed,
             Self::Leave(direction) => call.direction == direction && call.age < grace,
             Self::CutOver => {
                 let has_had_its_time =
                     call.age >= grace || (call.is_repeatable && elapsed >= REPEATABLE_GRACE);
-                call.age + ARRIVALS_AFTER_CUT_OVER >= elapsed && !has_had_its_time
+                let has_arrived_in_time = call.age + ARRIVALS_AFTER_CUT_OVER >= elapsed;
+                has_arrived_in_time && !has_had_its_time
             }
         };
         is_awaited && elapsed < self.timeout(grace)

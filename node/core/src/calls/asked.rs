@@ -17,6 +17,7 @@ pub struct Part {
 #[derive(Debug)]
 struct Call<T> {
     waiter: T,
+    /// Whether the head of the answer has arrived.
     begun: bool,
     window: Window,
 }
@@ -35,6 +36,7 @@ pub enum Arrival<'a, T> {
 /// The calls in flight that this side has made, each with the party that waits for its answer.
 #[derive(Debug)]
 pub struct Asked<T> {
+    /// The number of the latest call. Numbers begin at 1.
     last: u64,
     calls: HashMap<u64, Call<T>>,
 }
@@ -66,7 +68,7 @@ impl<T> Asked<T> {
             return Err(Violation::Empty);
         }
         if part.end {
-            return match self.ended(number)? {
+            return match self.take_call(number)? {
                 None => Ok(Arrival::Nobody),
                 Some(mut call) => {
                     call.advance(part)?;
@@ -74,7 +76,7 @@ impl<T> Asked<T> {
                 }
             };
         }
-        self.check(number)?;
+        self.check_was_made(number)?;
         let Some(call) = self.calls.get_mut(&number) else { return Ok(Arrival::Nobody) };
         call.advance(part)?;
         Ok(Arrival::More(&mut call.waiter))
@@ -86,7 +88,7 @@ impl<T> Asked<T> {
     ///
     /// If the call was never made, or has already been answered in part.
     pub fn refused(&mut self, number: u64) -> Result<Option<T>, Violation> {
-        match self.ended(number)? {
+        match self.take_call(number)? {
             Some(call) if call.begun => Err(Violation::Head),
             call => Ok(call.map(|call| call.waiter)),
         }
@@ -113,17 +115,19 @@ impl<T> Asked<T> {
         self.calls.drain().map(|(_, call)| call.waiter)
     }
 
-    fn ended(&mut self, number: u64) -> Result<Option<Call<T>>, Violation> {
-        self.check(number)?;
+    /// Removes call `number`; `None` if it is no longer in flight.
+    fn take_call(&mut self, number: u64) -> Result<Option<Call<T>>, Violation> {
+        self.check_was_made(number)?;
         Ok(self.calls.remove(&number))
     }
 
-    fn check(&self, number: u64) -> Result<(), Violation> {
+    fn check_was_made(&self, number: u64) -> Result<(), Violation> {
         if number == 0 || number > self.last { Err(Violation::UnknownCall) } else { Ok(()) }
     }
 }
 
 impl<T> Call<T> {
+    /// Records a part of the answer and charges its credit. The first part must have the head, and no other may.
     fn advance(&mut self, part: Part) -> Result<(), Violation> {
         if part.head == self.begun {
             return Err(Violation::Head);

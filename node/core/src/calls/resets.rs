@@ -19,6 +19,7 @@ const BURST_PER_STREAM: u32 = 4;
 /// Judges the rate at which one client cancels calls immediately.
 #[derive(Debug)]
 pub struct Resets {
+    /// How many calls may be cancelled at once.
     burst: u32,
     bucket: LeakyBucket,
 }

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 /// The calls in flight that the peer has made, each with its handler.
 #[derive(Debug)]
 pub struct Served<T> {
+    /// The number of the latest call. Numbers begin at 1.
     last: u64,
     calls_max: usize,
     /// `None` for calls that the peer has cancelled but whose handler still runs; they keep their place.
@@ -42,7 +43,7 @@ impl<T> Served<T> {
     ///
     /// If the peer never made the call.
     pub fn get(&mut self, number: u64) -> Result<Option<&mut T>, Violation> {
-        self.check(number)?;
+        self.check_was_made(number)?;
         Ok(self.calls.get_mut(&number).and_then(Option::as_mut))
     }
 
@@ -53,7 +54,7 @@ impl<T> Served<T> {
     ///
     /// If the peer never made the call.
     pub fn cancelled(&mut self, number: u64) -> Result<Option<T>, Violation> {
-        self.check(number)?;
+        self.check_was_made(number)?;
         Ok(self.calls.get_mut(&number).and_then(Option::take))
     }
 
@@ -72,7 +73,7 @@ impl<T> Served<T> {
         self.calls.drain().filter_map(|(_, call)| call)
     }
 
-    fn check(&self, number: u64) -> Result<(), Violation> {
+    fn check_was_made(&self, number: u64) -> Result<(), Violation> {
         if number == 0 || number > self.last { Err(Violation::UnknownCall) } else { Ok(()) }
     }
 }

@@ -45,20 +45,19 @@ impl Sample {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// Holds how long pings have been slow.
+    /// No limit applies. The value is how long pings have been slow.
     Unlimited(Duration),
-    /// Holds the last sample under load.
+    /// The window is [`LIMIT_MIN`] until a ping has measured the unloaded round trip. The value is the last sample under load.
     Probing(Sample),
-    Limited {
-        window: u32,
-        probed: Moment,
-    },
+    /// The limit is `window`, and the last probe ended at `probed`.
+    Limited { window: u32, probed: Moment },
 }
 
 /// Limits the window of a connection between nodes to what its link carries without a long queue.
 #[derive(Debug)]
 pub struct QueueLimit {
     state: State,
+    /// The round trip without a queue: the shortest since the last probe, including that.
     unloaded: Duration,
     /// The bytes that were written since `marked`.
     sent: u64,
@@ -118,7 +117,7 @@ impl QueueLimit {
         // A receiver returns window in steps, so less would not fill the link.
         let delay = DELAY_MIN.max(3 * self.unloaded);
         let fitting = sample.window_for(delay);
-        // Otherwise, our own data does not explain the time.
+        // Unless much data has arrived meanwhile, the window does not explain the time of the ping.
         let is_loaded = sample.received >= u64::from(sample.window.min(WINDOW_BASE) / 4);
         let is_slow = is_loaded && sample.took > delay + delay / 4;
         self.state = match self.state {
@@ -126,6 +125,7 @@ impl QueueLimit {
             State::Unlimited(slow) if slow + sample.took < STANDING => State::Unlimited(slow + sample.took),
             State::Unlimited(_) => State::Probing(sample),
             State::Probing(loaded) => State::Limited { window: loaded.window_for(delay), probed: now },
+            // The link carries more than any window that is wanted.
             State::Limited { .. } if fitting >= wanted.max(WINDOW_LONG_LINK) => {
                 State::Unlimited(Duration::ZERO)
             }
@@ -134,6 +134,7 @@ impl QueueLimit {
             {
                 State::Probing(sample)
             }
+            // The limit rises only by more than a quarter, and falls only after a probe.
             State::Limited { window, probed } if fitting - fitting / 5 > window => {
                 State::Limited { window: fitting, probed }
             }

@@ -87,7 +87,7 @@ impl FromStr for Allow {
             "token" => Self::Token,
             id if id.starts_with("spiffe:") => Self::Certificate(spiffe_glob(id)?),
             user if user.starts_with("uid:") => {
-                Self::User(user[4..].parse().map_err(|_| InvalidAllow::User)?)
+                Self::User(user["uid:".len()..].parse().map_err(|_| InvalidAllow::User)?)
             }
             subject => Self::Subject(subject.parse()?),
         })
@@ -104,7 +104,8 @@ fn spiffe_glob(text: &str) -> Result<SpiffeGlob, InvalidAllow> {
     Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: Some(id.name) })
 }
 
-/// Has the form of a subject, so that nodes of 0.2.0 accept a policy with it. They deny the others.
+/// The text of [`Allow::others_by_default`]. It has the form of a subject, so that nodes of 0.2.0 accept a policy with it.
+/// Those nodes deny the callers that the rule does not list.
 const OTHERS_BY_DEFAULT: &str = "others:default";
 
 impl Allow {
@@ -130,6 +131,7 @@ impl Allow {
             (Self::Node, Principal::Certificate(id)) => id.role.is_node(),
             (Self::Certificate(glob), Principal::Certificate(id)) => glob.matches(id),
             (Self::Authenticated | Self::Token, Principal::Token(_)) => in_scope,
+            // `workload:NAME` has the form of a subject, but no token may pass for a workload.
             (Self::Subject(subject), Principal::Token(holder)) => {
                 in_scope && *subject == holder.subject && self.workload().is_none()
             }

@@ -44,7 +44,11 @@ impl<'a> Requester<'a> {
     pub fn is(&self, who: &Allow) -> bool {
         match self.workload {
             Some(name) if *who == Allow::Authenticated || who.workload() == Some(name) => true,
-            Some(_) => who.admits(&Principal::Anonymous, false, self.uid),
+            // A workload replaces the principal, so beyond that only `anonymous` and its local user include it.
+            Some(_) => {
+                let in_scope = false;
+                who.admits(&Principal::Anonymous, in_scope, self.uid)
+            }
             None => who.admits(self.principal, self.in_scope, self.uid),
         }
     }
@@ -76,7 +80,7 @@ impl<'a> Requester<'a> {
     }
 }
 
-/// With its kind, so that none passes for another.
+/// Shows a caller with its kind, so that none passes for another.
 impl fmt::Display for Requester<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.workload, self.principal, self.uid) {
@@ -125,9 +129,9 @@ pub enum Verdict {
     Unruled,
     /// The rule in this line lists the caller.
     Allowed(u64),
-    /// The rule in this line does not.
+    /// The rule in this line does not list the caller.
     Denied(u64),
-    /// It does, but does not trust the node that forwarded the call.
+    /// The rule in this line lists the caller, but does not trust the node that forwarded the call.
     UntrustedForwarder(u64),
     /// No rule matches, and the default is to deny.
     DeniedByDefault,
@@ -170,6 +174,8 @@ impl Rule {
         self.allow.contains(&Allow::Anonymous)
     }
 
+    /// What this rule says about `requester`. A caller that it does not list is denied, unless the rule leaves others to the
+    /// `default`.
     fn verdict(&self, requester: &Requester<'_>, default: Verdict) -> Verdict {
         let is_listed =
             self.allow.iter().any(|who| requester.is_strictly(who) && !who.is_others_by_default());
@@ -226,6 +232,7 @@ impl Policy {
 
     /// The decision of a node without its own `access`. A workload calls at one of its nodes.
     pub fn decide_typical(&self, requester: &Requester<'_>, path: &str) -> Decision {
+        // The call enters at a made-up node that matches the workload's first glob. For other callers, any name will do.
         let home = requester.workload.and_then(|name| self.workloads.get(name)?.nodes.first());
         let node = home.and_then(|glob| glob.to_string().replace('*', "x").parse().ok());
         let node: NodeId = node.unwrap_or_else(|| "node".parse().expect("a valid id"));
@@ -255,7 +262,9 @@ pub struct Gate<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnRule {
     None,
+    /// The rule with this number lists the caller.
     Lists(u64),
+    /// The rule with this number matches the method, and does not list the caller.
     Refuses(u64),
 }
 

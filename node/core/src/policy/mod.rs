@@ -33,11 +33,11 @@ use std::collections::BTreeMap;
 
 /// The feature in a node's record that says that it enforces policies.
 pub const FEATURE: &str = "policy";
-/// The same for documents with `providers`.
+/// The feature for documents with `providers`.
 pub const PROVIDERS_FEATURE: &str = "policy-providers";
-/// The same for documents with a workload without a user, or a route that hashes on the entry node. It implies those above.
+/// The feature for documents with a workload without a user, or a route that hashes on the entry node. It implies those above.
 pub const LISTENERS_FEATURE: &str = "policy-listeners";
-/// The same for documents with a hyphen in the name of a service or method. It implies those above.
+/// The feature for documents with a hyphen in the name of a service or method. It implies those above.
 pub const HYPHENS_FEATURE: &str = "policy-hyphens";
 /// The feature for documents with a key of 0.7.0: `interface`, `queue_timeout` or `long_poll`. It implies those above.
 pub const V0_7_FEATURE: &str = "policy-0.7";

@@ -149,6 +149,7 @@ impl Route {
         self.usable_of(&self.arrange(instances), |at| instances[at].healthy)
     }
 
+    /// [`Self::usable`] for instances that are already arranged.
     fn usable_of(&self, subsets: &Subsets, is_healthy: impl Fn(usize) -> bool) -> Vec<usize> {
         let weighted = (0..self.split.len()).filter(|at| self.split[*at].weight > 0);
         let healthy: Vec<usize> =

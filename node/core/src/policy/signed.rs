@@ -132,7 +132,8 @@ impl Revision {
         [&self.stamp.digest[..]].into_iter().chain(self.content.ancestors.chunks(DIGEST_BYTES))
     }
 
-    /// Whether it is known to have been written without knowledge of `older`.
+    /// Whether this version is known to have been written without knowledge of `older`. That cannot be known if `older` lies
+    /// further back than the ancestors that it names.
     pub fn conflicts_with(&self, older: &Self) -> bool {
         let ancestors = self.content.ancestors.chunks(DIGEST_BYTES).len();
         let remembers =

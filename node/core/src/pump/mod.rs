@@ -111,6 +111,7 @@ impl Progress {
 /// How far a half of the call has come, apart from the data and their end.
 #[derive(Clone, Copy, Debug, Default)]
 struct Half {
+    /// Whether its [`Signal::Marker`] has passed.
     is_marked: bool,
     is_closed: bool,
 }
@@ -124,11 +125,13 @@ pub struct Pump {
     /// The bytes to write next. Only a detaching end receives more meanwhile, which gather in `behind`.
     front: Bytes,
     behind: BytesMut,
+    /// Whether this end has shut its socket's output down.
     is_shut_down: bool,
     outbound: Half,
     inbound: Half,
     is_asked_to_detach: bool,
     failure: Option<Failure>,
+    /// Whether this end has sent a second end; see [`Mode::Abort`].
     has_aborted: bool,
     /// The call has failed, or the other end has broken the rules.
     is_broken: bool,
@@ -170,7 +173,8 @@ impl Pump {
         self.is_asked_to_detach |= self.mode == Mode::Resume;
     }
 
-    /// Never after a failure of the socket: Linux reports a reset only once, so the next reader would see a clean end.
+    /// Whether this end detaches. It never does after a failure of the socket: Linux reports a reset only once, so the next
+    /// reader would see a clean end.
     pub fn is_detaching(&self) -> bool {
         self.is_asked_to_detach && self.failure.is_none()
     }
@@ -280,11 +284,13 @@ impl Pump {
             && self.is_receiving()
     }
 
+    /// Whether this end still writes to its socket: not after the call has ended or broken. A provider stops at any failure of
+    /// its socket, a caller only at a failed write.
     fn can_write(&self) -> bool {
         let has_failed = match (self.failure, self.side) {
             (None, _) => false,
             (Some(_), Side::Provider) => true,
-            // It goes on until the response ends, so that the rest of the request reaches the server.
+            // A caller goes on until the response ends, so that the rest of the request reaches the server.
             (Some(failure), Side::Caller) => failure == Failure::Write,
         };
         self.ending.is_none() && !self.is_broken && !has_failed
@@ -313,7 +319,8 @@ impl Pump {
         self.is_shut_down = true;
     }
 
-    /// Records a failure of its socket.
+    /// Records a failure of its socket. A failed read is never replaced by a later failure, and a caller's failed write gives
+    /// the connection up.
     pub fn fail(&mut self, failure: Failure) {
         if self.failure != Some(Failure::Read) {
             self.failure = Some(failure);

@@ -195,6 +195,7 @@ impl OwnRecords {
 /// HTTP service for gRPC.
 const EXTENDED_SERVICE: i32 = 4;
 
+/// The kind under which `service` is published.
 fn kind_of(service: &ServiceRecord) -> i32 {
     if is_hyphenated(&service.name) || Protocol::of(service) == Some(Protocol::Http) {
         EXTENDED_SERVICE
@@ -293,7 +294,8 @@ impl Heading {
         if same { Ok(()) } else { Err(Refusal::Records { owner: self.owner.clone() }) }
     }
 
-    /// Records of unknown kinds, from newer releases, are kept but not interpreted.
+    /// Decodes the one node record, and the services, none of which may be repeated. Records of unknown kinds, from newer
+    /// releases, are kept but not interpreted.
     fn decode(
         &self,
         state: &OwnerState,

@@ -18,7 +18,9 @@ const UNUSED_BYTES: usize = 256 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct SharedServices {
     records: HashMap<Bytes, (ServiceName, Weak<ServiceRecord>)>,
+    /// What all entries take, used or not.
     bytes: usize,
+    /// The value of `bytes` above which unused entries are dropped.
     sweep_above: usize,
 }
 

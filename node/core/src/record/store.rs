@@ -17,9 +17,9 @@ use std::{
 /// restored backup, all nodes keep the one with the greater hash.
 pub type Version = (Epoch, u64, Hash);
 
-/// The greatest hash.
+/// The greatest hash. As that of a floor, it keeps the purged state out.
 pub(super) const ANY: Hash = [u8::MAX; 16];
-/// The least hash.
+/// The least hash. As that of a floor, it lets the purged state return.
 const NONE: Hash = [0; 16];
 
 /// The newest state of an owner, verified.
@@ -102,7 +102,7 @@ impl Store {
         keyring: &dyn Keyring,
     ) -> Result<Merge, Refusal> {
         let number = (heading.epoch, heading.sequence);
-        // Older or identical, as in nearly all cases: not even hashed.
+        // Nearly all states are older than the known one or identical, and are not even hashed.
         if self.version(&heading.owner).is_some_and(|known| number < known)
             || self.owners.get(&heading.owner).is_some_and(|known| known.state.manifest == state.manifest)
         {
@@ -114,8 +114,8 @@ impl Store {
             return Ok(Merge::Known(heading.owner));
         }
         // A known start needs no check against the clock: if ours has fallen back, even our own epoch lies ahead of it.
-        let is_known = self.version(&heading.owner).is_some_and(|(epoch, _)| epoch == heading.epoch);
-        if !is_known && heading.epoch.is_too_far_ahead(unix_ms) {
+        let is_known_start = self.version(&heading.owner).is_some_and(|(epoch, _)| epoch == heading.epoch);
+        if !is_known_start && heading.epoch.is_too_far_ahead(unix_ms) {
             return Err(Refusal::EpochAhead { owner: heading.owner });
         }
         let opened = match keyring.opened(&state) {
@@ -131,10 +131,12 @@ impl Store {
             }
         };
         self.insert(&heading.owner, opened)?;
-        self.show(&heading.owner, keyring);
+        self.update_tree(&heading.owner, keyring);
         Ok(Merge::New(heading.owner))
     }
 
+    /// Stores a verified state in place of the owner's last one, unless it would demote a coordinator or exceed the store's
+    /// limits.
     fn insert(&mut self, owner: &NodeId, opened: Arc<Owner>) -> Result<(), Refusal> {
         // Otherwise an old certificate from before the promotion, or one by a stolen coordinator's CA, could displace a
         // coordinator.
@@ -157,8 +159,8 @@ impl Store {
         Ok(())
     }
 
-    /// Updates the tree after a change to an owner.
-    fn show(&mut self, owner: &NodeId, keyring: &dyn Keyring) {
+    /// Updates the tree after a change to an owner. Only owners that are held and not banned take part in comparisons.
+    fn update_tree(&mut self, owner: &NodeId, keyring: &dyn Keyring) {
         let compared = self.owners.contains_key(owner) && !self.banned.contains(owner);
         self.tree.set(owner, compared, keyring);
     }
@@ -169,7 +171,7 @@ impl Store {
         let before = std::mem::replace(&mut self.banned, banned);
         let changed: Vec<NodeId> = before.symmetric_difference(&self.banned).cloned().collect();
         for owner in changed {
-            self.show(&owner, keyring);
+            self.update_tree(&owner, keyring);
         }
     }
 
@@ -212,7 +214,7 @@ impl Store {
         if let Some(gone) = self.owners.remove(owner) {
             self.bytes -= weight(&gone.state);
             self.floors.insert(owner.clone(), (gone.epoch, gone.sequence, ANY));
-            self.show(owner, keyring);
+            self.update_tree(owner, keyring);
             if self.floors.len() > MAX_OWNERS {
                 self.floors.pop_first();
             }

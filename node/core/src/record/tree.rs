@@ -48,6 +48,7 @@ impl Prefix {
         (prefix.digits == digits).then_some(prefix)
     }
 
+    /// The range of `depth` digits that contains `place`.
     fn of(place: u64, depth: u8) -> Self {
         Self { depth, digits: place & !Self::below(depth) }
     }
@@ -94,10 +95,10 @@ pub(super) fn place_of(owner: &NodeId, keyring: &dyn Keyring) -> u64 {
 
 /// The hash of a leaf.
 pub(crate) fn hash_of(manifest: &[u8], keyring: &dyn Keyring) -> Hash {
-    cut(keyring.digest(manifest))
+    truncated(keyring.digest(manifest))
 }
 
-fn cut(digest: [u8; 32]) -> Hash {
+fn truncated(digest: [u8; 32]) -> Hash {
     let mut hash = Hash::default();
     hash.copy_from_slice(&digest[..16]);
     hash
@@ -108,6 +109,7 @@ fn cut(digest: [u8; 32]) -> Hash {
 pub(super) struct Tree {
     /// Every entry contains an owner. `None` sorts before all owners of a place and serves only as a bound in queries.
     leaves: BTreeSet<(u64, Option<NodeId>)>,
+    /// The cached hashes of ranges with many owners.
     known: BTreeMap<Prefix, Hash>,
 }
 
@@ -151,10 +153,10 @@ impl Tree {
         if let Some(owners) = self.few(range) {
             let leaves = owners.iter().filter_map(|owner| states.get(owner));
             let text: Vec<u8> = leaves.flat_map(|state| state.hash).collect();
-            return if text.is_empty() { Hash::default() } else { cut(keyring.digest(&text)) };
+            return if text.is_empty() { Hash::default() } else { truncated(keyring.digest(&text)) };
         }
         let text: Vec<u8> = range.parts().flat_map(|part| self.hash(part, states, keyring)).collect();
-        let hash = cut(keyring.digest(&text));
+        let hash = truncated(keyring.digest(&text));
         self.known.insert(range, hash);
         hash
     }

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Ban {
     counter: u64,
     readmitted: bool,
+    /// Whether the coordinator knew the node as a worker.
     worker: bool,
+    /// Since when a new holder has had the id, in Unix seconds; 0 if it was not reassigned.
     held_since: u64,
 }
 
@@ -194,7 +196,8 @@ impl Bans {
         self.banned_ignoring(node, mute, mute)
     }
 
-    /// Whether `node` is banned without the evictions of some coordinators, and the readmissions of others.
+    /// Whether `node` is banned if the evictions by the coordinators in `evicting`, and the readmissions by those in
+    /// `readmitting`, are ignored.
     fn banned_ignoring(
         &self,
         node: &NodeId,
@@ -241,7 +244,9 @@ impl Bans {
             let banned = |evicting, readmitting| -> BTreeSet<NodeId> {
                 open.iter().filter(|who| self.banned_ignoring(who, evicting, readmitting)).cloned().collect()
             };
-            // Neither verdict may rest on the word of a coordinator that can still fall.
+            // Neither verdict may rest on the word of a coordinator that can still fall. So a coordinator is safe if it is not
+            // banned even with every eviction that may count, and only certain readmissions. It has fallen if certain evictions
+            // ban it despite every readmission that may count.
             let safe = &open - &banned(&mute, &uncertain);
             let mut fallen = banned(&uncertain, &mute);
             if safe.is_empty() && fallen.is_empty() {

@@ -27,6 +27,7 @@ impl Segments {
         keyring: &dyn Keyring,
         chain: &[Bytes],
     ) -> Result<Vec<Arc<RevocationSegment>>, SegmentRefusal> {
+        // A new log is numbered by the time at which it is opened.
         let log = self.latest_log(own).unwrap_or(unix_ms);
         let cluster = self.cluster.clone();
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
@@ -36,7 +37,7 @@ impl Segments {
         for run in entries.chunks(MAX_ENTRIES) {
             let highest = self.logs.get(&(own.clone(), log)).map_or(0, Log::highest);
             let span = Span { first: highest + 1, last: highest + run.len() as u64 };
-            made.push(self.keep(&author, log, span, run.to_vec())?);
+            made.push(self.sign_and_store(&author, log, span, run.to_vec())?);
             self.untold.get_or_insert(span.first);
         }
         Ok(made)
@@ -51,8 +52,8 @@ impl Segments {
         self.present_log(own).map(|(number, _)| number)
     }
 
-    /// Signs a segment and stores it.
-    fn keep(
+    /// Signs `entries` as the segment of `log` with the numbers of `span`, and stores that.
+    fn sign_and_store(
         &mut self,
         author: &Author<'_>,
         log: u64,
@@ -80,7 +81,7 @@ impl Segments {
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
         let mut made = Vec::new();
         for run in self.foldable(own, is_void) {
-            made.push(self.keep(&author, run.log, run.span, run.entries)?);
+            made.push(self.sign_and_store(&author, run.log, run.span, run.entries)?);
         }
         Ok(made)
     }
@@ -109,7 +110,7 @@ impl Segments {
         let mut made = Vec::new();
         for (number, segment) in due {
             let (heading, entries) = read(&segment, &self.cluster)?;
-            made.push(self.keep(&author, number, Span::of(&heading), entries)?);
+            made.push(self.sign_and_store(&author, number, Span::of(&heading), entries)?);
         }
         Ok(made)
     }

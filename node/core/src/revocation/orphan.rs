@@ -33,9 +33,9 @@ impl Segments {
                 }
             }
         }
-        let over = orphaned.len().saturating_sub(room);
+        let left_out = orphaned.len().saturating_sub(room);
         orphaned.truncate(room);
-        (orphaned, over)
+        (orphaned, left_out)
     }
 
     fn revoked_by(&self, signer: &NodeId) -> impl Iterator<Item = Revocation> {

@@ -97,6 +97,7 @@ pub(super) struct Author<'a> {
 }
 
 impl Author<'_> {
+    /// Signs `entries` as the numbers from `first` to `last` of the log with the number `log`.
     pub(super) fn seal(
         &self,
         log: u64,
@@ -153,7 +154,7 @@ pub(super) fn read(
     Ok((heading, body.entries))
 }
 
-/// Entries of unknown kinds, from newer releases, are kept but not interpreted.
+/// Checks the sizes and ids in `entry`. Entries of unknown kinds, from newer releases, are kept but not interpreted.
 fn check_entry(entry: &Revocation) -> Result<(), SegmentRefusal> {
     match &entry.what {
         Some(What::Token(id)) if id.is_empty() || id.len() > MAX_TOKEN_ID_BYTES => {

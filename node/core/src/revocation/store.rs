@@ -94,6 +94,7 @@ impl Log {
 #[derive(Debug)]
 pub struct Segments {
     pub(super) cluster: ClusterId,
+    /// The logs by coordinator and number.
     pub(super) logs: BTreeMap<(NodeId, u64), Log>,
     /// The first number signed here that nobody else has been told of yet.
     pub(super) untold: Option<u64>,

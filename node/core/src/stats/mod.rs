@@ -68,6 +68,7 @@ pub struct Key<'a> {
     pub names: [&'a str; 3],
 }
 
+/// The rows of one service: for each dimension, by name. The first dimension has only the total, under the empty name.
 type Rows = [BTreeMap<String, StatsRow>; DIMENSIONS.len()];
 
 /// Rows. Beyond its limit in a dimension, new names share one row, so that no call is lost.
@@ -131,6 +132,7 @@ impl Table {
     /// Its rows for people: with quantiles and problems, worst first.
     pub fn into_report(self) -> Vec<StatsRow> {
         let judged = |(service, mut rows): (String, Rows)| {
+            // The verdict takes the first row for the total, so there must be one.
             rows[0].entry(String::new()).or_default();
             verdict::judge(rows_of(service, rows).collect())
         };
@@ -140,6 +142,7 @@ impl Table {
     }
 }
 
+/// The `rows` of a service as a list, each with its service, dimension and name filled in.
 fn rows_of(service: String, rows: Rows) -> impl Iterator<Item = StatsRow> {
     let named =
         DIMENSIONS.into_iter().zip(rows).flat_map(|(by, rows)| rows.into_iter().map(move |row| (by, row)));
@@ -157,6 +160,7 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     add(&mut to.in_flight, from.in_flight);
     add(&mut to.request_bytes, from.request_bytes);
     add(&mut to.response_bytes, from.response_bytes);
+    // A rate that is negative, absurd or not a number is ignored.
     if (0.0..1e12).contains(&from.calls_per_second) {
         to.calls_per_second += from.calls_per_second;
     }

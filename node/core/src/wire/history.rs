@@ -42,6 +42,7 @@ impl History {
         Ok(message)
     }
 
+    /// Appends `message`, and keeps only the last [`Self::BYTES`], in a buffer that never grows beyond them.
     fn append(&mut self, message: &[u8]) {
         let end = &message[message.len().saturating_sub(Self::BYTES)..];
         self.0.drain(..(self.0.len() + end.len()).saturating_sub(Self::BYTES));

@@ -84,19 +84,22 @@ fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
 enum Provision {
     /// It serves, or will after its restart.
     Serving,
+    /// An operator has drained or disabled the service there.
     Withdrawn,
     /// The member has left, and may not be expected back.
     Left,
+    /// The member runs, but the service fails its health check.
     Unhealthy,
+    /// The member is down, or has stopped and is expected back. The text says which.
     Lost(&'static str),
 }
 
 fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
-    let is_fresh =
+    let has_just_changed =
         member.last_change.is_some_and(|at| unix_seconds.saturating_sub(at.seconds) < RESTART_SECONDS);
     match (member.state(), member.service_states.get(service)) {
         (_, Some(state)) if is_withdrawn(state) => Provision::Withdrawn,
-        (MemberState::Left, _) if is_fresh => Provision::Serving,
+        (MemberState::Left, _) if has_just_changed => Provision::Serving,
         (MemberState::Left, _) if member.absent_at.is_some() => Provision::Lost("has stopped"),
         (MemberState::Left, _) => Provision::Left,
         (MemberState::Down | MemberState::Unspecified, _) => Provision::Lost("is down"),

@@ -128,7 +128,7 @@ impl Kind {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
-    /// A finding of this kind about a node.
+    /// A finding of this kind about a node. In the summary, `subject` replaces the "it" with which `what` may begin.
     pub fn finding(self, subject: &str, what: String, why: &str, fix: String) -> Finding {
         let summary = match what.strip_prefix("it ") {
             Some(predicate) => format!("{subject} {predicate}"),
@@ -158,6 +158,7 @@ impl Kind {
         )
     }
 
+    /// A finding of this kind whose subject is a service.
     fn of_service(self, service: &str, what: String, why: &str, fix: String) -> Finding {
         Finding { service: service.to_owned(), ..self.finding(service, what, why, fix) }
     }
