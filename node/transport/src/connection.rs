@@ -117,7 +117,8 @@ impl Wire {
         let mut head = Request::from_parts(head, ());
         address(&mut head, self.scheme.clone(), &self.authority);
         remove_hop_headers(head.headers_mut());
-        self.sender.clone().send_request(head, false)
+        let ends_stream = false;
+        self.sender.clone().send_request(head, ends_stream)
     }
 
     /// Marks the connection as ended if `error` concerns all of it. Its own task may do that too late for a retry, which looks
@@ -134,7 +135,7 @@ struct Inner {
     wire: Arc<Wire>,
     /// The number of streams reserved by calls.
     reserved: AtomicUsize,
-    /// Cloned by each upload while the server does not read it.
+    /// Counts the uploads that the server does not read.
     stalled: GuardCount,
     /// Ends probes, which would keep a dead connection open.
     released: DropGuard,
@@ -196,6 +197,7 @@ impl Connection {
         Ok(Self::over(Arc::new(wire)))
     }
 
+    /// A new handle of `wire`, with its own count of users and reservations.
     fn over(wire: Arc<Wire>) -> Self {
         Self(Arc::new(Inner::new(wire)))
     }
@@ -254,6 +256,7 @@ impl Connection {
         self.0.reserved.try_update(Relaxed, Relaxed, one_more).is_ok()
     }
 
+    /// Frees a stream that `reserve` has reserved.
     pub(crate) fn release(&self) {
         self.0.reserved.fetch_sub(1, Relaxed);
     }
@@ -262,12 +265,13 @@ impl Connection {
         self.0.reserved.load(Relaxed) > 0
     }
 
-    /// Whether new calls should avoid it: an upload that the server does not read may have used up the window of the whole
-    /// connection, or streams that the server has reset its limit of streams.
+    /// Whether new calls should avoid the connection. An upload that the server does not read may have used up the window of the
+    /// whole connection. Streams that the server has reset may have used up its limit of streams.
     pub(crate) fn is_congested(&self) -> bool {
         self.0.stalled.get() > 0 || self.has_many_resets()
     }
 
+    /// Whether the server has lately reset as many streams as it allows at once, and at least [`RESETS_TOLERATED`].
     fn has_many_resets(&self) -> bool {
         let resets = lock(&self.0.wire.flow.resets).count();
         resets >= RESETS_TOLERATED && resets >= self.0.wire.sender.current_max_send_streams()
@@ -435,7 +439,7 @@ pub fn address<B>(request: &mut Request<B>, scheme: uri::Scheme, authority: &uri
     *request.version_mut() = Version::HTTP_2;
 }
 
-/// Removes what belongs to the previous hop (RFC 9113 § 8.2.2).
+/// Removes the headers that belong to the previous hop (RFC 9113 § 8.2.2), and sets `te: trailers` for the next.
 fn remove_hop_headers(headers: &mut HeaderMap) {
     let is_of_hop = |name: &&HeaderName| {
         matches!(

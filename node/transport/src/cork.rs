@@ -33,8 +33,10 @@ pin_project_lite::pin_project! {
         #[pin]
         stream: S,
         others: F,
+        // The buffer, of which the first `sent` bytes need no sending.
         piece: Vec<u8>,
         sent: usize,
+        // Whether a flush has already yielded for what is in the buffer.
         waited: bool,
         // Set while the buffer has room for the parts of a large message.
         bulk: Option<Charge>,
@@ -81,11 +83,13 @@ impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
         }
         if PARTS.contains(&length) {
             let this = self.as_mut().project();
+            // More parts of the message may follow, so the next flush yields again.
             *this.waited = false;
             if this.bulk.is_none()
                 && let Some(charge) = Budget::global().try_charge(BULK)
             {
                 this.piece.reserve_exact(BULK - this.piece.len());
+                // Padding that is never sent: see `skew` for why it speeds up copying.
                 this.piece.splice(..0, [0; SKEW]);
                 *this.sent += SKEW;
                 *this.bulk = Some(charge);
@@ -99,6 +103,7 @@ impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
         Poll::Ready(Ok(length <= self.room()))
     }
 
+    /// How many bytes the buffer may hold now.
     fn room(&self) -> usize {
         if self.bulk.is_some() { BULK } else { PIECE_MAX }
     }

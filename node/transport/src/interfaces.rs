@@ -67,6 +67,7 @@ impl Route {
         Self::find(to, 0, &address(RTA_SRC, from))
     }
 
+    /// Asks the kernel for the route to `to`. `further` are encoded attributes that narrow the question.
     fn find(to: IpAddr, flags: u32, further: &[u8]) -> io::Result<Self> {
         let response = find_route(to, flags, further)?;
         let attributes = response.get(RTMSG..).ok_or(ErrorKind::InvalidData)?;
@@ -123,6 +124,7 @@ impl Interface {
     ///
     /// The interface is gone, or the system cannot tell.
     pub fn link(self) -> io::Result<Link> {
+        // An `ifinfomsg` in which only the index is set.
         let response = query(RTM_GETLINK, &[&[0; 4][..], &self.0.to_ne_bytes(), &[0; 8]].concat())?;
         let attributes = response.get(IFINFOMSG..).unwrap_or_default();
         let name = find(attributes, IFLA_IFNAME).and_then(|name| str::from_utf8(name).ok());
@@ -161,6 +163,7 @@ fn address(kind: u16, ip: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Encodes an `rtattr`: its length and its kind in two bytes each, and then `value`.
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).expect("values have at most 16 bytes");
     [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat()

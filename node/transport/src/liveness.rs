@@ -24,13 +24,16 @@ use tokio_util::sync::CancellationToken;
 /// Shared by a connection's reader, its calls and its monitor. Calls only set flags; an idle connection has no timer.
 #[derive(Debug, Default)]
 pub struct Liveness {
+    /// Whether there was a sign of life since the last tick.
     received: AtomicBool,
     /// A request was sent after the last thing that was received.
     expected: AtomicBool,
+    /// The number of calls that wait for their responses.
     waiting: AtomicUsize,
     outage_guards: GuardCount,
     silent: AtomicBool,
     monitored: AtomicBool,
+    /// Wakes the monitor of an idle connection.
     wake: Notify,
     /// Cancelled when another connection has taken over from this silent one.
     pub replaced: CancellationToken,
@@ -128,11 +131,13 @@ impl Liveness {
         tokio::spawn(self.closed.clone().run_until_cancelled_owned(async move {
             let mut detector = SilenceDetector::default();
             loop {
-                this.leave(ConnectionState::Live, &mut detector).await;
+                this.tick_while(ConnectionState::Live, &mut detector).await;
                 let verdict = async {
-                    if this.leave(ConnectionState::Probing, &mut detector).await == ConnectionState::Silent {
+                    if this.tick_while(ConnectionState::Probing, &mut detector).await
+                        == ConnectionState::Silent
+                    {
                         this.silent.store(true, Relaxed);
-                        beside(recover(), this.leave(ConnectionState::Silent, &mut detector)).await;
+                        beside(recover(), this.tick_while(ConnectionState::Silent, &mut detector)).await;
                         this.silent.store(false, Relaxed);
                     }
                 };
@@ -142,8 +147,8 @@ impl Liveness {
         }));
     }
 
-    /// Ticks until the connection is no longer in `state`.
-    async fn leave(&self, state: ConnectionState, detector: &mut SilenceDetector) -> ConnectionState {
+    /// Ticks until the connection is no longer in `state`, and returns its new state.
+    async fn tick_while(&self, state: ConnectionState, detector: &mut SilenceDetector) -> ConnectionState {
         let is_expected = || self.expected.load(Relaxed) || self.waiting.load(Relaxed) > 0;
         loop {
             if detector.is_idle() && !is_expected() {
@@ -174,6 +179,7 @@ pub async fn beside<T>(background: impl Future<Output = ()>, main: impl Future<O
 /// The probe: a health check, to which any response will do. Unlike a PING, it is not punished by gRPC servers, not answered by
 /// the transport of a process that hangs, and fits into a peer stream.
 pub fn probe_request() -> Request<Bytes> {
+    // The body is one empty gRPC message.
     let mut request = Request::new(Bytes::from_static(&[0; 5]));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static("/grpc.health.v1.Health/Check");

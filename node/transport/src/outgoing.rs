@@ -98,8 +98,10 @@ async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> 
         return None;
     }
     let mut body = std::mem::take(request.body_mut());
-    // `taken` is the memory that it occupies, to which small pieces contribute more than their length.
-    let (mut read, mut bytes, mut taken) = (Parts::new(), 0, 0);
+    let mut read = Parts::new();
+    let mut bytes = 0;
+    // The memory that `read` occupies, to which small pieces contribute more than their length.
+    let mut taken = 0;
     loop {
         let frame = match ahead {
             Ahead::ToItsEnd | Ahead::Not => body.frame().await,

@@ -63,6 +63,7 @@ type Dial<C> = watch::Receiver<Option<Dialled<C>>>;
 #[derive(Debug)]
 struct Pooled<C: Connector> {
     connection: C::Connection,
+    /// Whether the connection was dialled for uploads, which are kept apart from small requests.
     for_uploads: bool,
     lane: Lane,
 }
@@ -141,6 +142,7 @@ impl<C: Connector> Pool<C> {
         state
     }
 
+    /// The oldest usable connection, preferably one that is not for uploads.
     fn best<'a>(&self, state: &'a State<C>) -> Option<&'a C::Connection> {
         let usable = state.open.iter().filter(|open| self.connector.is_usable(&open.connection));
         usable.min_by_key(|open| open.for_uploads).map(|open| &open.connection)
@@ -162,7 +164,10 @@ impl<C: Connector> Pool<C> {
                 let mut state = self.state();
                 match self.best(&state) {
                     Some(connection) => return Ok(connection.clone()),
-                    None => self.dial(&mut state, options, false),
+                    None => {
+                        let for_uploads = false;
+                        self.dial(&mut state, options, for_uploads)
+                    }
                 }
             };
             if let Some(dialled) = outcome_of::<C>(dial).await {
@@ -186,6 +191,7 @@ impl<C: Connector> Pool<C> {
         }
     }
 
+    /// Reserves a stream on `open`, if its server allows one more.
     fn permit(&self, open: &Pooled<C>) -> Option<StreamPermit> {
         open.http2()
             .reserve()
@@ -224,8 +230,12 @@ impl<C: Connector> Pool<C> {
                 }
                 let dial = self.dial(&mut state, C::Options::default(), upload);
                 // Another thread's connection is better than waiting.
-                let other = self.suitable(&state, upload, None);
-                if let Some(permit) = other.or_else(|| state.dial_failed.then(|| self.any(&state))?) {
+                if let Some(permit) = self.suitable(&state, upload, None) {
+                    return Ok(Some(permit));
+                }
+                if state.dial_failed
+                    && let Some(permit) = self.any(&state)
+                {
                     return Ok(Some(permit));
                 }
                 dial
@@ -244,7 +254,7 @@ impl<C: Connector> Pool<C> {
 
     /// The dial in progress, started if there is none.
     fn dial(self: &Arc<Self>, state: &mut State<C>, options: C::Options, for_uploads: bool) -> Dial<C> {
-        // Its channel is closed if its task has panicked, or its runtime has stopped.
+        // The channel of a dial is closed if its task has panicked, or its runtime has stopped.
         if let Some(dial) = state.dial.as_ref().filter(|dial| dial.has_changed().is_ok()) {
             return dial.clone();
         }
@@ -253,12 +263,14 @@ impl<C: Connector> Pool<C> {
         tokio::spawn(async move {
             match pool.connector.connect(options).await {
                 Ok(connection) => {
-                    pool.add(connection.clone(), for_uploads, true);
+                    let ends_dial = true;
+                    pool.add(connection.clone(), for_uploads, ends_dial);
                     outcome.send_replace(Some(Ok(connection)));
                 }
                 Err(error) => {
                     let backoff = C::backoff(&error);
                     lock(&pool.state).dial_failed = true;
+                    // Without a backoff, a caller that sees the error must be able to start a new dial at once.
                     if backoff.is_zero() {
                         lock(&pool.state).dial = None;
                     }
@@ -274,6 +286,8 @@ impl<C: Connector> Pool<C> {
         state.dial.insert(dial).clone()
     }
 
+    /// Adds a connection to the current lane, and drops the unusable ones. `ends_dial` says that it comes from the pool's own
+    /// dial.
     fn add(self: &Arc<Self>, connection: C::Connection, for_uploads: bool, ends_dial: bool) {
         {
             let mut state = self.state();
@@ -288,7 +302,9 @@ impl<C: Connector> Pool<C> {
 
     /// Adds a connection that was dialled elsewhere.
     pub fn insert(self: &Arc<Self>, connection: C::Connection) {
-        self.add(connection, false, false);
+        let for_uploads = false;
+        let ends_dial = false;
+        self.add(connection, for_uploads, ends_dial);
     }
 
     /// Dials until a new connection responds to a probe, and drops the silent ones. Returns false if the pool is gone before.
@@ -300,9 +316,13 @@ impl<C: Connector> Pool<C> {
             let is_new = |connection: &&C::Connection| {
                 connection.as_ref().opened() >= since && !connection.as_ref().liveness().is_silent()
             };
+            // A responsive connection that was opened meanwhile, or else the dial of one.
             let candidate = match pool.all().iter().find(is_new) {
                 Some(connection) => Ok(connection.clone()),
-                None => Err(pool.dial(&mut pool.state(), C::Options::default(), false)),
+                None => {
+                    let for_uploads = false;
+                    Err(pool.dial(&mut pool.state(), C::Options::default(), for_uploads))
+                }
             };
             let candidate = match candidate {
                 Ok(connection) => Some(connection),
@@ -362,7 +382,7 @@ impl<C: Connector> Pool<C> {
     }
 }
 
-/// `None`, after a pause, if the dial has ended without a result.
+/// Waits for the result of `dial`. Returns `None`, after a pause, if the dial has ended without one.
 async fn outcome_of<C: Connector>(mut dial: Dial<C>) -> Option<Dialled<C>> {
     let outcome = dial.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
     if outcome.is_none() {

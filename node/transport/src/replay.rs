@@ -23,7 +23,7 @@ const KEPT_MAX: usize = 64 * 1024;
 /// Minimum size counted for a piece of a body, because of the overhead of keeping it.
 const PIECE_MIN: usize = 256;
 
-/// How much of a request is read while it waits in a queue, and is kept if it may have to.
+/// How much of a request is read while it waits in a queue, and how much is kept of one that may have to wait.
 const QUEUED_MAX: usize = (1 << 20) + KEPT_MAX;
 /// How much is kept of a request that has waited. A busy provider's refusal arrives after one window at most.
 const RELEASED_MAX: usize = 8 << 20;
@@ -38,6 +38,7 @@ enum Keeping {
     AfterWait,
 }
 
+/// The original body and the pieces kept of it, shared by all copies of a request.
 #[derive(Debug)]
 struct Source {
     body: Body,
@@ -93,6 +94,7 @@ impl Source {
             }
             let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
             let Some(data) = frame.iter().flatten().find_map(Frame::data_ref) else {
+                // The body has ended. Its trailers or its error are put back for the reader.
                 let is_whole = frame.as_ref().is_none_or(Result::is_ok);
                 self.body = Body::new(Resumed::new(frame.into_iter().collect(), Body::empty()));
                 return Poll::Ready(is_whole);
@@ -201,6 +203,7 @@ pub fn h2_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a h2::Error> {
     std::iter::successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
 }
 
+/// The body of one copy of a request: the kept pieces, and then the rest. A newer copy ends it.
 struct Kept {
     source: Arc<Mutex<Source>>,
     reader: usize,
@@ -234,6 +237,7 @@ impl HttpBody for Kept {
                 source.keep(data.clone());
                 source.next += 1;
             }
+            // Trailers, an error, or data that is not kept: the request cannot be repeated any more.
             Some(_) => source.forget(),
         }
         Poll::Ready(frame)

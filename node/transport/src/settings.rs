@@ -15,9 +15,11 @@ pub(crate) const BULK: usize = 128 * 1024;
 pub const PEER_TLS_BUFFER: usize = BULK + 4096;
 /// How many streams a client opens before it knows the server's limit (RFC 9113 § 6.5.2 recommends no lower one).
 const FIRST_STREAMS: usize = 100;
-/// h2 would close a connection that holds many small frames. We merge them instead, and their window slows the sender.
+/// No limit on small frames: h2 would close a connection that holds many. We merge them instead, and their window slows the
+/// sender.
 const SMALL_FRAMES: usize = usize::MAX;
-/// In seconds. TCP streams must survive an outage of 15 s, after which the next retransmission may take as long again.
+/// The timeout of a ping between nodes, in seconds. TCP streams must survive an outage of 15 s, after which the next
+/// retransmission may take as long again.
 const PEER_PING_TIMEOUT: u64 = 35;
 /// The timeout of a ping to a peer that is probably gone.
 pub(crate) const LAST_PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,6 +36,7 @@ impl KeepAlive {
     /// Outlasts an outage of 15 s and the wait for the next retransmission, yet finds a vanished host within 40 s.
     pub(crate) const OUTAGE_TOLERANT: Self = Self::seconds(11, 28).expect("it is set");
 
+    /// Pings with this `interval` and `timeout`, both in seconds. Always `Some`, as `keep_alive` returns it.
     const fn seconds(interval: u64, timeout: u64) -> Option<Self> {
         Some(Self { interval: Duration::from_secs(interval), timeout: Duration::from_secs(timeout) })
     }

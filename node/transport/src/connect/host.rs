@@ -33,6 +33,7 @@ pub enum HostError {
 pub struct Host {
     authority: String,
     lookup: Lookup,
+    /// The addresses of the last successful lookup; empty before the first.
     known: watch::Sender<Vec<SocketAddr>>,
     /// Held by the lookup in progress: each blocks a thread, for many seconds if no name server responds.
     looking: Arc<Mutex<()>>,
@@ -61,6 +62,7 @@ impl Host {
         Ok(stream)
     }
 
+    /// The addresses to try: fresh ones if the lookup succeeds in time, and otherwise the last known ones.
     async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = self.authority.parse() {
             return Ok(vec![address]);
@@ -78,13 +80,18 @@ impl Host {
         Ok(self.known.borrow().clone())
     }
 
+    /// Looks the name up, and stores its addresses. The lookup runs in a task, so that it outlasts a caller that gives up.
     async fn refresh(&self) -> io::Result<()> {
         let alone = self.looking.clone().lock_owned().await;
-        let (lookup, known) = ((self.lookup)(self.authority.clone()), self.known.clone());
+        let lookup = (self.lookup)(self.authority.clone());
+        let known = self.known.clone();
         let refreshed = tokio::spawn(async move {
             let _alone = alone;
-            let addresses = Some(lookup.await?).filter(|addresses| !addresses.is_empty());
-            known.send_replace(addresses.ok_or(io::ErrorKind::NotFound)?);
+            let addresses = lookup.await?;
+            if addresses.is_empty() {
+                return Err(io::Error::from(io::ErrorKind::NotFound));
+            }
+            known.send_replace(addresses);
             Ok(())
         });
         refreshed.await?

@@ -18,7 +18,8 @@ use tokio::{
 
 /// How long a direct connection has before the proxy is tried beside it.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// Timeout of both. It is below that of a whole dial, whose error would not name the proxy.
+/// Timeout of the direct attempt and the proxy's together. The timeout of a whole dial is longer, since its error would not name
+/// the proxy.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// The ports of a proxy that is given without one: curl's default, and that of earlier releases.
 const DEFAULT_PORTS: [u16; 2] = [1080, 80];
@@ -77,10 +78,12 @@ impl Proxy {
         }
     }
 
+    /// Races a direct connection, which has a head start, against the proxy. An exempt address is only dialled directly.
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
         if self.env.exempts(&address.ip().to_string()) || lock(&self.exempt).contains(&address) {
             return dial(address).await;
         }
+        // What the error says about the proxy. Each step updates it, since the timeout may cancel the attempt at any point.
         let mut why = String::new();
         let tunnelled = async {
             let server =
@@ -115,7 +118,7 @@ async fn tunnel(server: &Server, target: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-/// Reads byte by byte, because what follows the response belongs to the tunnel.
+/// Reads the head of a response, and returns its status. Reads byte by byte, because what follows belongs to the tunnel.
 async fn read_status(stream: &mut TcpStream) -> io::Result<StatusCode> {
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {

@@ -63,6 +63,7 @@ impl ProxyEnv {
         self.no_proxy == "*" || self.no_proxy.split([',', ' ', '\t']).any(matches)
     }
 
+    /// Parses the proxy's URL. The error quotes no part of it.
     pub(super) fn server(&self) -> Result<Server, String> {
         let unusable = |why| format!("the proxy in {} is unusable: {why}", self.variable);
         let (scheme, rest) = self.url.split_once("://").unwrap_or(("http", &self.url));
@@ -74,6 +75,7 @@ impl ProxyEnv {
             return Err(unusable("percent-encode /, ? and # in its credentials"));
         }
         let (userinfo, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+        // A host is required. Whatever follows the host must be a valid port.
         let is_valid =
             |it: &Authority| !it.host().is_empty() && (it.port().is_some() || it.host() == it.as_str());
         let authority = address.trim_end_matches(':').parse().ok().filter(is_valid);

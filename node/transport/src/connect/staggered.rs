@@ -16,6 +16,7 @@ pub async fn connect(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
     first_address(lookup_host(to).await?.map(super::dial).collect()).await
 }
 
+/// The first of `tries` to connect. The error is a refusal if there was one, and otherwise the last.
 pub(super) async fn first_address(
     tries: Vec<impl Future<Output = io::Result<TcpStream>>>,
 ) -> io::Result<TcpStream> {

@@ -87,6 +87,7 @@ impl Budget {
         self.has_room_for(bytes).then(|| self.charge(bytes))
     }
 
+    /// Whether `bytes` of optional buffering would leave at most a quarter of the budget in use.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         self.held().saturating_add(bytes) <= self.size() / 4
     }
@@ -102,6 +103,7 @@ impl Budget {
         Loan { budget: self, bytes: 0 }
     }
 
+    /// Adjusts the window limit to the bytes that are held, and wakes all connections if it falls.
     fn review(&self) {
         let (size, held, before) = (self.size(), self.held(), self.window_limit());
         let limit = window_limit(size, held);
@@ -109,7 +111,7 @@ impl Budget {
             self.window_limit.store(limit, Relaxed);
             lock(&self.connections).values().for_each(Waker::wake_by_ref);
         } else if limit > before {
-            // With a margin, so that it does not flap.
+            // The limit rises only with a margin, so that it does not flap.
             self.window_limit.fetch_max(window_limit(size, held + held / 32), Relaxed);
         }
     }
@@ -135,15 +137,17 @@ impl Charge {
         self.bytes
     }
 
-    /// [`Self::set`], which returns false if it has grown beyond the budget.
+    /// Counts `bytes` in any case, like [`Self::set`]. Returns false if the charge has grown, and the budget is now exceeded.
     pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
         let grows = bytes > self.bytes;
         self.set(bytes);
         !grows || self.budget.held() <= self.budget.size()
     }
 
+    /// Changes the charge to `bytes`.
     pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
+            // If the charge shrinks, the difference wraps around, and adding it subtracts.
             let before = self.budget.held.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
             if before > self.budget.size() / 8 {
                 self.budget.changed_under_load.notify_one();
@@ -168,7 +172,7 @@ pub(crate) struct Loan {
 }
 
 impl Loan {
-    /// How large it could be now.
+    /// How large the loan could be now, in bytes.
     pub(crate) fn limit(&self) -> u32 {
         let left = (self.budget.size() / 8).saturating_sub(self.budget.lent.load(Relaxed));
         u32::try_from(self.bytes + left).unwrap_or(u32::MAX).min(self.budget.window_limit())

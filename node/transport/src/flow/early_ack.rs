@@ -38,7 +38,8 @@ impl EarlyAck {
         self.state != State::Off
     }
 
-    /// Takes `bytes` from the socket. `meter` sees what the peer has really sent.
+    /// Passes `bytes` from the socket on to the output, with our ACK inserted and the peer's removed. `meter` sees what the peer
+    /// has really sent.
     pub(super) fn receive(&mut self, bytes: &[u8], meter: &mut Meter) {
         self.input.extend_from_slice(bytes);
         while self.is_active() {
@@ -79,7 +80,7 @@ impl EarlyAck {
         length > 0
     }
 
-    /// What h2 reads if a window is announced after the bytes `before`, and those `after` it arrive in pieces.
+    /// What h2 reads if a window is announced after the bytes `before`, and the bytes `after` arrive in pieces of length `piece`.
     pub(super) fn replay(before: &[u8], after: &[u8], piece: usize) -> Vec<u8> {
         let mut meter = Meter::default();
         let mut early_ack = Self::default();

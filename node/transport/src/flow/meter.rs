@@ -63,6 +63,7 @@ pub(super) struct Meter {
     setting: Option<[u8; SETTING]>,
     /// Whether a CONTINUATION frame must follow.
     is_in_header_block: bool,
+    /// The peer's `SETTINGS_MAX_HEADER_LIST_SIZE`, if it was not reported yet.
     header_limit: Option<u32>,
     /// The RST_STREAM frames that were not reported yet.
     resets: usize,
@@ -93,18 +94,20 @@ impl Meter {
         if self.rest > 0 { self.rest } else { HEAD - self.known }
     }
 
+    /// Follows the next `bytes` of the connection, which may end anywhere within a frame.
     pub(super) fn read(&mut self, mut bytes: &[u8]) {
         self.arrivals.any |= !bytes.is_empty();
         while !bytes.is_empty() {
             if self.rest > 0 {
                 let length = self.rest.min(bytes.len());
-                self.settings(&bytes[..length]);
+                self.scan_settings(&bytes[..length]);
                 (self.rest, bytes) = (self.rest - length, &bytes[length..]);
-                self.payload(length);
+                self.count_data(length);
             } else if let (0, Some(head)) = (self.known, FrameHead::parse(bytes)) {
                 bytes = &bytes[HEAD..];
                 self.begin(head);
             } else {
+                // A head that is split across reads is gathered byte by byte.
                 self.head[self.known] = bytes[0];
                 (self.known, bytes) = ((self.known + 1) % HEAD, &bytes[1..]);
                 if self.known == 0
@@ -116,6 +119,7 @@ impl Meter {
         }
     }
 
+    /// Records what the `head` of a new frame tells.
     fn begin(&mut self, head: FrameHead) {
         let kind = head.kind;
         self.rest = head.length;
@@ -128,7 +132,9 @@ impl Meter {
         self.resets += usize::from(kind == RST_STREAM);
     }
 
-    fn settings(&mut self, payload: &[u8]) {
+    /// Looks for the header limit in the next part of a SETTINGS frame; ignores other frames. The bytes slide through `setting`,
+    /// which holds a whole setting whenever only whole ones follow.
+    fn scan_settings(&mut self, payload: &[u8]) {
         let Some(setting) = &mut self.setting else { return };
         for (byte, following) in payload.iter().zip((0..self.rest).rev()) {
             setting.rotate_left(1);
@@ -141,7 +147,8 @@ impl Meter {
         }
     }
 
-    fn payload(&mut self, length: usize) {
+    /// Counts the next `length` bytes of a DATA frame; ignores other frames.
+    fn count_data(&mut self, length: usize) {
         let Some(stream) = self.current else { return };
         self.arrivals.data += length as u64;
         // h2 hands out only whole frames.
@@ -182,6 +189,7 @@ impl Reading for Metered {
         let mut reader = lock(&self.0.reader);
         let Reader { meter, early_ack } = &mut *reader;
         while !early_ack.deliver(buffer) {
+            // Yields, so that the connection's task can count this batch before h2 reads more.
             if meter.uncounted >= BATCH_MAX {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -194,6 +202,7 @@ impl Reading for Metered {
                 break;
             }
             early_ack.receive(bytes, meter);
+            // h2 gets these bytes from `deliver` instead.
             buffer.set_filled(before);
         }
         if let Some(limit) = meter.header_limit.take() {

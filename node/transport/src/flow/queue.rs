@@ -31,6 +31,7 @@ impl QueueSampler {
         Self { limit: QueueLimit::new(now.elapsed()), received: 0, ping: None, counted: None }
     }
 
+    /// The largest window that suits the link; `u32::MAX` if there is no limit.
     pub(super) fn limit(&self) -> u32 {
         self.limit.window()
     }
@@ -38,12 +39,16 @@ impl QueueSampler {
     /// Records that the connection has written `bytes`.
     pub(super) fn sent(&mut self, bytes: usize, now: impl FnOnce() -> Moment) {
         self.limit.sent(bytes as u64, now);
-        self.count();
+        self.update_count();
     }
 
-    fn count(&mut self) {
-        if self.counted.is_some() != (self.limit() < u32::MAX) {
-            self.counted = self.counted.is_none().then(|| LIMITED.guard());
+    /// Counts the connection in [`LIMITED`] for as long as it has a limit.
+    fn update_count(&mut self) {
+        let is_limited = self.limit() < u32::MAX;
+        if !is_limited {
+            self.counted = None;
+        } else if self.counted.is_none() {
+            self.counted = Some(LIMITED.guard());
         }
     }
 
@@ -53,17 +58,18 @@ impl QueueSampler {
         self.limit.needs_sample(self.received)
     }
 
-    /// A ping is a sample only with the `window` that its data obeys.
+    /// Starts a sample under `window`. Without one, data of an earlier window may still be on its way, and the ping is no sample.
     pub(super) fn ping_sent(&mut self, now: Moment, window: Option<u32>) {
         self.received = 0;
         self.ping = window.map(|window| (now, window));
     }
 
+    /// Completes the sample, if the ping was one. `wanted` is the window that the connection would have without the limit.
     pub(super) fn pong_received(&mut self, now: Moment, wanted: u32) {
         let received = std::mem::take(&mut self.received);
         if let Some((sent, window)) = self.ping.take() {
             self.limit.record(now, Sample { window, received, took: now.since(sent) }, wanted);
-            self.count();
+            self.update_count();
         }
     }
 }

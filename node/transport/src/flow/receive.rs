@@ -48,6 +48,7 @@ impl Inbox {
         self.hold(unread, connection);
     }
 
+    /// Sets how many `bytes` this stream holds, in the budget and in the total of its `connection`.
     fn hold(&mut self, bytes: usize, connection: &Shared) {
         if bytes != self.charge.bytes() {
             connection.held.fetch_add(bytes.wrapping_sub(self.charge.bytes()), Relaxed);
@@ -109,6 +110,7 @@ enum Rest {
 /// The body of a request or response. It yields no empty frames.
 #[derive(Debug)]
 pub struct RecvBody {
+    /// The data frame that had already arrived when the body was created.
     first: Option<Bytes>,
     rest: Rest,
 }

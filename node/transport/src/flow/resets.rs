@@ -6,7 +6,7 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Those 5 s, the server's timer resolution, and a margin.
+/// The 5 s of ASP.NET Core, its timer resolution, and a margin.
 const PERIOD: Duration = Duration::from_secs(7);
 
 /// Counts each reset for at least [`PERIOD`].
@@ -30,6 +30,7 @@ impl RecentResets {
         self.current + self.previous
     }
 
+    /// Begins a new period for each that has passed, which forgets the resets of the period before the last.
     fn expire(&mut self) {
         while let Some(since) = self.since.filter(|since| since.elapsed() >= PERIOD) {
             self.previous = std::mem::take(&mut self.current);

@@ -23,11 +23,12 @@ pub struct BodySender {
     stream: SendStream<Bytes>,
     /// Data that waits for window.
     waiting: Bytes,
-    /// The size of the frame that it is the rest of, and keeps alive.
+    /// The size of the frame whose rest is `waiting`. That rest keeps the whole frame alive.
     frame_length: usize,
-    /// Set while it does.
+    /// Counts the held memory against the budget while data waits for window.
     blocked: Option<Charge>,
     sent: usize,
+    /// Whether the stream was ended or reset.
     complete: bool,
     trailers_limit: Option<usize>,
 }
@@ -93,7 +94,7 @@ impl BodySender {
     /// Waits until some of the data can be sent, and returns how much.
     fn poll_window(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
         let length = self.waiting.len();
-        // Spares small calls the question.
+        // A first frame no larger than the smallest window goes to h2 as it is, which spares small calls the reservation.
         if self.sent == 0 && length <= WINDOW_MIN as usize {
             return Poll::Ready(Ok(length));
         }

@@ -24,7 +24,10 @@ type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
 /// How many reads of the last one's size hyper and h2 hold while a body is stalled.
 const READS_HELD: usize = 4;
+/// The `grpc-status` of a call that has succeeded.
+const OK: &str = "0";
 
+/// An HTTP body as the messages of a call.
 pub(super) struct Encoded<B, F> {
     body: B,
     /// Set for a response.
@@ -34,7 +37,7 @@ pub(super) struct Encoded<B, F> {
     unsent: Bytes,
     /// Counts [`READS_HELD`] until the body is polled again.
     held: Option<Charge>,
-    /// Those of a request follow its empty message.
+    /// The trailers of a request, which wait until its empty message is sent.
     trailers: Option<HeaderMap>,
 }
 
@@ -43,6 +46,7 @@ impl<B: Body, F: FnOnce(B::Error) -> Result<HeaderMap, Status>> Encoded<B, F> {
         Self { body, status, cut: Some(cut), unsent: Bytes::new(), held: None, trailers: None }
     }
 
+    /// Takes the next message from `unsent`. The last one of a request shares its frame with the empty message.
     fn message(&mut self) -> Frame<Bytes> {
         let data = self.unsent.split_to(self.unsent.len().min(MESSAGE_MAX - SKEW - 2 * PREFIX));
         let room = data.len() + 2 * PREFIX;
@@ -57,12 +61,13 @@ impl<B: Body, F: FnOnce(B::Error) -> Result<HeaderMap, Status>> Encoded<B, F> {
         Frame::data(message.into())
     }
 
+    /// The frame that ends a whole body: the empty message for a request, and trailers with the status OK for a response.
     fn end(&mut self, trailers: Option<&HeaderMap>) -> Frame<Bytes> {
         self.cut = None;
         self.trailers = trailers.map(|trailers| to_metadata(trailers, &[]));
         let Some(status) = self.status else { return Frame::data(Bytes::from_static(EMPTY)) };
         let mut trailers = self.trailers.take().unwrap_or_default();
-        trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static(OK));
         if status >= StatusCode::BAD_REQUEST {
             trailers.insert(STATUS, status.as_u16().into());
         }
@@ -85,9 +90,10 @@ where
         }
         while this.unsent.is_empty() {
             this.held = None;
-            let frame = match this.body.is_end_stream() {
-                true => None,
-                false => ready!(Pin::new(&mut this.body).poll_frame(context)),
+            let frame = if this.body.is_end_stream() {
+                None
+            } else {
+                ready!(Pin::new(&mut this.body).poll_frame(context))
             };
             match frame.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(data))) => {
@@ -116,16 +122,18 @@ pub(super) enum Direction {
     Response,
 }
 
+/// The messages of a call as an HTTP body, which fails unless it is whole.
 pub(super) struct Decoded<B, F> {
-    /// `None` once they have ended.
+    /// `None` once the messages have ended.
     messages: Option<B>,
     direction: Direction,
-    /// With the number of bytes that are still to come.
+    /// A known length counts down the bytes that are still to come.
     framing: Framing,
     decoder: Decoder,
     unread: Bytes,
     /// The bytes that complete a known length wait for the end of the call, since hyper reads no further.
     last: Option<Bytes>,
+    /// The error of a response, held back for one poll so that hyper flushes first.
     failure: Option<Status>,
     /// Takes over the call if its response ends before its upload.
     on_early_end: Option<F>,
@@ -145,6 +153,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin, F: FnOnce(B)> Decoded<B, F> 
         }
     }
 
+    /// The next frame of the body. The data that completes a known length is held back until the call ends.
     fn poll_next(&mut self, context: &mut Context<'_>) -> Polled {
         while let Some(messages) = &mut self.messages {
             let Some(data) = self.decoder.next(&mut self.unread)? else {
@@ -174,6 +183,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin, F: FnOnce(B)> Decoded<B, F> 
         Poll::Ready(self.failure.take().map(Err))
     }
 
+    /// Ends the body with its held-back data or its trailers, or with an error if it is not whole.
     fn end(&mut self, trailers: Option<&HeaderMap>) -> Option<Result<Frame<Bytes>, Status>> {
         self.messages = None;
         let is_whole = match (self.framing, self.direction) {
@@ -181,7 +191,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin, F: FnOnce(B)> Decoded<B, F> 
             (Framing::Length(_), _) => false,
             (Framing::Streamed, Direction::Request) => self.decoder.has_ended(),
             (Framing::Streamed, Direction::Response) => {
-                self.decoder.has_ended() || trailers.and_then(status::code).is_some_and(|code| code == "0")
+                self.decoder.has_ended() || trailers.and_then(status::code).is_some_and(|code| code == OK)
             }
         };
         if !is_whole {

@@ -14,6 +14,7 @@ const HOST: HeaderName = HeaderName::from_static("p2p-h-host");
 /// Room for the metadata that nodes add.
 const ADDED: usize = 6;
 
+/// Whether the header `name` means something to gRPC or to a node, and so travels behind [`ESCAPE`].
 fn collides(name: &str) -> bool {
     matches!(
         name,
@@ -33,7 +34,8 @@ fn is_hop_by_hop(name: &str) -> bool {
     matches!(name, "connection" | "http2-settings" | "keep-alive" | "proxy-connection" | "upgrade")
 }
 
-/// CGI and its heirs take `p2p_principal` and `p2p.principal` for `p2p-principal`.
+/// Whether `name` is `p2p` and any separator, followed by anything. CGI and its heirs take `p2p_principal` and `p2p.principal`
+/// for `p2p-principal`.
 fn is_reserved(name: &str) -> bool {
     matches!(name.as_bytes(), [b'p', b'2', b'p', next, ..] if !next.is_ascii_alphanumeric())
 }
@@ -50,6 +52,7 @@ pub fn metadata_name(name: &HeaderName) -> HeaderName {
     }
 }
 
+/// The comma-separated elements of all headers with this `name`.
 fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     let values = headers.get_all(name).into_iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
@@ -73,6 +76,7 @@ pub(super) fn to_metadata(headers: &HeaderMap, allowed: &[&str]) -> HeaderMap {
     let mut metadata = HeaderMap::with_capacity(headers.len() + ADDED);
     for (name, value) in headers {
         let text = name.as_str();
+        // `Connection` names further headers of this hop, but cannot remove those that frame or address the message.
         let is_option = options.iter().any(|option| option.eq_ignore_ascii_case(text.as_bytes()))
             && !matches!(text, "content-length" | "host" | "transfer-encoding");
         if is_option || is_hop_by_hop(text) || (is_reserved(text) && !allowed.contains(&text)) {
@@ -116,7 +120,7 @@ pub(super) fn parse_length(digits: &[u8]) -> Option<u64> {
 }
 
 impl Framing {
-    /// Refuses whatever two servers might read differently.
+    /// The framing that the `headers` of a request declare. Refuses whatever two servers might read differently.
     pub(super) fn of_request(headers: &HeaderMap) -> Result<Self, Status> {
         let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter().map(HeaderValue::as_bytes);
         let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter().map(HeaderValue::as_bytes);
@@ -126,12 +130,17 @@ impl Framing {
             (None, Some(coding)) => coding.eq_ignore_ascii_case(b"chunked").then_some(Self::Streamed),
             (Some(_), Some(_)) => None,
         };
-        framing.filter(|_| lengths.next().or(codings.next()).is_none()).ok_or_else(|| {
-            Status::invalid_argument("a body needs either one Content-Length or `Transfer-Encoding: chunked`")
-        })
+        let is_repeated = lengths.next().is_some() || codings.next().is_some();
+        match framing {
+            Some(framing) if !is_repeated => Ok(framing),
+            Some(_) | None => Err(Status::invalid_argument(
+                "a body needs either one Content-Length or `Transfer-Encoding: chunked`",
+            )),
+        }
     }
 
-    /// Leaves headers that every client reads in the same way (RFC 9112 § 6.3). Gateways often repeat them.
+    /// The framing of a response. Also rewrites its `headers` so that every client reads them in the same way (RFC 9112 § 6.3):
+    /// gateways often repeat them.
     pub(super) fn of_response(headers: &mut HeaderMap) -> Self {
         if headers.contains_key(header::TRANSFER_ENCODING) {
             let is_framing = |coding: &&[u8]| {

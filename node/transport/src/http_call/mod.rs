@@ -58,9 +58,9 @@ pub const EARLY_END: Bytes = Bytes::from_static(crate::tcp::messages::EMPTY);
 
 /// The reserved headers that a client may send to the node.
 const FROM_CLIENT: &[&str] = &["p2p-authorization", "p2p-namespace", "p2p-target-node"];
-/// Those that a server gets from the node.
+/// The reserved headers that a server gets from the node.
 const TO_SERVER: &[&str] = &["p2p-principal", "p2p-entry-node", "p2p-call-id"];
-/// Those that a client gets from the node.
+/// The reserved headers that a client gets from the node.
 const TO_CLIENT: &[&str] = &["p2p-served-by", "p2p-call-id"];
 
 /// The server's status in the metadata of a response.
@@ -103,7 +103,8 @@ pub fn is_endless(metadata: &HeaderMap) -> bool {
         || metadata.get(CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"text/event-stream"))
 }
 
-/// A tunnel would bypass the rules for verbs, and so would `delete` at a server that takes it for `DELETE`.
+/// Refuses CONNECT, and verbs with lower-case letters. A tunnel would bypass the rules for verbs, and so would `delete` at a
+/// server that takes it for `DELETE`.
 fn check_verb(verb: &Method) -> Result<(), Status> {
     if verb == Method::CONNECT || verb.as_str().bytes().any(|byte| byte.is_ascii_lowercase()) {
         return Err(Status::permission_denied("CONNECT and verbs in lower case are not forwarded"));
@@ -130,9 +131,8 @@ pub fn to_call(
     let target = head.uri.path_and_query().and_then(|it| HeaderValue::from_str(it.as_str()).ok());
     let mut target = target.ok_or_else(|| Status::invalid_argument("the target has no path"))?;
     target.set_sensitive(true);
-    let protocols = headers::offered_upgrade(&head.headers).filter(|_| {
-        !has_body && headers::connection_options(&head.headers).any(|it| it.eq_ignore_ascii_case(b"upgrade"))
-    });
+    let protocols = requested_upgrade(&head.headers, has_body);
+    // An upgrade also needs the client's connection, which hyper offers in an extension.
     let offer = protocols.zip(head.extensions.remove());
     let mut metadata = headers::to_metadata(&head.headers, FROM_CLIENT);
     metadata.insert(TARGET, target);
@@ -160,6 +160,15 @@ pub fn to_call(
     *call.version_mut() = Version::HTTP_2;
     *call.headers_mut() = metadata;
     Ok((call, upgrade))
+}
+
+/// The protocols that a request asks to switch to. The offer counts only without a body, and with `Connection: upgrade`.
+fn requested_upgrade(request: &HeaderMap, has_body: bool) -> Option<HeaderValue> {
+    let protocols = headers::offered_upgrade(request)?;
+    if has_body || !headers::connection_options(request).any(|it| it.eq_ignore_ascii_case(b"upgrade")) {
+        return None;
+    }
+    Some(protocols)
 }
 
 /// The provider's end: the HTTP/1.1 request in `call`. Any caller can write such a call, so every check is made again. Its body
@@ -247,6 +256,7 @@ where
     call_response(&head, Body::new(Encoded::new(body, Some(head.status), |error| Ok(cut(error)))))
 }
 
+/// The response of a call, with the `head` of the server's response in its metadata.
 fn call_response(head: &Parts, body: Body) -> Response<Body> {
     let mut metadata = headers::to_metadata(&head.headers, &[]);
     metadata.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);

@@ -14,7 +14,7 @@ use std::{
 };
 use tonic::{Status, body::Body};
 
-/// That server reads no longer request line.
+/// Python's `http.server` reads no longer request line.
 const LINE_MAX: usize = 64 * 1024;
 /// No server knows a longer verb.
 const VERB_MAX: usize = 64;
@@ -47,7 +47,8 @@ pub async fn check_body(request: &mut Request<Body>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Withholds the body while it can still become a request line. Returns false if it cannot, as that of a chunked request.
+/// Withholds the body while it can still become a request line. Returns false, and leaves the body alone, unless the request has
+/// a valid, positive Content-Length.
 pub(super) fn guard(request: &mut Request<Body>) -> bool {
     let Ok(Framing::Length(length @ 1..)) = Framing::of_request(request.headers()) else { return false };
     let body = std::mem::take(request.body_mut());
@@ -72,7 +73,7 @@ impl HttpBody for Guarded {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         while let Some((withheld, line)) = &mut this.start {
-            // That server takes the end of its connection for the end of a line, so a cut body releases nothing.
+            // `http.server` takes the end of its connection for the end of a line, so a cut body releases nothing.
             let frame = ready!(Pin::new(&mut this.body).poll_frame(context)).transpose()?;
             let data = frame.and_then(|frame| frame.into_data().ok());
             let mut data = data.ok_or_else(|| Status::cancelled("the body was cut off"))?;
@@ -121,8 +122,10 @@ impl FirstLine {
         verdicts.find(|verdict| *verdict != Verdict::Undecided).unwrap_or(otherwise)
     }
 
+    /// Reads one byte. At the end of the line, two words are a request if the verb is GET, and three words with any verb.
     fn next(&mut self, byte: u8) -> Verdict {
         self.length += 1;
+        // Python also splits words at the ASCII separators FS, GS, RS and US.
         let is_space = char::from(byte).is_whitespace() || (0x1c..=0x1f).contains(&byte);
         let fits = if is_space { self.end_word() } else { self.extend_word(byte) };
         match (byte, self.words) {
@@ -134,7 +137,7 @@ impl FirstLine {
         }
     }
 
-    /// Returns whether the line can still be a request line.
+    /// Adds `byte` to the verb, the target or the version. Returns whether the line can still be a request line.
     fn extend_word(&mut self, byte: u8) -> bool {
         let at = self.word_length;
         self.words += usize::from(at == 0);
@@ -150,7 +153,7 @@ impl FirstLine {
         }
     }
 
-    /// The same for a space.
+    /// Ends the current word, if any. Returns whether the line can still be a request line: not if the version is too short.
     fn end_word(&mut self) -> bool {
         let length = std::mem::take(&mut self.word_length);
         self.is_other_verb |= self.words == 1 && (1..b"GET".len()).contains(&length);

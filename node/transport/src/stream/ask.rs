@@ -18,6 +18,10 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
+/// How many headers and trailers a response usually has. Their maps start with room for as many.
+const USUAL_HEADERS: usize = 6;
+const USUAL_TRAILERS: usize = 3;
+
 /// The stream ended while a call was in flight; the provider may have processed the call.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
@@ -41,7 +45,7 @@ impl Queued {
         // A response has only one last part, and most have no other that waits.
         let charge = (!part.end).then(|| Budget::global().charge(cost(part.body.len()) as usize));
         if !part.end && part.body.len() < MERGED_BELOW {
-            // It would keep the whole buffer that it was decoded from.
+            // Uncopied, a small part would keep the whole buffer that it was decoded from.
             part.body = Bytes::copy_from_slice(&part.body);
         }
         Self { part, _charge: charge }
@@ -162,6 +166,7 @@ impl<C: Carrier> Drop for InFlight<C> {
     }
 }
 
+/// The response whose first part is `answer`. Malformed headers or trailers count as a lost call.
 fn answered<C: Carrier>(
     in_flight: InFlight<C>,
     mut answer: PeerAnswer,
@@ -169,11 +174,12 @@ fn answered<C: Carrier>(
 ) -> Result<Response<AnswerBody<C>>, Unanswered> {
     let garbled = || Lost::new(&in_flight.carrier.asking().peer, "it sent malformed response headers");
     let status = match answer.http_status {
-        0 => Ok(StatusCode::OK),
-        status => u16::try_from(status).map_or(StatusCode::from_u16(0), StatusCode::from_u16),
+        // The provider leaves the field unset for 200.
+        0 => Some(StatusCode::OK),
+        status => u16::try_from(status).ok().and_then(|status| StatusCode::from_u16(status).ok()),
     };
-    let headers = unpack(std::mem::take(&mut answer.headers), ANSWER_HEADERS_MAX, 6);
-    let (Ok(headers), Ok(status)) = (headers, status) else {
+    let headers = unpack(std::mem::take(&mut answer.headers), ANSWER_HEADERS_MAX, USUAL_HEADERS);
+    let (Ok(headers), Some(status)) = (headers, status) else {
         return Err(Unanswered::Lost(garbled()));
     };
     let mut body = AnswerBody { data: None, trailers: None, ended: false, rest, in_flight: Some(in_flight) };
@@ -190,7 +196,7 @@ struct Remainder {
     parts: Rest,
     grants: Grants,
     loan: Loan,
-    /// That of its method, until the response has turned out to be large.
+    /// The path of the method, until the response has turned out to be large.
     path: Option<Bytes>,
 }
 
@@ -211,11 +217,12 @@ pub struct AnswerBody<C: Carrier> {
 }
 
 impl<C: Carrier> AnswerBody<C> {
+    /// Makes a part of the response the next thing to be read. The last part also ends the call.
     fn absorb(&mut self, answer: PeerAnswer) -> Result<(), Lost> {
         self.data = Some(answer.body).filter(|body| !body.is_empty());
         if answer.end {
             self.ended = true;
-            let trailers = unpack(answer.trailers, ANSWER_HEADERS_MAX, 3);
+            let trailers = unpack(answer.trailers, ANSWER_HEADERS_MAX, USUAL_TRAILERS);
             let trailers = trailers.map_err(|_| self.lost("it sent malformed trailers"))?;
             self.trailers = Some(trailers).filter(|trailers| !trailers.is_empty());
             self.in_flight = None;
@@ -246,6 +253,7 @@ impl<C: Carrier> AnswerBody<C> {
         let limit = if asking.large_credit { rest.loan.limit() } else { CREDIT };
         let granted = rest.grants.grant(wanted.min(limit));
         rest.loan.set(rest.grants.extra());
+        // A response that needs a grant counts as large.
         if let Some(path) = rest.path.take() {
             asking.book().note_large_response(&path);
         }

@@ -47,6 +47,7 @@ pub enum Excess {
     Refused(PeerRefusalReason),
 }
 
+/// What is known about the calls of this end, under one lock.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     pub(super) asked: Asked<Waiter>,
@@ -57,8 +58,8 @@ pub(super) struct Book {
 }
 
 impl Book {
-    /// Large responses are better off on HTTP/2 streams of their own, whose windows follow the link. Here they would also
-    /// delay the small ones that queue behind them.
+    /// Keeps the calls of the method at `path` off the stream for [`LARGE_FOR`]. Large responses are better off on HTTP/2 streams
+    /// of their own, whose windows follow the link. Here they would also delay the small ones that queue behind them.
     pub(super) fn note_large_response(&mut self, path: &[u8]) {
         if self.large.len() >= LARGE_MAX {
             self.large.clear();
@@ -80,6 +81,7 @@ pub struct Asking {
     /// One permit per call that may be in flight.
     pub(super) calls: Arc<Semaphore>,
     room: Arc<Semaphore>,
+    /// One permit per credit frame that may wait in the queue.
     pub(super) grants: Arc<Semaphore>,
     /// Whether the peer has the feature [`LARGE_CREDIT`].
     pub(super) large_credit: bool,
@@ -139,6 +141,7 @@ impl Asking {
         match book.asked.answered(number, part)? {
             Arrival::Nobody => {}
             Arrival::More(Waiter::Rest(waiter)) => drop(waiter.send(Ok(Queued::new(answer)))),
+            // The first of several parts: the caller gets it together with a channel for the rest.
             Arrival::More(waiter) => {
                 let (rest, more) = mpsc::unbounded_channel();
                 if let Waiter::Head(head) = std::mem::replace(waiter, Waiter::Rest(rest)) {

@@ -16,6 +16,8 @@ pub const FRAME_MAX: usize = 2 * ANSWER_HEADERS_MAX + 2 * CHUNK_MAX;
 
 /// The maximum number of bytes of a length: names and values are far shorter than 2^30 bytes.
 const LENGTH_MAX: usize = 4;
+/// How many headers a request usually has.
+const USUAL_HEADERS: usize = 9;
 
 /// Names that most calls have, and that would be parsed and allocated for each.
 fn common_name(name: &[u8]) -> Option<HeaderName> {
@@ -117,6 +119,7 @@ pub(super) fn unpack(mut lines: Bytes, max: usize, usual: usize) -> Result<Heade
 /// Takes the length of the text at the front of `lines`, which holds at least as many bytes behind it.
 fn take_length(lines: &mut Bytes) -> Result<usize, Violation> {
     let first = lines.first().copied().unwrap_or_default();
+    // The two highest bits give the width of the integer: 1, 2, 4 or 8 bytes (RFC 9000 § 16).
     let width = 1 << (first >> 6);
     let rest = lines.get(1..width).ok_or(Violation::Malformed)?;
     let length = rest.iter().fold(u64::from(first & 0x3f), |length, byte| (length << 8) | u64::from(*byte));
@@ -147,7 +150,7 @@ fn request_of(call: PeerCall, headers_max: usize) -> Result<Request<Bytes>, Viol
     *request.method_mut() = Method::POST;
     *request.version_mut() = Version::HTTP_2;
     *request.uri_mut() = path.into();
-    *request.headers_mut() = unpack(call.headers, headers_max, 9)?;
+    *request.headers_mut() = unpack(call.headers, headers_max, USUAL_HEADERS)?;
     Ok(request)
 }
 

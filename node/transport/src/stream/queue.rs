@@ -59,7 +59,8 @@ impl Queue {
         }
     }
 
-    /// The number of frames that have left so far, if any are waiting.
+    /// The number of frames that have left so far; `None` if none is waiting. The same number twice means that the queue is
+    /// stuck.
     pub fn left_while_waiting(&self) -> Option<u64> {
         let taken = self.counts.taken.load(Ordering::Relaxed);
         (self.counts.put.load(Ordering::Relaxed) != taken && !self.frames.is_closed()).then_some(taken)

@@ -45,6 +45,7 @@ impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
         (end, request)
     }
 
+    /// Starts to send what `reader` yields, once a provider has accepted the call.
     fn begin(&self, mode: Mode, reader: R) {
         self.0.0.change(|state| {
             state.pump = Pump::new(Side::Caller, mode);

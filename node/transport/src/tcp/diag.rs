@@ -27,7 +27,7 @@ pub(super) fn lookup(local: SocketAddr, remote: SocketAddr) -> io::Result<Option
     find(local, remote, 0)
 }
 
-/// The same, followed by the attributes whose bits are set in `extensions`.
+/// The message of [`lookup`], followed by the attributes whose bits are set in `extensions`.
 fn find(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Option<Vec<u8>>> {
     const PORTS: std::ops::Range<usize> = 4..8;
     let ports = [local.port().to_be_bytes(), remote.port().to_be_bytes()].concat();
@@ -44,6 +44,7 @@ pub(super) fn check_support() -> io::Result<()> {
     query(address, address, 0)?.map(drop).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, missing))
 }
 
+/// Sends one request, and returns the response without its `nlmsghdr`; `None` if the kernel finds no socket.
 #[cfg(target_os = "linux")]
 fn query(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Option<Vec<u8>>> {
     use rustix::net::{
@@ -70,6 +71,7 @@ fn query(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Op
     let family = if local.ip().to_canonical().is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let ports = [local.port().to_be_bytes(), remote.port().to_be_bytes()].concat();
     let request = [
+        // nlmsghdr: the length of the whole request, its type and flags, and no sequence number or port.
         &72_u32.to_ne_bytes()[..],
         &BY_FAMILY.to_ne_bytes(),
         &REQUEST.to_ne_bytes(),

@@ -26,6 +26,7 @@ const PROBES: u32 = 6;
 const SILENCE_MAX: Duration = Duration::from_secs(36);
 /// Probes of a closed window are up to two minutes apart, so a long silence alone means nothing.
 const WINDOW_PROBES: u8 = 3;
+/// The shortest pause between two looks at a socket.
 const RECHECK: Duration = Duration::from_secs(2);
 
 /// Fails the reads of a socket whose other host has vanished.
@@ -52,6 +53,7 @@ impl Reading for Keepalive {
     ) -> Poll<io::Result<()>> {
         let read = stream.poll_read(context, buffer);
         if read.is_pending() && self.0.poll_unpin(context).is_ready() {
+            // A finished future must not be polled again, and later reads must fail, too.
             self.0 = ready(()).boxed();
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -95,7 +97,9 @@ fn addresses(stream: &TcpStream) -> Option<(SocketAddr, SocketAddr)> {
 struct SendState {
     /// Since the last segment from the other host.
     silence: Duration,
+    /// Whether retransmissions, or several probes, have gone unanswered.
     is_unresponsive: bool,
+    /// Whether any written byte is unsent or unacknowledged.
     has_queue: bool,
 }
 
@@ -112,6 +116,7 @@ impl SendState {
 
         let info = super::diag::tcp_info(local, peer)?;
         let word = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+        // Retransmissions into a closed window do not count: its reader may merely pause.
         let is_retransmitting = *info.get(RETRANSMITS)? > 0 && word(SND_WND) != Some(0);
         Some(Self {
             silence: Duration::from_millis(word(LAST_DATA_RECV)?.min(word(LAST_ACK_RECV)?).into()),

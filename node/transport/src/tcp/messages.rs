@@ -17,14 +17,15 @@ use tokio::io::AsyncRead;
 use tokio_util::io::poll_read_buf;
 use tonic::Status;
 
-/// A flag for compression, and the length.
+/// The length of a message's prefix: one byte of flags for compression, and four of length.
 pub(crate) const PREFIX: usize = 5;
 /// The largest message with its prefix.
 pub(crate) const MESSAGE_MAX: usize = BULK;
 
+/// The empty message, which ends one direction.
 pub(crate) const EMPTY: &[u8] = &[0; PREFIX];
 
-/// No older node sends this flag.
+/// The message with which an end detaches. No older node sends its flag.
 const MARKER: &[u8] = &[0x80, 0, 0, 0, 0];
 
 thread_local! {
@@ -52,7 +53,7 @@ pub(super) fn poll_read_message(
     if message.len() >= room / 4 {
         return Poll::Ready(Ok(message.freeze()));
     }
-    // A small one must not keep the whole buffer alive while it waits.
+    // A small message must not keep the whole buffer alive while it waits.
     let copy = Bytes::copy_from_slice(&message);
     SPARE.set(Some(message));
     Poll::Ready(Ok(copy))
@@ -78,8 +79,10 @@ fn compressed() -> Status {
     Status::unimplemented("the messages of a TCP service are not compressed")
 }
 
+/// Splits the bytes of a call's body into the payload of its messages, and signals.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
+    /// The prefix of the next message, of which `known` bytes have arrived.
     prefix: [u8; PREFIX],
     known: usize,
     /// The bytes that are left of the current message.
@@ -93,7 +96,8 @@ impl Decoder {
         self.ended
     }
 
-    /// Takes the next bytes from `data`, if it has any, of a body that has nothing else but its end.
+    /// Takes the next payload from `data`, if it has any. For bodies whose only signal is the end: a marker is an error, and so
+    /// is anything after the end.
     pub(crate) fn next(&mut self, data: &mut Bytes) -> Result<Option<Bytes>, Status> {
         loop {
             if self.ended && !data.is_empty() {

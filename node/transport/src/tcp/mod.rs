@@ -121,7 +121,7 @@ pub(crate) async fn final_status(
     pump::read_trailers(last.as_ref().and_then(Frame::trailers_ref)).map(drop)
 }
 
-/// Tells `link` when `socket` is reset, or its other host has vanished.
+/// Tells `link` when `socket` is reset, or its other host has vanished. Never resolves.
 async fn watched(socket: &Socket, link: &Link<Socket>) -> Infallible {
     let failed = async {
         socket.failed().await;

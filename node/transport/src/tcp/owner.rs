@@ -17,6 +17,7 @@ pub fn owner(peer: SocketAddr, local: SocketAddr) -> io::Result<Option<u32>> {
         return super::diag::check_support().map(|()| None);
     };
     let word = |at: usize| Some(u32::from_ne_bytes(*message.get(at..)?.first_chunk()?));
+    // A socket that its owner has closed has no inode.
     Ok(word(INODE).filter(|inode| *inode != 0).and(word(UID)))
 }
 

@@ -50,6 +50,7 @@ impl ParkId {
     }
 }
 
+/// A header value that is marked as sensitive.
 fn secret(text: &str) -> HeaderValue {
     let mut value = HeaderValue::from_str(text).expect("digits and spaces are a value");
     value.set_sensitive(true);
@@ -75,6 +76,7 @@ impl Resume {
         let position = |bytes: &str, has_ended: &str| {
             Some(Position { bytes: bytes.parse().ok()?, has_ended: has_ended.parse().ok()? })
         };
+        // A claim has five words. A sixth takes all the rest, and makes the text invalid.
         match text.splitn(6, ' ').collect::<Vec<&str>>()[..] {
             [OFFER] => Some(Self::Offer),
             [id, sent, has_sent_end, received, has_received_end] => Some(Self::Claim(
@@ -100,6 +102,7 @@ impl Resume {
         headers.insert(RESUME, value);
     }
 
+    /// The value of the header with which a provider agrees to this request.
     fn consent(self) -> &'static str {
         match self {
             Self::Offer => OFFER,
@@ -112,7 +115,8 @@ impl Resume {
         headers.insert(RESUME, HeaderValue::from_static(self.consent()));
     }
 
-    /// Whether they have it. A provider that does not know claims would take one for a new connection.
+    /// Whether the `headers` of a response have the provider's consent. A provider that does not know claims would take one for a
+    /// new connection.
     pub fn is_granted(self, headers: &HeaderMap) -> bool {
         headers.get(RESUME).is_some_and(|value| value == self.consent())
     }

@@ -45,6 +45,8 @@ pub fn resume(
     Ok((serve_linked(link, socket.clone(), request, held), socket))
 }
 
+/// The response that carries `socket` over `link`. Its trailers tell whether the connection ended cleanly, was parked, or was
+/// reset.
 fn serve_linked(
     link: Link<Socket>,
     socket: Socket,
@@ -62,6 +64,7 @@ fn serve_linked(
     };
     let detachable = Detachable::of(&link);
     let body = respond(link, driving, move |link, ending| {
+        // Moves `held` into the closure, which lives as long as the body.
         let _held = &held;
         match ending {
             Ending::Clean => {
@@ -83,6 +86,7 @@ fn serve_linked(
     response
 }
 
+/// Hands the socket of a detached end to whoever keeps it, and returns its id; `None` if it cannot be kept.
 fn park(socket: &Socket, link: &Link<Socket>) -> Option<ParkId> {
     let park = link.change(|state| state.park.take())?;
     park(Parked::of(socket, link).ok()?)
@@ -101,12 +105,13 @@ pub(crate) fn serve_stream(
     })
 }
 
+/// Writes the messages of `request` to `writer` until the call ends.
 async fn drive<R>(driver: &Driver<R>, mut request: Body, writer: impl AsyncWrite + Unpin) {
-    // The response tells how it has ended.
+    // The result is not needed: the response tells how the call has ended.
     driver.run(Side::Provider, &mut request, writer, |_, _| Poll::Pending).await.ok();
 }
 
-/// The messages of `link`, and then the trailers that `close` makes.
+/// The messages of `link`, and then the trailers that `close` makes. `driving` runs until then.
 fn respond<R: AsyncRead + Send + Unpin + 'static>(
     link: Link<R>,
     driving: impl Future<Output = ()> + Send + 'static,

@@ -50,6 +50,7 @@ pub(super) struct State<R> {
     pub(super) park: Option<Park>,
     /// Called if the budget has no room for the tail, which resets the connection.
     pub(super) on_overflow: Option<fn()>,
+    /// Wakes the body that this end sends.
     sender: Waker,
     driver: Waker,
 }
@@ -190,14 +191,17 @@ impl<R> Driver<R> {
 
 /// What the driver does once it has written what it can.
 enum Next {
+    /// Takes the next piece of the other end's body.
     Receive,
-    /// The same, but not for long.
+    /// Waits for the other end's body to close, for at most [`REQUEST_END_TIMEOUT`].
     ReceiveClose,
+    /// Takes nothing until the socket or the state changes.
     Wait,
     End(Ending),
 }
 
 impl<R> State<R> {
+    /// One step of the driver: gives the `received` piece to the pump, writes what the socket takes, and says what to do next.
     fn advance(
         &mut self,
         received: Option<Piece>,
@@ -211,6 +215,7 @@ impl<R> State<R> {
             Some(Piece::Signal(signal)) => pump.receive(signal),
             None => {}
         }
+        // Stalled writes may hide the other end's marker, so this end detaches by itself if the way is leaving.
         if output.poll_write(pump, context).is_ready() {
             output.stall.pause();
         } else if let Some(is_way_leaving) = is_way_leaving
@@ -219,6 +224,7 @@ impl<R> State<R> {
         {
             pump.detach();
         }
+        // The tail of a detaching or resumed end must fit into the budget.
         if (pump.is_detaching() || charge.bytes() > 0) && !charge.try_set(pump.tail_length()) {
             if let Some(report) = on_overflow.take() {
                 report();
@@ -239,11 +245,12 @@ struct Input {
     side: Side,
     data: Bytes,
     decoder: Decoder,
-    /// How it has closed: with the id of a parked socket, cleanly, or with an error.
+    /// How the body has closed: with the id of a parked socket, cleanly, or with an error.
     close: Option<Result<Option<ParkId>, Broken>>,
 }
 
 impl Input {
+    /// The next piece of `body`. Its end or failure is a piece, too: the signal to close.
     fn poll_piece(
         &mut self,
         body: &mut (impl HttpBody<Data = Bytes, Error = Status> + Unpin),
@@ -259,6 +266,7 @@ impl Input {
             {
                 Some(Ok(Ok(data))) => self.data = data,
                 Some(Err(status)) => break Err(status.into()),
+                // A provider reads a request, whose end has no status.
                 Some(Ok(Err(_))) | None if self.side == Side::Provider => break Ok(None),
                 Some(Ok(Err(frame))) => break read_trailers(frame.trailers_ref()),
                 None => break Err(early_end(None)),
@@ -267,6 +275,7 @@ impl Input {
         Poll::Ready(self.close_with(close))
     }
 
+    /// Records how the body has closed, and returns the signal that tells the pump.
     fn close_with(&mut self, close: Result<Option<ParkId>, Broken>) -> Piece {
         Piece::Signal(Signal::Close(match self.close.insert(close) {
             Ok(None) => Ending::Clean,
@@ -292,7 +301,7 @@ struct Output<W> {
 }
 
 impl<W: AsyncWrite + Unpin> Output<W> {
-    /// Ready when `pump` has nothing to write.
+    /// Writes what `pump` has. Ready when nothing is left, or when a write has failed, which the pump is told.
     fn poll_write(&mut self, pump: &mut Pump, context: &mut Context<'_>) -> Poll<()> {
         if let Err(error) = ready!(self.poll_try_write(pump, context)) {
             pump.fail(Failure::Write);

@@ -33,6 +33,7 @@ pub(super) struct TimedAck {
 }
 
 impl TimedAck {
+    /// Follows a read of `stream`. A completed read makes an ACK due; one that would block runs the timer that sends it.
     pub(super) fn after_read(&mut self, stream: &TcpStream, would_block: bool, context: &mut Context<'_>) {
         if !would_block {
             self.is_due = true;
@@ -74,7 +75,7 @@ impl HttpAck {
     }
 }
 
-/// hyper knows this, too, but does not tell its socket.
+/// Whether `bytes` are exactly one HTTP/1 message. hyper knows this, too, but does not tell its socket.
 pub(crate) fn is_whole_message(bytes: &[u8]) -> bool {
     let mut room = [MaybeUninit::<Header<'_>>::uninit(); HEADERS_MAX];
     let (parsed, headers, implies_no_body) = if bytes.starts_with(b"HTTP/") {

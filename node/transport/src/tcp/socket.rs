@@ -49,6 +49,7 @@ pub fn listen_beside(address: SocketAddr, replaced: &[&std::net::TcpListener]) -
     listen_sharing(address, !replaced.is_empty())
 }
 
+/// Binds and listens. An address that this host lacks is bound all the same on Linux, unless it is of loopback.
 fn listen_sharing(address: SocketAddr, shares_port: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -72,6 +73,7 @@ pub struct Socket(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     reader: std::sync::Mutex<(OwnedReadHalf, TimedAck)>,
+    /// `None` only while the socket is dropped.
     writer: Option<OwnedWriteHalf>,
     /// The system reports a reset or a timeout once. If the writer gets it, the reader would see a clean end.
     was_reset: AtomicBool,
@@ -101,6 +103,7 @@ impl Socket {
     /// It is broken already.
     pub fn new(stream: TcpStream) -> io::Result<Self> {
         stream.set_nodelay(true).ok();
+        // With a linger time of zero, closing the socket resets the connection.
         set_socket_linger(&stream, Some(Duration::ZERO))?;
         keepalive::enable(&stream).ok();
         let (reader, writer) = stream.into_split();
