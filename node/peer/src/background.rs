@@ -29,8 +29,10 @@ impl PeerPool {
     ) -> Result<PeerConnection, Arc<DialError>> {
         let place = (node.clone(), address);
         let slot = self.slots.existing(&place);
-        if let Some(slot) = slot.as_ref().filter(|_| options.replaces) {
-            // A connection that calls use has a monitor, whose verdict counts.
+        if options.replaces
+            && let Some(slot) = &slot
+        {
+            // A connection that only gossip uses is dropped. One that calls use has a monitor, whose verdict is awaited.
             slot.retain(|open| open.liveness().is_monitored());
             for open in slot.all() {
                 tokio::select! {

@@ -75,6 +75,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
+    /// A function that counts the bytes of each read or write.
     pub(crate) fn counter(self: &Arc<Self>) -> impl Fn(&[u8]) + use<> {
         let traffic = self.clone();
         move |bytes| {
@@ -85,6 +86,7 @@ impl Traffic {
         }
     }
 
+    /// Whether both marks lie within the last [`BULK_PERIOD`].
     fn is_bulk(&self) -> bool {
         lock(&self.marks)[0].is_some_and(|mark| mark.elapsed() < BULK_PERIOD)
     }

@@ -36,9 +36,9 @@ pub(crate) enum Paths {
 pub(crate) struct PeerConnector {
     peers: Arc<OnceLock<Weak<PeerPool>>>,
     pub(crate) key: Key,
-    /// In milliseconds since `peers` was created.
+    /// When the slot was last used, in milliseconds since `peers` was created.
     pub(crate) last_used: AtomicU64,
-    /// The same for monitoring, which does not count as a use.
+    /// When monitoring last asked for the slot, which does not count as a use.
     pub(crate) last_monitored: AtomicU64,
     /// Whether calls have used it, and not only gossip.
     pub(crate) has_calls: AtomicBool,
@@ -70,6 +70,8 @@ impl Connector for PeerConnector {
         let address = place.1;
         let stopped = || DialError::Network { address, error: io::Error::other("this node has stopped") };
         let peers = self.peers().ok_or_else(stopped)?;
+        // Reports the peer as unreachable if the dial is slow, calls have used this slot, and the lane has no connection for
+        // calls.
         let overdue = async {
             // A dial through new legs takes many round trips. An open connection tells better whether the peer responds.
             if class.carries_tcp() && peers.is_connected(place) {
@@ -98,12 +100,15 @@ impl Connector for PeerConnector {
         if matches!(error, DialError::Timeout { .. }) { TIMEOUT_SHARED } else { Duration::ZERO }
     }
 
+    /// Leaves the slot with one connection, the oldest usable one.
     fn added(slot: &Arc<PeerSlot>, connection: &PeerConnection) {
         // A silent connection that has recovered meanwhile stays, with its streams.
         let Some(kept) = slot.peek(PeerConnection::channel) else { return };
         slot.retain(|open| open.as_ref().is(&kept));
-        if let Some(peers) = slot.connector().peers().filter(|_| connection.as_ref().is(&kept)) {
-            peers.relays.paths.note(&peers, connection);
+        if let Some(peers) = slot.connector().peers()
+            && connection.as_ref().is(&kept)
+        {
+            peers.relays.paths.record_detour(&peers, connection);
         }
     }
 

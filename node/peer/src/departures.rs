@@ -23,21 +23,28 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(23);
 #[derive(Debug, Default)]
 struct Tracked {
     connections: Arc<Mutex<Vec<Pinger>>>,
+    /// The member's start, as last seen.
     epoch: Option<Epoch>,
     /// Runs while the member is down.
     timer: Option<AbortOnDropHandle<()>>,
 }
 
 impl Tracked {
-    /// Returns whether any connection is left.
+    /// Gives the connections a last ping if the member has restarted, and repeatedly while it is down or has left. Returns
+    /// whether any connection is still open.
     fn update(&mut self, node: &NodeId, view: &View) -> bool {
         let mut connections = lock(&self.connections);
         connections.retain(Pinger::is_open);
         let member = view.members.get(node);
-        if member.is_some_and(|it| self.epoch.replace(it.epoch).is_some_and(|known| known < it.epoch)) {
-            connections.iter().for_each(Pinger::ping_or_close);
+        if let Some(member) = member {
+            let known = self.epoch.replace(member.epoch);
+            let has_restarted = known.is_some_and(|known| known < member.epoch);
+            if has_restarted {
+                connections.iter().for_each(Pinger::ping_or_close);
+            }
         }
-        if member.is_none_or(|it| !matches!(it.state, MemberState::Down | MemberState::Left)) {
+        let is_down = member.is_some_and(|it| matches!(it.state, MemberState::Down | MemberState::Left));
+        if !is_down {
             self.timer = None;
         } else if self.timer.is_none() {
             let connections = self.connections.clone();
@@ -56,6 +63,7 @@ impl Tracked {
 pub(crate) struct Departures(Mutex<HashMap<NodeId, Tracked>>);
 
 impl Departures {
+    /// Adds a `connection` with `node` to those that end with it.
     pub(crate) fn track(&self, node: &NodeId, connection: Pinger, view: &watch::Sender<Arc<View>>) {
         let mut tracked = lock(&self.0);
         // Monitoring visits every member, and a quiet cluster has no new view that would drop those entries.
@@ -75,6 +83,7 @@ impl Departures {
         }
     }
 
+    /// Applies a new `view` to the connections of all members, and forgets members that have none left.
     pub(crate) fn follow(&self, view: &View) {
         lock(&self.0).retain(|node, tracked| tracked.update(node, view));
     }

@@ -96,6 +96,7 @@ pub enum DialError {
     },
 }
 
+/// `address` for an error message. That of an outbound-only node is only a placeholder.
 fn shown(address: &SocketAddr) -> String {
     if *address == p2p_core::relay::OUTBOUND_ONLY {
         "the outbound-only node".to_owned()
@@ -134,6 +135,7 @@ pub struct PeerConnection {
     pub(super) session: Arc<Session>,
     live: LiveConnection,
     connection: Connection,
+    /// Why the connection broke: its first read error, or the end of a certificate.
     broken: Arc<OnceLock<String>>,
     /// The peer as the caller of calls that arrive over this connection.
     pub(super) caller: Arc<auth::Connection>,
@@ -185,6 +187,7 @@ impl PeerConnection {
         });
     }
 
+    /// Marks the connection as one that `relay` carries.
     pub(super) fn through(self, relay: NodeId) -> Self {
         Self { via: Some(relay), ..self }
     }

@@ -30,6 +30,7 @@ pub(crate) struct DirectDialler {
 }
 
 impl DirectDialler {
+    /// Forgets the addresses of nodes that are no longer members.
     pub(crate) fn follow(&self, view: &View) {
         lock(&self.last_reached).retain(|node, _| view.members.contains_key(node));
     }

@@ -162,6 +162,7 @@ impl PeerPool {
         self.stream_at(node, address, tokio::time::Instant::now())
     }
 
+    /// [`Self::stream`], which also marks the slot as used at `now`.
     fn stream_at(&self, node: &NodeId, address: SocketAddr, now: tokio::time::Instant) -> Option<PeerStream> {
         let ours = self.slots.existing(&(node.clone(), address)).and_then(|slot| {
             slot.connector().last_used.store(self.slots.age_at(now), Ordering::Relaxed);
@@ -198,7 +199,7 @@ impl PeerPool {
         Self::get_from(self.slot_for(&(node.clone(), address), &Class::Calls), Paths::Any).await
     }
 
-    /// The connection of `slot`. A new one takes one of `paths`.
+    /// The connection of `slot`. A new one takes one of `paths`. A silent one is returned if it recovers before the dial ends.
     async fn get_from(slot: Arc<PeerSlot>, paths: Paths) -> Result<PeerConnection, Arc<DialError>> {
         if let Some(open) = slot.peek(PeerConnection::clone) {
             return Ok(open);
@@ -265,6 +266,8 @@ impl PeerPool {
         }
     }
 
+    /// Opens a connection over `stream` with this node's current identity. The connection is kept authenticated, and ends with
+    /// its member.
     async fn handshake(
         &self,
         address: SocketAddr,
@@ -295,6 +298,7 @@ impl PeerPool {
         self.checked_within(DIAL_TIMEOUT, address, dialling).await
     }
 
+    /// [`Self::checked`] with another `timeout`.
     async fn checked_within(
         &self,
         timeout: Duration,

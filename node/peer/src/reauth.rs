@@ -51,6 +51,7 @@ pub fn session<D>(
     certificate: Arc<PeerCertificate>,
     live: LiveConnection,
 ) -> Result<Arc<Session>, rustls::Error> {
+    // The `tls-exporter` channel binding (RFC 9266).
     let binding = tls.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[]))?;
     let chain = tls.peer_certificates().unwrap_or_default().to_vec();
     Ok(Arc::new(Session::new(side, binding, certificate, chain, live)))
@@ -80,6 +81,7 @@ pub async fn last_calls(node: Option<&NodeId>, view: &watch::Receiver<Arc<View>>
 pub(crate) struct Validity {
     /// The earlier end of the two certificates that were last proved, in Unix seconds.
     not_after: AtomicU64,
+    /// Cancelled when new calls must take another connection.
     pub(crate) superseded: CancellationToken,
 }
 
@@ -92,7 +94,7 @@ impl Validity {
         UnixTime::since_unix_epoch(Duration::from_secs(self.not_after.load(Relaxed)))
     }
 
-    /// Reads the clock, too, because timers are late after it has jumped.
+    /// Whether new calls may use the connection. Reads the clock, too, because timers are late after it has jumped.
     pub(crate) fn holds(&self) -> bool {
         !self.superseded.is_cancelled() && UnixTime::now() <= self.not_after()
     }
@@ -156,9 +158,12 @@ impl Reauthenticator {
                 continue;
             };
             p2p_runtime::debug!(peer.id = %self.node, error = %status, "connection not reauthenticated");
+            // This node has a new identity that the peer has not accepted, so new calls take a new connection.
             if !Arc::ptr_eq(&proved, &own) {
                 self.validity.superseded.cancel();
             }
+            // The peer cannot reauthenticate, so the connection serves until this node's identity changes or a certificate
+            // expires.
             if status.code() == Code::Unimplemented {
                 tokio::select! {
                     _ = identities.changed() => return,
@@ -168,6 +173,7 @@ impl Reauthenticator {
         }
     }
 
+    /// Proves `own` to the peer, verifies the peer's proof, and moves the end of the validity to that of the two certificates.
     async fn exchange(&self, own: &NodeIdentity) -> Result<(), Status> {
         let connection = self.connection.upgrade().ok_or_else(|| Status::unavailable("it is closing"))?;
         let mut client = SessionServiceClient::new(connection).max_decoding_message_size(PROOF_MAX);
@@ -182,6 +188,7 @@ impl Reauthenticator {
     }
 }
 
+/// Waits for half of the time until `end`, and at least for [`PAUSE_MIN`].
 async fn halfway_to(end: UnixTime) {
     let halfway = Duration::from_secs(UnixTime::now().as_secs().midpoint(end.as_secs()));
     tokio::join!(sleep(PAUSE_MIN), schedule::reached(UnixTime::since_unix_epoch(halfway)));

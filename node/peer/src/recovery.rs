@@ -112,6 +112,7 @@ impl PeerPool {
         self.relays.paths.follow(self, view);
         self.relays.lan.follow(self, &before, view);
         self.departures.follow(view);
+        // The state that the member at a place has just changed to, unless that is `Alive`.
         let new_state = |(node, address): &Place| {
             let known = before.members.get(node).filter(|known| known.address == Some(*address))?;
             Some(view.members.get(node)?.state)
@@ -146,6 +147,7 @@ impl PeerPool {
         self.monitored((node.clone(), address), |place| self.slot_for(place, &Class::Calls)).await
     }
 
+    /// A connection from the slot that `slot_of` picks, for calls: its silence, or a slow dial, makes the peer unreachable.
     async fn monitored(
         self: &Arc<Self>,
         place: Place,
@@ -192,7 +194,7 @@ impl PeerPool {
         }
     }
 
-    /// [`Self::stream`] for a call, in the same way.
+    /// [`Self::stream`] for a call: a peer that does not respond is reported as unreachable.
     pub fn stream_for_call(
         self: &Arc<Self>,
         node: &NodeId,
@@ -213,12 +215,15 @@ impl PeerPool {
                 None => {}
             }
             let shared = Arc::downgrade(&stream.0);
-            liveness.monitor(move || probe_stream(shared.clone()), self.replacer(place, liveness, false));
+            let carries_tcp = false;
+            liveness
+                .monitor(move || probe_stream(shared.clone()), self.replacer(place, liveness, carries_tcp));
         }
         Some(stream)
     }
 
-    /// Dials in the background, for a lane whose calls take the stream of another one.
+    /// Dials in the background, for a lane whose calls take a stream that the peer has opened. The whole pool starts at most one
+    /// such dial per [`OWN_DIAL_PAUSE_MS`].
     fn dial_own(self: &Arc<Self>, place: &Place) {
         let now = self.slots.now();
         let due = |next| (now >= next).then_some(now + OWN_DIAL_PAUSE_MS);
@@ -243,6 +248,7 @@ impl PeerPool {
         slots.iter().for_each(|slot| self.check(slot));
     }
 
+    /// Asks each connection of `slot` for a sign of life, so that a dead one is found without a call.
     fn check(self: &Arc<Self>, slot: &PeerSlot) {
         for connection in slot.all() {
             self.monitor(&connection);
@@ -250,6 +256,7 @@ impl PeerPool {
         }
     }
 
+    /// Has `connection` probed when responses are late, and replaced if it falls silent. Only the first call has an effect.
     pub(crate) fn monitor(self: &Arc<Self>, connection: &PeerConnection) {
         if !connection.liveness().is_monitored() {
             let place = (connection.node.clone(), connection.address);
@@ -257,6 +264,7 @@ impl PeerPool {
         }
     }
 
+    /// What a monitor runs whenever its connection falls silent: [`replace`].
     fn replacer(
         self: &Arc<Self>,
         place: Place,
@@ -280,6 +288,7 @@ impl PeerPool {
     }
 }
 
+/// Sends a probe over a peer stream, and records a sign of life when it ends.
 async fn probe_stream(shared: Weak<crate::stream::Shared>) {
     let Some(stream) = shared.upgrade().map(p2p_transport::stream::PeerStream) else { return };
     // A stream that is full or closing cannot be probed, which is no evidence against it.
@@ -287,7 +296,8 @@ async fn probe_stream(shared: Weak<crate::stream::Shared>) {
     stream.0.liveness().received();
 }
 
-/// Runs while a connection is silent. Calls that cannot be repeated stay on it for as long as it may recover.
+/// Runs while a connection is silent: reports the peer as unreachable, which dials it anew, and at last closes the connection,
+/// unless it carries TCP streams. Calls that cannot be repeated stay on it for as long as it may recover.
 async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>, carries_tcp: bool) {
     let Some(pool) = pool.upgrade() else { return };
     let since = Instant::now();

@@ -20,7 +20,8 @@ use std::{
 
 type Slots = HashMap<Key, Arc<PeerSlot>>;
 
-/// It has the address, so that callers of a node that has moved neither wait for a dial of its old address nor share its error.
+/// Identifies a slot. The address is part of it, so that callers of a node that has moved neither wait for a dial of its old
+/// address nor share its error.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub(crate) place: Place,
@@ -57,11 +58,12 @@ impl SlotTable {
         Self { slots: Mutex::default(), pool: Arc::default(), idle_max, start: Instant::now(), open }
     }
 
+    /// Tells the connectors which `pool` they dial for. Only the first call has an effect.
     pub(crate) fn attach(&self, pool: &Arc<PeerPool>) {
         self.pool.get_or_init(|| Arc::downgrade(pool));
     }
 
-    /// Milliseconds since it was created. Zero stands for "never".
+    /// Milliseconds since the table was created, at least 1: zero stands for "never".
     pub(crate) fn now(&self) -> u64 {
         self.age_at(tokio::time::Instant::now())
     }
@@ -75,12 +77,13 @@ impl SlotTable {
         lock(&self.slots).get(&Key::of_calls(place)).cloned()
     }
 
-    /// The same, created if there is none.
+    /// The current lane's slot for calls, created if there is none.
     pub(crate) fn for_calls(&self, place: &Place) -> Arc<PeerSlot> {
         self.get_or_create(&mut lock(&self.slots), Key::of_calls(place))
     }
 
-    /// The same for monitoring. That visits all members, so it makes room only among slots that nothing else has used of late.
+    /// [`Self::for_calls`] for monitoring. Monitoring visits all members, so it makes room only among slots that nothing else has
+    /// used of late.
     pub(crate) fn for_monitoring(&self, place: &Place) -> Arc<PeerSlot> {
         let slot = self.entry(&mut lock(&self.slots), Key::of_calls(place), self.idle_since());
         slot.connector().last_monitored.store(self.now(), Relaxed);
@@ -96,6 +99,7 @@ impl SlotTable {
             .filter(|(key, _)| discriminant(&key.class) == discriminant(class) && key.place == *place)
             .map(|(key, slot)| (key, Load::of(slot, view)))
             .collect();
+        // Breaks ties between slots at random.
         open.shuffle(&mut rand::rng());
         // A tunnel through a relay that has left is kept only while no other can be opened.
         let has_left =
@@ -121,10 +125,11 @@ impl SlotTable {
     pub(crate) fn remove(&self, matches: impl Fn(&Key, &Arc<PeerSlot>) -> bool) -> Vec<Arc<PeerSlot>> {
         let mut slots = lock(&self.slots);
         let removed = slots.extract_if(|key, slot| matches(key, slot)).map(|(_, slot)| slot).collect();
-        self.show(&slots);
+        self.update_gauge(&slots);
         removed
     }
 
+    /// A slot that was not used after this time, on the scale of [`Self::now`], is idle.
     fn idle_since(&self) -> u64 {
         self.now().saturating_sub(millis(IDLE_MAX))
     }
@@ -137,6 +142,7 @@ impl SlotTable {
         });
     }
 
+    /// The slot of `key`, marked as used. A new one may displace any that is not in use.
     fn get_or_create(&self, slots: &mut Slots, key: Key) -> Arc<PeerSlot> {
         let slot = self.entry(slots, key, u64::MAX);
         slot.connector().last_used.store(self.now(), Relaxed);
@@ -152,7 +158,7 @@ impl SlotTable {
             .entry(key)
             .or_insert_with_key(|key| PeerSlot::new(PeerConnector::new(self.pool.clone(), key.clone())))
             .clone();
-        self.show(slots);
+        self.update_gauge(slots);
         slot
     }
 
@@ -178,10 +184,10 @@ impl SlotTable {
         if ours && Arc::strong_count(slot) <= 2 && !slot.has(|_| true) {
             slots.remove(key);
         }
-        self.show(&slots);
+        self.update_gauge(&slots);
     }
 
-    fn show(&self, slots: &Slots) {
+    fn update_gauge(&self, slots: &Slots) {
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }
 }

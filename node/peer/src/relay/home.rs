@@ -32,14 +32,17 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause before the first check whether this node can be dialled, and between checks that do not confirm it.
 const CHECK_SOON: Duration = Duration::from_secs(5);
-/// Pause after a check that does. Each costs two connections.
+/// Pause after a check that confirms it. Each check costs two connections.
 const CHECK_LATER: Duration = Duration::from_secs(300);
-/// The number of members that are asked.
+/// The number of members that one check asks to dial this node.
 const ASKED: usize = 3;
+/// The most tunnels that are being accepted from one relay at a time, so that it cannot make this node hold more.
+const ACCEPTING_MAX: usize = 256;
 
 /// Whether others can reach this node, and through which relays.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
+    /// The relays at which this outbound-only node listens.
     homes: watch::Sender<BTreeSet<NodeId>>,
     home_count: Gauge,
     /// 1 while the members that were asked cannot dial this node.
@@ -63,17 +66,19 @@ impl Reachability {
         self.homes.subscribe()
     }
 
+    /// Listens at the relays that `Homes` chooses, and replaces those that are lost. Never returns.
     pub(super) async fn keep_relays(&self, pool: &Arc<PeerPool>) {
-        let (own, mut homes) = (pool.own_node(), Homes::default());
-        let (now, mut sessions) =
-            (|| Moment::at(Duration::from_millis(pool.slots.now())), FuturesUnordered::new());
+        let own = pool.own_node();
+        let mut homes = Homes::default();
+        let now = || Moment::at(Duration::from_millis(pool.slots.now()));
+        let mut sessions = FuturesUnordered::new();
         loop {
             let view = pool.view.borrow().clone();
             while let Some(relay) = { homes.next(now(), &view, &own, &mut rand::rng()) } {
                 sessions.push(async { (self.listen_at(pool, &relay).await, relay) });
             }
             drop(view);
-            // With two, one in its own zone may still be missing.
+            // With two relays, the search goes on slowly: one in this node's zone may still be missing.
             let pause = if sessions.len() < 2 { SEARCH_PAUSE } else { HEARTBEAT };
             tokio::select! {
                 Some((Err(why), relay)) = sessions.next() => {
@@ -88,6 +93,7 @@ impl Reachability {
         }
     }
 
+    /// Accepts the tunnels that `relay` offers, until the relay is lost. The error says why it was.
     async fn listen_at(&self, pool: &Arc<PeerPool>, relay: &NodeId) -> Result<Infallible, Status> {
         let (mut connection, incoming) = listen(pool, relay).await?;
         let mut incoming = select_all([incoming]);
@@ -95,7 +101,7 @@ impl Reachability {
         self.home_count.inc();
         p2p_runtime::info!(%relay, "reachable through a relay");
         let (mut heartbeat, mut view) = (interval(HEARTBEAT), pool.view.subscribe());
-        // One that is leaving still has calls of its own, and ends the stream itself.
+        // Resolves when the relay is down or unknown. One that is leaving still has calls of its own, and ends the stream itself.
         let leaves = async {
             view.wait_for(|view| {
                 view.members.get(relay).is_none_or(|it| !it.may_serve() && it.state != MemberState::Left)
@@ -107,14 +113,16 @@ impl Reachability {
         let mut accepting = FuturesUnordered::new();
         loop {
             tokio::select! {
-                // A relay cannot make this node hold more than so many.
-                message = incoming.next(), if accepting.len() < 256 => match message.transpose()? {
-                    Some(tunnel) => accepting.extend((tunnel.id != 0).then(|| accept(pool, connection.clone(), tunnel))),
+                message = incoming.next(), if accepting.len() < ACCEPTING_MAX => match message.transpose()? {
+                    // The id 0 only keeps the stream alive.
+                    Some(tunnel) if tunnel.id == 0 => {}
+                    Some(tunnel) => accepting.push(accept(pool, connection.clone(), tunnel)),
                     None => return Err(Status::unavailable("it is stopping")),
                 },
                 Some(()) = accepting.next() => {}
                 _ = heartbeat.tick() => {
-                    // Tunnels are accepted by new calls. The relay ends the earlier stream, after what it has queued there.
+                    // Accepting a tunnel takes a new call, so this node listens anew once its connection takes none. The relay
+                    // ends the earlier stream, after what it has queued there.
                     if !connection.validity.holds() || connection.as_ref().is_closed() {
                         if incoming.len() > 1 {
                             return Err(Status::unavailable("its connections do not last"));
@@ -135,6 +143,8 @@ impl Reachability {
         }
     }
 
+    /// Runs `check` for ever, and reports this node as undialable while it keeps failing. `check` tells whether a member has
+    /// reached this node, or `None` if none responded.
     pub(crate) async fn repeat_dial_checks<F: Future<Output = Option<bool>>>(&self, check: impl Fn() -> F) {
         let mut pause = CHECK_SOON;
         let mut failures = 0;
@@ -157,6 +167,7 @@ impl Reachability {
     }
 }
 
+/// Asks `relay` to offer this node the tunnels that lead to it. Returns the connection, and the stream of offers.
 async fn listen(
     pool: &Arc<PeerPool>,
     relay: &NodeId,
@@ -170,6 +181,7 @@ async fn listen(
     timeout(REQUEST_TIMEOUT, listen).await.map_err(|_| Status::unavailable("no response"))?
 }
 
+/// Opens this node's leg of the `offered` tunnel, and hands the tunnel to the server. A failure drops the tunnel.
 async fn accept(pool: &Arc<PeerPool>, relay: PeerConnection, offered: IncomingTunnel) {
     let (writer, outgoing) = pipe();
     let open = async {
@@ -181,6 +193,7 @@ async fn accept(pool: &Arc<PeerPool>, relay: PeerConnection, offered: IncomingTu
     }
 }
 
+/// Whether `node` responds to a probe over a direct connection.
 pub(super) async fn dial_back(pool: &Arc<PeerPool>, node: &NodeId) -> bool {
     let probe = async { Some(direct(pool, node, &Class::Calls).await.ok()?.as_ref().probe().await) };
     timeout(REQUEST_TIMEOUT, probe).await == Ok(Some(true))
@@ -192,13 +205,15 @@ pub(super) async fn request_dial_back(pool: &Arc<PeerPool>) -> Option<bool> {
     let view = pool.view.borrow().clone();
     let others =
         view.members.iter().filter(|(node, member)| **node != own && relay::offers(member, relay::TUNNEL));
-    let (asked, mut reached) = (others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED), None);
+    let asked = others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED);
+    let mut reached = None;
     drop(view);
     for node in asked {
         let ask = async {
             tunnel::client(&direct(pool, &node, &Class::Calls).await?).dial_back(DialBackRequest {}).await
         };
         let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
+        // A member that does not respond leaves the earlier answer: `None` is less than `Some(false)`.
         reached = reached.max(response.map(|response| response.into_inner().reached));
         if reached == Some(true) {
             break;

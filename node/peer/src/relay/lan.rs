@@ -42,7 +42,7 @@ impl Target {
         Some(Self { node: node.clone(), epoch: member.epoch, address })
     }
 
-    /// Connects to it. `connected` counts whether that got past TCP.
+    /// Connects to the target, and proves the path if the member is unreachable. `connected` counts whether TCP connects.
     pub(super) async fn dial(
         &self,
         pool: &PeerPool,
@@ -110,11 +110,13 @@ impl LanPaths {
         }
     }
 
-    /// Returns whether `node` was reached until now.
+    /// Stops counting `node` as reached directly. Returns whether it was until now.
     pub(super) fn forget(&self, node: &NodeId) -> bool {
         self.reached.send_if_modified(|reached| reached.remove(node).is_some())
     }
 
+    /// Starts to try `target` in the background, unless that is under way. If a dial `has_failed`, the first try comes after a
+    /// pause.
     fn probe(&self, pool: &Arc<PeerPool>, target: Target, has_failed: bool) {
         let mut probed = lock(&self.probed);
         if let Some(known) = probed.get_mut(&target.node).filter(|known| known.target == target) {
@@ -134,7 +136,8 @@ impl LanPaths {
         for change in view.changes(before) {
             let [old, new] =
                 [change.before, change.now].map(|member| Some(&member?.records.node.local_address));
-            if old == new || (old.is_none_or(String::is_empty) && new.is_none_or(String::is_empty)) {
+            let lacks_address = old.is_none_or(String::is_empty) && new.is_none_or(String::is_empty);
+            if old == new || lacks_address {
                 continue;
             }
             self.forget(change.node);
@@ -154,6 +157,7 @@ async fn keep_trying(pool: Weak<PeerPool>, target: Target, mut pause: Duration) 
         let is_current = Target::of(&pool, &target.node).as_ref() == Some(&target);
         {
             let mut probed = lock(&lan.probed);
+            // A dial has succeeded meanwhile, or another task tries a newer target.
             if probed.get(&target.node).is_none_or(|it| it.target != target) {
                 return;
             }

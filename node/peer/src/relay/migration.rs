@@ -18,6 +18,7 @@ pub(super) struct Migration {
 }
 
 impl Migration {
+    /// Drops the connections whose relays no longer suit them in the new `view`.
     pub(super) fn follow(&self, pool: &PeerPool, view: &View) {
         let own = pool.own_node();
         self.leave_remote_relays(pool, view, &own);
@@ -66,6 +67,7 @@ enum Fate {
     Close(Arc<Liveness>),
 }
 
+/// Decides whether the relayed connection of `slot` stays. A slot without one always does.
 fn fate_of(pool: &PeerPool, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate {
     // Asked first, because the clone of the connection below would count as a stream.
     let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
@@ -99,7 +101,7 @@ fn fate_of(pool: &PeerPool, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate 
     Fate::Close(connection.liveness().clone())
 }
 
-/// Lets go of connections, which close when their calls have ended.
+/// Lets go of connections, which close when their calls have ended. Streams that can move are told to open anew.
 pub(super) fn retire(pool: &PeerPool, which: impl Fn(&Place, &PeerSlot) -> bool) {
     for slot in pool.slots.remove(|key, slot| which(&key.place, slot)) {
         let key = &slot.connector().key;

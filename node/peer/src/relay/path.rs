@@ -192,7 +192,7 @@ impl PathFinder {
     }
 
     /// Records a detour if the pool's new `connection` is one. The first to a member starts the probes of its direct path.
-    pub(crate) fn note(&self, pool: &Arc<PeerPool>, connection: &PeerConnection) {
+    pub(crate) fn record_detour(&self, pool: &Arc<PeerPool>, connection: &PeerConnection) {
         let Some(relay) = connection.via() else { return };
         if connection.address == OUTBOUND_ONLY {
             return;

@@ -82,6 +82,7 @@ pub(super) fn holding(data: Data, guard: impl Send + 'static) -> Data {
     .boxed()
 }
 
+/// A client of the relay service over `connection`. Its limit leaves room for the encoding around [`DATA_MAX`] bytes.
 pub(super) fn client(connection: &PeerConnection) -> RelayServiceClient<Connection> {
     RelayServiceClient::new(connection.channel()).max_decoding_message_size(DATA_MAX + 16)
 }
@@ -97,7 +98,8 @@ impl futures_util::Stream for Outgoing {
     }
 }
 
-/// Opens a leg over `connection`, which stays in the pool as long as the leg is open.
+/// Opens a leg over `connection`, which stays in the pool as long as the leg is open. `header` and `value` say where the tunnel
+/// leads, or which one is accepted. Fails with ABORTED if the connection falls silent first.
 pub(super) async fn open(
     connection: PeerConnection,
     header: HeaderName,

@@ -46,7 +46,7 @@ impl Guest {
     }
 
     /// Records that the client has cancelled a call that began at `began`. Returns whether it has cancelled too many.
-    pub(super) fn takes_back(&self, began: Instant) -> bool {
+    pub(super) fn record_cancellation(&self, began: Instant) -> bool {
         lock(&self.resets).taken_back(Moment::at(self.start.elapsed()), began.elapsed())
     }
 }

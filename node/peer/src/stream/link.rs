@@ -55,6 +55,7 @@ impl Fault {
         }
     }
 
+    /// The status with which this side ends the stream; `None` if the peer or the connection has ended it.
     fn to_status(&self) -> Option<Status> {
         match self {
             Self::NoHello => Some(Status::deadline_exceeded(self.to_string())),
@@ -97,7 +98,8 @@ pub(super) async fn open(
     greet(peer, Some(connection.liveness().clone()), frames, queue, serving, metrics).await
 }
 
-/// Reads the peer's hello. The peer calls over `connection`; if it is a client, `guest` is given.
+/// Reads the peer's hello. The peer calls over `connection`; if it is a client, `guest` is given. `dialled` is the liveness of
+/// the connection if this side dialled it.
 pub(super) async fn greet(
     (peer, connection, guest): (&str, Arc<Connection>, Option<Guest>),
     dialled: Option<Arc<Liveness>>,
@@ -215,9 +217,11 @@ impl Drop for Read {
 /// The state of a stream at the last check for progress.
 #[derive(Default)]
 struct Still {
+    /// The number of frames that had left the queue, if others were waiting.
     left: Option<u64>,
     /// The number of received frames, if the peer has yet to acknowledge the closing.
     unanswered: Option<u64>,
+    /// Whether this side had ended.
     over: bool,
 }
 

@@ -59,7 +59,7 @@ use tonic::{Status, Streaming, body::Body};
 
 /// Streams that one client's connection may have open here, including closing ones. An honest peer has one per connection.
 const ACCEPTED_MAX: usize = 8;
-/// The same for one node: two for each of its call threads.
+/// Streams that one node may have open here: two for each of its call threads.
 const ACCEPTED_PER_NODE: usize = 48;
 /// Pause before reopening a stream over a connection where it has failed to open, or ended.
 const RETRY: Duration = Duration::from_secs(30);
@@ -199,11 +199,12 @@ impl Streams {
         Ok(flow)
     }
 
+    /// Registers an accepted stream, unless its opener has too many. Returns whether it was registered.
     fn keep(&self, opener: &Opener, shared: &Arc<Shared>, address: Option<SocketAddr>) -> bool {
         let mut accepted = lock(&self.accepted);
         let of_peer = accepted.entry(opener.clone()).or_default();
-        let room =
-            of_peer.len() < if matches!(opener, Opener::Node(_)) { ACCEPTED_PER_NODE } else { ACCEPTED_MAX };
+        let limit = if matches!(opener, Opener::Node(_)) { ACCEPTED_PER_NODE } else { ACCEPTED_MAX };
+        let room = of_peer.len() < limit;
         if room {
             of_peer.push(Accepted { shared: shared.clone(), address });
         }

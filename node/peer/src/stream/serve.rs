@@ -77,19 +77,22 @@ struct Answer {
     number: u64,
     path: Option<PathAndQuery>,
     credit: Arc<Credit>,
+    /// Whether the first frame was queued.
     begun: bool,
+    /// Whether the last frame was queued.
     ended: bool,
 }
 
 impl Answer {
     /// Sends a whole answer. Parts that are ready at the same time share the frame `next`.
     ///
-    /// The steps borrow it, because the task would hold a copy for each step that took it.
+    /// The steps borrow `next`, because the task would hold a copy for each step that took it.
     async fn send(&mut self, next: &mut PeerAnswer, mut body: Body) {
         while !next.end {
             let mut data = match poll_immediate(advance(&mut body, next)).await {
                 Some(data) => data,
                 None => {
+                    // The body has nothing more for now, so what has been gathered is sent before the wait.
                     if next.head || !next.body.is_empty() {
                         self.flush(next).await;
                     }
@@ -108,7 +111,7 @@ impl Answer {
                 self.flush(next).await;
             }
             let Some(taken) = self.credit.take(data.len().min(CHUNK_MAX)).await else {
-                // A stream waits for its reader as long as that likes.
+                // Only a unary call times out: a streaming one waits for its reader without limit.
                 if self.path.as_ref().is_some_and(|path| !(self.shared.is_unary)(path.path())) {
                     continue;
                 }
@@ -159,6 +162,7 @@ async fn advance(body: &mut Body, next: &mut PeerAnswer) -> Bytes {
     Bytes::new()
 }
 
+/// Makes `last` the last frame, with `trailers`, or with an error in their place if they are too large.
 fn end(last: &mut PeerAnswer, trailers: &HeaderMap) {
     let too_large = || pack(&trailers_of(&too_large("trailers").to_status()));
     last.trailers = pack(trailers).or_else(too_large).unwrap_or_default();
@@ -166,21 +170,21 @@ fn end(last: &mut PeerAnswer, trailers: &HeaderMap) {
 }
 
 impl Drop for Answer {
+    /// Ends a call that is still in flight with an error, so that its caller does not wait in vain.
     fn drop(&mut self) {
         let in_flight = lock(&self.shared.served).end(self.number);
         if in_flight && !self.ended {
             let fault = if std::thread::panicking() {
                 Fault::internal("a call on a peer stream ended without an answer")
             } else {
-                // Its runtime ends.
+                // The task was dropped because its runtime ends.
                 Fault::new(Reason::ProviderLost, "the provider has stopped during the call")
             };
-            let last = match self.begun {
-                false => refusal(fault),
-                true => {
-                    let trailers = pack(&trailers_of(&fault.to_status())).unwrap_or_default();
-                    PeerAnswer { trailers, end: true, ..PeerAnswer::default() }
-                }
+            let last = if self.begun {
+                let trailers = pack(&trailers_of(&fault.to_status())).unwrap_or_default();
+                PeerAnswer { trailers, end: true, ..PeerAnswer::default() }
+            } else {
+                refusal(fault)
             };
             self.shared.asking.queue().send(self.number, Kind::Answer(last), None);
         }

@@ -29,13 +29,17 @@ pub struct Shared {
     pub(super) served: Mutex<Served<Serving>>,
     /// Limits the refusals that wait to be sent to the number of calls of an honest peer.
     refusals: Arc<Semaphore>,
+    /// Whether this side has stopped making and accepting calls.
     closing: AtomicBool,
+    /// Whether the peer has announced that it makes no more calls.
     peer_closed: AtomicBool,
+    /// Whether this side has ended its half of the stream.
     over: AtomicBool,
     /// Answers calls, as calls that arrive over `connection`.
     pub(super) service: Service,
     pub(super) is_unary: IsUnary,
     pub(super) connection: Arc<Connection>,
+    /// Set if the peer is a client.
     pub(super) guest: Option<Guest>,
     /// That of the connection if this side dialled it, otherwise the stream's own.
     liveness: Arc<Liveness>,
@@ -71,6 +75,7 @@ impl Carrier for Shared {
 }
 
 impl Shared {
+    /// `dialled` is the liveness of the connection if this side dialled it, and `None` for an accepted stream.
     pub(super) fn new(
         asking: Asking,
         (service, is_unary, connection): (Service, IsUnary, Arc<Connection>),
@@ -127,13 +132,13 @@ impl Shared {
             Some(Kind::Cancel(_)) => {
                 if let Some(serving) = lock(&self.served).cancelled(call)? {
                     serving.task.abort();
-                    if self
-                        .guest
-                        .as_ref()
-                        .zip(serving.began)
-                        .is_some_and(|(guest, began)| guest.takes_back(began))
+                    if let Some(guest) = &self.guest
+                        && let Some(began) = serving.began
                     {
-                        return Err(Violation::Resets);
+                        let is_too_many = guest.record_cancellation(began);
+                        if is_too_many {
+                            return Err(Violation::Resets);
+                        }
                     }
                 }
                 self.end_if_over();
@@ -154,24 +159,28 @@ impl Shared {
         }
     }
 
+    /// Starts to answer the peer's call `number`, or queues its refusal.
     fn called(self: &Arc<Self>, number: u64, call: PeerCall) -> Result<(), Violation> {
         if self.peer_closed.load(Ordering::Acquire) {
             return Err(Violation::AfterClosing);
         }
         let mut request = request(call)?;
-        let may_call = self.guest.as_ref().is_none_or(|guest| {
+        let mut may_call = true;
+        if let Some(guest) = &self.guest {
             guest.strip(request.headers_mut());
-            guest.may_call(request.uri().path())
-        });
+            may_call = guest.may_call(request.uri().path());
+        }
         let mut served = lock(&self.served);
-        let refusal = match (served.admit(number)?, self.is_closing()) {
-            (_, true) => PeerRefusalReason::Stopping,
-            (_, false) if !may_call => PeerRefusalReason::NotUnary,
-            (false, false) => PeerRefusalReason::Busy,
-            (true, false) => {
-                served.begin(number, serve::spawn(self, number, request));
-                return Ok(());
-            }
+        let has_room = served.admit(number)?;
+        let refusal = if self.is_closing() {
+            PeerRefusalReason::Stopping
+        } else if !may_call {
+            PeerRefusalReason::NotUnary
+        } else if !has_room {
+            PeerRefusalReason::Busy
+        } else {
+            served.begin(number, serve::spawn(self, number, request));
+            return Ok(());
         };
         drop(served);
         let permit = self.refusals.clone().try_acquire_owned().map_err(|_| Violation::Flood)?;
