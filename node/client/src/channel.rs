@@ -195,6 +195,7 @@ async fn call(pool: Arc<Pool<Entries>>, mut request: Request<Body>) -> Result<Re
             Err(error) => (error, true),
         };
         let again = unprocessed && call.again();
+        // A reset concerns only this call, so the connection stays, unless the call is to be repeated elsewhere.
         if again || !error.is_reset() {
             Entries::leave(&pool, &open);
         }
@@ -223,7 +224,7 @@ async fn over_stream(
         Ok(response) => Some(Ok(readable(response).map(Body::new))),
         Err(Unanswered::NotCarried(why)) => {
             if why == Excess::Refused(PeerRefusalReason::NotUnary) {
-                stream.0.passes_through(path);
+                stream.0.exclude(path);
             }
             None
         }
@@ -281,6 +282,7 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
+/// [`call`], which fails with DEADLINE_EXCEEDED shortly after `limit` if no response has begun.
 async fn call_within(
     limit: Duration,
     pool: Arc<Pool<Entries>>,

@@ -174,6 +174,7 @@ impl fmt::Debug for Token {
 pub struct Connection {
     channel: Channel,
     options: Arc<ConnectOptions>,
+    /// How long a request that a rate limit refuses is repeated.
     rate_limit_wait: Duration,
     /// The member to which the connected node forwards each request.
     target: Option<AsciiMetadataValue>,
@@ -384,6 +385,7 @@ impl Connection {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
+    /// A request with this connection's timeout, target node and patience for rate limits.
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.options.timeout);
@@ -396,6 +398,7 @@ impl Connection {
         request
     }
 
+    /// The message of a response, or the error behind its status.
     async fn answer<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, CallError> {
         match answer {
             Ok(response) => Ok(response.into_inner()),

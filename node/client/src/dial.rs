@@ -54,6 +54,7 @@ impl Dialler {
             .map_err(|_elapsed| timed_out())?
     }
 
+    /// Connects over the endpoint's socket, plain TCP or TLS. Only with TLS is the node's `role` checked.
     async fn open(&self, role: Option<Role>) -> Result<Connection, ConnectError> {
         let endpoint = &self.endpoint;
         let failed = |error: &(dyn Error + 'static)| connect_error(error, endpoint);
@@ -87,6 +88,7 @@ impl Dialler {
         tcp.map_err(|(HostError::Unresolved(error) | HostError::Connect(error))| error)
     }
 
+    /// Starts HTTP/2 over `stream`.
     async fn handshake<S>(&self, stream: S) -> Result<Connection, ConnectError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -35,6 +35,7 @@ impl ConnectOptions {
     }
 }
 
+/// Verifies certificates as usual, but accepts that of the member `node` under any name.
 #[derive(Debug)]
 struct MemberVerifier {
     standard: Arc<WebPkiServerVerifier>,
@@ -54,7 +55,7 @@ impl ServerCertVerifier for MemberVerifier {
             |name: &ServerName<'_>| self.standard.verify_server_cert(leaf, intermediates, name, ocsp, now);
         let is_member =
             tls::id_of(leaf).is_some_and(|id| id.node().is_some_and(|node| node.as_str() == self.node));
-        // Every node's certificate has the loopback address.
+        // Every node's certificate has the loopback address, so verifying for that checks everything but the dialled name.
         verify(dialled)
             .or_else(|error| if is_member { verify(&Ipv4Addr::LOCALHOST.into()) } else { Err(error) })
     }

@@ -127,9 +127,12 @@ fn node_in(metadata: &MetadataMap) -> Option<String> {
     metadata.get(SERVED_BY)?.to_str().ok().map(str::to_owned)
 }
 
+/// The error of a failed call: the method's own if a provider has sent `status`, and otherwise one of the call. `node` is the
+/// provider that the response's headers have named.
 async fn failed(connection: &Connection, node: Option<String>, status: Status) -> RawError {
     // The entry node reports it if it loses the provider in the middle of a response.
     let lost = || status.get_details_error_info().is_some_and(|info| info.reason == "PROVIDER_LOST");
+    // Only a status that was made in this process has a source.
     let ours = std::error::Error::source(&status).is_some();
     match node.or_else(|| node_in(status.metadata())) {
         Some(node) if !ours && !lost() => RawError::Answered { node, status },

@@ -52,11 +52,12 @@ fn certificates(pem: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok)
 }
 
-/// The certificates that `options` trust.
+/// The certificates that `options` trust. If they demand a role, only those that may vouch for it.
 pub(crate) fn roots(options: &ConnectOptions) -> Result<RootCertStore, ConnectError> {
     let ca_pem = options.ca_pem.as_deref().ok_or(ConnectError::NoCa)?;
     let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(certificates(ca_pem)).0 == 0 {
+    let (added, _ignored) = roots.add_parsable_certificates(certificates(ca_pem));
+    if added == 0 {
         return Err(files("the CA file contains no PEM certificate"));
     }
     Ok(options.role.map_or(roots, |role| roots_for(role, certificates(ca_pem))))
@@ -87,6 +88,7 @@ fn role_of(certificate: &CertificateDer<'_>) -> Option<Role> {
     id_of(certificate).map(|id| id.role)
 }
 
+/// The SPIFFE id in a certificate, if that is its only URI name.
 pub(crate) fn id_of(certificate: &CertificateDer<'_>) -> Option<SpiffeId> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut names = certificate.valid_uri_names();

@@ -29,6 +29,7 @@ pub(super) const IDLE: Duration = Duration::from_secs(30);
 pub(super) struct Open {
     pub(super) connection: Connection,
     pub(super) stream: Arc<stream::CachedStream>,
+    /// The index of its node among the entries.
     entry: usize,
 }
 
@@ -71,6 +72,7 @@ impl State {
         order
     }
 
+    /// Moves `entry` to the end of the order, and postpones the next look at the preferred entries.
     fn doubt(&mut self, entry: usize) {
         self.doubted.retain(|doubted| *doubted != entry);
         self.doubted.push(entry);
@@ -109,6 +111,7 @@ impl Entries {
         Self { options: self.options.clone(), diallers: self.diallers.clone(), state: Mutex::default() }
     }
 
+    /// Entries for `options`, which keep the addresses that the `earlier` diallers know for the same endpoints.
     fn inheriting(options: Arc<ConnectOptions>, earlier: &[Arc<Dialler>]) -> Result<Self, ConnectError> {
         let endpoints = std::iter::once(&options.endpoint).chain(&options.others);
         let all_plain = endpoints.clone().all(Endpoint::is_plain);
@@ -179,6 +182,7 @@ impl Entries {
         let service = path.split('/').nth(1).unwrap_or_default();
         let tries: Vec<_> = earlier.map(|entry| this.ask(entry, service)).collect();
         let pool = Arc::downgrade(pool);
+        // Replacing the set cancels the previous look.
         state.looking = JoinSet::new();
         state.looking.spawn(async move {
             let Ok(open) = first_of(tries, HEAD_START).await else { return };
@@ -190,7 +194,7 @@ impl Entries {
         });
     }
 
-    /// Abandons the connection `gone`, unless it was replaced already.
+    /// Abandons the connection `gone`, and doubts its node unless the connection was replaced already.
     pub(super) fn leave(pool: &Pool<Self>, gone: &Open) {
         let mut state = lock(&pool.connector().state);
         if state.current.take_if(|current| current.open.connection.is(&gone.connection)).is_some() {
@@ -217,6 +221,7 @@ impl Connector for Entries {
         };
         let tries = order.iter().map(|entry| self.dial(*entry)).collect();
         let open = first_of(tries, HEAD_START).await;
+        // There is always an entry, and so an error: the default is never used.
         let open = open.map_err(|errors| errors.into_iter().next().unwrap_or(ConnectError::NoCa))?;
         // The entries before the one that answered have had their chance.
         let mut state = lock(&self.state);
@@ -226,6 +231,7 @@ impl Connector for Entries {
         Ok(open)
     }
 
+    /// Makes `open` the only connection for new calls, and clears the doubt about its node.
     fn added(pool: &Arc<Pool<Self>>, open: &Open) {
         let mut state = lock(&pool.connector().state);
         state.doubted.retain(|doubted| *doubted != open.entry);

@@ -17,6 +17,7 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
+    /// Sends `request`, and again after each pause that a rate limit asks for, as long as that ends within `max_wait`.
     pub(super) async fn call(
         self,
         channel: Channel,
@@ -37,6 +38,7 @@ impl Pacing {
     }
 }
 
+/// The pause that a refusal with RESOURCE_EXHAUSTED asks for, if any.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let millis = headers.get("grpc-retry-pushback-ms")?.to_str().ok()?.parse().ok()?;
     let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());

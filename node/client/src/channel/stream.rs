@@ -38,7 +38,9 @@ const RETRY: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Entry {
     asking: Asking,
+    /// Whether the stream takes no more calls.
     closing: AtomicBool,
+    /// Whether this side has ended its half of the stream.
     over: AtomicBool,
     /// The number of calls so far, to detect an idle stream.
     made: AtomicU64,
@@ -73,19 +75,21 @@ impl Entry {
     }
 
     /// Remembers that the node does not accept calls to the method at `path` over the stream.
-    pub(super) fn passes_through(&self, path: &str) {
+    pub(super) fn exclude(&self, path: &str) {
         let mut streaming = lock(&self.streaming);
         if streaming.len() < STREAMING_MAX {
             streaming.insert(path.to_owned());
         }
     }
 
+    /// Stops making calls. The stream ends with the last call in flight.
     fn close(&self) {
         self.asking.close();
         self.closing.store(true, Ordering::Release);
         self.ended();
     }
 
+    /// Handles a frame from the node, which may only answer or refuse calls, or close the stream.
     fn received(&self, frame: PeerFrame) -> Result<(), Violation> {
         match frame.kind {
             Some(Kind::Answer(answer)) => self.asking.answered(frame.call, answer)?,
@@ -242,7 +246,7 @@ impl tower::Service<Request<Body>> for Authorized {
     }
 }
 
-/// Reads a stream to its end.
+/// Reads a stream to its end, and closes it once it has had no call for [`IDLE_MAX`].
 async fn run(entry: &Arc<Entry>, mut frames: Streaming<PeerFrame>) {
     let _read = Read(entry);
     let mut looks = tokio::time::interval(IDLE_MAX);
