@@ -53,7 +53,10 @@ impl PeerPool {
     /// [`Self::get_any`] for gossip. It reuses a connection that is so new that its stream may still be opening.
     #[doc(hidden)]
     pub async fn get_any_in_background(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
-        let slots = self.slots.matching(|key, _| key.place.1 == address && *key == Key::of_calls(&key.place));
+        let slots = self.slots.matching(|key, _| {
+            let (_, dialled_address) = key.place;
+            dialled_address == address && *key == Key::of_calls(&key.place)
+        });
         let mut open = slots.iter().filter_map(|slot| slot.peek(PeerConnection::clone));
         if let Some(new) = open.find(|open| open.as_ref().opened().elapsed() < CONNECTED_TIMEOUT) {
             return Ok(new);

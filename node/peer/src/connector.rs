@@ -67,7 +67,7 @@ impl Connector for PeerConnector {
 
     async fn connect(&self, paths: Paths) -> Result<PeerConnection, DialError> {
         let Key { place, class, .. } = &self.key;
-        let address = place.1;
+        let (_, address) = *place;
         let stopped = || DialError::Network { address, error: io::Error::other("this node has stopped") };
         let peers = self.peers().ok_or_else(stopped)?;
         // Reports the peer as unreachable if the dial is slow, calls have used this slot, and the lane has no connection for

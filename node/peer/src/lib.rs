@@ -9,6 +9,14 @@
 //!
 //! `slots` holds the connections, `direct` dials them, and `background` does so for gossip. TCP services have further connections (`class`), which silence does not end,
 //! but membership does (`departures`).
+//!
+//! | term | meaning |
+//! |---|---|
+//! | lane | one of the node's runtimes: the main one, or that of a call thread |
+//! | place | a node, and the address at which it is dialled |
+//! | class | what a connection carries: calls and gossip, a TCP service, large HTTP transfers, or a leg for the last two |
+//! | slot | an entry of the pool, which dials and holds a connection of one lane and class to one place |
+//! | tunnel, leg | a connection through a relay, and its part between the relay and one of its ends |
 
 mod background;
 mod class;

@@ -203,7 +203,7 @@ impl PeerPool {
     ) -> Option<PeerStream> {
         let stream = self.stream_at(node, address, now)?;
         let liveness = stream.0.liveness();
-        if stream.0.accepted || !liveness.is_monitored() {
+        if stream.0.opened_by_peer || !liveness.is_monitored() {
             let place = (node.clone(), address);
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
             match self.slots.existing(&place) {

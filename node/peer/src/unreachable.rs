@@ -23,25 +23,30 @@ impl UnreachablePeers {
 
     /// Reports a peer as unreachable, and dials it until it responds or is gone.
     pub(crate) fn report(&self, pool: &Arc<PeerPool>, place: &Place) {
-        let (node, _) = place;
+        let (node, _address) = place;
         let is_new = self.nodes.send_if_modified(|nodes| nodes.insert(node.clone()));
         if !is_new {
             return;
         }
-        // What has cut off one connection has probably cut off those of the other lanes.
+        // What has cut off one connection has probably cut off those of the other lanes (runtimes) to this address.
         pool.check_all(|other| other == place);
+        // Asks the holders of long-lived streams to this peer to open them again, over a new connection.
         pool.relays.relink.send(node.clone()).ok();
         let pool = pool.clone();
         let place = place.clone();
         tokio::spawn(async move { pool.unreachable.reconnect(&pool, &place).await });
     }
 
-    /// Dials `place` until it responds or is gone, and then takes it off the list. If that takes long, its connections end.
+    /// Dials `place` until it responds or is gone, and then takes it off the list.
+    /// If that takes long, its connections are pinged once, and those on which nothing arrives are closed.
     async fn reconnect(&self, pool: &Arc<PeerPool>, place: &Place) {
-        let (node, _) = place;
+        let (node, _address) = place;
         let slot = pool.slot_for(place, &Class::Calls);
+        let close_silent = pool.departures.expire_unreachable(node);
+        let redial = PeerSlot::restore(Arc::downgrade(&slot));
         tokio::select! {
-            _ = beside(pool.departures.expire_unreachable(node), PeerSlot::restore(Arc::downgrade(&slot))) => {}
+            // Both run, but only `redial` ends the wait.
+            _ = beside(close_silent, redial) => {}
             () = pool.gone(place) => {}
         }
         self.nodes.send_if_modified(|nodes| nodes.remove(node));

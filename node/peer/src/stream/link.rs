@@ -74,6 +74,16 @@ pub(super) struct Opened {
     frames: Streaming<PeerFrame>,
 }
 
+/// The other side of a stream.
+pub(super) struct Peer<'a> {
+    /// Its node id, or the principal of a client.
+    pub(super) name: &'a str,
+    /// The connection to which its calls are attributed.
+    pub(super) connection: Arc<Connection>,
+    /// The additional rules for a client; `None` for a node.
+    pub(super) guest: Option<Guest>,
+}
+
 /// Creates a queue whose first frame is this node's hello.
 pub(super) fn greeting(serving: &Serving) -> (Queue, Outflow) {
     let (queue, flow) = queue();
@@ -94,14 +104,13 @@ pub(super) async fn open(
     let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
     let answer = tokio::time::timeout(HELLO_TIMEOUT, client.calls(flow)).await;
     let frames = answer.map_err(|_elapsed| Fault::NoHello)?.map_err(Fault::Status)?.into_inner();
-    let peer = (connection.node.as_str(), connection.caller.clone(), None);
+    let peer = Peer { name: connection.node.as_str(), connection: connection.caller.clone(), guest: None };
     greet(peer, Some(connection.liveness().clone()), frames, queue, serving, metrics).await
 }
 
-/// Reads the peer's hello. The peer calls over `connection`; if it is a client, `guest` is given. `dialled` is the liveness of
-/// the connection if this side dialled it.
+/// Reads the peer's hello. `dialled` is the liveness of the connection if this side dialled it, and `None` if the peer did.
 pub(super) async fn greet(
-    (peer, connection, guest): (&str, Arc<Connection>, Option<Guest>),
+    Peer { name, connection, guest }: Peer<'_>,
     dialled: Option<Arc<Liveness>>,
     mut frames: Streaming<PeerFrame>,
     queue: Queue,
@@ -118,9 +127,8 @@ pub(super) async fn greet(
     };
     match first {
         Ok(hello) => {
-            let from = (serving.service.clone(), serving.is_unary.clone(), connection);
-            let asking = Asking::new(peer, hello.calls_max, queue).with_features(&hello.features);
-            let shared = Shared::new(asking, from, guest, dialled, metrics.clone());
+            let asking = Asking::new(name, hello.calls_max, queue).with_features(&hello.features);
+            let shared = Shared::new(asking, serving, connection, guest, dialled, metrics.clone());
             Ok(Opened { shared, address: hello.address, frames })
         }
         Err(fault) => {
@@ -134,7 +142,7 @@ pub(super) async fn greet(
 /// connection has `expired`.
 pub(super) async fn run(opened: Opened, expired: impl Future<Output = ()>, serving: &Serving) {
     let Opened { shared, mut frames, .. } = opened;
-    let _read = Read(shared.clone());
+    let _fail_on_drop = FailOnDrop(shared.clone());
     let mut shutdown = serving.shutdown.clone();
     let mut closing = pin!(async move {
         tokio::select! {
@@ -142,42 +150,45 @@ pub(super) async fn run(opened: Opened, expired: impl Future<Output = ()>, servi
             () = shutdown.reached(Phase::Draining) => {}
         }
     });
-    let mut abandoned = pin!(shared.liveness().closed.cancelled());
-    let mut looks = tokio::time::interval(LOOK);
+    // A stream that the peer has opened has a liveness of its own, which this node closes if the peer stays silent when probed.
+    // A stream over a dialled connection needs no such signal: it ends with that connection.
+    let mut found_dead = pin!(shared.liveness().closed.cancelled());
+    let mut progress_checks = tokio::time::interval(LOOK);
     let mut is_closing = false;
     let mut frames_received = 0;
-    // The frames since this task last yielded.
-    let mut row = 0;
-    let mut still = Still::default();
+    // The number of frames read since this task last yielded.
+    let mut frames_in_row = 0;
+    let mut progress = Progress::default();
     let ended = loop {
         let read = tokio::select! {
             biased;
-            read = frames.message(), if row < ROW_MAX => read,
+            read = frames.message(), if frames_in_row < ROW_MAX => read,
             () = &mut closing, if !is_closing => {
                 is_closing = true;
                 shared.close();
                 continue;
             }
-            () = &mut abandoned, if shared.accepted => break Err(Fault::Stalled),
-            _ = looks.tick() => {
-                let has_stalled = still.look(&shared, frames_received);
+            () = &mut found_dead, if shared.opened_by_peer => break Err(Fault::Stalled),
+            _ = progress_checks.tick() => {
+                let has_stalled = progress.check_for_stall(&shared, frames_received);
                 if has_stalled {
                     break Err(Fault::Stalled);
                 }
                 continue;
             }
-            () = tokio::task::yield_now(), if row == ROW_MAX => {
-                row = 0;
+            () = tokio::task::yield_now(), if frames_in_row == ROW_MAX => {
+                frames_in_row = 0;
                 continue;
             }
         };
         frames_received += 1;
-        row += 1;
+        frames_in_row += 1;
+        // Once this side has ended its half, no call is in flight, so any end of the other half is a clean one.
         let received = match read {
             Ok(Some(frame)) => shared.received(frame).map_err(Fault::Violation),
-            Ok(None) if shared.is_over() => break Ok(()),
+            Ok(None) if shared.has_ended_here() => break Ok(()),
             Ok(None) => Err(Fault::Ended),
-            Err(_) if shared.is_over() => break Ok(()),
+            Err(_) if shared.has_ended_here() => break Ok(()),
             Err(status) => Err(Fault::Status(status)),
         };
         if let Err(fault) = received {
@@ -206,9 +217,9 @@ fn fail_with(shared: &Shared, fault: &Fault) {
 
 /// Held by the reader of a stream. Fails the stream when the reader ends for whatever reason, since its callers would wait in
 /// vain.
-struct Read(Arc<Shared>);
+struct FailOnDrop(Arc<Shared>);
 
-impl Drop for Read {
+impl Drop for FailOnDrop {
     fn drop(&mut self) {
         self.0.fail("nobody is reading it any more", None);
     }
@@ -216,24 +227,25 @@ impl Drop for Read {
 
 /// The state of a stream at the last check for progress.
 #[derive(Default)]
-struct Still {
-    /// The number of frames that had left the queue, if others were waiting.
-    left: Option<u64>,
-    /// The number of received frames, if the peer has yet to acknowledge the closing.
-    unanswered: Option<u64>,
-    /// Whether this side had ended.
-    over: bool,
+struct Progress {
+    /// The number of frames that had been sent; `None` if no frame was waiting to be sent.
+    frames_sent: Option<u64>,
+    /// The number of frames that had been received; `None` unless the peer had yet to acknowledge the closing.
+    frames_received: Option<u64>,
+    /// Whether this side had ended its half of the stream.
+    has_ended_here: bool,
 }
 
-impl Still {
-    /// Returns whether the stream has stood still since the last check. `heard` is the number of received frames.
-    fn look(&mut self, shared: &Shared, heard: u64) -> bool {
-        let (left, over) = (shared.asking.queue().left_while_waiting(), shared.is_over());
-        let unanswered = shared.is_unanswered().then_some(heard);
-        let stands = (left.is_some() && left == self.left)
-            || (unanswered.is_some() && unanswered == self.unanswered)
-            || (over && self.over);
-        *self = Self { left, unanswered, over };
-        stands
+impl Progress {
+    /// Records the present state, and returns whether the stream has stalled since the last check.
+    fn check_for_stall(&mut self, shared: &Shared, frames_received: u64) -> bool {
+        let frames_sent = shared.asking.queue().left_while_waiting();
+        let has_ended_here = shared.has_ended_here();
+        let frames_received = shared.is_unanswered().then_some(frames_received);
+        let peer_does_not_read = frames_sent.is_some() && frames_sent == self.frames_sent;
+        let peer_ignores_closing = frames_received.is_some() && frames_received == self.frames_received;
+        let peer_does_not_end = has_ended_here && self.has_ended_here;
+        *self = Self { frames_sent, frames_received, has_ended_here };
+        peer_does_not_read || peer_ignores_closing || peer_does_not_end
     }
 }

@@ -16,6 +16,10 @@
 //! The caller's half is `p2p_transport::stream`, which clients use as well: they open their own streams to their entry node
 //! ([`Opener::Client`]). The rules of calls and credit are in `p2p_core::calls`.
 //!
+//! **Terms**: a stream is *dialled* at the side that has opened it, and *accepted* at the other. A *hello* is the first frame of
+//! each side. A *guest* is a peer that is a client, not a node. A *slot* is room for one call in flight. A stream's *liveness*
+//! tracks whether the peer still responds. A *lane* is one of the node's runtimes.
+//!
 //! **Limits**: calls in flight each way (1,024), bytes waiting to be sent (1 MiB), bytes of an answer that its caller has not
 //! taken (its credit), streams opened by one node (`ACCEPTED_PER_NODE`). The reader never waits for a call: what it hands on is bounded
 //! by credit.
@@ -174,21 +178,21 @@ impl Streams {
         let streams = self.clone();
         self.tasks.spawn(async move {
             let Some(serving) = streams.serving.get() else { return };
-            let peer = connection.principal.to_string();
-            let peer = connection.peer().map_or(peer.as_str(), NodeId::as_str);
+            let principal = connection.principal.to_string();
+            let name = connection.peer().map_or(principal.as_str(), NodeId::as_str);
             let guest = match &opener {
                 Opener::Node(_) => None,
                 Opener::Client(_) => Some(Guest::new(serving.is_unary.clone())),
             };
-            let end = (peer, connection.clone(), guest);
-            let greeted = link::greet(end, None, frames, queue, serving, &streams.metrics).await;
+            let peer = link::Peer { name, connection: connection.clone(), guest };
+            let greeted = link::greet(peer, None, frames, queue, serving, &streams.metrics).await;
             let opened = match greeted {
                 Ok(opened) => opened,
                 Err(fault) => return streams.metrics.fault(fault.word()),
             };
             let shared = opened.shared.clone();
             if streams.keep(&opener, &shared, opened.address.parse().ok()) {
-                let _place = Place { streams: &streams, opener, shared };
+                let _registration = Registration { streams: &streams, opener, shared };
                 link::run(opened, connection.expired(), serving).await;
             } else {
                 streams.metrics.fault(metrics::TOO_MANY);
@@ -325,13 +329,13 @@ impl PeerConnection {
 }
 
 /// The entry of an accepted stream, removed on drop however its reader ends.
-struct Place<'a> {
+struct Registration<'a> {
     streams: &'a Streams,
     opener: Opener,
     shared: Arc<Shared>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         self.streams.forget(&self.opener, &self.shared);
     }

@@ -41,11 +41,11 @@ pub struct Shared {
     pub(super) connection: Arc<Connection>,
     /// Set if the peer is a client.
     pub(super) guest: Option<Guest>,
-    /// That of the connection if this side dialled it, otherwise the stream's own.
+    /// The liveness of the connection if this side dialled it, otherwise the stream's own.
     liveness: Arc<Liveness>,
     /// Whether the peer opened the stream.
-    pub(crate) accepted: bool,
-    /// Where its reader runs.
+    pub(crate) opened_by_peer: bool,
+    /// The lane in which the stream's reader runs.
     pub(crate) lane: Lane,
     pub(super) metrics: Arc<StreamMetrics>,
 }
@@ -78,7 +78,8 @@ impl Shared {
     /// `dialled` is the liveness of the connection if this side dialled it, and `None` for an accepted stream.
     pub(super) fn new(
         asking: Asking,
-        (service, is_unary, connection): (Service, IsUnary, Arc<Connection>),
+        this_node: &super::Serving,
+        connection: Arc<Connection>,
         guest: Option<Guest>,
         dialled: Option<Arc<Liveness>>,
         metrics: Arc<StreamMetrics>,
@@ -91,11 +92,11 @@ impl Shared {
             closing: AtomicBool::new(false),
             peer_closed: AtomicBool::new(false),
             over: AtomicBool::new(false),
-            service,
-            is_unary,
+            service: this_node.service.clone(),
+            is_unary: this_node.is_unary.clone(),
             connection,
             guest,
-            accepted: dialled.is_none(),
+            opened_by_peer: dialled.is_none(),
             lane: Lane::current(),
             liveness: dialled.unwrap_or_default(),
             metrics,
@@ -111,7 +112,7 @@ impl Shared {
     /// this side probes when the peer is suspected.
     #[doc(hidden)]
     pub fn takes_lasting_calls(&self) -> bool {
-        !self.accepted && self.asking.free_slots() > CALLS_MAX as usize / 2
+        !self.opened_by_peer && self.asking.free_slots() > CALLS_MAX as usize / 2
     }
 
     /// Handles a received frame. Never waits.
@@ -205,8 +206,8 @@ impl Shared {
         self.is_closing() && !self.peer_closed.load(Ordering::Acquire)
     }
 
-    /// Whether this side has ended.
-    pub(super) fn is_over(&self) -> bool {
+    /// Whether this side has ended its half of the stream.
+    pub(super) fn has_ended_here(&self) -> bool {
         self.over.load(Ordering::Acquire)
     }
 
@@ -224,7 +225,7 @@ impl Shared {
     /// Fails every pending call with `why` and stops answering, because the stream has ended.
     pub(super) fn fail(&self, why: &str, status: Option<Status>) {
         self.closing.store(true, Ordering::Release);
-        if self.accepted {
+        if self.opened_by_peer {
             self.liveness.closed.cancel();
         }
         self.asking.fail(why);
