@@ -20,18 +20,18 @@ impl Table {
         basis: &Basis<'_>,
     ) {
         for service in local {
-            self.add_to_connect(&service.name, service.closed_ports().cloned().collect());
+            self.add_to_tcp_method(&service.name, service.closed_ports().cloned().collect());
         }
         for remote in remote.iter().filter(|remote| remote.record.port_closed) {
             let Some(address) = remote.address() else { continue };
             let endpoint = Endpoint::new(remote.node.clone(), address);
             let endpoint = endpoint.of(Some(remote.name.clone()), basis.metrics.ejections.clone());
-            self.add_to_connect(remote.name, vec![Arc::new(endpoint)]);
+            self.add_to_tcp_method(remote.name, vec![Arc::new(endpoint)]);
         }
     }
 
     /// Adds `endpoints` to the closed ports of the method by which connections reach the TCP `service`.
-    fn add_to_connect(&mut self, service: &ServiceName, endpoints: Vec<Arc<Endpoint>>) {
+    fn add_to_tcp_method(&mut self, service: &ServiceName, endpoints: Vec<Arc<Endpoint>>) {
         if !endpoints.is_empty()
             && let Some(method) =
                 self.methods.get_mut(format!("/{service}/{}", Protocol::TCP_METHOD).as_str())
@@ -42,8 +42,8 @@ impl Table {
 }
 
 impl LocalService {
-    /// The endpoints of its instances whose port was closed. There are none while another instance takes calls, because even a
-    /// draining one would get the forwarded connection.
+    /// The endpoints of its instances whose port was closed. There are none while another instance takes calls, even a draining
+    /// one: the provider would hand a forwarded connection to that instance instead.
     pub(super) fn closed_ports(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.processes.iter().filter(|it| it.port_closed && !self.takes_calls()).map(|it| &it.endpoint)
     }
@@ -60,6 +60,7 @@ impl Method {
             }
             Transport::Handler(_) | Transport::Peer => None,
         };
+        // `instances` are those at this node, and `providers` are other nodes.
         let (instances, providers): (Vec<_>, Vec<_>) =
             self.closed_ports.iter().cloned().partition(|endpoint| endpoint.upstream().is_some());
         Some(Self {

@@ -42,16 +42,16 @@ pub fn timeout_header(deadline: Instant) -> HeaderValue {
 /// just before this node's timer fires; tonic's server answers CANCELLED.
 pub(super) fn timed_out(answer: &HeaderMap, deadline: Option<Instant>) -> bool {
     let code = p2p_transport::status::code(answer).map(|code| Code::from_bytes(code.as_bytes()));
-    let early = if matches!(code, Some(Code::Cancelled | Code::DeadlineExceeded)) {
+    let tolerance = if matches!(code, Some(Code::Cancelled | Code::DeadlineExceeded)) {
         ROUNDED_OFF
     } else {
         Duration::ZERO
     };
     let failed = code.is_some_and(|code| code != Code::Ok);
-    failed && deadline.is_some_and(|deadline| Instant::now() + early >= deadline)
+    failed && deadline.is_some_and(|deadline| Instant::now() + tolerance >= deadline)
 }
 
-/// Formats `left`, rounded down, in the smallest unit for which [`COUNT_MAX`] is enough.
+/// Formats `left`, rounded down, in the smallest unit from microseconds up for which [`COUNT_MAX`] is enough.
 pub(super) fn header_of(left: Duration) -> HeaderValue {
     let seconds = u128::from(left.as_secs());
     let counts = [

@@ -49,14 +49,14 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
                 this.attempt.broke(&error);
                 Some(Ok(Frame::trailers(lost(this.attempt.provider(), &error))))
             }
-            mut frame => {
-                if let Some(Ok(frame)) = &mut frame {
+            mut polled => {
+                if let Some(Ok(frame)) = &mut polled {
                     match frame.trailers_mut() {
                         Some(trailers) => this.attempt.trailers(trailers),
                         None => this.attempt.data(frame.data_ref().map_or(0, Bytes::len)),
                     }
                 }
-                frame
+                polled
             }
         };
         Poll::Ready(frame)

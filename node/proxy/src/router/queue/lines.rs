@@ -62,8 +62,8 @@ impl Lines {
         Moment::at(at.saturating_duration_since(self.origin))
     }
 
-    /// Whether the line `id` exists, so that a new call must join it.
-    pub(super) fn is_open(&self, id: impl FnOnce() -> LineId) -> bool {
+    /// Whether the line `id` exists, so that a new call must join it. `id` is computed only if there is any line.
+    pub(super) fn exists(&self, id: impl FnOnce() -> LineId) -> bool {
         if self.count.load(Relaxed) == 0 {
             return false;
         }
@@ -112,7 +112,7 @@ impl Lines {
         released
     }
 
-    /// Releases the next call of each line that may use the place which has become free at an instance of `name`.
+    /// Releases the next call of each line that may use the capacity that has become free at an instance of `name`.
     pub(in crate::router) fn note_end(&self, name: &ServiceName) {
         if self.count.load(Relaxed) == 0 {
             return;

@@ -4,10 +4,20 @@
 //! |---|---|---|
 //! | before its first attempt, if no instance is known to serve | [`Queue::await_instance`] | one serves |
 //! | after attempts that provably reached no server, since news of a stopped one takes a moment | [`Queue::send`] | the same |
-//! | for a free place, if every instance is busy, or others wait ahead of it | [`Queue::send`] | `lines` releases it |
+//! | for capacity, if every instance is busy, or others wait ahead of it | [`Queue::send`] | `lines` releases it |
 //!
 //! `obstacle` tells these cases apart. Each wait runs in [`Queue::hold`], and ends with a new authorization. A call
 //! keeps its [`Place`] among the waiting calls from its first wait until a server responds.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | pass | one trip of a call through the router, which may make several attempts |
+//! | obstacle | why a pass has reached no server: the instances are away, or busy |
+//! | capacity | room for one more call at an instance |
+//! | place | a call's share of this node's room for waiting calls |
+//! | line | the calls that wait for the same busy instances |
+//! | position | a call's rank in its line, by its arrival at this node |
+//! | turn | the moment at which a call may make its next pass: its line releases it, or a pause has ended |
 
 mod lines;
 mod obstacle;
@@ -134,7 +144,7 @@ impl Queue {
         &self.lines
     }
 
-    /// Whether calls of the service or pattern `name` have waited too long for a free place at `node`.
+    /// Whether calls of the service or pattern `name` have waited too long for capacity at `node`.
     pub(super) fn is_overloaded(&self, name: &ServiceName, node: &NodeId) -> bool {
         self.lines.is_overloaded(name, node)
     }
@@ -144,10 +154,16 @@ impl Queue {
         let place = request.extensions_mut().remove::<Place>();
         let Some(permit) = self.permit(wanted, place)? else {
             // Without a permit, the call of a listed method still waits for a node that may be restarting.
-            return if wanted.protocol.is_some() { self.find(wanted, None).await } else { Ok(None) };
+            return if wanted.protocol.is_some() {
+                self.await_and_reauthorize(wanted, None).await
+            } else {
+                Ok(None)
+            };
         };
         let replay = Replay::of(request);
-        let found = self.hold(wanted, &permit, &replay, request.extensions(), async {}).await?;
+        // Before its first pass, a call is in no line, and waits only for an instance.
+        let no_turn = async {};
+        let found = self.hold(wanted, &permit, &replay, request.extensions(), no_turn).await?;
         if found.is_some() {
             request.extensions_mut().insert(permit.place);
         }
@@ -167,8 +183,9 @@ impl Queue {
         let extensions = request.extensions().clone();
         let line = || self.line_of(call.method, target.as_ref());
         let mut refusal = None;
-        // Calls that have waited for an instance all wake at once, so they find their order in a line.
-        if place.is_none() && !self.lines.is_open(line) {
+        // A call is sent at once if it has not waited yet (it has no place), and no others wait ahead of it (it finds no line).
+        // Calls that have waited for an instance all wake together, so they must first find their order in a line.
+        if place.is_none() && !self.lines.exists(line) {
             let result = async { call.send(&route, target.as_ref(), request)?.await }.await;
             let Some(obstacle) = Obstacle::of(&result, self.registry.node()) else { return result };
             refusal = Some(Refusal { obstacle, result });
@@ -187,6 +204,7 @@ impl Queue {
             };
             let obstacle = refusal.as_ref().map(|refusal| refusal.obstacle.clone());
             let found = self.await_next_pass(&mut queued, obstacle).await?;
+            // A call that waits no longer ends with its last refusal. If it has had no pass yet, it still gets one.
             if found.is_none()
                 && let Some(refusal) = refusal
             {
@@ -291,7 +309,7 @@ impl Queue {
         }
         let found = async {
             timeout_at(permit.until, turn).await.ok();
-            self.find(wanted, Some(permit.until)).await
+            self.await_and_reauthorize(wanted, Some(permit.until)).await
         };
         let why = tokio::select! {
             biased;
@@ -310,7 +328,11 @@ impl Queue {
 
     /// Waits for an instance, and authorizes the call again. Returns `None` if there is none, or if the method now has another
     /// protocol than the one under which the call was admitted.
-    async fn find(&self, Wanted { path, protocol, caller }: Wanted<'_>, until: Option<Instant>) -> Waited {
+    async fn await_and_reauthorize(
+        &self,
+        Wanted { path, protocol, caller }: Wanted<'_>,
+        until: Option<Instant>,
+    ) -> Waited {
         let found = self.registry.await_provider(path, until, |found| self.steering.can_route(found)).await;
         // `authorize` counts the call, and an allowed call has been counted before. So only a denied call goes there.
         let access = found.as_ref().map_or_else(|| access_of(path.as_str()), |found| found.access);

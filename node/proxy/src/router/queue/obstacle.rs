@@ -7,7 +7,7 @@ use p2p_runtime::error::{Fault, Reason, UNPROCESSED};
 
 /// Request header between nodes: the call has waited in a queue.
 pub(in crate::router) const QUEUED: HeaderName = HeaderName::from_static("p2p-queued");
-/// The key in a fault's metadata which says that calls that have waited in a queue, at any entry node, hold places at the busy
+/// The key in a fault's metadata which says that calls that have waited in a queue, at any entry node, use capacity of the busy
 /// instance.
 const BACKLOG: &str = "backlog";
 
@@ -16,7 +16,7 @@ const BACKLOG: &str = "backlog";
 pub(super) enum Obstacle {
     /// Every instance was unreachable, unhealthy or gone.
     Away,
-    /// This provider, the last that was tried, had no free place.
+    /// This provider, the last that was tried, had no capacity left.
     Busy(NodeId),
 }
 

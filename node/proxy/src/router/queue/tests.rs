@@ -73,7 +73,7 @@ async fn a_newcomer_stays_behind_a_call_that_is_refused_again() {
     let call = refused(&lines, first).await;
     lines.note_end(&name("shop.Orders"));
     call.await.unwrap();
-    assert!(lines.is_open(line));
+    assert!(lines.exists(line));
     let calls = [refused(&lines, newcomer).await, refused(&lines, first).await];
     lines.note_end(&name("shop.Orders"));
     assert_eq!(released(&calls).await, [false, true]);
@@ -98,7 +98,7 @@ async fn the_timer_finds_a_place_that_another_node_has_freed_within_milliseconds
     refused(&lines, lines.position(began)).await.await.unwrap();
     assert!(began.elapsed() <= 3 * MILLISECOND, "{:?}", began.elapsed());
     sleep(4 * MILLISECOND).await;
-    assert!(!lines.is_open(line));
+    assert!(!lines.exists(line));
 }
 
 #[tokio::test(start_paused = true)]
