@@ -37,10 +37,12 @@ fn current_view(gossip: &Gossip) -> Arc<View> {
     gossip.view().borrow().clone()
 }
 
-/// Whether the node need not expect to meet a member.
+/// Whether the node need not expect to meet a member. `wait`, which also governs the wait for a policy, tells whether the node
+/// has a cluster to dial.
 fn is_alone(gossip: &Gossip, registry: &Registry, wait: Wait) -> bool {
     match wait {
-        // The node has nobody to dial, but outbound-only members would dial it.
+        // The node has nobody to dial, but outbound-only members would dial it. So it expects one if others have provided
+        // services before.
         Wait::No => !registry.remembers_providers(),
         Wait::ForSeeds | Wait::ForMember => gossip.policy().borrow().seeds_failed,
     }

@@ -16,9 +16,10 @@ use tokio_util::io::InspectWriter;
 const HEAD: usize = FrameHead::LEN;
 /// Length of the head and the error code of RST_STREAM.
 const RESET: usize = HEAD + 4;
-/// An error code.
+/// The error code of a stream that was refused before any processing, as RST_STREAM carries it (RFC 9113 § 7).
 const REFUSED_STREAM: [u8; 4] = [0, 0, 0, 7];
-/// The error codes that blame the client. STREAM_CLOSED also follows frames that merely crossed the end of their stream.
+/// The error codes that blame the client. STREAM_CLOSED is left out, because it also follows frames that merely crossed the end
+/// of their stream.
 const VIOLATIONS: [Reason; 3] =
     [Reason::PROTOCOL_ERROR, Reason::FLOW_CONTROL_ERROR, Reason::FRAME_SIZE_ERROR];
 /// Maximum length of a header block with nothing but a status (RFC 7541 § 6.2.1). Our own answers always have more.
@@ -48,7 +49,8 @@ struct Frames {
     rest: usize,
     /// Streams whose response has begun and not ended.
     answering: BTreeSet<u32>,
-    /// The newest stream that was forgotten there. Refused streams are newer, so how older ones end says nothing.
+    /// The newest stream that was dropped from `answering` for lack of room.
+    /// Refused streams are newer, so how older ones end says nothing.
     forgotten: u32,
     /// The last stream whose head was too large. h2 resets it next.
     too_large: u32,
@@ -111,6 +113,7 @@ impl Frames {
                 if std::mem::take(&mut self.too_large) == stream {
                     return None;
                 }
+                // The error code follows the nine bytes of the frame's head.
                 let [_, _, _, _, _, _, _, _, _, code @ ..] = self.start;
                 let reason = Reason::from(u32::from_be_bytes(code));
                 if self.ends_unanswered(stream) && code == REFUSED_STREAM {

@@ -8,6 +8,16 @@
 //! | `provider` | the servers' sockets that wait for a call |
 //! | `handover` | both kinds on their way to the next process |
 //! | `resets` | the count of connections that could not be kept |
+//!
+//! | term | meaning |
+//! |---|---|
+//! | end | one side of a call, with its socket: the client's at the entry node, the server's at the provider |
+//! | detach | to end a call, but keep the sockets of its ends open |
+//! | park | to keep a detached socket until a new call resumes it, or it expires |
+//! | offer | an entry node's request to make a new connection resumable |
+//! | claim | an entry node's request to resume a parked connection |
+//! | grant | the provider's consent to an offer or a claim |
+//! | seat, slot | the guards that count a connection at its instance, and in this node's limits |
 
 mod entry;
 pub(crate) mod handover;

@@ -28,12 +28,15 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 
-/// A parked socket with its places in the limits.
+/// A parked socket, which still counts as a connection.
 #[derive(Debug)]
 struct Held {
     waiting: Waiting<Server>,
+    /// Counts the connection at its instance.
     seat: Seat,
+    /// Counts the connection in this node's limits; `None` if its client's socket is at this node, too, and counts for both.
     _slot: Option<Slot>,
+    /// The task that drops the socket if nobody claims it.
     _expiry: AbortOnDropHandle<()>,
 }
 
@@ -67,17 +70,22 @@ impl Parking {
         caller.forwarded_by.as_ref().unwrap_or(self.router.registry().node())
     }
 
-    /// Agrees to what `call` asks, if a server of this node has accepted it with `response`.
+    /// Agrees to make the connection of `call` resumable, and says so in the headers of `response`. That takes a server of this
+    /// node that has accepted the call, and has thereby left its end and its instance in the extensions of `response`.
     pub(super) fn grant(self: &Arc<Self>, call: &Resumable, caller: &Caller, response: &mut Response<Body>) {
         let end = response.extensions_mut().remove::<Detachable>();
-        let end = end.zip(response.extensions_mut().remove()).map(|(end, instance)| {
+        let instance = response.extensions_mut().remove::<TcpInstance>();
+        let detachable_end = if let (Some(end), Some(instance)) = (end, instance) {
             self.let_detach(&end, instance, caller);
             call.ask.grant(response.headers_mut());
-            end
-        });
-        // If this node is the entry node, too, the client's end is set instead.
+            Some(end)
+        } else {
+            None
+        };
+        // `None` records that the call cannot detach. If this node is the entry node, too, `carry` in the module `entry` sets the
+        // client's end instead.
         if caller.forwarded_by.is_some() {
-            call.end.set(end).ok();
+            call.end.set(detachable_end).ok();
         }
     }
 
@@ -90,20 +98,23 @@ impl Parking {
         let parking = self.clone();
         end.allow(move || parking.is_detaching_with(&entry));
         let parking = self.clone();
-        let open = self.open.token();
+        let delays_restart = self.open.token();
         end.park_with(move |socket| {
-            let _open = open;
+            // Held until the socket is parked.
+            let _delays_restart = delays_restart;
             parking.park(server, socket)
         });
     }
 
     /// Holds a detached `socket`, and returns the id by which the entry node can claim it.
-    fn park(self: &Arc<Self>, end: Server, socket: Parked) -> Option<ParkId> {
+    fn park(self: &Arc<Self>, server: Server, socket: Parked) -> Option<ParkId> {
         let id = ParkId(rand::random());
-        self.hold(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end }).then_some(id)
+        let waiting = Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end: server };
+        self.hold(waiting).then_some(id)
     }
 
-    /// Keeps a server's socket until it is claimed or expires. Returns false if its instance was removed.
+    /// Keeps a server's socket until it is claimed or expires. Returns false, and drops the socket, if it has no id, or if its
+    /// instance was removed or has another address.
     pub(in crate::server) fn hold(self: &Arc<Self>, waiting: Waiting<Server>) -> bool {
         let Waiting { id: Some(id), expires, end: Server { entry, instance, .. }, .. } = &waiting else {
             return false;
@@ -141,7 +152,7 @@ impl Parking {
         caller: &Caller,
         request: Box<Request<Body>>,
     ) -> Result<Response<Body>, Fault> {
-        let later = |why: &str| Fault::new(Reason::ShuttingDown, why);
+        let retry_later = |why: &str| Fault::new(Reason::ShuttingDown, why);
         let is_theirs = |Server { entry, caller: name, instance }: &Server| {
             entry == self.entry_of(caller)
                 && *name == caller.name()
@@ -149,12 +160,14 @@ impl Parking {
         };
         // First, because a node that has handed its sockets over no longer knows them.
         if self.shutdown.phase() >= Phase::Leaving {
-            return Err(later("the provider is restarting"));
+            return Err(retry_later("the provider is restarting"));
         }
         let Held { waiting, seat, .. } = match lock(&self.servers.0).entry(id) {
             Entry::Occupied(held) if is_theirs(&held.get().waiting.end) => {
                 if held.get().seat.is_barred() {
-                    return Err(later("the instance of this connection has not passed its health check"));
+                    return Err(retry_later(
+                        "the instance of this connection has not passed its health check",
+                    ));
                 }
                 held.remove()
             }
