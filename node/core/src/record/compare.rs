@@ -1,4 +1,8 @@
 //! Comparison of two stores by their hash trees.
+//!
+//! An owner that has long been gone is purged: its state is removed, and its version stays as a *floor*, which a state must
+//! exceed to be accepted. The floor gets the greatest hash, `ANY`, which bars the purged state itself. If the owner turns out to
+//! be a member again, the floor gets the least hash, so that this state may return.
 
 use super::{
     Keyring, MAX_OWNERS, Store,
@@ -29,13 +33,14 @@ pub struct Comparison {
 
 /// A purged owner. Digests name it, so that others do not send it.
 struct Purged {
+    /// The position of the owner in the hash tree.
     place: u64,
     owner: NodeId,
     floor: Version,
 }
 
-/// Whether `version` is the floor of a purged owner that may not return.
-fn is_purged((.., hash): Version) -> bool {
+/// Whether `version` is a floor that bars the purged state from returning.
+fn is_barring_floor((.., hash): Version) -> bool {
     hash == ANY
 }
 
@@ -75,9 +80,9 @@ impl Store {
         }
     }
 
-    /// The purged owners. One that may return is wanted, so it is left out.
+    /// The purged owners whose states are barred. A state that may return is wanted, so its owner is left out.
     fn purged(&self, keyring: &dyn Keyring) -> Vec<Purged> {
-        let floors = self.floors().iter().filter(|(_, floor)| is_purged(**floor));
+        let floors = self.floors().iter().filter(|(_, floor)| is_barring_floor(**floor));
         floors
             .map(|(owner, floor)| Purged {
                 place: place_of(owner, keyring),
@@ -88,6 +93,7 @@ impl Store {
     }
 
     /// The entries of a range with few owners: the states that are held, and the purged owners, which are not wanted.
+    /// `None` if the range has too many owners to name them.
     fn entries(&self, prefix: Prefix, purged: &[Purged]) -> Option<Content> {
         let held = self.tree.few(prefix)?;
         let held = held.iter().filter_map(|owner| Some(entry(owner, self.owners.get(owner)?.version())));
@@ -113,7 +119,7 @@ impl Store {
         for range in theirs.ranges.iter().take(MAX_RANGES) {
             let Some(prefix) = Prefix::new(range.depth, range.digits) else { continue };
             let Some(content) = &range.content else { continue };
-            // Honest nodes never ask twice, and an answer costs more than a question.
+            // Skips a range that an earlier one covers: honest nodes send none, and an answer costs more than a question.
             if prefix.and_above().any(|above| seen.contains(&above)) {
                 continue;
             }
@@ -160,14 +166,17 @@ impl Store {
         for owner in self.tree.owners(prefix) {
             let ours = self.owners.get(owner).map(|owner| owner.version());
             let there = theirs.get(owner).copied();
+            // An owner that the other does not name is `None`, which is less than any version. A barring floor has the greatest
+            // hash, so it is less than our state only if that has a later epoch or sequence.
             if there < ours {
                 comparison.newer_here.insert(owner.clone());
-            } else if there.is_some_and(is_purged) {
+            } else if there.is_some_and(is_barring_floor) {
                 comparison.purged_there.insert(owner.clone());
             }
         }
         for (owner, version) in &theirs {
-            if Some(*version) > self.full_version(owner) && !is_purged(*version) {
+            let our_version_or_floor = self.full_version(owner);
+            if Some(*version) > our_version_or_floor && !is_barring_floor(*version) {
                 comparison.newer_there.insert(owner.clone());
             }
         }

@@ -11,6 +11,15 @@
 //! - Services outside the certificate's grant, and reserved names, are not shown.
 //! - Sizes are limited per record, per owner and in total.
 //!
+//! | term | meaning |
+//! |---|---|
+//! | state | an owner's records with their manifest |
+//! | version | the (epoch, sequence, hash of the manifest) of a state |
+//! | purged | removed from the store, because the owner has long been gone |
+//! | floor | the version that a purged owner leaves behind; only a greater one is accepted |
+//! | place, range | the hash of an owner's id, and all places that begin with the same digits |
+//! | digest | a message that describes ranges, by their hashes or by naming their owners |
+//!
 //! The caller signs, verifies and hashes ([`Keyring`]); this crate contains no cryptography.
 
 mod compare;

@@ -13,8 +13,8 @@ use std::{
     sync::Arc,
 };
 
-/// The order of an owner's states; the greatest wins. If an owner has signed two states with the same number, as after a
-/// restored backup, all nodes keep the one with the greater hash.
+/// The epoch, sequence and manifest hash that order an owner's states; the greatest wins. If an owner has signed two states with
+/// the same epoch and sequence, as after a restored backup, all nodes keep the one with the greater hash.
 pub type Version = (Epoch, u64, Hash);
 
 /// The greatest hash. As that of a floor, it keeps the purged state out.

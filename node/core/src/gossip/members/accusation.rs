@@ -22,7 +22,7 @@ pub(crate) fn receive(
     message: &v1::Accusation,
 ) -> Result<(), FrameError> {
     let node: NodeId = message.node_id.parse()?;
-    // Only a known life at its known address can be accused.
+    // Only the known life of a node can be accused. `instance` is the random number that identifies its process.
     let Some((life, _)) = cx.membership.get(&node) else { return Ok(()) };
     let is_named = life.epoch == Epoch(message.epoch)
         && life.generation == message.generation
@@ -31,6 +31,7 @@ pub(crate) fn receive(
         return Ok(());
     }
     let life = life.clone();
+    // Incarnations have 16 bits, so an accusation with a greater one is ignored.
     let Ok(incarnation) = u16::try_from(message.incarnation) else { return Ok(()) };
     match cx.patience.accuses(now, peer, &node, cx.membership.active_count()) {
         Accusing::Heard => cx.membership.accused(now, peer, &Accusation { life, incarnation }),
