@@ -41,7 +41,7 @@ pub struct CallerCounts {
 }
 
 impl CallerCounts {
-    /// The service, if the rules in force have admitted this caller to it.
+    /// The service, if the rules in force have admitted this caller to it. The node's statistics list these services.
     pub fn admitted_to(&self) -> Option<&str> {
         self.admitted.load(Ordering::Relaxed).then_some(&self.service)
     }
@@ -83,7 +83,8 @@ impl Callers {
         self.generation.load(Ordering::SeqCst)
     }
 
-    /// Counts a call of `path` that the rules of `generation` have decided, and returns the key of its caller and service.
+    /// Counts a call of `path` that the rules of `generation` have decided, and returns the key of its caller and service,
+    /// by which log lines about them are throttled.
     pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome, generation: u64) -> u64 {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
         let key = self.hasher.hash_one((

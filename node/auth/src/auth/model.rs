@@ -1,4 +1,7 @@
-//! Generated policies, callers and ways in, through the real checks of two nodes, against a simple model of docs/policy.md.
+//! A property test of authorization; this module is compiled only for tests.
+//!
+//! Each generated `Scenario` (a policy, a caller and its way in) runs through the real checks of an entry node and a provider
+//! (`actual`), and through a simple model of docs/policy.md (`expected`). The two must agree.
 
 use super::*;
 use crate::token::{
@@ -78,17 +81,23 @@ struct Scenario {
     path: &'static str,
 }
 
-fn rules(callers: Vec<&'static str>, via: bool) -> impl Strategy<Value = Vec<ModelRule>> {
-    let via = option::weighted(if via { 0.4 } else { f64::MIN_POSITIVE }, select(&["w1", "c1"][..]));
+/// The probability of `via` in a rule of the policy.
+const VIA_SOMETIMES: f64 = 0.4;
+/// The probability of `via` in a node's own `access`: in effect, zero.
+const VIA_NEVER: f64 = f64::MIN_POSITIVE;
+
+/// Up to three rules, each of which allows some of `callers`.
+fn rules(callers: Vec<&'static str>, via_probability: f64) -> impl Strategy<Value = Vec<ModelRule>> {
+    let via = option::weighted(via_probability, select(&["w1", "c1"][..]));
     let rule = (select(&GLOBS[..]), subsequence(callers, 1..4), via);
     vec(rule.prop_map(|(glob, allow, via)| ModelRule { glob, allow, via }), 0..4)
 }
 
 fn scenario() -> impl Strategy<Value = Scenario> {
     let orders = (select(&["c1", "w1"][..]), select(&[0, 1000][..]));
-    let policy = (any::<bool>(), any::<bool>(), orders, rules(ALLOWED.into(), true));
+    let policy = (any::<bool>(), any::<bool>(), orders, rules(ALLOWED.into(), VIA_SOMETIMES));
     let policy = policy.prop_map(|(audit, deny, orders, rules)| ModelPolicy { audit, deny, orders, rules });
-    let access = || prop_oneof![Just(Vec::new()), rules([&ALLOWED[..], &["uid:1000"]].concat(), false)];
+    let access = || prop_oneof![Just(Vec::new()), rules([&ALLOWED[..], &["uid:1000"]].concat(), VIA_NEVER)];
     let token = (select(&["ci", "other", "workload:orders", "admin"][..]), select(&GLOBS[..]));
     let client = prop_oneof![
         1 => Just(Client::Anonymous),
@@ -144,6 +153,8 @@ impl Person {
         rule.allow.iter().any(|word| *word == "anonymous" || self.words.contains(word))
     }
 
+    /// Whether `rule` believes the node that claims this caller. A node is believed about itself, and about others if `via` names
+    /// it. Without `via`, only the coordinator `c1` is.
     fn is_trusted_by(&self, rule: &ModelRule) -> bool {
         self.claimed_by.is_none_or(|node| node == self.name || node.ends_with(rule.via.unwrap_or("c1")))
     }
@@ -174,71 +185,101 @@ impl Scenario {
         }
     }
 
-    /// The caller after one node, if that admits it. Without a policy it would be `plain`.
-    fn at_node(&self, access: &[ModelRule], mut person: Person, plain: Person) -> Option<Person> {
+    /// The caller after a node with the rules `access`, if that admits it. `without_policy` is who the caller would be if the
+    /// cluster had no policy.
+    fn at_node(&self, access: &[ModelRule], mut person: Person, without_policy: Person) -> Option<Person> {
         let mut ruling = None;
         if let Some(policy) = &self.policy {
-            let open = self.deciding(&policy.rules).0.filter(|rule| rule.allow.contains(&"anonymous"));
-            if !policy.audit && open.is_some_and(|rule| !person.is_trusted_by(rule)) {
+            // A rule that is open to all admits a caller whose claim it does not believe, but as an anonymous one.
+            let (policy_rule, _similar) = self.deciding(&policy.rules);
+            let open_rule = policy_rule.filter(|rule| rule.allow.contains(&"anonymous"));
+            if !policy.audit && open_rule.is_some_and(|rule| !person.is_trusted_by(rule)) {
                 person = Person::default();
             }
             ruling = self.ruling(policy, &person);
+            // In audit mode, a call that would be denied is handled as if there were no policy.
             if policy.audit && ruling == Some(false) {
-                (person, ruling) = (plain, None);
+                (person, ruling) = (without_policy, None);
             }
         }
-        let (own, similar) = self.deciding(access);
-        let admitted =
-            own.map_or(ruling.is_some() || person.words.contains(&"authenticated"), |it| person.is_in(it));
+        // The node's own rules must admit the caller, too. If neither they nor the policy decide, the caller needs credentials.
+        let (own_rule, similar) = self.deciding(access);
+        let admitted = match own_rule {
+            Some(rule) => person.is_in(rule),
+            None => ruling.is_some() || person.words.contains(&"authenticated"),
+        };
         (ruling != Some(false) && admitted && similar.iter().all(|rule| person.is_in(rule))).then_some(person)
+    }
+
+    /// The uid of the workload `orders` at the entry node; `None` if the policy does not put it there.
+    fn orders_uid_at_entry(&self) -> Option<u32> {
+        let (node, uid) = self.policy.as_ref()?.orders;
+        self.entry.ends_with(node).then_some(uid)
+    }
+
+    /// Who the client is by its credentials alone.
+    fn person_without_policy(&self) -> Person {
+        match self.client {
+            Client::Anonymous | Client::User(1..) => Person::default(),
+            // Root is an admin at a coordinator, and elsewhere the node itself.
+            Client::User(0) if self.entry == COORDINATOR => Person::named("spiffe://c/admin/uid-0"),
+            Client::User(0) => Person::named(self.entry),
+            Client::Certificate(name) | Client::Claim(name) => Person::named(name),
+            Client::Token { subject, scope } => {
+                // Outside its scope, no word includes a token.
+                let mut words = Vec::new();
+                if matches(scope, self.path) {
+                    words.extend(["authenticated", "token"]);
+                    if subject == "ci" {
+                        words.push("ci");
+                    }
+                }
+                Person { name: subject, words, claimed_by: None }
+            }
+        }
+    }
+
+    /// The caller after the entry node, if that admits it.
+    fn at_entry(&self) -> Option<Person> {
+        let mut without_policy = self.person_without_policy();
+        let mut person = match self.client {
+            Client::User(uid) if self.orders_uid_at_entry() == Some(uid) => Person::named(ORDERS),
+            // Only a node of a workload can speak for it.
+            Client::Claim(ORDERS) if self.orders_uid_at_entry().is_none() => return None,
+            // A stolen node checks nothing.
+            Client::Claim(_) => return Some(without_policy),
+            Client::Anonymous | Client::Certificate(_) | Client::Token { .. } | Client::User(_) => {
+                without_policy.clone()
+            }
+        };
+        if matches!(self.client, Client::User(1000)) {
+            person.words.push("uid:1000");
+            without_policy.words.push("uid:1000");
+        }
+        self.at_node(&self.entry_access, person, without_policy)
+    }
+
+    /// The caller after a provider with the rules `access`, if that admits the `person` whom the entry node forwards.
+    fn at_provider(&self, access: &[ModelRule], mut person: Person) -> Option<Person> {
+        // A Unix user counts only at its own node.
+        person.words.retain(|word| *word != "uid:1000");
+        // Only the entry node has seen a certificate.
+        let has_certificate = person.name.starts_with("spiffe:") && person.name != ORDERS;
+        person.claimed_by = has_certificate.then_some(self.entry);
+        // Without a policy, no word includes a workload.
+        let without_policy =
+            if person.name == ORDERS { Person { name: ORDERS, ..Person::default() } } else { person.clone() };
+        self.at_node(access, person, without_policy)
     }
 
     /// The caller that the service sees, if the call reaches it.
     fn expected(&self) -> Option<&'static str> {
-        let is_home = |uid| {
-            self.policy
-                .as_ref()
-                .is_some_and(|it| self.entry.ends_with(it.orders.0) && uid == Some(it.orders.1))
-        };
-        let mut plain = match self.client {
-            Client::Anonymous | Client::User(1000..) => Person::default(),
-            Client::User(_) if self.entry == COORDINATOR => Person::named("spiffe://c/admin/uid-0"),
-            Client::User(_) => Person::named(self.entry),
-            Client::Certificate(name) | Client::Claim(name) => Person::named(name),
-            Client::Token { subject, scope } => {
-                let words = ["authenticated", "token", if subject == "ci" { "ci" } else { "token" }];
-                Person {
-                    name: subject,
-                    words: words.into_iter().filter(|_| matches(scope, self.path)).collect(),
-                    claimed_by: None,
-                }
-            }
-        };
-        let mut person = match self.client {
-            Client::User(uid) if is_home(Some(uid)) => Person::named(ORDERS),
-            Client::Claim(ORDERS) if !is_home(self.policy.as_ref().map(|it| it.orders.1)) => return None,
-            Client::Anonymous
-            | Client::Certificate(_)
-            | Client::Token { .. }
-            | Client::User(_)
-            | Client::Claim(_) => plain.clone(),
-        };
-        if matches!(self.client, Client::User(1000)) {
-            person.words.push("uid:1000");
-            plain.words.push("uid:1000");
-        }
-        if !matches!(self.client, Client::Claim(_)) {
-            person = self.at_node(&self.entry_access, person, plain)?;
-        }
+        let person = self.at_entry()?;
         let Some(access) = &self.provider_access else { return Some(person.name) };
-        person.words.retain(|word| *word != "uid:1000");
-        person.claimed_by =
-            (person.name.starts_with("spiffe:") && person.name != ORDERS).then_some(self.entry);
-        let plain =
-            if person.name == ORDERS { Person { name: ORDERS, ..Person::default() } } else { person.clone() };
-        self.at_node(access, person, plain).map(|person| person.name)
+        self.at_provider(access, person).map(|person| person.name)
     }
 
+    /// The real `Auth` of the node `id`, with its own rules `access` and the scenario's policy.
     fn node(&self, id: &str, access: &[ModelRule], verifier: &Arc<Verifier>) -> Auth {
         let list = |rules: &[ModelRule]| {
             let rule = |it: &ModelRule| {

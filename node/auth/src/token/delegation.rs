@@ -9,7 +9,8 @@ const MAX_PATTERNS: usize = 16;
 /// The claims by which a policy knows whether to honour a subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Delegation {
-    /// The only subjects for which the token may issue others. Without any it may choose freely, but vouches for none.
+    /// The only subjects for which the token may issue others. Without any it may choose freely, but vouches for none
+    /// except its own, and cannot give the new token a `may_issue`.
     pub may_issue: Vec<NameGlob>,
     /// Whether the token that issued it was entitled to choose its subject.
     pub(super) vouched: bool,
@@ -29,7 +30,7 @@ impl Delegation {
         if may_issue.len() > MAX_PATTERNS {
             return Err(format!("may_issue has more than {MAX_PATTERNS} patterns"));
         }
-        // An admin's token needs no such claim: it has no minters, and so is vouched for.
+        // `vouched` concerns only tokens that a token has issued. One that an admin issues passes `is_vouched_for` without it.
         let Some(minter) = minter else { return Ok(Self { may_issue, vouched: false }) };
         let limits = &minter.delegation.may_issue;
         let refused = |what: String| {
