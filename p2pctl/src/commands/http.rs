@@ -29,8 +29,8 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<Answer, Fai
     let started = Instant::now();
     let response = loop {
         let mut request = client.get(options.endpoint.uri(path));
-        // A token that may write is not sent: this client cannot check a node's role, and no right to write covers these
-        // requests.
+        // A token that may write is not sent: this client cannot check a node's role, so the token might reach a worker. Its
+        // rights to write would not authorize these requests anyway.
         if let Some(token) = options.token.as_ref().filter(|token| !token.may_write()) {
             request = request.header("authorization", token.header().clone());
         }

@@ -27,7 +27,7 @@ pub(super) trait Watched: Clone + PartialEq {
     async fn ask(connection: &Connection) -> Result<Self, CallError>;
 
     /// The value without figures that differ at every poll, to detect other changes.
-    fn lasting(self) -> Self;
+    fn without_volatile(self) -> Self;
 
     /// Prints one of several successive values.
     fn show(&self, output: &Output) -> Result<(), Failure>;
@@ -35,24 +35,24 @@ pub(super) trait Watched: Clone + PartialEq {
 
 /// Polls a node and prints what it returns, until Ctrl-C.
 pub(super) async fn watch<T: Watched>(session: &Session<'_>, output: &Output) -> Outcome {
-    until_interrupted(look_on::<T>(session, output)).await
+    until_interrupted(poll_and_print::<T>(session, output)).await
 }
 
 /// Polls without end. On a terminal, each response replaces the screen; elsewhere, one is printed only if it has changed.
-async fn look_on<T: Watched>(session: &Session<'_>, output: &Output) -> Result<Infallible, Failure> {
+async fn poll_and_print<T: Watched>(session: &Session<'_>, output: &Output) -> Result<Infallible, Failure> {
     let mut cluster = Lasting::open(session, output).await?;
     // Structured output is for programs, even on a terminal.
     let redraws = output.redraws() && !output.format().is_structured();
     let mut shown = None;
     loop {
         let seen: T = cluster.ask(T::ask).await?;
-        let lasting = Some(seen.clone().lasting());
+        let stable = Some(seen.clone().without_volatile());
         if redraws {
             output.data(CLEAR)?;
         }
-        if redraws || lasting != shown {
+        if redraws || stable != shown {
             seen.show(output)?;
-            shown = lasting;
+            shown = stable;
         }
         // The redraw has erased the note about the change of nodes.
         if redraws && let Some(entry) = cluster.moved_to() {

@@ -79,7 +79,9 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
         } else {
             KeepBansResponse::default()
         };
-        Ok(([kept.evicted, kept.reassigned].concat(), connection.evict(node, args.unknown).await?))
+        let kept_bans = [kept.evicted, kept.reassigned].concat();
+        let receipt = connection.evict(node, args.unknown).await?;
+        Ok((kept_bans, receipt))
     };
     let (kept_bans, receipt) = session.at_coordinator(output, evict).await?;
     let took = started.elapsed();

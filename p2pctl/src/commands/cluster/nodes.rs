@@ -57,7 +57,7 @@ impl Watched for Vec<NodeInfo> {
         connection.list_nodes().await
     }
 
-    fn lasting(self) -> Self {
+    fn without_volatile(self) -> Self {
         self.into_iter().map(|node| NodeInfo { rtt_ms: None, ..node }).collect()
     }
 

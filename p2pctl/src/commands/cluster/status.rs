@@ -82,7 +82,7 @@ impl Watched for Report {
         })
     }
 
-    fn lasting(mut self) -> Self {
+    fn without_volatile(mut self) -> Self {
         // The count of a large cluster differs each time.
         self.missing_members = self.missing_members.min(1);
         for found in &mut self.findings {

@@ -1,4 +1,8 @@
-//! `p2pctl services connect`
+//! `p2pctl services connect`, which has three modes:
+//!
+//! - A name alone: standard input and output carry one connection to that TCP service (`over_stdio`).
+//! - A name and `--listen`: a local port leads to that TCP or HTTP service (`Port`, with a `path`).
+//! - `--listen` alone: a local port takes calls and HTTP requests for all services (`Port`, without a `path`).
 
 use crate::{
     commands::until_interrupted,
@@ -10,7 +14,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
@@ -51,6 +55,8 @@ use tower::ServiceExt as _;
 
 /// Pause after a failed accept: the system has run out of a resource.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The host names that an HTTP request may use besides those of this host.
+const NO_OTHER_HOSTS: &[String] = &[];
 
 /// Reaches a service from this machine, with your credentials
 ///
@@ -158,8 +164,14 @@ impl AsyncWrite for Stdout {
     }
 }
 
-/// Keeps the full name in `request` from reaching a package that is named like `namespace`.
-fn confined<B>(mut request: Request<B>, namespace: Option<&Namespace>) -> Request<B> {
+/// The `overdue` check of a call that never gives up on a write, however long that waits.
+fn never_overdue<B>(_body: &mut B, _context: &mut Context<'_>) -> Poll<HeaderMap> {
+    Poll::Pending
+}
+
+/// Tells the node that the path of `request` already begins with `namespace`, so that it does not take `staging.db` for a service
+/// of the package `staging`. The header `NAMESPACE`, in contrast, asks the node to add that prefix.
+fn expecting_namespace<B>(mut request: Request<B>, namespace: Option<&Namespace>) -> Request<B> {
     let value = namespace.and_then(|namespace| HeaderValue::from_str(namespace.as_str()).ok());
     request.headers_mut().extend(value.map(|value| (EXPECTED_NAMESPACE, value)));
     request
@@ -189,8 +201,8 @@ async fn over_stdio(
     rustix::stdio::dup2_stdout(null).context("cannot use standard output")?;
     let reader = StreamReader::new(stream::poll_fn(move |context| input.poll_recv(context)).boxed());
     let writer = Stdout(Some(ManuallyDrop::new(stdout.into())));
-    let send = |request| channel.oneshot(confined(request, namespace));
-    match tcp::call(path, (reader, writer), send, |_, _| Poll::Pending).await {
+    let send = |request| channel.oneshot(expecting_namespace(request, namespace));
+    match tcp::call(path, (reader, writer), send, never_overdue).await {
         Ok(()) => Ok(Exit::Success),
         Err(Broken::Call(status)) => Err(session.call_failure(&CallError::from(status))),
         Err(Broken::Write(error)) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
@@ -257,12 +269,14 @@ impl Port {
             Err(CallError::Status(status))
                 if [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
             {
-                // Any token may ask for the schema of what it may call, and the refusal names the protocol.
+                // The caller may not list methods, but any token may ask for the schema of what it may call. The node's refusal
+                // to give one names the protocol; a success names none, so the protocol stays unknown.
                 let refusal = self.node.descriptors(service, "GET").await.err()?;
                 return refusal.protocol().map(|protocol| protocol == "http");
             }
             Err(_) => return None,
         };
+        // A TCP service is listed with the method `tcp::METHOD`, and an HTTP service with the method GET.
         let has = |name| methods.iter().any(|method| method.path.split_once('/') == Some((service, name)));
         if has(tcp::METHOD) { Some(false) } else { has("GET").then_some(true) }
     }
@@ -277,13 +291,14 @@ impl Port {
         }
         // A connection of its own, since a node limits the streams of each.
         let channel = self.node.channel().separate();
+        let is_known_as_http = self.is_http.get() == Some(&true);
         let path = match &self.path {
-            Some(path) if self.is_http.get() != Some(&true) => path,
+            Some(path) if !is_known_as_http => path,
             Some(_) | None => return self.serve_requests(stream, channel).await,
         };
         let socket = Socket::new(stream)?;
-        let send = |request| channel.oneshot(confined(request, self.namespace.as_ref()));
-        match tcp::forward(path, &socket, send, |_, _| Poll::Pending).await {
+        let send = |request| channel.oneshot(expecting_namespace(request, self.namespace.as_ref()));
+        match tcp::forward(path, &socket, send, never_overdue).await {
             Err(broken) if !broken.is_by_a_program() => Err(broken.into()),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -343,13 +358,15 @@ impl Port {
             // Like a TCP connection, the request outlasts a short outage.
             call.extensions_mut().insert(tcp::IsConnection);
             match initiator {
-                Initiator::Client => channel.oneshot(confined(call, self.namespace.as_ref())).await,
+                Initiator::Client => {
+                    channel.oneshot(expecting_namespace(call, self.namespace.as_ref())).await
+                }
                 Initiator::ForeignPage => {
                     Err(Status::permission_denied("web pages of other origins may not use this port"))
                 }
             }
         };
-        Ok(adapter.forward(&service, &[], request, send, |_, _| Poll::Pending).await)
+        Ok(adapter.forward(&service, NO_OTHER_HOSTS, request, send, never_overdue).await)
     }
 
     /// Passes a gRPC, Connect or gRPC-Web call to the node over HTTP/2, and responds in the client's version of HTTP. Refuses

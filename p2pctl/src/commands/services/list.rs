@@ -64,8 +64,8 @@ impl Watched for Vec<ServiceInfo> {
         connection.list_services().await
     }
 
-    fn lasting(self) -> Self {
-        self.into_iter().map(lasting).collect()
+    fn without_volatile(self) -> Self {
+        self.into_iter().map(without_volatile).collect()
     }
 
     fn show(&self, output: &Output) -> Result<(), Failure> {
@@ -74,7 +74,7 @@ impl Watched for Vec<ServiceInfo> {
 }
 
 /// The service without the figures that differ at every poll.
-fn lasting(service: ServiceInfo) -> ServiceInfo {
+fn without_volatile(service: ServiceInfo) -> ServiceInfo {
     let quiet =
         |provider| ServiceProvider { in_flight: 0, latency_ms: None, circuit_open_seconds: 0, ..provider };
     let idle = |upstream| UpstreamInfo { in_flight: 0, lease_expires_at: None, ..upstream };

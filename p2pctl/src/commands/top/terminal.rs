@@ -34,7 +34,7 @@ impl Drop for Terminal {
 
 fn restore() {
     // A terminal that is gone needs no restoring.
-    if ratatui::try_restore().is_err() {}
+    ratatui::try_restore().ok();
 }
 
 #[cfg(test)]
