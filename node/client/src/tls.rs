@@ -40,6 +40,7 @@ pub(crate) fn client_config(options: &ConnectOptions) -> Result<Arc<ClientConfig
             builder.with_client_auth_cert(chain, key).map_err(|error| files_error(&error))?
         }
     };
+    // The second id is never chosen. It asks for the cluster's certificate, whatever name was dialled.
     config.alpn_protocols = vec![b"h2".to_vec(), p2p_core::CLUSTER_ALPN.to_vec()];
     Ok(Arc::new(config))
 }
@@ -55,6 +56,7 @@ fn certificates(pem: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
 /// The certificates that `options` trust. If they demand a role, only those that may vouch for it.
 pub(crate) fn roots(options: &ConnectOptions) -> Result<RootCertStore, ConnectError> {
     let ca_pem = options.ca_pem.as_deref().ok_or(ConnectError::NoCa)?;
+    // Built even if a role narrows it below, to reject a file without certificates.
     let mut roots = RootCertStore::empty();
     let (added, _ignored) = roots.add_parsable_certificates(certificates(ca_pem));
     if added == 0 {
@@ -70,7 +72,8 @@ pub(crate) fn server_name(endpoint: &Endpoint) -> Option<ServerName<'static>> {
     ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).ok()
 }
 
-/// Those of the `trusted` certificates that may vouch for nodes with `role`: CAs, and stand-alone certificates with that role.
+/// Those of the `trusted` certificates that may vouch for nodes with `role`: those that name no role, such as CAs, and
+/// stand-alone certificates with that role.
 /// Every root can issue certificates, so the holder of any other stand-alone one could grant itself the role.
 fn roots_for(role: Role, trusted: impl Iterator<Item = CertificateDer<'static>>) -> RootCertStore {
     let mut roots = RootCertStore::empty();

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`gossip`] | the task that drives the protocol of `p2p-core` |
 //! | [`enrol`] | joining, renewal of certificates, rotation of the root |
-//! | `policy` | storing, applying and putting in force the cluster's policy |
+//! | `policy` | the cluster's policy: storing it, accepting a new one, and enforcing it at this node |
+//! | `seed` | resolving the name of a seed |
 
 pub mod enrol;
 pub mod gossip;

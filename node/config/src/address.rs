@@ -154,11 +154,13 @@ fn check_ip(ip: IpAddr, unspecified: InvalidAddress) -> Result<(), InvalidAddres
 }
 
 fn parse_port(text: &str) -> Result<u16, InvalidAddress> {
+    // `parse` alone would accept a plus sign.
     let digits = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|port| digits && *port != 0).ok_or(InvalidAddress::Port)
 }
 
 fn parse_host(text: &str) -> Result<SeedHost, InvalidAddress> {
+    // A colon suggests an IPv6 address without brackets, unless a slash suggests a URL.
     if text.contains(':') && !text.contains('/') {
         return Err(InvalidAddress::Brackets);
     }

@@ -29,8 +29,8 @@ pub struct GossipSetup {
     pub compression: Option<usize>,
     /// The maximum number of peers with an open stream.
     pub links_max: usize,
-    /// Whether there may be other members. If so, the last addresses of lost ones are dialled like seeds, one at a time while
-    /// live members are known.
+    /// Whether there may be other members. If so, the last addresses of lost ones are dialled like seeds: a sample in each
+    /// round, which is smaller while live members are known.
     pub may_have_peers: bool,
     /// The file that stores the epoch, and the members' addresses.
     pub file: Arc<GossipFile>,
