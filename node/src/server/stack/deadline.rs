@@ -7,7 +7,7 @@ use super::{
     steps::{Authorized, Route},
 };
 use crate::{
-    auth::{Access, Caller, Withdrawn as Cancellation},
+    auth::{Access, Caller, Withdrawn},
     error::Fault,
     limit::Client,
     registry::Method,
@@ -43,6 +43,19 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 use tower::Service;
 
+/// What ends a call before its service does (`cutoff`), and what is kept about the call until then.
+#[derive(Default)]
+struct Ends {
+    /// The deadline, and two signals: `withdrawn` ends the call at once, `drain` leaves time for the rest of a message.
+    cutoff: Cutoff,
+    /// Counts messages. Set for streams and long polls of user services.
+    activity: Option<Activity>,
+    /// Makes a stopping node wait for the call.
+    registration: Option<Registration>,
+    /// Tells whether an HTTP request has been sent to an instance. Set only at the request's entry node.
+    tracked: Option<Arc<Tracked>>,
+}
+
 /// Chooses the [`Ends`] of a request, and enforces them until the headers of the response; its body does so from there.
 pub(super) struct Deadline<S>(pub(super) S);
 
@@ -67,11 +80,12 @@ where
                 ends = MethodCall { exchange, method, caller }.ends();
                 *deadline = ends.cutoff.deadline;
                 note_in_metrics(exchange, *deadline);
-                if asks_on(method.info.streaming) && !exchange.request.body().is_end_stream() {
+                let client_streams = asks_on(method.info.streaming);
+                if client_streams && !exchange.request.body().is_end_stream() {
                     ends.cover_request(exchange.request.body_mut());
                 }
             }
-            // `/rpc` gives each of its calls a deadline of its own. A stopping node waits for them.
+            // `/rpc` keeps time itself: it gives each of its calls a deadline. A stopping node waits for them.
             Route::Gateway(endpoint) if endpoint.keeps_time() => {
                 ends.registration = Some(stack.in_flight.register(unary_call(caller)));
             }
@@ -124,17 +138,19 @@ impl MethodCall<'_, '_> {
     /// Every call ends at its deadline and with its token, and a watch when the node drains.
     fn ends(&self) -> Ends {
         let (deadline, source) = self.deadline();
-        let mut withdrawn = self.token_end(deadline);
+        let token = self.token_end(deadline);
+        let mut policy = None;
         let mut idle = None;
         let mut drain = None;
         // A lasting call also ends with a new policy, when it is idle, and when the node drains.
         let activity = self.activity_if_lasting();
         if let Some(activity) = &activity {
-            withdrawn = first(withdrawn, Some(self.policy_end()));
+            policy = Some(self.policy_end());
             idle = self.idle_end(activity);
             drain = Some(self.drain_end(activity.clone()));
         }
-        let withdrawn = first(withdrawn, idle.or(self.watch_end()));
+        // These signals end the call at once. That includes the drain of a watch, which has no work to finish.
+        let withdrawn = first(first(token, policy), idle.or(self.watch_end()));
         Ends {
             cutoff: Cutoff { deadline, source, withdrawn, drain },
             registration: self.register(activity.as_ref()),
@@ -200,7 +216,7 @@ impl MethodCall<'_, '_> {
     }
 
     /// Ends the call when its token is revoked or expires. `None` for a call without a token.
-    fn token_end(&self, deadline: Option<Instant>) -> Option<Cancellation> {
+    fn token_end(&self, deadline: Option<Instant>) -> Option<Withdrawn> {
         // A call that is sure to end before its token does needs no timer for that.
         let lasts_at_most = match deadline {
             Some(deadline) if !self.is_stream() => deadline.into_std() - self.caller.arrived,
@@ -210,20 +226,20 @@ impl MethodCall<'_, '_> {
     }
 
     /// Ends the call when a new policy denies it.
-    fn policy_end(&self) -> Cancellation {
+    fn policy_end(&self) -> Withdrawn {
         let needs_rule = self.method.protocol().needs_rule();
         self.exchange.stack.router.auth().denied_later(self.caller, &self.method.info.path, needs_rule)
     }
 
     /// Ends the call when no message has passed for its idle timeout, if it has one.
-    fn idle_end(&self, activity: &Activity) -> Option<Cancellation> {
+    fn idle_end(&self, activity: &Activity) -> Option<Withdrawn> {
         let (timeout, setting) = self.method.idle_timeout(self.exchange.stack.stream_idle_timeout())?;
         Some(activity.ceases(timeout, setting))
     }
 
     /// Ends one of the node's own watches as soon as the node drains: it has no work to finish, and would use up the grace
     /// period. `None` for any other call.
-    fn watch_end(&self) -> Option<Cancellation> {
+    fn watch_end(&self) -> Option<Withdrawn> {
         if !self.is_stream() || !self.is_built_in() {
             return None;
         }
@@ -236,7 +252,7 @@ impl MethodCall<'_, '_> {
     }
 
     /// Ends a lasting call at a quiet moment when the node drains. A resumable TCP connection has rules of its own.
-    fn drain_end(&self, activity: Activity) -> Cancellation {
+    fn drain_end(&self, activity: Activity) -> Withdrawn {
         let Exchange { stack, resumable, .. } = self.exchange;
         match resumable {
             Some(call) => Box::pin(stack.parking.clone().drain(call.clone(), self.shutdown(), activity)),
@@ -260,7 +276,8 @@ impl MethodCall<'_, '_> {
         Some(self.exchange.stack.in_flight.register(entry))
     }
 
-    /// Whether the call is for a user service of this host, and if so, whether it has come from another node.
+    /// `Inbound` (from another node) or `Local` for a call of a user service on this host. `Outbound` for every call that needs
+    /// no local instance, which includes the node's own methods.
     fn direction(&self) -> Direction {
         if !self.method.is_here() || self.is_built_in() {
             Direction::Outbound
@@ -285,18 +302,6 @@ impl MethodCall<'_, '_> {
     }
 }
 
-/// What ends a call before its service does.
-#[derive(Default)]
-struct Ends {
-    cutoff: Cutoff,
-    /// Set for streams and long polls of user services.
-    activity: Option<Activity>,
-    /// Set while a stopping node would wait for the call.
-    registration: Option<Registration>,
-    /// Set for an HTTP request at its entry node.
-    tracked: Option<Arc<Tracked>>,
-}
-
 impl Ends {
     /// Lets a withdrawal or a drain end the body of a streaming request, too.
     fn cover_request(&mut self, body: &mut Body) {
@@ -311,8 +316,8 @@ impl Ends {
     /// have received it.
     fn cancelled(&mut self, context: &mut Context<'_>) -> Option<Fault> {
         let fault = self.cutoff.cancelled(context)?;
-        // Until the response, exactly the HTTP requests are finite.
-        let is_http = self.activity.as_ref().is_some_and(Activity::is_finite);
+        let is_http = self.activity.as_ref().is_some_and(is_http_before_response);
+        // Only the entry node knows whether the request was sent. Other nodes assume so.
         let may_be_sent = self.tracked.as_deref().is_none_or(Tracked::is_sent);
         Some(if is_http && may_be_sent { after_sending(fault) } else { fault })
     }
@@ -322,7 +327,7 @@ impl Ends {
         let Self { mut cutoff, activity, registration, .. } = self;
         // Only the response tells whether an HTTP request has become a stream.
         if let Some(activity) = &activity
-            && activity.is_finite()
+            && is_http_before_response(activity)
         {
             activity.set_finite(!http_call::is_endless(response.headers()));
             // A timeout covers the handshake, but not the upgraded connection.
@@ -338,8 +343,13 @@ impl Ends {
     }
 }
 
+/// Whether a call that has no response yet is an HTTP request: only those start out as finite, that is, as ending by themselves.
+fn is_http_before_response(activity: &Activity) -> bool {
+    activity.is_finite()
+}
+
 /// Returns a second future that resolves together with `signal`, if there is one.
-fn share(signal: &mut Option<Cancellation>) -> Option<Cancellation> {
+fn share(signal: &mut Option<Withdrawn>) -> Option<Withdrawn> {
     let shared = signal.take()?.shared();
     *signal = Some(Box::pin(shared.clone()));
     Some(Box::pin(shared))
@@ -408,9 +418,8 @@ mod tests {
         };
         let lost = || Err(Fault::new(Reason::ProviderLost, "broke off"));
         let cancelled = || Ok(Status::cancelled("broke off").into_http());
-        let idle = || -> Option<Cancellation> {
-            Some(Box::pin(ready(Fault::new(Reason::DeadlineExceeded, "idle"))))
-        };
+        let idle =
+            || -> Option<Withdrawn> { Some(Box::pin(ready(Fault::new(Reason::DeadlineExceeded, "idle")))) };
         assert_eq!(reason(lost(), None).await, Some(Reason::ProviderLost));
         assert_eq!(reason(lost(), Some(Box::pin(pending()))).await, Some(Reason::ProviderLost));
         assert_eq!(reason(lost(), idle()).await, Some(Reason::DeadlineExceeded));
