@@ -56,21 +56,37 @@ pub(super) fn check_reusable(
     // When the name was last given to a host, in Unix seconds; 0 if that is not known.
     let assigned = enrolment.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
 
+    // An admin's word that the holder is gone needs no check.
     if !is_forgotten(enrolment, node, &view) {
-        if !member.is_some_and(is_there) && is_reserved(enrolment, store, node) {
-            return Err(taken(format!(
-                "its holder is permanent, and is expected back until `p2pctl cluster forget {node}`"
-            )));
-        }
-        if let Some(holder) = member {
-            check_departed(&view, node, holder, now).map_err(taken)?;
-        } else if check_unlisted(enrolment, store, &view, node, assigned).map_err(taken)? == Name::New {
+        let name = check_holder_gone(enrolment, store, &view, node, assigned, now).map_err(taken)?;
+        if name == Name::New {
             return Ok(Name::New);
         }
     }
     if is_about_to_start(enrolment, node, member, assigned, now) {
         return Err(taken("another host has just joined with it".to_owned()));
     }
+    Ok(Name::HadHolder)
+}
+
+/// Fails, with the reason, if a holder of the name `node` may still be running, or is expected back.
+fn check_holder_gone(
+    enrolment: &Enrolment,
+    store: &TokenStore,
+    view: &View,
+    node: &NodeId,
+    assigned: u64,
+    now: UnixTime,
+) -> Result<Name, String> {
+    let member = view.members.get(node).map(|member| &**member);
+    let is_present = member.is_some_and(is_there);
+    if !is_present && is_kept_for_permanent_holder(enrolment, store, node) {
+        return Err(format!(
+            "its holder is permanent, and is expected back until `p2pctl cluster forget {node}`"
+        ));
+    }
+    let Some(holder) = member else { return check_unlisted(enrolment, store, view, node, assigned) };
+    check_departed(view, node, holder, now)?;
     Ok(Name::HadHolder)
 }
 
@@ -86,6 +102,7 @@ fn check_unlisted(
     if enrolment.workers.sighting(node).is_some_and(|seen| seen.has_left) {
         return Ok(Name::HadHolder);
     }
+    // The name is that of a saved member, and none of the saved members is in the view.
     if replication.is_cut_off_from(node, view) {
         return Err(CUT_OFF.to_owned());
     }
@@ -96,6 +113,7 @@ fn check_unlisted(
     if assigned == 0 && store.newest(node).is_none() && enrolment.workers.sighting(node).is_none() {
         return Ok(Name::New);
     }
+    // The name has had a holder, and its absence from an incomplete view proves nothing.
     if !replication.has_complete_view() {
         return Err(CUT_OFF.to_owned());
     }
@@ -114,13 +132,17 @@ fn is_about_to_start(
         Some(certificate) => certificate.held_since.as_secs(),
         None => enrolment.workers.sighting(node).map_or(0, |seen| seen.held_since),
     };
-    // `held_since` is backdated like the start of a certificate.
-    let backdated = Validity::lasting(now, enrolment.policy.ttl).not_before.as_secs();
-    published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs()
+    // `assigned` is backdated like the start of a certificate, so `now` is backdated alike.
+    let backdated_now = Validity::lasting(now, enrolment.policy.ttl).not_before.as_secs();
+    let assigned_ago = backdated_now.saturating_sub(assigned);
+    published < assigned && assigned_ago < RESERVED_FOR.as_secs()
 }
 
-/// Whether `node` is expected, and known to be permanent. Without a mark of its join, a worker only assumes that it is.
-fn is_reserved(enrolment: &Enrolment, store: &TokenStore, node: &NodeId) -> bool {
+/// Whether `node` is expected, and known to be permanent.
+///
+/// `is_permanent` is not enough, since a worker may only assume it. A worker sets `keeps_name` if its configuration says
+/// `ephemeral = false`, or says nothing and it has joined as permanent.
+fn is_kept_for_permanent_holder(enrolment: &Enrolment, store: &TokenStore, node: &NodeId) -> bool {
     let Some(gossip) = enrolment.replication.gossip() else { return false };
     let has_joined_by_name = has_joined_by_name(store, node);
     gossip.roll_call().with(|roll, _| {
@@ -165,5 +187,6 @@ fn may_be_cut_off(view: &View, node: &NodeId, holder: &MemberView) -> bool {
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => false,
     };
     let lost = view.members.iter().filter(|(other, it)| *other != node && !it.evicted && is_lost(it)).count();
-    lost > 0 && lost + 1 >= alive
+    let lost_with_holder = lost + 1;
+    lost > 0 && lost_with_holder >= alive
 }
