@@ -12,7 +12,7 @@ pub enum InvalidGrant {
     /// Not a valid glob.
     #[error("{0:?} is not a service glob; write a full name (demo.v1.Greeter), a package (demo.*) or *")]
     Glob(String),
-    /// A glob that can only match reserved services.
+    /// A glob other than `*` that names a reserved service or package.
     #[error("{0:?} is reserved: the package p2p, health and reflection cannot be granted")]
     Reserved(String),
     /// More than [`MAX_GLOBS`].

@@ -125,7 +125,8 @@ pub fn generate(request: &GenerateRequest, now: UnixTime) -> Result<Vec<PathBuf>
         let spiffe = SpiffeId::new(cluster.clone(), *role, node.clone());
         let leaf = LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity };
         if let Some(ca) = &ca {
-            check_permitted(ca, &LeafRequest { sans: request.sans.clone(), ..leaf.clone() })?;
+            let asked = LeafRequest { sans: request.sans.clone(), ..leaf.clone() };
+            check_permitted(ca, &asked)?;
         }
         push_pair(&mut files, &request.out, node.as_str(), issue(&leaf)?, request.force);
     }
@@ -167,7 +168,8 @@ pub struct AdminRequest {
 ///
 /// # Errors
 ///
-/// If the CA is missing or incomplete, the files exist and may not be replaced, or writing fails. Nothing is written then.
+/// If the CA is missing or incomplete, the files exist and may not be replaced, or writing fails. Only a failed write can
+/// leave a change behind: with `force`, the key may already have been replaced.
 pub fn issue_admin(request: &AdminRequest, now: UnixTime) -> Result<Vec<PathBuf>, GenerateError> {
     let name = request.name.as_str();
     if name == "ca" {
@@ -241,6 +243,7 @@ fn check_free(request: &GenerateRequest) -> Result<(), GenerateError> {
     if request.force || (nodes.is_empty() && keeps_admin(request)) {
         return Ok(());
     }
+    // The admin's files are listed too, because `force` would replace them as well.
     let all: Vec<PathBuf> = nodes.into_iter().chain(taken("admin")).collect();
     if all.is_empty() { Ok(()) } else { Err(GenerateError::Exists(all)) }
 }
@@ -251,8 +254,8 @@ fn keeps_admin(request: &GenerateRequest) -> bool {
     exists && !request.force && !request.nodes.is_empty()
 }
 
-/// The existing certificate of the node. Without its names, clients would be turned away, and without its grant, the
-/// node could provide any service.
+/// The existing certificate of the node. The new one inherits its names and its grant, or else clients would be turned
+/// away, and the node could provide any service.
 fn replaced(out: &Path, node: &NodeId) -> Option<PeerCertificate> {
     let [cert, _key] = pair(out, node.as_str());
     PeerCertificate::parse(pem::read_certificates(&cert).ok()?.first()?).ok()

@@ -39,6 +39,8 @@ pub(crate) fn unpack(any: &prost_types::Any, pool: &DescriptorPool) -> Option<Dy
 }
 
 /// Gives every `Any` without contents the URL `to` in place of `from`. The caller has bounded the depth.
+///
+/// The JSON conversion uses this to swap the empty URL and `NOTHING`.
 pub(crate) fn rename(message: &mut DynamicMessage, from: &str, to: &str) {
     let descriptor = message.descriptor();
     if descriptor.full_name() != ANY {
@@ -93,6 +95,7 @@ pub(crate) fn from_standard(json: &mut Json, message: &MessageDescriptor) {
         let Some(inside) = name.and_then(|name| message.parent_pool().get_message_by_name(name)) else {
             return;
         };
+        // The contents of these two types belong under `value`, not beside `@type`.
         if [ANY, EMPTY].contains(&inside.full_name()) {
             return from_standard(object.entry("value").or_insert_with(|| serde_json::json!({})), &inside);
         }

@@ -18,8 +18,8 @@
 //! The `metrics_users` also get the metrics and the targets (`scrapers`).
 //!
 //! HEAD is answered like GET without the body, OPTIONS with the methods that an endpoint supports, or for `*` with all of
-//! them. Other methods get 405, other paths 404 (those of methods 415, unless `server::web` takes them), and requests that accept none of the available
-//! media types 406. Errors are problem documents (RFC 9457), whatever `Accept` says.
+//! them. Other methods get 405, other paths 404 (but paths of gRPC methods 415, unless `server::web` takes them), and
+//! requests that accept none of the available media types 406. Errors are problem documents (RFC 9457), whatever `Accept` says.
 
 mod accept;
 mod endpoint;
@@ -143,8 +143,8 @@ impl Gateway {
             return Ok(options(endpoint.allow()));
         }
         let media = endpoint.media();
-        let names: &[&str] = if endpoint == Endpoint::Rpc { &jsonrpc::MEDIA_TYPES } else { media };
-        if names.iter().all(|media| accept::quality(request.headers(), media) == 0.0) {
+        let accepted: &[&str] = if endpoint == Endpoint::Rpc { &jsonrpc::MEDIA_TYPES } else { media };
+        if accepted.iter().all(|media| accept::quality(request.headers(), media) == 0.0) {
             let text = format!(
                 "{} answers with {}, which your Accept excludes",
                 endpoint.path(),
@@ -191,6 +191,7 @@ impl Gateway {
         self.parts.gossip.pool()
     }
 
+    /// Whether the node is in its running phase, which is only one of the conditions of `/readyz`.
     fn is_ready(&self) -> bool {
         self.parts.shutdown.phase() == Phase::Running
     }

@@ -72,7 +72,7 @@ fn run_layers(
         .map_request(steps::observe)
         // The caller, by token, certificate or Unix user.
         .layer(step(steps::authenticate))
-        // Whether a node resumes a TCP connection with it, which no limit refuses.
+        // Marks a call with which a node resumes a TCP connection. No limit refuses such a call.
         .map_request(steps::find_resumable)
         // The client's own budget, then shared ones.
         .layer(RateLimitLayer(&exchange.stack.limits))

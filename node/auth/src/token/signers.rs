@@ -1,8 +1,9 @@
 //! The token signing keys of all coordinators.
 //!
 //! A coordinator publishes the certificates of its keys in its node record. Each is accepted only if the CA certified
-//! it for token signing: a stolen worker has no such certificate. A known key is kept until its certificate expires, and
-//! is stored on disk. Once its coordinator no longer publishes it, another member does, for nodes that start later.
+//! it for token signing: a stolen worker has no such certificate. A known key is stored on disk, and kept until its
+//! certificate expires or is no longer trusted, or its coordinator has too many keys that expire later.
+//! Once its coordinator no longer publishes it, another member does, for nodes that start later.
 
 use super::{key::VerifyingKey, verifier::Verifier};
 use arc_swap::ArcSwap;
@@ -133,6 +134,8 @@ impl Signers {
     }
 
     /// Adds the unknown keys that members publish for coordinators. Returns whether any key was added or removed.
+    ///
+    /// The node's publisher (`app/publish.rs`) calls this; `follow` does not.
     pub fn learn_orphaned(&self, view: &View, trust: &Arc<Trust>, now: UnixTime) -> bool {
         let mut offers = Vec::new();
         for member in view.members.values().filter(|member| !member.evicted) {
@@ -260,6 +263,7 @@ fn insert(known: &mut HashMap<Box<str>, Arc<Signer>>, signer: Signer) -> bool {
     known.insert(signer.key.kid().into(), signer.clone());
     let of_issuer = known.iter().filter(|(_, it)| it.issuer == signer.issuer);
     let by_expiry: BTreeSet<_> = of_issuer.map(|(kid, it)| (it.not_after, kid.clone())).collect();
+    // This entry exists only if the issuer has one key too many, and is then the first to expire.
     if let Some((_, kid)) = by_expiry.iter().nth_back(MAX_OF_ISSUER) {
         known.remove(kid);
     }

@@ -1,7 +1,18 @@
-//! The members that a node expects: each from when it first sees it until that is retired or evicted.
+//! The members that a node expects to be in the cluster. A member is expected from when the node first sees it until it retires
+//! or is evicted. The absence of an expected member can become a *finding*: a problem that is reported to the operator.
 //!
-//! An ephemeral member is never expected. One of an older release can say neither that it is ephemeral nor that it retires, so it
-//! is expected only for a day after its end, and its stop is no finding.
+//! | A member that is | has |
+//! |---|---|
+//! | gone | gone down, or left |
+//! | stopped | left, that is, shut down in order |
+//! | overdue | been stopped for `member_absent_after` or longer |
+//! | retired | left, and said that it is not coming back |
+//! | dismissed | been retired or evicted by a coordinator |
+//! | ephemeral | said that nobody need miss it, so it is never expected |
+//! | permanent | said that it is not ephemeral |
+//!
+//! A member of a release before 0.7.0 is neither ephemeral nor permanent, and cannot say that it retires. Such a member is
+//! expected only for a day after it has gone, and no finding is made when it stops.
 
 use super::{
     MemberView, View,
@@ -21,7 +32,7 @@ const SERVICES_MAX: usize = 65_536;
 #[derive(Clone, Debug)]
 pub struct Roll {
     members: ExpectedMembers,
-    /// `member_absent_after`.
+    /// How long a stopped member may stay away before it is overdue: the setting `member_absent_after`.
     pub absent_after: Duration,
     /// For each member that has just retired, the services whose last instance it had.
     last_instances: BTreeMap<NodeId, Vec<ServiceName>>,
@@ -133,7 +144,8 @@ impl Roll {
         next
     }
 
-    /// Declares the members down that were running before this start, and of which it `is_unheard`. Returns them.
+    /// Marks as down the members that were running before this start and have not been heard from since, according to
+    /// `is_unheard`. Returns them.
     pub fn give_up(&mut self, is_unheard: impl Fn(&NodeId) -> bool, unix_ms: u64) -> Vec<NodeId> {
         let mut down = Vec::new();
         for (node, member) in &mut self.members {
@@ -170,13 +182,15 @@ impl Roll {
         Some(member.down_since?.saturating_add(millis(self.absent_after)))
     }
 
-    /// Whether `service` lacks its instance at `node`, which has left: the node is expected back, or has retired with the last one.
+    /// Whether the instance of `service` at `node` counts as missing: the node is expected back, or has retired with the
+    /// service's last instance. Call this only for a node that has left.
     pub fn misses(&self, node: &NodeId, service: &str) -> bool {
         self.members.contains_key(node)
             || self.last_instances.get(node).is_some_and(|last| last.iter().any(|it| it.as_str() == service))
     }
 
-    /// Whether `node` should be running, which is what 0.6.0 asks its witnesses.
+    /// Whether `node` should be running: it is known, and has neither stopped nor been evicted. Nodes of release 0.6.0 ask
+    /// other members this.
     pub fn expects_running(&self, view: &View, node: &NodeId) -> bool {
         match view.members.get(node) {
             Some(member) => !member.evicted && member.state != MemberState::Left,

@@ -67,22 +67,23 @@ impl MemberView {
         self.records.signer.id.role
     }
 
+    /// Whether it may receive calls.
+    pub fn serves(&self) -> bool {
+        self.current && self.state == MemberState::Alive
+    }
+
     /// Whether it may receive calls if nobody else can: a suspicion may be wrong.
     pub fn may_serve(&self) -> bool {
         self.current && matches!(self.state, MemberState::Alive | MemberState::Suspect)
     }
 
-    /// Whether it may have exited, or has come back, within [`Self::RESTART_TIMEOUT`].
+    /// Whether it has just left, and may come back, or is alive, and may have just come back. "Just" is within
+    /// [`Self::RESTART_TIMEOUT`] plus the time that it says it needs to exit, up to a maximum.
     pub fn may_be_restarting(&self, unix_ms: u64) -> bool {
         let exits_within = Duration::from_millis(self.records.node.exits_within_ms.into());
         let timeout = (Self::RESTART_TIMEOUT + exits_within).min(Self::RESTART_TIMEOUT_MAX);
         matches!(self.state, MemberState::Left | MemberState::Alive)
             && Duration::from_millis(unix_ms.abs_diff(self.since_unix_ms)) < timeout
-    }
-
-    /// Whether it may receive calls.
-    pub fn serves(&self) -> bool {
-        self.current && self.state == MemberState::Alive
     }
 }
 

@@ -35,6 +35,7 @@ impl Packet {
             return Err(PacketError::Refused(format!("{} bytes, at most {limit}", bytes.len())));
         }
         let header = WireCodec.decode_header(&mut bytes)?;
+        // A packet that ends after its header has no members.
         let count = if bytes.len() < 2 { 0 } else { bytes.get_u16() };
         let members = (0..count).map(|_| WireCodec.decode_member(&mut bytes)).collect::<Result<_, _>>()?;
         if bytes.is_empty() {
@@ -61,7 +62,7 @@ impl Packet {
     pub(super) fn write(&self) -> Result<Bytes, CodecError> {
         let mut bytes = Vec::with_capacity(MAX_PACKET);
         WireCodec.encode_header(&self.header, &mut bytes)?;
-        bytes.put_u16(u16::try_from(self.members.len()).expect("no more than one packet held"));
+        bytes.put_u16(u16::try_from(self.members.len()).expect("a packet holds fewer than 65536 members"));
         for member in &self.members {
             WireCodec.encode_member(member, &mut bytes)?;
         }

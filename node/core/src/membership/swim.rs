@@ -170,6 +170,8 @@ impl Swim {
     }
 
     /// Updates the mirror for the nodes whose tags satisfy `concerns`. `changed` gets each state before and after.
+    ///
+    /// A tag is the `u64` that foca calls a node's address.
     pub(super) fn compare(
         &mut self,
         concerns: impl Fn(u64) -> bool,

@@ -1,5 +1,7 @@
 //! Tells providers which client connections have closed: with the next request, or else by a call of its own. A lost notice only
 //! leaves a server connection open until its idle timeout.
+//!
+//! A provider needs to know, because it keeps connections to its server for particular client connections.
 
 use crate::{
     registry::{Endpoint, Registry},
@@ -17,7 +19,7 @@ use std::{
 };
 use tokio::{runtime::Handle, task::AbortHandle};
 
-/// How long a notice waits for a request. A server that takes one connection at a time may be waiting, too.
+/// How long a notice waits for a request. Short, because a server that takes one connection at a time waits for the close.
 const DELAY: Duration = Duration::from_millis(2);
 /// The timeout of a notice's call. By then, the idle timeout has done its work.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +40,7 @@ pub(super) struct CloseNotices {
 #[derive(Debug)]
 struct Notice {
     ids: Vec<u64>,
-    /// Whether the provider would find the ids in a request.
+    /// Whether the ids may travel in a header of the next request, because the provider reads that header.
     may_ride: bool,
     /// The task that makes the call.
     timer: AbortHandle,

@@ -121,7 +121,7 @@ impl RouterMetrics {
     }
 
     pub(super) fn retried(&self, why: RetryReason) {
-        // Compared by label, because the value may contain a pause.
+        // Compared by label, because `Pushback` carries a delay that varies.
         if let Some(place) = RetryReason::ALL.iter().position(|known| known.word() == why.word()) {
             self.retries[place].inc();
         }

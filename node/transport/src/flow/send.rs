@@ -15,7 +15,8 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-/// Copies a body into a stream. h2 gets only what the window allows, so that trailers never queue behind data.
+/// Copies a body into a stream. Except for a small first frame, h2 gets only what the window allows, so that trailers do not
+/// queue behind data.
 ///
 /// Dropped before the body's end, it resets the stream: the receiver must not take a part for the whole.
 #[derive(Debug)]
@@ -57,7 +58,7 @@ impl BodySender {
     ///
     /// # Errors
     ///
-    /// The body has failed, or the stream was reset.
+    /// The body has failed, its trailers exceed the limit, or the stream was reset.
     pub fn poll_send<B: Body<Data = Bytes> + Unpin>(
         &mut self,
         context: &mut Context<'_>,
@@ -81,6 +82,7 @@ impl BodySender {
                     self.frame_length = data.len();
                     self.waiting = data;
                 }
+                // `into_data` hands back a frame that is not data: the trailers.
                 Some(Err(frame)) => self.end(frame.into_trailers().unwrap_or_default())?,
                 None => {
                     self.stream.send_data(Bytes::new(), true)?;
@@ -104,7 +106,7 @@ impl BodySender {
                 self.blocked = None;
                 return Poll::Ready(Ok(capacity.min(length)));
             }
-            // What h2 holds, or else the frame that waits here.
+            // Charges the frame that waits here, up to `BULK`, but at least the `SEND_BUFFER` that h2 may hold.
             self.blocked
                 .get_or_insert_with(|| Budget::global().charge(self.frame_length.clamp(SEND_BUFFER, BULK)));
             ready!(self.stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
@@ -125,7 +127,7 @@ impl BodySender {
     ///
     /// # Errors
     ///
-    /// The stream was reset.
+    /// The trailers exceed the limit, or the stream was reset.
     pub fn end(&mut self, trailers: HeaderMap) -> Result<(), h2::Error> {
         if self.trailers_limit.is_some_and(|limit| head::size(&trailers) > limit) {
             return Err(Reason::CANCEL.into());

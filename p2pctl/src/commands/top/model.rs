@@ -189,6 +189,7 @@ impl Model {
     pub(super) fn problems(&self) -> Vec<String> {
         let mut lines: Vec<_> =
             self.stats.iter().flat_map(stats::findings).map(|found| found.summary).collect();
+        // `has_findings` says that the node can make findings, which nodes before 0.3.0 cannot.
         if !self.stats.as_ref().is_some_and(|stats| stats.has_findings) {
             lines.extend(self.status.problems.iter().cloned());
         }
@@ -227,7 +228,7 @@ impl Model {
         nodes
     }
 
-    /// Sums over all nodes, per second: calls, errors, and bytes of gossip sent.
+    /// Sums over the cluster, per second: calls, errors, and bytes of gossip sent.
     pub(super) fn sums(&self) -> [Option<f64>; 3] {
         let sum = |of: fn(&StatsRow) -> f64| {
             self.stats.as_ref().map(|_| self.calls_by("service").map(of).fold(0.0, |a, b| a + b))

@@ -15,7 +15,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 const QUIET: f64 = 1.0;
 /// The load, in frames per second, from which the interval is the longest.
 const BUSY: f64 = 5.0;
-/// The interval changes by at most this fraction of itself, as a divisor.
+/// The interval changes by at most `1 / STEP_PARTS` of itself.
 const STEP_PARTS: u32 = 5;
 
 /// The bounds and the initial value of the interval between digest exchanges.

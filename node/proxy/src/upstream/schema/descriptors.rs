@@ -1,8 +1,8 @@
 //! Validation of descriptors from a process: checks their limits, then builds a set in a canonical order.
 //!
 //! The set consists of the files' original bytes, so that custom options survive. It then undergoes the same checks as
-//! descriptors from other nodes (`schema/descriptors.rs`). The limits here are lower, because every node must accept what this
-//! one publishes.
+//! descriptors from other nodes (in the crate `p2p_schema`). The limits here are lower, because every node must accept what
+//! this one publishes.
 
 use super::imports::{self, File};
 use crate::upstream::problem::Problem;
