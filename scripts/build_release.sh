@@ -102,8 +102,8 @@ if command -v dpkg-deb >/dev/null; then
     install -m 0644 deploy/systemd/p2p-node.service "$tree/lib/systemd/system/"
     install -m 0644 deploy/systemd/p2p-node.sysusers.conf "$tree/usr/lib/sysusers.d/p2p-node.conf"
     install -m 0644 deploy/systemd/p2p-node.tmpfiles.conf "$tree/usr/lib/tmpfiles.d/p2p-node.conf"
-    install -D -m 0644 deploy/debian/logrotate "$tree/etc/logrotate.d/p2p-node"
-    install -D -m 0644 deploy/debian/needrestart "$tree/etc/needrestart/conf.d/p2p-node.conf"
+    install -D -m 0644 deploy/package/logrotate "$tree/etc/logrotate.d/p2p-node"
+    install -D -m 0644 deploy/package/needrestart "$tree/etc/needrestart/conf.d/p2p-node.conf"
     printf '%s\n' /etc/logrotate.d/p2p-node /etc/needrestart/conf.d/p2p-node.conf >"$tree/DEBIAN/conffiles"
     install -m 0644 config/coordinator.yaml config/worker.yaml "$doc/examples/"
     # Configurations that were copied from 0.6.0 load their rules from here.
@@ -115,7 +115,7 @@ if command -v dpkg-deb >/dev/null; then
     [ $profile = debug ] || install -m 0644 "$root/THIRD-PARTY-LICENSES.yaml" "$doc/"
     gzip --no-name --best <CHANGELOG.md >"$doc/changelog.gz"
     cp -r docs "$root/proto" "$doc/"
-    install -m 0755 deploy/debian/postinst deploy/debian/prerm deploy/debian/postrm "$tree/DEBIAN/"
+    install -m 0755 deploy/package/postinst deploy/debian/prerm deploy/debian/postrm "$tree/DEBIAN/"
     # The newest glibc symbol version that the binaries need.
     glibc=$(objdump -T "$tree/usr/bin/p2p-node" "$tree/usr/bin/p2pctl" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' |
         sort -Vu | tail -n 1)

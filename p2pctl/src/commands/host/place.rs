@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn the_package_looks_at_what_the_unit_looks_at_before_it_restarts_a_node() {
         let unit = include_str!("../../../../deploy/systemd/p2p-node.service");
-        let postinst = include_str!("../../../../deploy/debian/postinst");
+        let postinst = include_str!("../../../../deploy/package/postinst");
         let check = format!("p2p-node --config {CONFIG} --set state_directory={STATE} --check\n");
         assert!(unit.contains(&format!("\nExecStart=p2p-node --config {CONFIG} ")));
         assert!(!unit.contains("\nExecStartPre="), "its failure would be restarted for ever");
@@ -202,7 +202,7 @@ mod tests {
              chmod +x *system*\n\
              PATH=$PWD:$PATH\n"
         );
-        let postinst = include_str!("../../../../deploy/debian/postinst").replace("/run/systemd/system", "/");
+        let postinst = include_str!("../../../../deploy/package/postinst").replace("/run/systemd/system", "/");
         let script = commands + &postinst;
         let output = Command::new("sh")
             .args(["-c", &script, "postinst", "configure"])
