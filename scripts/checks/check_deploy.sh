@@ -51,13 +51,14 @@ for rules in rules.yml alerts.yml; do
     file=share/p2p-node/prometheus/$rules
     grep -qx "  - /usr/$file" "$tree/usr/share/p2p-node/prometheus/local.yml"
     grep -qx "  - /usr/local/$file" "$work/archive/share/p2p-node/prometheus/local.yml"
-    for copy in "$tree/usr/$file" "$work/archive/$file" "$tree/usr/share/doc/p2p-node/examples/prometheus/$rules"; do
+    for copy in "$tree/usr/$file" "$tree/usr/share/doc/p2p-node/examples/prometheus/$rules"; do
         cmp "deploy/prometheus/$rules" "$copy"
     done
+    sed 's|/usr/local/share/|/usr/share/|' "$work/archive/$file" | cmp "deploy/prometheus/$rules" -
 done
 
 echo "==> links between installed pages"
-for pages in "$tree/usr/share/doc/p2p-node" "$work/archive"; do
+for pages in "$tree/usr/share/doc/p2p-node" "$work/archive" "$work/archive/share/doc/p2p-node"; do
     (cd "$pages" && python3 "$OLDPWD/scripts/lib/check_links.py" --installed ./*.md deploy/README.md docs/*.md docs/design/*.md)
 done
 

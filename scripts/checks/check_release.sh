@@ -1,9 +1,9 @@
 #!/bin/sh
 # check_release.sh DIRECTORY VERSION: checks the files that build_release.sh has left in DIRECTORY. Their checksums must be
 # right, and the archive and the package must each have this VERSION and the notices of its libraries, need at most glibc 2.34,
-# and start a cluster that routes a call.
+# and start a cluster that routes a call. The rpm must have the same programs.
 #
-# Needs dpkg-deb, objdump, and the ports from 8000 to 8003 on loopback.
+# Needs dpkg-deb, rpm, objdump, and the ports from 8000 to 8003 on loopback.
 set -eu
 [ $# = 2 ] || { sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0" >&2; exit 2; }
 cd "$1"
@@ -17,6 +17,8 @@ sha256sum --check SHA256SUMS
 mkdir "$work/archive"
 tar --extract --gzip --file "p2p-core-$version"-*.tar.gz --directory "$work/archive" --strip-components 1
 dpkg-deb --extract "p2p-node_$version"_*.deb "$work/package"
+rpm --query --package --queryformat '[%{FILEDIGESTS}  .%{FILENAMES}\n]' "p2p-node-$version"-*.rpm | grep ' ./usr/bin/' |
+    (cd "$work/package" && sha256sum --check)
 for notices in "$work/archive" "$work/package/usr/share/doc/p2p-node"; do
     # The files of quick_cache and encoding_rs have unusual names.
     for text in 'Mozilla Public License' 'file: "LICENCE.md"' 'file: "LICENSE-WHATWG"'; do
@@ -44,4 +46,4 @@ for root in "$work/archive" "$work/package/usr"; do
     wait
     "$routed" || { echo "the nodes in $root routed no call" >&2; exit 1; }
 done
-echo "the archive and the package of $version work"
+echo "the archive and the packages of $version work"

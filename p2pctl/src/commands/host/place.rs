@@ -190,27 +190,38 @@ mod tests {
         assert!(postinst.contains(&format!(" {check}")));
     }
 
-    /// The systemctl commands of the package's script on a host with a running node, if `--check` of the new release exits with
-    /// `code`.
-    fn asked_by_an_upgrade(code: u8) -> String {
+    /// The verbs that the package's script passes to systemd on a host with a running node, if `--check` of the new release
+    /// exits with `code`. The script gets `argument`, and finds the `programs`.
+    fn asked_of(programs: &str, argument: &str, code: u8) -> String {
         let host = tempfile::tempdir().expect("a directory");
         // Stubs for systemd's commands. The shell writes them, because a file that another thread has open for writing cannot be
         // run.
         let commands = format!(
-            "for name in systemctl deb-systemd-invoke systemd-sysusers systemd-tmpfiles; do echo 'echo $1' >$name; done\n\
+            "for name in {programs} systemd-sysusers systemd-tmpfiles; do echo \"echo $name \\$1\" >$name; done\n\
              echo 'exit {code}' >systemd-run\n\
              chmod +x *system*\n\
-             PATH=$PWD:$PATH\n"
+             PATH=$PWD\n"
         );
-        let postinst = include_str!("../../../../deploy/package/postinst").replace("/run/systemd/system", "/");
+        let postinst =
+            include_str!("../../../../deploy/package/postinst").replace("/run/systemd/system", "/");
         let script = commands + &postinst;
         let output = Command::new("sh")
-            .args(["-c", &script, "postinst", "configure"])
+            .args(["-c", &script, "postinst", argument])
             .current_dir(host.path())
             .output()
             .expect("sh runs");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("text")
+    }
+
+    fn asked_by_an_upgrade(code: u8) -> String {
+        asked_of("systemctl deb-systemd-invoke", "configure", code)
+    }
+
+    #[test]
+    fn the_rpm_restarts_a_node_without_the_tools_of_debian() {
+        assert!(asked_of("systemctl", "2", 0).contains("systemctl try-restart"));
+        assert!(!asked_of("systemctl", "2", 78).contains("restart"));
     }
 
     #[test]
