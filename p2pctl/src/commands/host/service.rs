@@ -26,6 +26,9 @@ const UNIT_TEXT: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/systemd/p2p-node.service"));
 /// The directory for that unit.
 const OWN_UNITS: &str = "/etc/systemd/system";
+/// The package's rotation of the node's logs, and where logrotate looks for it.
+const ROTATION_TEXT: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/package/logrotate"));
+const ROTATION: &str = "/etc/logrotate.d/p2p-node";
 /// The search path for units (`systemd.unit(5)`).
 const UNITS: [&str; 5] = [
     OWN_UNITS,
@@ -70,20 +73,30 @@ impl Manager {
     }
 }
 
-/// Installs the unit if the host has none. Returns whether it did, or with `dry_run` would have.
+/// Installs the unit and the rotation of its logs if the host has no unit. Returns whether it did, or with `dry_run` would have.
 pub(super) fn install_unit(place: &Place, dry_run: bool) -> Result<bool, Failure> {
     if UNITS.iter().any(|directory| place.at(directory).join(UNIT).exists()) {
         return Ok(false);
     }
-    if !dry_run {
-        let directory = place.at(OWN_UNITS);
-        let written =
-            fs::create_dir_all(&directory).and_then(|()| files::create(&directory.join(UNIT), UNIT_TEXT));
-        written.map_err(|error| {
-            Failure::other(format!("cannot write {}/{UNIT}: {error}", directory.display()))
-        })?;
+    if dry_run {
+        return Ok(true);
     }
+    // The unit comes last, so that a second run completes a first one that has failed.
+    let rotation = place.at(ROTATION);
+    if !rotation.exists() {
+        create(&rotation, ROTATION_TEXT)?;
+    }
+    create(&place.at(OWN_UNITS).join(UNIT), UNIT_TEXT)?;
     Ok(true)
+}
+
+/// Writes a new file, and its directory if that is missing.
+fn create(path: &Path, text: &str) -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::other(format!("cannot write {}: {error}", path.display()));
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory).map_err(failed)?;
+    }
+    files::create(path, text).map_err(failed)
 }
 
 /// Whether the unit is started at boot.
@@ -286,6 +299,18 @@ mod tests {
         fs::create_dir_all(root.path().join("lib/systemd/system")).expect("made");
         fs::write(root.path().join("lib/systemd/system").join(UNIT), "").expect("the package's");
         assert!(!install_unit(&place, false).expect("the package's"));
+    }
+
+    #[test]
+    fn a_host_without_the_package_rotates_its_logs_unless_it_has_a_rule_of_its_own() {
+        let root = tempfile::tempdir().expect("a directory");
+        let place = below(root.path());
+        install_unit(&place, false).expect("written");
+        assert_eq!(fs::read_to_string(place.at(ROTATION)).expect("there"), ROTATION_TEXT);
+        fs::write(place.at(ROTATION), "weekly").expect("written");
+        fs::remove_file(place.at(OWN_UNITS).join(UNIT)).expect("ours");
+        install_unit(&place, false).expect("written");
+        assert_eq!(fs::read_to_string(place.at(ROTATION)).expect("there"), "weekly");
     }
 
     #[test]

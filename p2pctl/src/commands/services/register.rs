@@ -36,8 +36,8 @@ use std::{
 /// The largest accepted file of descriptors or certificates, in bytes.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-const LOOPBACK_TRUST: &str = "The server sees all callers as local, so it must not trust loopback: \
-    /usr/share/doc/p2p-node/docs/first-cluster.md#check-whom-the-server-trusts";
+/// Where the package and the archive install the manual.
+const MANUALS: [&str; 2] = ["/usr/share/doc/p2p-node/docs", "/usr/local/share/doc/p2p-node/docs"];
 
 const FENCE: &str = "The health URL fences this server, as it should a database's primary: one failed check resets all its \
     connections, and a 503 counts as a standby's. If the URL only says that the server is ready, register it with --no-fence.";
@@ -231,13 +231,22 @@ fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String>
         notes.push("warning: this node is too old for timeouts per service, and has ignored them".to_owned());
     }
     if args.upstream.tcp && args.upstream.address.is_local() {
-        notes.push(LOOPBACK_TRUST.to_owned());
+        notes.push(format!(
+            "The server sees all callers as local, so it must not trust loopback: \
+             {}/first-cluster.md#check-whom-the-server-trusts",
+            manual_folder()
+        ));
     }
     let is_fenced = args.health_url.is_some() && !args.no_fence;
     if args.upstream.tcp && is_fenced && !args.switches.given.contains_key("standby") {
         notes.push(FENCE.to_owned());
     }
     notes
+}
+
+/// The folder of the manual on this host, or else its name in the repository.
+fn manual_folder() -> &'static str {
+    MANUALS.into_iter().find(|folder| Path::new(folder).is_dir()).unwrap_or("docs")
 }
 
 /// The options whose flags were given, by their keys.
