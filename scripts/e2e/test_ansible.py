@@ -15,7 +15,7 @@ from harness.process import ROOT, Process, run, wait_for
 
 WORK = released.TARGET / "ansible"
 TOOLS = ["ansible-core==2.19.15", "ansible-lint==26.11.0"]
-PACKAGES = "systemd-sysv,dbus,iproute2,openssh-server,sudo,python3-apt,xz-utils,postgresql"
+PACKAGES = "systemd-sysv,dbus,iproute2,openssh-server,sudo,python3-apt,xz-utils,postgresql,rpm"
 HOSTS = {name: f"{machine.SUBNET}.{number}" for number, name in enumerate(["c-1", "db-1", "web-1"], 1)}
 SSH = "-i key -oStrictHostKeyChecking=accept-new -oUserKnownHostsFile=known_hosts -oLogLevel=ERROR"
 
@@ -30,8 +30,8 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="session")
 def debian():
-    run(Path(ROOT, "scripts/lib/debian.sh"), WORK / "debian", "bookworm", *PACKAGES.split(","))
-    return WORK / "debian"
+    run(Path(ROOT, "scripts/lib/debian.sh"), WORK / "bookworm", "bookworm", *PACKAGES.split(","))
+    return WORK / "bookworm"
 
 
 def on(host, line):
@@ -243,3 +243,28 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     files = f"echo '{unit}' >/etc/systemd/system/join.service && echo '{token}' >/root/join-token"
     assert on("db-1", f"{files} && timeout 90 systemctl start join").returncode == 0
     assert on("db-1", "systemctl is-active p2p-node && ! test -e /root/join-token").returncode == 0
+
+
+@pytest.mark.release
+@pytest.mark.namespaces
+@pytest.mark.usefixtures("binaries")
+def test_the_role_sets_up_hosts_with_the_rpm_or_the_archive(project, debian, stack):
+    (rpm,) = Path(released.TARGET, "dist").glob("p2p-node-*.rpm")
+    (archive,) = Path(released.TARGET, "dist").glob("p2p-core-*.tar.gz")
+    run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key")
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    for number, host in enumerate(HOSTS, 1):
+        boot(host, number, debian, stack)
+        # Ansible skips sudo for root, so the shell gets the path of RHEL's sudo.
+        Path("/run", host, "root/.bashrc").write_text("PATH=/sbin:/bin:/usr/sbin:/usr/bin\n")
+    for host in "c-1", "web-1":
+        run("tar", "-xzf", archive, "--strip-components=1", "-C", f"/run/{host}/usr/local", "--wildcards", "*/bin")
+    assert on("c-1", "command -v p2pctl || id p2p").returncode != 0
+    run(Path(ROOT, "scripts/lib/rpm_requirements.sh"), rpm, "/run/db-1/root/requirements.rpm")
+    assert on("db-1", "rpm --install requirements.rpm").returncode == 0
+    package = json.dumps({"p2p_node_package": f"{{{{ '{rpm}' if inventory_hostname == 'db-1' else '' }}}}"})
+
+    assert all(play("-e", package))
+    assert query("www-data") == "42\n"
+    assert on("db-1", "rpm --query p2p-node").returncode == 0
+    assert play("-e", package) == [0, 0, 0]

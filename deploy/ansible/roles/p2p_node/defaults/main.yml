@@ -1,5 +1,6 @@
 ---
-# The Debian package, on the control machine. Leave it empty if the hosts get the package in another way.
+# The Debian package or the rpm, on the control machine. Leave it empty if the hosts get the programs in another way,
+# such as from the archive.
 p2p_node_package: ""
 p2p_node_cluster_id: p2p-core
 # The first one creates the cluster and keeps the CA's key. The others join it as coordinators.

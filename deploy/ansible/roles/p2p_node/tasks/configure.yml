@@ -1,4 +1,10 @@
 ---
+# A host without the package gets its user only from `p2pctl init` or `join`, which adopts this group.
+- name: Create the group that reads the drop-in
+  ansible.builtin.group:
+    name: p2p
+    system: true
+
 - name: Create the directory for drop-ins
   ansible.builtin.file:
     path: "{{ p2p_node_drop_in | dirname }}"

@@ -6,12 +6,17 @@
                                    hostvars[item].p2p_node_listeners | default([])) | length }}
   loop: "{{ p2p_node_hosts if p2p_node_table and p2p_node_is_first_of_play else [] }}"
 
-- name: Install or upgrade the package
+- name: Install or upgrade the Debian package
   ansible.builtin.import_tasks: package.yml
-  when: p2p_node_package | length > 0
+  when: p2p_node_package | length > 0 and not p2p_node_package.endswith('.rpm')
+
+- name: Install or upgrade the rpm
+  ansible.builtin.import_tasks: rpm.yml
+  when: p2p_node_package.endswith('.rpm')
 
 - name: Configure and start the node
   ansible.builtin.import_tasks: configure.yml
+  environment: "{{ p2p_node_environment }}"
 
 # An empty block is removed.
 - name: Write the names of services
@@ -23,4 +28,5 @@
 # A new cluster gets its policy before any other host.
 - name: Apply the policy
   ansible.builtin.import_tasks: policy.yml
+  environment: "{{ p2p_node_environment }}"
   when: p2p_node_created is changed or (p2p_node_is_first_of_play and not p2p_node_removes_nothing)
