@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.host import DISK
 from harness.process import ROOT, wait_for
 
 from .support.tcp_site import TIMEOUT, Site
@@ -46,6 +47,32 @@ def test_root_on_a_worker_gets_advice_that_helps(hosts):
     assert "admits nobody at a listener" in worker.attempt("p2pctl policy who db").stderr
     said = refusal(worker, "p2pctl policy allow db --caller admin")
     assert "on a coordinator's host" in said and "CA certificate" not in said
+
+
+@pytest.mark.namespaces
+def test_a_firewall_that_rejects_the_port_is_named_at_either_end(hosts):
+    first, worker = hosts("c", "w")
+    token = first.run("p2pctl cluster join-token create --node w-2")
+    worker.stop("node")
+    for folder in DISK.values():
+        worker.run(f"find {folder} -mindepth 1 -delete")
+
+    @contextmanager
+    def rejecting(host):
+        host.run("nft 'add table inet wall; add chain inet wall input { type filter hook input priority 0; }'")
+        host.run("nft add rule inet wall input tcp dport 8001 reject with icmpx admin-prohibited")
+        yield
+        host.run("nft delete table inet wall")
+
+    with rejecting(first):
+        said = refusal(worker, f"p2pctl join {token}")
+        assert "a firewall rejects" in said and "--add-port=8001/tcp" in said and "ip route" not in said
+        for verb in "cluster nodes", "health":
+            line = f"p2pctl {verb} --endpoint {first.address}:8001 --ca /etc/p2p/certs/ca_cert.pem"
+            assert "a firewall rejects" in refusal(first, line)
+    with rejecting(worker):
+        assert "a firewall rejects" in refusal(worker, f"p2pctl join {token}")
+    worker.run(f"p2pctl join {token}")
 
 
 @pytest.mark.namespaces

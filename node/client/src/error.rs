@@ -248,6 +248,10 @@ fn io_reason(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::TimedOut {
         return "no answer to the connection attempt".to_owned();
     }
+    // HTTP clients connect by themselves. A lack of permission may be that of a Unix socket.
+    if error.kind() == io::ErrorKind::HostUnreachable {
+        return p2p_transport::connect::REJECTED.to_owned();
+    }
     let closed = [
         io::ErrorKind::ConnectionReset,
         io::ErrorKind::ConnectionAborted,

@@ -6,6 +6,17 @@
 use std::{io, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
 
+/// What the errors of [`may_be_rejection`] mean. The system's "No route to host" would send people to their routing.
+#[doc(hidden)]
+pub const REJECTED: &str = "a firewall rejects the connection, or the host is down";
+
+/// Whether a firewall may have caused this failure to connect. firewalld responds with "administratively prohibited", which
+/// Linux reports like a silent host over IPv4, and as a lack of permission over IPv6.
+#[doc(hidden)]
+pub fn may_be_rejection(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::HostUnreachable | io::ErrorKind::PermissionDenied)
+}
+
 /// Connects to `address`.
 ///
 /// # Errors
@@ -13,7 +24,11 @@ use tokio::net::TcpStream;
 /// As [`TcpStream::connect`] and [`refuse_self`].
 #[doc(hidden)]
 pub async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
-    refuse_self(TcpStream::connect(address).await?)
+    match TcpStream::connect(address).await {
+        Ok(stream) => refuse_self(stream),
+        Err(error) if may_be_rejection(&error) => Err(io::Error::new(error.kind(), REJECTED)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Resets a `stream` that is connected to itself, so that no TIME_WAIT holds its port.

@@ -17,7 +17,7 @@ mod proxy_env;
 mod staggered;
 
 #[doc(hidden)]
-pub use dial::{dial, refuse_self};
+pub use dial::{REJECTED, dial, may_be_rejection, refuse_self};
 pub use host::{Host, HostError};
 pub use proxy::{allow_proxy, connect_to_node, note_resolved};
 pub use proxy_env::ProxyEnv;

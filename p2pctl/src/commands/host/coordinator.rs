@@ -227,7 +227,7 @@ fn closed(address: SocketAddr, error: &io::Error, patience: Duration) -> Failure
         return Failure::unreachable(format!(
             "the coordinator's port is closed: {address} refuses connections"
         ))
-        .hint("Is it running? Check `systemctl status p2p-node` on its host");
+        .hint("Is it running? Check `systemctl status p2p-node` on its host. If it is, a firewall rejects the connection");
     }
     if error.kind() == io::ErrorKind::TimedOut {
         return Failure::timed_out(format!(
@@ -237,6 +237,12 @@ fn closed(address: SocketAddr, error: &io::Error, patience: Duration) -> Failure
             "Is there a firewall between the hosts? TCP port {port} must be open there, and the node's port here"
         ));
     }
-    Failure::unreachable(format!("the coordinator cannot be reached at {address}: {error}"))
-        .hint(&format!("`ip route get {}` shows how this host would send to it", address.ip()))
+    let failure = Failure::unreachable(format!("the coordinator cannot be reached at {address}: {error}"));
+    if p2p_transport::connect::may_be_rejection(error) {
+        return failure.hint(&format!(
+            "TCP port {port} must be open there, and the node's port here. With firewalld, run \
+             `firewall-cmd --permanent --add-port={port}/tcp && firewall-cmd --reload`"
+        ));
+    }
+    failure.hint(&format!("`ip route get {}` shows how this host would send to it", address.ip()))
 }
