@@ -127,7 +127,7 @@ on w-1 sh -ec 'nft -f /etc/nftables.conf
     nft add rule inet filter input ct state established accept
     nft add rule inet filter input iif host0 drop'
 if can_connect; then echo "the firewall lets everything through" >&2; exit 1; fi
-follow docs/networks.md#firewalls-and-security-groups
+follow docs/networks.md#nftables docs/networks.md#test-the-port
 can_connect || { echo "the firewall still drops connections to the node" >&2; exit 1; }
 
 echo "==> the audit log"
@@ -172,7 +172,7 @@ archive=$(basename "$target"/dist/p2p-core-*.tar.gz .tar.gz)
 mkdir -p "$work/api-1/root/$archive/certs"
 for file in api-1_key api-1_cert ca_cert; do cp "$work/c-1/etc/p2p/certs/$file.pem" "$work/api-1/root/$archive/certs/"; done
 boot api-1
-follow deploy/README.md#by-hand
+follow deploy/README.md#from-the-archive deploy/README.md#by-hand
 await c-1 'api-1 worker alive 10.0.0.5:8001' p2pctl cluster nodes
 
 echo "==> the first coordinator is lost"

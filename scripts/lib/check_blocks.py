@@ -12,7 +12,7 @@ from pages import anchor, special, steps
 CALLS = {
     None: (["scripts/checks/check_docs.sh"], "follow"),
     "clone": (["scripts/checks/check_docs.sh"], "--only clone"),
-    "host": (["scripts/checks/check_hosts.sh", "scripts/checks/check_containers.sh"], "follow"),
+    "host": (["scripts/checks/check_hosts.sh", "scripts/checks/check_containers.sh", "scripts/checks/check_rpm.sh"], "follow"),
 }
 
 

@@ -5,7 +5,7 @@
     ```sh background      runs in a separate shell until the end of the page; the next ```text must appear within 30 s
     ```sh clone           check_docs.sh --clone runs it in a new clone, before everything else, without the programs on the PATH.
                           The README's blocks also run in a folder where prebuilt_cargo.sh stands in for cargo
-    ```sh host=NAME       check_hosts.sh or check_containers.sh runs it as root on this host, where its story needs it
+    ```sh host=NAME       check_hosts.sh, check_rpm.sh or check_containers.sh runs it as root on this host, where its story needs it
     ```console            the same for a session on several hosts: lines `HOST$ COMMAND`, with the output below, if any. A word with
                           `…` in a command stands for the last one like it that was printed
     ```sh skip            nothing runs it; CONTRIBUTING.md says why
