@@ -426,7 +426,8 @@ tests:
       - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator",instance="h:1"}', values: "0x200" }
       - { series: 'up{job="p2p",cluster_id="shop",node_id="w1",role="worker"}', values: "1x200" }
       - { series: 'prometheus_sd_http_failures_total', values: "0+2x200" }
-      - { series: 'process_start_time_seconds{job="p2p",cluster_id="shop",node_id="c1"}', values: "0+60x200" }
+      # No restart follows the window's first sample, which Prometheus 2 includes and Prometheus 3 does not.
+      - { series: 'process_start_time_seconds{job="p2p",cluster_id="shop",node_id="c1"}', values: "0+60x105 6300+60x94" }
       - { series: 'process_open_fds{job="p2p",cluster_id="shop",node_id="c1"}', values: "900x200" }
       - { series: 'process_max_fds{job="p2p",cluster_id="shop",node_id="c1"}', values: "1000x200" }
       - { series: 'p2p_build_info{cluster_id="shop",node_id="c1",version="0.1.0"}', values: "1x200" }
@@ -498,7 +499,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster_id: shop, node_id: c1, job: p2p, severity: warning }
             exp_annotations:
-              summary: "Node c1 started 15 times within 15 minutes"
+              summary: "Node c1 started 14 times within 15 minutes"
               action: "Look at the last log lines before each start (`journalctl -u p2p-node`)."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoderestarts
       - eval_time: 2h
