@@ -110,7 +110,7 @@ mod tests {
         params.is_ca = is_ca;
         let uris = uris.iter().map(|uri| SanType::URI((*uri).try_into().expect("a URI")));
         params.subject_alt_names.extend(uris);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         params.self_signed(&key).expect("a certificate").der().clone()
     }
 

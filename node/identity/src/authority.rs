@@ -175,7 +175,7 @@ impl PendingCa {
         let key_pem = if path.exists() {
             String::from_utf8_lossy(&pem::read(&path)?).into_owned()
         } else {
-            let pem = KeyPair::generate()?.serialize_pem();
+            let pem = crate::key::generate()?.serialize_pem();
             write_all(vec![NewFile::key(path.clone(), pem.clone(), false)])?;
             pem
         };

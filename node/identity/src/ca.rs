@@ -206,7 +206,7 @@ impl Ca {
     /// Creates a new root for `cluster`: ECDSA P-256, path length 1 to allow CAs of joined coordinators, and the URI
     /// SAN `spiffe://<cluster>` (SPIFFE X.509-SVID § 4.2: a signing certificate carries the trust domain).
     pub fn generate(cluster: &ClusterId, validity: Validity) -> Result<Self, CaError> {
-        let key = KeyPair::generate()?;
+        let key = crate::key::generate()?;
         let mut params = CertificateParams::default();
         validity.apply(&mut params)?;
         params.serial_number = Some(random_serial()?);
@@ -340,7 +340,7 @@ impl Ca {
     /// [`CaError::Expired`] if the CA expires before the requested validity begins. Names that the CA's constraints forbid are
     /// left out, since nodes would refuse the whole certificate.
     pub fn issue(&self, request: &LeafRequest) -> Result<Issued, CaError> {
-        let key = KeyPair::generate()?;
+        let key = crate::key::generate()?;
         let (certificate, not_after) = self.sign(request, None, &key)?;
         let mut issued = issued(certificate, &key, not_after);
         issued.cert_pem.extend(self.chain.iter().map(|der| pem::to_text(der)));
@@ -378,7 +378,7 @@ impl Ca {
         if !self.anchor.has_constraints() {
             return Ok(forbidden);
         }
-        let key = KeyPair::generate()?;
+        let key = crate::key::generate()?;
         self.sign_and_verify(&LeafRequest { sans: Vec::new(), ..request.clone() }, None, &key)?;
         for name in &request.sans {
             let trial = LeafRequest { sans: vec![name.clone()], ..request.clone() };
@@ -445,7 +445,7 @@ impl Ca {
 /// Creates a standalone certificate. No CA vouches for it, so peers trust it only if they list it among their roots,
 /// and even then it cannot issue others.
 pub fn self_signed(request: &LeafRequest) -> Result<Issued, CaError> {
-    let key = KeyPair::generate()?;
+    let key = crate::key::generate()?;
     let certificate = leaf_params(request, request.validity)?.self_signed(&key)?;
     Ok(issued(certificate.into(), &key, request.validity.not_after))
 }

@@ -292,7 +292,7 @@ mod tests {
             for uri in uris {
                 params.subject_alt_names.push(rcgen::SanType::URI((*uri).try_into().unwrap()));
             }
-            let key = rcgen::KeyPair::generate().unwrap();
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             PeerCertificate::parse(params.self_signed(&key).unwrap().der())
         };
         assert_eq!(with(&[]), Err(InvalidCertificate::NoSpiffeId));

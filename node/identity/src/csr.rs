@@ -59,7 +59,7 @@ mod tests {
     use rcgen::PublicKeyData as _;
 
     fn made() -> (KeyPair, Vec<u8>) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let csr = request(&"w-1".parse().unwrap(), &key).unwrap();
         (key, csr)
     }

@@ -204,7 +204,7 @@ pub(super) fn kept_key(path: &Path, node: &NodeId) -> Result<(NodeKey, Vec<u8>),
     let pem = if path.exists() {
         String::from_utf8_lossy(&pem::read(path)?).into_owned()
     } else {
-        let pem = KeyPair::generate()?.serialize_pem();
+        let pem = crate::key::generate()?.serialize_pem();
         write_all(vec![NewFile::key(path.to_owned(), pem.clone(), false)])?;
         pem
     };

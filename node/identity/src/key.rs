@@ -62,6 +62,11 @@ impl fmt::Debug for NodeKey {
     }
 }
 
+/// Generates a key for a node, an admin or a CA. The curve is named, because rcgen's default changes between its releases.
+pub(super) fn generate() -> Result<rcgen::KeyPair, rcgen::Error> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Whether `public_key` (a DER SubjectPublicKeyInfo) is the public half of `key`, which may be of any kind.
 pub(super) fn key_matches(key: &PrivateKeyDer<'static>, public_key: &[u8]) -> bool {
     let Ok(signing) = tls::provider().key_provider.load_private_key(key.clone_key()) else { return false };
@@ -80,7 +85,10 @@ mod tests {
 
     #[test]
     fn a_signature_verifies_with_its_own_key_and_message_only() {
-        let (a, b) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+        let (a, b) = (
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let key = NodeKey::from_pem(a.serialize_pem().as_bytes()).unwrap();
         let (own, other) = (a.subject_public_key_info(), b.subject_public_key_info());
         let signature = key.sign(b"manifest");

@@ -21,7 +21,6 @@ use super::{
     write::{NewFile, rename, write_all},
 };
 use p2p_core::NodeId;
-use rcgen::KeyPair;
 use rustls_pki_types::UnixTime;
 use std::{
     cmp::Ordering,
@@ -57,7 +56,7 @@ impl RenewalKey {
         let (key, csr) = match kept_key(&path, node) {
             // A damaged key is simply replaced.
             Err(EnrolledError::PendingKey { .. }) => {
-                let pem = KeyPair::generate()?.serialize_pem();
+                let pem = crate::key::generate()?.serialize_pem();
                 write_all(vec![NewFile::key(path.clone(), pem, true)])?;
                 kept_key(&path, node)?
             }

@@ -143,7 +143,7 @@ async fn who_has_lost_its_id_to_another_host_gets_it_back_at_no_coordinator() {
         let read = |name: &str| fs::read_to_string(host.file(name)).expect("a file of the node");
         let pair = (read("node_cert.pem"), read("node_key.pem"));
         let client = Client::connect_lazily(c2.address, &certificates.read("ca_cert.pem"), pair);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let csr = CertificateParams::default().serialize_request(&key).expect("a request");
         let request = RenewRequest { csr: csr.der().to_vec().into() };
         EnrollmentServiceClient::new(client.channel).renew(request).await

@@ -148,7 +148,7 @@ impl History {
     }
 
     async fn renewal(&self, pair: &Pair, at: &str) -> Result<Pair, Status> {
-        let key = rcgen::KeyPair::generate().expect("a key");
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let csr = rcgen::CertificateParams::default().serialize_request(&key).expect("a request");
         let client = Client::connect_lazily(
             self.running[at].address,

@@ -55,7 +55,7 @@ fn a_ca_comes_back_as_it_was_and_its_key_is_private() {
 #[test]
 fn a_coordinators_own_ca_comes_back_below_its_root() {
     let (_directory, files, root) = with_ca();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let (cluster, node) = ("shop".parse().unwrap(), "c-2".parse().unwrap());
     let public_key = key.subject_public_key_info();
     let der = root.certify_coordinator(&cluster, &node, &public_key, now()).unwrap();

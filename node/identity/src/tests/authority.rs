@@ -21,7 +21,7 @@ fn trust(roots: &[&Ca]) -> Trust {
 
 /// Coordinator `name`'s own CA, below `root`.
 fn below(root: &Ca, name: &str) -> Ca {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let public_key = key.subject_public_key_info();
     let der = root.certify_coordinator(&"c".parse().unwrap(), &node(name), &public_key, now()).unwrap();
     Ca::from_issuer_pem(&pem::to_text(&der), &key.serialize_pem()).unwrap()
@@ -41,7 +41,7 @@ fn chain(ca: &Ca, spiffe: &str) -> Vec<CertificateDer<'static>> {
 
 /// A root as created by releases that supported only one coordinator.
 fn root_of_path_length_0() -> Ca {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
     params.distinguished_name = ca::common_name("old");
@@ -92,7 +92,10 @@ fn nobody_makes_cas_below_a_coordinators_or_below_an_old_root() {
     assert!(ca.check_cas_below().is_ok());
 
     // Sign one with its key anyway.
-    let (key, forged) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let (key, forged) = (
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     let own_pair = rcgen::KeyPair::from_pem(&own.key_pem()).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(own.cert_pem(), own_pair).unwrap();
     let mut params = rcgen::CertificateParams::default();
@@ -110,18 +113,20 @@ fn nobody_makes_cas_below_a_coordinators_or_below_an_old_root() {
 
 #[test]
 fn a_ca_below_a_root_of_no_cluster_speaks_for_the_cluster_it_names() {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let shared = Ca::from_pem(&params.self_signed(&key).unwrap().pem(), &key.serialize_pem()).unwrap();
-    let own_key = rcgen::KeyPair::generate().unwrap();
+    let own_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let public_key = own_key.subject_public_key_info();
     let der = shared.certify_coordinator(&"d".parse().unwrap(), &node("x"), &public_key, now()).unwrap();
     // The key of cluster d's coordinator signs a certificate for cluster c.
     let issuer = rcgen::Issuer::from_ca_cert_der(&der, own_key).unwrap();
     let mut leaf = rcgen::CertificateParams::default();
     leaf.subject_alt_names.push(rcgen::SanType::URI("spiffe://c/worker/w".try_into().unwrap()));
-    let leaf = leaf.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap();
+    let leaf = leaf
+        .signed_by(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &issuer)
+        .unwrap();
     let result = trust(&[&shared]).verify(&[leaf.der(), &der], Usage::Manifest, now());
     assert!(matches!(result, Err(TrustError::OtherCa { .. })), "{result:?}");
 }
@@ -332,7 +337,8 @@ fn a_joining_coordinator_gets_a_ca_whose_key_never_left_it() {
 #[test]
 fn a_ca_that_is_not_this_coordinators_changes_nothing() {
     let (ca, stranger) = (issuer("c"), issuer("c"));
-    let other_key = rcgen::KeyPair::generate().unwrap().subject_public_key_info();
+    let other_key =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().subject_public_key_info();
     type Damage<'a> = Box<dyn Fn(&PendingKey) -> Vec<Vec<u8>> + 'a>;
     let own = |key: &PendingKey| proven_key(key.ca_csr()).unwrap();
     let cases: [(Damage<'_>, &str); 5] = [

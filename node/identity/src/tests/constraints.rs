@@ -8,7 +8,7 @@ use rcgen::{
 /// Writes a CA that permits only `subtree` into a new directory.
 fn limited_to(subtree: GeneralSubtree) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.name_constraints =
@@ -83,7 +83,7 @@ fn a_coordinators_own_ca_obeys_the_constraints_of_its_root() {
     let ca = shop();
     let roots = ca.path().join("ca_cert.pem");
     let root = Ca::load(&roots, &ca.path().join("ca_key.pem")).unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let cluster = "c".parse().unwrap();
     let own =
         root.certify_coordinator(&cluster, &node("c-2"), &key.subject_public_key_info(), now()).unwrap();

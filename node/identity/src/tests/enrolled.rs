@@ -60,7 +60,7 @@ fn a_checked_answer_becomes_three_files_that_hold_together() {
 fn an_answer_that_is_not_for_us_changes_nothing() {
     let (ca, other) = (issuer("shop"), issuer("shop"));
     let token = token(&ca);
-    let stranger = rcgen::KeyPair::generate().unwrap();
+    let stranger = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let strangers = rcgen::CertificateParams::default().serialize_request(&stranger).unwrap();
     type Make<'a> = Box<dyn Fn(&[u8]) -> Vec<u8> + 'a>;
     let ours = |spiffe: &'static str| -> Make<'_> { Box::new(|csr| certified(&ca, csr, spiffe)) };

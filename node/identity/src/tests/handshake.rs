@@ -168,7 +168,7 @@ async fn clients_that_do_not_belong_are_refused_with_a_reason() {
 
 /// An external CA, which may issue for any cluster.
 fn neutral_ca() -> Ca {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
     Ca::from_pem(&params.self_signed(&key).unwrap().pem(), &key.serialize_pem()).unwrap()

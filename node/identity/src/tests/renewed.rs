@@ -110,7 +110,7 @@ fn a_renewal_may_end_earlier_unless_its_ca_ends_or_it_is_due_already() {
     let files = place(directory.path(), &issued, ca.cert_pem());
     let present = load(&files);
 
-    let ca_key = rcgen::KeyPair::generate().unwrap();
+    let ca_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let public_key = rcgen::PublicKeyData::subject_public_key_info(&ca_key);
     let (cluster, a_year_ago) = ("shop".parse().unwrap(), in_days(-355));
     let der = ca.certify_coordinator(&cluster, &node("c-2"), &public_key, a_year_ago).unwrap();

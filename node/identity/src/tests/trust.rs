@@ -130,7 +130,9 @@ fn a_listed_stand_alone_certificate_vouches_for_itself_only() {
     let mut params = rcgen::CertificateParams::default();
     let uri = "spiffe://c/coordinator/king".try_into().unwrap();
     params.subject_alt_names.push(rcgen::SanType::URI(uri));
-    let forged = params.signed_by(&rcgen::KeyPair::generate().unwrap(), &own).unwrap();
+    let forged = params
+        .signed_by(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &own)
+        .unwrap();
     let alone = listed.verify(&[forged.der()], Usage::Server, now());
     assert!(matches!(alone, Err(TrustError::OtherCa { .. })), "{alone:?}");
     let chain = [forged.der(), issued.der()];
@@ -141,7 +143,9 @@ fn a_listed_stand_alone_certificate_vouches_for_itself_only() {
     let node = ca.issue(&request("spiffe://c/worker/w")).unwrap();
     let key = rcgen::KeyPair::from_pem(&node.key_pem).unwrap();
     let own = rcgen::Issuer::from_ca_cert_der(node.der(), key).unwrap();
-    let forged = params.signed_by(&rcgen::KeyPair::generate().unwrap(), &own).unwrap();
+    let forged = params
+        .signed_by(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &own)
+        .unwrap();
     let chained = trust("c", &ca).verify(&[forged.der(), node.der()], Usage::Server, now());
     assert!(chained.is_err(), "{chained:?}");
 }
@@ -154,7 +158,9 @@ fn a_ca_vouches_for_no_cluster_but_its_own() {
     let stolen = rcgen::Issuer::from_ca_cert_pem(d.cert_pem(), key).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.subject_alt_names.push(rcgen::SanType::URI("spiffe://c/worker/w".try_into().unwrap()));
-    let forged = params.signed_by(&rcgen::KeyPair::generate().unwrap(), &stolen).unwrap();
+    let forged = params
+        .signed_by(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &stolen)
+        .unwrap();
     let both = Trust::new("c".parse().unwrap(), [roots(&c), roots(&d)].concat()).unwrap();
     let result = both.verify(&[forged.der()], Usage::Client, now());
     assert!(matches!(result, Err(TrustError::OtherCa { .. })), "{result:?}");
@@ -171,7 +177,10 @@ fn roots_are_bounded_and_must_parse() {
 
 #[test]
 fn a_ca_whose_name_repeats_an_attribute_issues_certificates_that_verify() {
-    let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let (key, mut params) = (
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        rcgen::CertificateParams::default(),
+    );
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     // rcgen takes them for different attributes.
     params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "example");
@@ -180,7 +189,8 @@ fn a_ca_whose_name_repeats_an_attribute_issues_certificates_that_verify() {
     let ca = Ca::from_pem(&root.pem(), &key.serialize_pem()).unwrap();
     assert_eq!(ca.subject().matches("OU=").count(), 2);
 
-    let (cluster, own_key) = ("shop".parse().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let (cluster, own_key) =
+        ("shop".parse().unwrap(), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let public_key = rcgen::PublicKeyData::subject_public_key_info(&own_key);
     let der = ca.certify_coordinator(&cluster, &node("c-2"), &public_key, now()).unwrap();
     let below = Ca::from_issuer_pem(&pem::to_text(&der), &own_key.serialize_pem()).unwrap();

@@ -50,7 +50,7 @@ struct Arguments {
 
 /// A coordinator's own CA, which issues the certificates of workers that join.
 fn issuer(Arguments { cluster, ca, ca_key, .. }: &Arguments) -> anyhow::Result<Ca> {
-    let (root, key) = (Ca::load(ca, ca_key)?, KeyPair::generate()?);
+    let (root, key) = (Ca::load(ca, ca_key)?, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
     let der = root.certify_coordinator(
         cluster,
         &"coordinator".parse()?,

@@ -132,7 +132,7 @@ impl Rig {
 }
 
 fn key() -> KeyPair {
-    KeyPair::generate().unwrap()
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
 fn seen(role: Role, state: MemberState, expires_at: i64) -> MemberView {
