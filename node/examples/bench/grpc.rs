@@ -81,17 +81,22 @@ pub(crate) async fn secured(
 pub(crate) fn client_config(files: &TlsFiles) -> anyhow::Result<rustls::ClientConfig> {
     let chain = CertificateDer::pem_file_iter(&files.cert)?.collect::<Result<_, _>>()?;
     let key = PrivateKeyDer::from_pem_file(&files.key)?;
-    let mut config = rustls::ClientConfig::builder()
-        .with_root_certificates(roots(files)?)
-        .with_client_auth_cert(chain, key)?;
+    let mut config = trusting(files)?.with_client_auth_cert(chain, key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }
 
 /// The TLS configuration of an anonymous client.
 pub(crate) fn stranger_config(files: &TlsFiles) -> anyhow::Result<rustls::ClientConfig> {
-    let builder = rustls::ClientConfig::builder().with_root_certificates(roots(files)?);
-    Ok(builder.with_no_client_auth())
+    Ok(trusting(files)?.with_no_client_auth())
+}
+
+/// The start of a TLS configuration that trusts the cluster's CA.
+fn trusting(
+    files: &TlsFiles,
+) -> anyhow::Result<rustls::ConfigBuilder<rustls::ClientConfig, rustls::client::WantsClientCert>> {
+    let builder = rustls::ClientConfig::builder_with_provider(p2p_identity::tls::provider());
+    Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots(files)?))
 }
 
 fn roots(files: &TlsFiles) -> anyhow::Result<rustls::RootCertStore> {

@@ -212,7 +212,8 @@ impl Fault {
 
     /// Converts to an HTTP response with `application/problem+json`.
     pub fn into_http(self) -> http::Response<Body> {
-        let challenge = self.challenge().and_then(|challenge| HeaderValue::from_str(&challenge).ok());
+        let challenge =
+            self.challenge().and_then(|challenge| HeaderValue::from_bytes(challenge.as_bytes()).ok());
         let problem = bytes::Bytes::from(self.to_problem().to_string());
         let mut response = http::Response::new(Body::new(http_body_util::Full::new(problem)));
         *response.status_mut() = self.reason.row().http;

@@ -30,7 +30,7 @@ impl Weighter<[u8; 32], Verdict> for BySize {
 
 impl Default for SchemaCache {
     fn default() -> Self {
-        Self(Mutex::new(Cache::with_weighter(CACHE_LIMIT, CACHE_BYTES as u64, BySize)))
+        Self(Mutex::new(Cache::with_weighter(CACHE_BYTES as u64, BySize)))
     }
 }
 

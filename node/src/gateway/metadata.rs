@@ -46,7 +46,8 @@ mod tests {
     #[test]
     fn only_the_callers_own_headers_pass() {
         let headers = |lines: &[(&str, &str)]| -> HeaderMap {
-            lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+            let opaque = |value: &str| HeaderValue::from_bytes(value.as_bytes()).unwrap();
+            lines.iter().map(|(name, value)| (name.parse().unwrap(), opaque(value))).collect()
         };
         let own = [("x-tenant", "a"), ("x-tenant", "b"), ("authorization", "Basic eDp5")];
         let others = [

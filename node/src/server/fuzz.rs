@@ -58,8 +58,9 @@ pub fn head(bytes: &[u8]) {
     let mut lines = text.lines();
     let Some((method, uri)) = lines.next().and_then(|line| line.split_once(' ')) else { return };
     let headers = lines.filter_map(|line| line.split_once(": "));
-    let request =
-        headers.fold(Request::builder().method(method).uri(uri), |it, (name, value)| it.header(name, value));
+    let request = headers.fold(Request::builder().method(method).uri(uri), |it, (name, value)| {
+        it.header(name, value.as_bytes())
+    });
     let Ok(request) = request.body(()) else { return };
     std::hint::black_box((
         TraceContext::of(request.headers()),

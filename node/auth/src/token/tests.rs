@@ -146,7 +146,7 @@ fn no_algorithm_but_the_keys_own_is_accepted() {
     let public = c.key.subject_public_key_info();
     let header = json!({"alg": "HS256", "typ": TYPE, "kid": c.kid}).to_string();
     for secret in [public.as_slice(), &public[12..]] {
-        let token = sign_with(&EncodingKey::from_secret(secret), Algorithm::HS256, &header, &claims);
+        let token = sign_with(&EncodingKey::from_secret(secret).unwrap(), Algorithm::HS256, &header, &claims);
         assert_eq!(c.word(&token), "algorithm");
     }
     // No signature at all.

@@ -291,7 +291,8 @@ fn every_cipher_suite_is_an_aead() {
 
 #[tokio::test]
 async fn what_is_no_tls_is_said_to_be_none() {
-    let (near, mut far) = tokio::io::duplex(1024);
+    // Nobody reads the ClientHello, so all of it must fit.
+    let (near, mut far) = tokio::io::duplex(16 * 1024);
     far.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
     let config = identity(&issuer("c"), "spiffe://c/worker/a").peer_client_config();
     let name = ServerName::try_from("n").unwrap();

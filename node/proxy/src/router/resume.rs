@@ -43,6 +43,7 @@ pub(super) fn seat(registry: &Registry, instance: &TcpInstance) -> Option<Seat> 
 }
 
 /// Joins `request` to the `parked` socket of `instance`, and tracks it as an attempt there. See [`Router::resume_here`].
+#[expect(clippy::boxed_local, reason = "requests are boxed where they arrive, to keep futures small")]
 pub(super) fn here(
     router: &Router,
     method: &Method,

@@ -404,8 +404,9 @@ async fn requests_and_health_checks_reach_servers_over_tls_and_unix_sockets() {
     std::fs::write(&other_ca, pair("localhost").0).unwrap();
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-    let mut config =
-        rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let builder = rustls::ServerConfig::builder_with_provider(p2p_identity::tls::provider());
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
+    let mut config = builder.with_no_client_auth().with_single_cert(chain, key).unwrap();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let address = reserve_address();

@@ -137,8 +137,10 @@ impl Member {
     pub(crate) fn tls(&self) -> anyhow::Result<rustls::ServerConfig> {
         let chain = self.records.node.certificate_chain.iter().map(|der| CertificateDer::from(der.to_vec()));
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes())?;
-        let mut config =
-            rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain.collect(), key)?;
+        let mut config = rustls::ServerConfig::builder_with_provider(p2p_identity::tls::provider())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(chain.collect(), key)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
     }

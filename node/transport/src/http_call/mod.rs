@@ -128,7 +128,9 @@ pub fn to_call(
     if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
         head.headers.insert(header::HOST, host);
     }
-    let target = head.uri.path_and_query().and_then(|it| HeaderValue::from_str(it.as_str()).ok());
+    // A target may have raw UTF-8, which `from_str` refuses.
+    let target =
+        head.uri.path_and_query().and_then(|it| HeaderValue::from_bytes(it.as_str().as_bytes()).ok());
     let mut target = target.ok_or_else(|| Status::invalid_argument("the target has no path"))?;
     target.set_sensitive(true);
     let protocols = requested_upgrade(&head.headers, has_body);

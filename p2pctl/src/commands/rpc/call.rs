@@ -60,8 +60,8 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
     if name.as_str().starts_with("grpc-") || ["content-type", "te"].contains(&name.as_str()) {
         return Err(format!("{name} is reserved for gRPC"));
     }
-    let value =
-        HeaderValue::from_str(value.trim()).map_err(|_| "the value must be one line of ASCII".to_owned())?;
+    let value = HeaderValue::from_bytes(value.trim().as_bytes())
+        .map_err(|_| "the value must be one line of ASCII".to_owned())?;
     Ok((name, value))
 }
 
