@@ -1,6 +1,10 @@
-# Both binaries on a slim Debian, run by an unprivileged user. From the root of the repository:
+# Both binaries on a slim Debian, run by an unprivileged user. In the folder of a release's archive, with its programs:
+#   docker build -f deploy/Dockerfile --build-arg PROGRAMS=archive -t p2p-core .
+# In the root of the repository, which compiles a plain build:
 #   docker build -f deploy/Dockerfile -t p2p-core .
-FROM rust:1.95-bookworm AS build
+ARG PROGRAMS=source
+
+FROM rust:1.95-bookworm AS source
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
@@ -8,6 +12,14 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     cargo build --release --locked -p p2p-node -p p2pctl \
     && cp target/release/p2p-node target/release/p2pctl /usr/local/bin/ \
     && scripts/notices.sh >THIRD-PARTY-LICENSES.yaml
+
+FROM scratch AS archive
+COPY bin/p2p-node bin/p2pctl /usr/local/bin/
+COPY LICENSE THIRD-PARTY-LICENSES.yaml /src/
+
+# Only the stage that is chosen here is built.
+# hadolint ignore=DL3006
+FROM ${PROGRAMS} AS programs
 
 FROM debian:bookworm-slim
 # Traces for an https:// collector need the CAs. Any version will do, and Debian keeps only the newest.
@@ -18,8 +30,8 @@ RUN apt-get update \
     && groupadd --gid 10001 p2p \
     && useradd --uid 10001 --gid p2p --home-dir /var/lib/p2p-node --shell /usr/sbin/nologin p2p \
     && install -d -o p2p -g p2p -m 0700 /var/lib/p2p-node /etc/p2p/certs /run/p2p
-COPY --from=build /usr/local/bin/p2p-node /usr/local/bin/p2pctl /usr/local/bin/
-COPY --from=build /src/LICENSE /src/THIRD-PARTY-LICENSES.yaml /usr/share/doc/p2p-node/
+COPY --from=programs /usr/local/bin/p2p-node /usr/local/bin/p2pctl /usr/local/bin/
+COPY --from=programs /src/LICENSE /src/THIRD-PARTY-LICENSES.yaml /usr/share/doc/p2p-node/
 COPY config/container.yaml config/coordinator.yaml config/worker.yaml /etc/p2p/
 # The entry point tells by this copy whether a container has mounted a worker.yaml of its own.
 COPY config/worker.yaml deploy/entrypoint.sh /usr/share/p2p-node/

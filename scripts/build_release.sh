@@ -112,7 +112,7 @@ root=$work/$name
 install -d "$root"
 # bin and share have the layout of /usr/local.
 cp -a "$tree/usr/bin" "$share" "$root/"
-install -D -m 0644 -t "$root/config" config/coordinator.yaml config/worker.yaml
+install -D -m 0644 -t "$root/config" config/coordinator.yaml config/worker.yaml config/container.yaml
 install -m 0644 README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE "$root/"
 [ $profile = debug ] || cp "$doc/THIRD-PARTY-LICENSES.yaml" "$root/"
 cp -r docs deploy "$doc/proto" "$root/"

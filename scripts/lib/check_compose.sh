@@ -1,6 +1,7 @@
 #!/bin/sh
 # check_compose.sh TARGET PROMETHEUS: runs deploy/compose.yaml, without Grafana, on a host of scripts/checks/check_containers.sh. Compose
 # builds the image, starts a coordinator, two workers and Prometheus, stops them, removes them, and starts them again.
+# Then the image is built from the archive.
 set -eu
 cd "$(dirname "$0")/../.."
 target=$1 prometheus=$2 work=$(mktemp -d)
@@ -46,5 +47,15 @@ check_compose() {
     quietly compose down --volumes
 }
 
+# The archive's image must need no compiler, so it is built without the image that has one.
+check_archive_image() {
+    echo "==> the image from the archive"
+    quietly docker image rm "$rust"
+    (cd "$work/files" && quietly docker build -f deploy/Dockerfile --build-arg PROGRAMS=archive -t p2p-core .)
+    docker run --rm --network none --entrypoint cat p2p-core /usr/local/bin/p2p-node | cmp - "$work/files/bin/p2p-node"
+    docker run --rm --network none --entrypoint p2p-node p2p-core --config /etc/p2p/coordinator.yaml --check
+}
+
 images
 check_compose
+check_archive_image

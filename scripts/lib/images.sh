@@ -3,6 +3,7 @@
 # debootstrap. In the image with Rust, `cargo` only copies the binaries of target/dist. Prometheus is Debian's.
 
 debian=$(sed -n 's/^FROM \(debian:.*\)/\1/p' deploy/Dockerfile)
+rust=$(sed -n 's/^FROM \(rust:[^ ]*\) .*/\1/p' deploy/Dockerfile)
 
 # prepare_images: downloads what `images` needs, and sets $prometheus.
 prepare_images() {
@@ -43,7 +44,7 @@ images() {
     mkdir "$work/files"
     tar --extract --gzip --file "$target"/dist/p2p-core-*.tar.gz --directory "$work/files" --strip-components 1
     # shellcheck disable=SC2016  # no variables here
-    image "$(sed -n 's/^FROM \(rust:[^ ]*\) .*/\1/p' deploy/Dockerfile)" 'cp -r /files/bin /ready
+    image "$rust" 'cp -r /files/bin /ready
         printf "#!/bin/sh\nmkdir -p target/release && cp /ready/* target/release/\n" >/usr/local/bin/cargo
         chmod +x /usr/local/bin/cargo'
     if [ -n "$prometheus" ]; then
