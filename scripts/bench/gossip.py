@@ -22,7 +22,7 @@ It uses UDP without encryption, and its default configuration, except that it re
 If it is missing, it is skipped with a notice.
 
 Runs in its own network namespace if this user may create one; otherwise other traffic on loopback is counted, too. Standard
-library only. Takes about 2 minutes for 16 nodes and 3 for 128, and as long again for Serf.
+library only. Takes about 5 minutes for 16 nodes and 6 for 128, and as long again for Serf.
 """
 
 import argparse
@@ -46,8 +46,8 @@ def options(words=None):
     parser.add_argument("--beside", choices=OTHERS, nargs="+", default=[], help="other systems to measure")
     parser.add_argument("--storm", action="store_true", help="also measure a short partition of 64 nodes")
     parser.add_argument("--tries", type=int, default=5, help="repetitions of each change; 0 for none (default 5)")
-    parser.add_argument("--rest", type=float, default=15, help="seconds between join and the idle window (default 15)")
-    parser.add_argument("--window", type=float, default=30, help="length of the idle window in seconds (default 30)")
+    parser.add_argument("--rest", type=float, default=90, help="seconds for neighbours to settle (default 90)")
+    parser.add_argument("--window", type=float, default=120, help="idle seconds (default 120, one rotation of neighbours)")
     parser.add_argument("--patience", type=float, default=120, help="maximum seconds for a change (default 120)")
     parser.add_argument("--seed", type=int, default=1, help="seed for choosing the workers to end (default 1)")
     parser.add_argument("--log-level", default="info", help="log level of the nodes; at least info (default info)")
