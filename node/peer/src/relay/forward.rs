@@ -48,7 +48,7 @@ const TOTAL: usize = 16_384;
 const BACKLOG: usize = 256;
 /// How long the far end has to accept.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A tunnel without any bytes for so long is dead: the connection inside sends a PING every 40 s.
+/// A tunnel without any bytes for so long is dead: the connection inside sends a PING after 40 s of silence.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The interval of messages by which TCP notices a listener that has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);

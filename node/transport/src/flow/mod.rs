@@ -285,7 +285,7 @@ impl FlowControl {
             self.ping();
         }
         if arrivals.any {
-            self.ping_deadline = None;
+            self.record_sign_of_life();
         }
         if self.poll_vanished(context).is_ready() {
             return Poll::Ready(());
@@ -318,6 +318,17 @@ impl FlowControl {
             }
         }
         arrivals
+    }
+
+    /// Records that bytes have arrived. Between nodes, they also stand in for the next keep-alive ping, since gossip's probes
+    /// pass on most connections anyway.
+    fn record_sign_of_life(&mut self) {
+        self.ping_deadline = None;
+        if self.is_between_nodes
+            && let Some((keep_alive, _)) = &self.keep_alive
+        {
+            self.next_ping = Instant::now() + keep_alive.interval;
+        }
     }
 
     /// Records that the other side has acknowledged our settings. The first time, that completes the first round trip.

@@ -247,6 +247,25 @@ async fn an_inbound_peer_is_kept_until_it_misses_a_ping() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_peer_is_pinged_one_interval_after_its_last_bytes() {
+    let KeepAlive { interval, timeout: ping_timeout } = Inbound::Peer.keep_alive().unwrap();
+    let (near, far) = tokio::io::duplex(4096);
+    let (mut sender, mut peer) = h2::client::handshake(far).await.unwrap();
+    let (mut http2, mut flow) = FlowControl::accept(near, Inbound::Peer, Budget::global()).await.unwrap();
+    let vanished = tokio::spawn(std::future::poll_fn(move |context| {
+        assert!(http2.poll_closed(context).is_pending());
+        flow.poll(context, &mut http2)
+    }));
+    // The peer sends and responds only while it is polled.
+    timeout(interval / 2, &mut peer).await.unwrap_err();
+    let last_bytes = Instant::now();
+    let _call = sender.send_request(Request::get("http://test/").body(()).unwrap(), true).unwrap();
+    timeout(SETTLED, &mut peer).await.unwrap_err();
+    vanished.await.unwrap();
+    assert_eq!(last_bytes.elapsed(), interval + ping_timeout);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_with_a_tcp_stream_outlasts_an_outage_but_not_a_vanished_host() {
     // After an outage of 15 s, Linux retransmits at about 26 s.
     let outage = Duration::from_secs(27);
