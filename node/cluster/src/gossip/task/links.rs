@@ -47,6 +47,27 @@ impl Default for PeerLinks {
     }
 }
 
+/// How the dial has ended that was to replace a silent stream.
+#[derive(Clone, Copy)]
+enum Replacement {
+    Opened,
+    /// The dial has failed, and the peer is still silent.
+    Failed,
+    /// The dial has failed, but the peer has responded meanwhile.
+    Unneeded,
+}
+
+impl PeerLinks {
+    fn close_replaced(&mut self, replacement: Replacement) {
+        match replacement {
+            // The peer may be replacing a stream, too, so those that it has opened stay.
+            Replacement::Opened => self.links.retain(|link| !link.dialled),
+            Replacement::Failed => self.links.clear(),
+            Replacement::Unneeded => {}
+        }
+    }
+}
+
 pub(super) struct Links {
     open: HashMap<NodeId, PeerLinks>,
     /// The dials in progress.
@@ -378,14 +399,14 @@ impl Links {
         if urgency == Urgency::Replacement
             && let Some(entry) = self.open.get_mut(node)
         {
-            // The peer may be replacing a stream, too, so its own stay unless it cannot be reached at all.
-            entry.links.retain(|link| !link.dialled);
-            if result.is_err() {
-                engine.note_message(now, node);
-                if engine.is_stream_silent(now, node) {
-                    entry.links.clear();
-                }
-            }
+            let replacement = if result.is_ok() {
+                Replacement::Opened
+            } else if engine.is_stream_silent(now, node) {
+                Replacement::Failed
+            } else {
+                Replacement::Unneeded
+            };
+            entry.close_replaced(replacement);
             self.open.retain(|_, entry| !entry.links.is_empty());
         }
         match result {
@@ -420,5 +441,35 @@ impl Links {
             }
         }
         p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not reached");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::outbox::outbox;
+    use p2p_core::{Epoch, gossip::Peer, membership::Life};
+
+    fn link(dialled: bool) -> Link {
+        let node = "peer".parse().unwrap();
+        let life = Life { node, epoch: Epoch(1), generation: 0, instance: 0, address: OUTBOUND_ONLY };
+        let peer = Peer { identity: life.into(), protocol: 1, known_epoch: None, lz4: false };
+        let (frames, _) = outbox();
+        let (_held, _) = tokio::sync::oneshot::channel();
+        Link { id: 0, peer, frames, history: None, ahead: None, dialled, via: None, _held }
+    }
+
+    /// Of a stream that this node has dialled and one that it has accepted, whether each that remains was dialled.
+    fn remaining(replacement: Replacement) -> Vec<bool> {
+        let mut entry = PeerLinks { links: [link(true), link(false)].into(), ..PeerLinks::default() };
+        entry.close_replaced(replacement);
+        entry.links.iter().map(|link| link.dialled).collect()
+    }
+
+    #[test]
+    fn a_stream_that_has_recovered_outlasts_a_failed_replacement() {
+        assert_eq!(remaining(Replacement::Unneeded), [true, false]);
+        assert_eq!(remaining(Replacement::Opened), [false]);
+        assert!(remaining(Replacement::Failed).is_empty());
     }
 }
