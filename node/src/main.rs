@@ -11,6 +11,7 @@ fn main() -> ExitCode {
     // Debian gives every process huge pages, of which a node would use only a part. A kernel without them has nothing to turn off.
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
+    p2p_heap::fix_thresholds();
     let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());
     let file = app::named_config_file(arguments.config, arguments.sets, arguments.join.as_ref());
     if arguments.check {

@@ -2,7 +2,9 @@
 
 import asyncio
 import socket
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import grpc
@@ -171,6 +173,29 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
     wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", 15)
     print(f"heaps: {peaks} MiB at the peak, then {[memory(it, 'RssAnon') // MIB for it in nodes]}")
     assert max(peaks) * MIB <= 2 * BUDGET
+
+
+def test_the_memory_of_large_messages_is_returned(new_cluster, stack):
+    upstream, port = free_ports(2)
+    echo = {"Put": grpc.unary_unary_rpc_method_handler(lambda message, _context: message)}
+    server = grpc.server(ThreadPoolExecutor(), [grpc.method_handlers_generic_handler("shop.Files", echo)])
+    server.add_insecure_port(f"127.0.0.1:{upstream}")
+    server.start()
+    stack.callback(server.stop, None)
+    cluster = new_cluster("node", call_threads=THREADS)
+    service = {"name": "shop.Files", "upstream": f"http://127.0.0.1:{upstream}", "health": "tcp", "reflection": False}
+    listener = {"listen": port, "workload": "app"}
+    node = cluster.start("node", settings={"services": [service], "listeners": [listener]})
+    wait_for(lambda: node.ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
+    cluster.apply('workloads: {app: {nodes: [node]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
+
+    # Connect's messages are buffered whole, and each connection has a thread of its own.
+    message = bytes(3_900_000)
+    clients = [stack.enter_context(closing(HTTPConnection("127.0.0.1", port))) for _ in range(THREADS)]
+    for client in clients * 4:
+        client.request("POST", "/shop.Files/Put", message, {"content-type": "application/proto"})
+        assert client.getresponse().read() == message
+    wait_for(lambda: memory(node, "RssAnon") < 48 * MIB, "the heap shrinks", 15)
 
 
 @pytest.mark.release
