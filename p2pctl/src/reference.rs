@@ -93,6 +93,18 @@ fn with_links(text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
+/// Shortens what an error says about a key's type. The page explains durations once, and a key's own text has its bounds.
+fn kind_of_value(expected: &str) -> &str {
+    if expected.starts_with("seconds or a duration") {
+        return "a duration";
+    }
+    match expected {
+        "a whole number from 0 to 4294967295" => "a whole number",
+        "a whole number from 1 to 4294967295" => "a whole number above 0",
+        _ => expected,
+    }
+}
+
 /// Like [`plain`], for a table cell, where a bar must be escaped even in code.
 fn cell(text: &str) -> String {
     plain(text).replace('|', "\\|").replace('\n', " ")
@@ -110,7 +122,7 @@ fn the_page_of_configuration_explains_every_key() {
             let default = if key.default.is_empty() { String::new() } else { format!(" {}", key.default) };
             let doc = with_links(&plain(key.doc));
             let when = effect::when(key.takes_effect);
-            let expected = plain(key.expected);
+            let expected = plain(kind_of_value(key.expected));
             write!(page, "\n### {name}\n\n`{name}:{default}` · {expected} · {when}\n\n{doc}\n")
                 .expect("text");
         }
