@@ -118,7 +118,6 @@ follow docs/grpc.md
 follow docs/rust.md
 follow docs/tokens.md
 follow docs/calling.md
-follow docs/web.md
 follow docs/limits.md
 follow docs/operating.md
 follow docs/certificates.md#certificates-the-ca-and-disaster-recovery docs/certificates.md#lifetimes \

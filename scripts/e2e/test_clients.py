@@ -1,4 +1,4 @@
-"""The examples of docs/clients.md, with one name at two nodes. Each runs eight loops, and prints a line per call."""
+"""The examples of docs/calling.md, with one name at two nodes. Each runs eight loops, and prints a line per call."""
 
 import json
 import os
@@ -16,7 +16,7 @@ import pytest
 from harness import servers
 from harness.process import ROOT, run, wait_for
 
-PAGE = Path(ROOT, "docs/clients.md").read_text()
+PAGE = Path(ROOT, "docs/calling.md").read_text()
 NAME = "mesh.shop.example"
 ENTRIES = {"entry-1": "127.0.0.2", "entry-2": "127.0.0.3"}
 PYTHON = """
