@@ -116,7 +116,6 @@ follow docs/team.md
 # Each guide stands alone.
 follow docs/grpc.md
 follow docs/rust.md
-follow docs/tokens.md
 follow docs/calling.md
 follow docs/limits.md
 follow docs/operating.md

@@ -25,7 +25,7 @@ from harness.host import Host
 from harness.process import expect, wait_for
 from ledger import STREAMS, Request, Window
 
-# tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
+# team.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
 ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (production.md)"
