@@ -9,21 +9,19 @@
 # missing, or fail if the variable CI is set.
 # grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed, and Prometheus from Debian.
 #
-# Arguments: --clone (use a new clone of the last commit, built as the pages say; needs the ports 8001 to 8003), --install (as root: install Debian's Go and its
-# gRPC, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
-# --links-only, --tutorial-only (with the README, the two nodes by hand, and team.md)
+# Arguments: --clone (use a new clone of the last commit, built as the pages say; needs the ports 8001 to 8003), --binaries DIR
+# (with DIR/examples; default: build them in the release profile), --links-only,
+# --tutorial-only (with the README, the two nodes by hand, and team.md)
 set -eu
 cd "$(dirname "$0")/../.."
 
 clone=
-install=
 bin=
 links_only=
 tutorial_only=
 while [ $# -gt 0 ]; do
     case $1 in
         --clone) clone=yes ;;
-        --install) install=yes ;;
         --binaries) bin=$(realpath "$2"); shift ;;
         --links-only) links_only=yes ;;
         --tutorial-only) tutorial_only=yes ;;
@@ -50,12 +48,6 @@ echo "==> links and blocks"
 python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md docs/design/*.md
 python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md docs/*.md docs/design/*.md
 [ -z "$links_only" ] || exit 0
-
-if [ -n "$install" ]; then
-    echo "==> Debian's packages"
-    DEBIAN_FRONTEND=noninteractive apt-get install --yes golang-go protobuf-compiler protoc-gen-go protoc-gen-go-grpc \
-        golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
-fi
 
 if [ -z "$bin" ]; then
     if [ -n "$clone" ]; then
@@ -86,11 +78,6 @@ python3 scripts/lib/check_verbs.py "$bin/p2pctl" README.md CONTRIBUTING.md deplo
 
 # The service that a guide builds needs no debug information.
 export CARGO_PROFILE_DEV_DEBUG=0
-if [ -d /usr/share/gocode/src/google.golang.org/grpc ]; then
-    # Go modules without a network, from Debian's packages.
-    python3 scripts/lib/go_proxy.py "$work/go-proxy"
-    export GOPROXY="file://$work/go-proxy" GOSUMDB=off GOPATH="$work/go" GOFLAGS=-modcacherw
-fi
 unset P2PCTL_ENDPOINT P2PCTL_CA P2PCTL_CERT P2PCTL_KEY P2PCTL_TOKEN CARGO_TARGET_DIR
 
 echo "==> README.md"

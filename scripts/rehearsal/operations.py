@@ -241,7 +241,7 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
 
     began = time.monotonic()
     with (
-        company.ledger.tolerating("all providers restart at the same time (restarts.md)", may_fail),
+        company.ledger.tolerating("all providers restart at the same time (upgrading.md)", may_fail),
         company.alarms.fault(*company.providers, *company.nodes),
         ThreadPoolExecutor(len(company.nodes)) as pool,
     ):

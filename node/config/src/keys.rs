@@ -135,7 +135,7 @@ settings! {
     peer_connections_max: NonZeroU32 = "256", at start;
 
     /// Whether small unary calls to another node share one stream, which takes less CPU time than a stream
-    /// each. Nodes that have it turned off, and older ones, get a stream for each call. Turn it off only to
+    /// each. Nodes that have it turned off get a stream for each call. Turn it off only to
     /// inspect single calls on the wire.
     peer_stream_enabled: bool = "true", at start;
 
@@ -316,7 +316,7 @@ settings! {
 
     /// The maximum number of open connections on the port. Beyond it, a connection without a certificate is
     /// closed to make room: the one that has been idle longest, otherwise one on which no token was shown
-    /// either. If there is none, the new connection is refused. An idle connection takes about 40 KB. Keep
+    /// either. If there is none, the new connection is refused. Keep
     /// the process's hard limit of open files above twice this number; near it, the node makes room as well.
     /// As many connections of TCP services may be open besides.
     connections_max: NonZeroU32 = "10000", at reload;
