@@ -22,7 +22,7 @@ EXCLUDED_METADATA = {
     "p2p-principal": "added for the server (docs/services.md, What the server sees)",
     "p2p-entry-node": "the same",
     "p2p-call-id": "the same, and returned to the client",
-    "p2p-served-by": "names the provider to the client (docs/design/errors.md)",
+    "p2p-served-by": "names the provider to the client (docs/errors.md)",
     "call": "this test's own ID, which differs for each call",
 }
 Outcome = dict[str, str]

@@ -77,9 +77,9 @@ mod tests {
 
     #[test]
     fn the_documented_table_is_this_one() {
-        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/design/errors.md");
+        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors.md");
         let page = std::fs::read_to_string(page).unwrap();
-        let (_, section) = page.split_once("\n## Errors\n").unwrap();
+        let (_, section) = page.split_once("\n## Reasons\n").unwrap();
         let section = section.split("\n## ").next().unwrap();
         let told: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
         assert_eq!(told.len(), Reason::ALL.len());
