@@ -216,6 +216,17 @@ fn a_narrower_rule_gains_the_workload_only_if_it_reserves_nothing() {
 }
 
 #[test]
+fn a_new_workload_is_told_what_else_it_may_do() {
+    let open = grant("a.B/*", "shop", "root", "*").add_to("default: allow\n").unwrap().warnings.join("\n");
+    assert!(open.contains("shop can also call every service without a rule, because the default is allow"));
+    assert!(open.contains("on every node, root now calls"), "{open}");
+    let closed =
+        grant("a.B/*", "shop", "root", "web-*").add_to("default: deny\n").unwrap().warnings.join("\n");
+    assert!(!closed.contains("without a rule"), "{closed}");
+    assert!(closed.contains("on web-*, root now calls"), "{closed}");
+}
+
+#[test]
 fn a_mistyped_workload_is_replaced_on_request_or_once_it_has_no_rights() {
     let mistyped = grant("a.B/*", "shop", "shpo", "wbe-1").add_to("default: deny\n").unwrap().text;
     let mut correct = grant("a.B/*", "shop", "shop", "web-1");

@@ -173,23 +173,27 @@ impl Draft {
     fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
         let name = &workload.name;
         let others = self.granted(name).into_iter().filter(|glob| !methods.covers(glob));
-        let mut gains: Vec<String> = others.map(ToString::to_string).collect();
-        if !self.policy.default_deny {
-            gains.push("all that `default: allow` leaves open".to_owned());
-        }
-        let gains = listed(gains);
+        let gains = listed(others);
         if !gains.is_empty() {
             self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
+        }
+        if !self.policy.default_deny {
+            self.warnings.push(format!(
+                "workload {name} can also call every service without a rule, because the default is allow"
+            ));
         }
         match workload.user.as_str() {
             "" if workload.interface.is_none() => self.warnings.push(format!(
                 "workload {name} has no --user, so only a listener with `--workload {name}` uses it; for a Unix user, \
                  repeat this with --user USER --replace, and for containers with --interface BRIDGE"
             )),
-            "root" | "0" => self.warnings.push(format!(
-                "on {}, root now calls your services only as workload {name}, and no longer as the node or an admin",
-                listed(&workload.nodes)
-            )),
+            "root" | "0" => {
+                let is_everywhere = workload.nodes.iter().any(|nodes| nodes.to_string() == "*");
+                let nodes = if is_everywhere { "every node".to_owned() } else { listed(&workload.nodes) };
+                self.warnings.push(format!(
+                    "on {nodes}, root now calls your services only as workload {name}, and no longer as the node or an admin"
+                ));
+            }
             _ => {}
         }
     }

@@ -224,9 +224,16 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
                 .to_owned(),
         );
     }
-    if groups.is_empty() {
-        format!("Nobody else may call {service}.")
-    } else {
-        format!("Also admitted to all or part of {service}: {}.", groups.join("; and "))
+    if !groups.is_empty() {
+        return format!("Also admitted to all or part of {service}: {}.", groups.join("; and "));
     }
+    let policy = draft.policy();
+    let lists_default =
+        policy.access.entries().iter().any(|rule| rule.allow.contains(&Allow::others_by_default()));
+    if policy.default_deny && lists_default {
+        return format!(
+            "Nobody else may call {service} (`others:default` follows the default, which is deny)."
+        );
+    }
+    format!("Nobody else may call {service}.")
 }
