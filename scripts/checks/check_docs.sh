@@ -46,6 +46,7 @@ fi
 
 echo "==> links and blocks"
 python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md docs/design/*.md
+python3 scripts/lib/check_printed_links.py
 python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md docs/*.md docs/design/*.md
 [ -z "$links_only" ] || exit 0
 
