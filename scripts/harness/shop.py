@@ -21,8 +21,11 @@ NODES = {
     "stock-2": ("eu-2", ["shop.Stock"]),
     "mail-1": ("us-1", ["shop.Mail"]),
 }
-# Calls per second.
-PACE = 60
+# Workload → its node, its calls per second, and the services that it calls.
+CALLERS = {
+    "checkout": ("api-3", 40, ["shop.Orders", "shop.Prices"]),
+    "orders": ("api-2", 20, ["shop.Stock"]),
+}
 LIB = os.path.join(ROOT, "scripts", "lib")
 
 
@@ -53,11 +56,20 @@ def shop(folder, python):
         first.await_ready()
         wait_for(lambda: list(first.states().values()) == ["alive"] * len(NODES), "all know each other", pause=0.3)
         wait_for(lambda: {"shop.Orders", "shop.Mail"} <= services_of(first), "the services are known", pause=0.3)
-        called = [file for file in cluster.tls_arguments("admin") if not file.startswith("--")]
-        called += [str(PACE), "shop.Orders", "shop.Orders", "shop.Stock", "shop.Prices"]
-        cluster.run("callers", [python, os.path.join(LIB, "any_caller.py"), first.address, *called])
+        add_callers(cluster, nodes, python)
         add_web(cluster, nodes, python)
         yield cluster, nodes
+
+
+def add_callers(cluster: Cluster, nodes: dict[str, Node], python: str) -> None:
+    """Starts the gRPC clients, each at a listener of its workload."""
+    for workload, (node, pace, services) in CALLERS.items():
+        for service in services:
+            cluster.p2pctl("policy", "allow", service, f"--workload={workload}", f"--nodes={node}")
+        port = free_ports(1)[0]
+        file = os.path.join(cluster.directory, f"{node}.yaml")
+        cluster.p2pctl("listeners", "add", f"--listen={port}", f"--workload={workload}", f"--file={file}", at=nodes[node].address)
+        cluster.run(workload, [python, os.path.join(LIB, "any_caller.py"), f"127.0.0.1:{port}", str(pace), *services])
 
 
 def add_web(cluster: Cluster, nodes: dict[str, Node], python: str) -> None:

@@ -1,6 +1,6 @@
-"""Calls the services of any_service.py until it is killed. One call in twenty is invalid. Needs grpcio.
+"""Calls the services of any_service.py at a listener until it is killed. Needs grpcio.
 
-Usage: any_caller.py ADDRESS CA CERT KEY CALLS_PER_SECOND SERVICE..."""
+Usage: any_caller.py ADDRESS CALLS_PER_SECOND SERVICE..."""
 
 import collections
 import random
@@ -9,13 +9,10 @@ import time
 
 import grpc
 
-address, *files, pace = sys.argv[1:6]
-services = sys.argv[6:]
-ca, certificate, key = (open(file, "rb").read() for file in files)
-tls = grpc.ssl_channel_credentials(ca, key, certificate)
-with grpc.secure_channel(address, tls, [("grpc.ssl_target_name_override", "localhost")]) as channel:
-    # An Item encoded by hand, and Items without a name.
-    calls = [("Get", b"\n\x03tea")] * 13 + [("List", b"")] * 6 + [("Put", b"")]
+address, pace, *services = sys.argv[1:]
+with grpc.insecure_channel(address) as channel:
+    # An Item encoded by hand, and one without a name.
+    calls = [("Get", b"\n\x03tea")] * 13 + [("List", b"")] * 6 + [("Put", b"\n\x03tea")]
     # A call without a reference is cancelled.
     held = collections.deque(maxlen=1000)
     while True:
