@@ -55,7 +55,7 @@ impl Journal {
         let path = directory.path().join(name);
         let failed = |source| PersistError::Write { path: path.clone(), source };
         let mut replay = Replay::default();
-        let mut good = 0;
+        let mut valid_len = 0;
         match std::fs::symlink_metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(source) => return Err(PersistError::Read { path, source }),
@@ -70,12 +70,13 @@ impl Journal {
                     .take(MAX_JOURNAL_LEN)
                     .read_to_end(&mut bytes)
                     .map_err(read)?;
-                let (records, end, damaged) = parse(&bytes);
-                (replay.records, good) = (records, end);
-                if damaged {
+                let (records, end, tail) = parse(&bytes);
+                replay.records = records;
+                valid_len = end;
+                if tail == Tail::Damaged {
                     replay.moved_to =
                         Some(move_aside(directory, name, "a record does not match its checksum")?);
-                    good = 0;
+                    valid_len = 0;
                 } else if end < bytes.len() {
                     p2p_runtime::info!(file = %path.display(), bytes = bytes.len() - end, "removed a record that a crash had cut short");
                 }
@@ -83,7 +84,7 @@ impl Journal {
         }
         let file = disk::open_or_create(&path).map_err(failed)?;
         let directory = directory.clone();
-        let mut journal = Self { directory, file, path: path.clone(), len: good as u64, torn: true };
+        let mut journal = Self { directory, file, path: path.clone(), len: valid_len as u64, torn: true };
         journal.repair().map_err(failed)?;
         Ok((journal, replay))
     }
@@ -114,12 +115,12 @@ impl Journal {
             return Err(self.too_large(len, MAX_JOURNAL_LEN));
         }
         // Remains of a failed write must not precede the new records.
-        let kept = self.repair().and_then(|()| {
+        let written = self.repair().and_then(|()| {
             self.torn = true;
             disk::write(&mut self.file, &bytes)?;
             disk::sync_data(&self.file)
         });
-        if let Err(source) = kept {
+        if let Err(source) = written {
             if let Err(error) = self.repair() {
                 p2p_runtime::error!(file = %self.path.display(), %error, "an incomplete record could not be removed yet");
             }
@@ -182,31 +183,65 @@ fn checksum(length: &[u8], payload: &[u8]) -> [u8; 8] {
     first
 }
 
-/// Returns the records, the offset at which they end, and whether damage follows.
-fn parse(bytes: &[u8]) -> (Vec<Vec<u8>>, usize, bool) {
+/// What follows the valid records of a journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tail {
+    Empty,
+    /// What a crash has left of the last write.
+    Torn,
+    Damaged,
+}
+
+/// Returns the records, the offset at which they end, and what follows them.
+fn parse(bytes: &[u8]) -> (Vec<Vec<u8>>, usize, Tail) {
     let mut records = Vec::new();
     let Some(mut rest) = bytes.strip_prefix(MAGIC.as_slice()) else {
-        // Either created but not completely written, or not a journal.
-        return (records, 0, !MAGIC.starts_with(bytes));
+        let has_part_of_magic = MAGIC.starts_with(bytes);
+        return (records, 0, if has_part_of_magic { Tail::Torn } else { Tail::Damaged });
     };
-    while !rest.is_empty() {
-        let end = bytes.len() - rest.len();
-        let Some((head, after)) = rest.split_at_checked(HEAD) else { return (records, end, false) };
-        let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
-        let Some((payload, next)) = after.split_at_checked(length).filter(|_| length <= MAX_RECORD_LEN)
-        else {
-            // An impossible length counts as an incomplete write only if nothing but zeros, or less than one record, follows.
-            let torn = length <= MAX_RECORD_LEN || rest.iter().all(|byte| *byte == 0);
-            return (records, end, !torn);
-        };
-        if checksum(&head[..4], payload) != head[4..] {
-            let torn = next.is_empty() || rest.iter().all(|byte| *byte == 0);
-            return (records, end, !torn);
-        }
+    while let Some(payload) = first_record(rest) {
         records.push(payload.to_vec());
-        rest = next;
+        rest = &rest[HEAD + payload.len()..];
     }
-    (records, bytes.len(), false)
+    (records, bytes.len() - rest.len(), tail_of(rest))
+}
+
+/// The length of the payload that the record at the start of `bytes` declares.
+fn declared_length(bytes: &[u8]) -> Option<usize> {
+    let head = bytes.get(..HEAD)?;
+    Some(u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize)
+}
+
+/// The payload of the record at the start of `bytes`, if that is complete and matches its checksum.
+fn first_record(bytes: &[u8]) -> Option<&[u8]> {
+    let length = declared_length(bytes)?;
+    if length > MAX_RECORD_LEN {
+        return None;
+    }
+    let payload = bytes.get(HEAD..HEAD + length)?;
+    if checksum(&bytes[..4], payload) != bytes[4..HEAD] {
+        return None;
+    }
+    Some(payload)
+}
+
+/// Judges `rest`, which does not begin with a valid record.
+fn tail_of(rest: &[u8]) -> Tail {
+    if rest.is_empty() {
+        return Tail::Empty;
+    }
+    let Some(length) = declared_length(rest) else { return Tail::Torn };
+    // A file can grow before its data reaches the disk.
+    if rest.iter().all(|byte| *byte == 0) {
+        return Tail::Torn;
+    }
+    let is_last_record = length <= MAX_RECORD_LEN && HEAD + length >= rest.len();
+    if !is_last_record {
+        return Tail::Damaged;
+    }
+    // A damaged length can make an earlier record look like the last one.
+    let hides_record = (HEAD..rest.len()).any(|offset| first_record(&rest[offset..]).is_some());
+    if hides_record { Tail::Damaged } else { Tail::Torn }
 }
 
 #[cfg(test)]
@@ -294,6 +329,21 @@ mod tests {
         assert_eq!(std::fs::read(moved).expect("there"), bytes);
         assert!(home.open().0.is_empty(), "a new one was begun");
         assert!(home.replays(b"something else entirely").moved_to.is_some());
+    }
+
+    #[test]
+    fn a_damaged_length_before_further_records_is_never_taken_for_a_crash() {
+        let home = home();
+        home.open().0.append(["first", "second", "third"].map(str::as_bytes)).expect("kept");
+        let whole = home.bytes();
+        let second = MAGIC.len() + HEAD + "first".len();
+        for bit in 0..32 {
+            let mut bytes = whole.clone();
+            bytes[second + bit / 8] ^= 1 << (bit % 8);
+            let replay = home.replays(&bytes);
+            assert_eq!(replay.records, [b"first".to_vec()], "bit {bit}");
+            assert!(replay.moved_to.is_some(), "bit {bit}");
+        }
     }
 
     /// The records that must be found after operations on a journal, some of which failed, and those that may be found.
