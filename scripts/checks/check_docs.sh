@@ -46,6 +46,8 @@ fi
 
 echo "==> links and blocks"
 python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md docs/design/*.md
+# Old entries name files that have moved since.
+python3 scripts/lib/check_links.py --installed CHANGELOG.md
 python3 scripts/lib/check_printed_links.py
 python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md docs/*.md docs/design/*.md
 [ -z "$links_only" ] || exit 0

@@ -267,8 +267,8 @@ settings! {
     /// most a third of it.
     token_signer_ttl: Duration = "90d", at start;
 
-    /// The lifetime of the CAs that the holder of the root key issues to other coordinators: at least three
-    /// times their token_signer_ttl, at most 365d. The holder may be down for a third of it.
+    /// The lifetime of the CAs that the first coordinator issues to other coordinators: at least three
+    /// times their token_signer_ttl, at most 365d. It may be down for a third of it.
     coordinator_ca_ttl: Duration = "365d", at start;
 
     /// How long after its certificate has expired a node can still get a new one from this coordinator
