@@ -72,7 +72,7 @@ pub(crate) fn server_name(endpoint: &Endpoint) -> Option<ServerName<'static>> {
     ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).ok()
 }
 
-/// Those of the `trusted` certificates that may vouch for nodes with `role`: those that name no role, such as CAs, and
+/// Selects the `trusted` certificates that may vouch for nodes with `role`: those that name no role, such as CAs, and
 /// stand-alone certificates with that role.
 /// Every root can issue certificates, so the holder of any other stand-alone one could grant itself the role.
 fn roots_for(role: Role, trusted: impl Iterator<Item = CertificateDer<'static>>) -> RootCertStore {

@@ -329,7 +329,7 @@ impl Caller {
         }
     }
 
-    /// The same caller, with `address` as the origin of its request.
+    /// Returns this caller with `address` as the origin of its request.
     pub(super) fn coming_from(self, address: IpAddr) -> Self {
         Self { address, ..self }
     }

@@ -126,7 +126,7 @@ impl Arrival<'_> {
         })
     }
 
-    /// Those of the `listed` members that foca may see, all as alive. Unproven ones go to the `strangers`.
+    /// Returns the `listed` members that foca may see, all as alive. Unproven ones go to the `strangers`.
     pub(super) fn filter_list(
         &self,
         listed: &[Member<LifeId>],

@@ -105,7 +105,7 @@ fn spiffe_glob(text: &str) -> Result<SpiffeGlob, InvalidAllow> {
 }
 
 /// The text of [`Allow::others_by_default`]. It has the form of a subject, so that nodes of 0.2.0 accept a policy with it.
-/// Those nodes deny the callers that the rule does not list.
+/// A node of 0.2.0 denies the callers that the rule does not list.
 const OTHERS_BY_DEFAULT: &str = "others:default";
 
 impl Allow {

@@ -7,7 +7,7 @@ use crate::{
 };
 use p2p_proto::v1::StatsRow;
 
-/// That many calls of missing methods, and no others, are more than somebody trying out a name.
+/// The fewest calls of missing methods, and no others, that count as more than somebody trying out a name.
 const UNIMPLEMENTED_MIN: u64 = 10;
 const UNIMPLEMENTED: &str = "UNIMPLEMENTED";
 const FAILING_SHARE: f64 = 0.05;
