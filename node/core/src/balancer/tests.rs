@@ -261,6 +261,19 @@ fn one_overdue_call_costs_an_endpoint_its_turns() {
 }
 
 #[test]
+fn an_endpoint_that_has_lost_a_call_gets_one_in_25_until_it_serves_again() {
+    let mut service = Service::of(2);
+    let near = |service: &mut Service| (0..10_000).filter(|_| service.pick(CallKind::Unary).0 == 0).count();
+    service.call(0, 1, None, CallOutcome::Success);
+    service.call(0, 1, None, CallOutcome::Cancelled);
+    // Time alone does not bring it back.
+    service.now = service.now + Duration::from_secs(60);
+    assert!((300..500).contains(&near(&mut service)));
+    service.call(0, 1, None, CallOutcome::Success);
+    assert!(near(&mut service) >= 5_000);
+}
+
+#[test]
 fn a_web_server_that_hangs_traps_one_request_in_ten_seconds() {
     for every_tenth in [CallOutcome::Success, CallOutcome::ClientError, INTERNAL] {
         let mut service = Service { method: MethodState::of(0, crate::Protocol::Http), ..Service::of(3) };

@@ -43,7 +43,8 @@ async fn an_instance_that_fails_is_ejected_says_why_everywhere_and_comes_back() 
 
     broken.fail_with(Some(Code::Internal));
     eventually("an ejection", async || {
-        for _ in 0..4 {
+        // After its first error, it gets only about one call in 25.
+        for _ in 0..50 {
             near.hello("x").await.ok();
         }
         let why: Vec<_> =

@@ -341,7 +341,8 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
     register(&client, unasked(http2(unavailable).await)).await.expect("registered");
     let mut failed = 0;
     crate::support::eventually("its ejection", async || {
-        for _ in 0..4 {
+        // After its first errors, it gets only about one call in 25.
+        for _ in 0..50 {
             if let Err(status) = client.hello("x").await {
                 failed += 1;
                 assert_eq!((status.code(), status.message()), (Code::Unavailable, "not now"));

@@ -33,14 +33,18 @@ async fn zoned() -> (Cluster, Process, Client) {
     (cluster, process, client)
 }
 
+/// Waits until `server` serves a call.
 async fn awaits_server(client: &Client, server: &str) {
-    eventually(server, async || match client.hello("x").await.expect("no call fails").node {
-        node if node == server => Ok(()),
-        node => {
-            let metrics = client.metrics().await;
-            let retries: Vec<_> = metrics.lines().filter(|line| line.contains("retries")).collect();
-            Err(format!("{node} serves; {:?}; {retries:?}", find(client).await))
+    // An endpoint whose last call was lost gets about one call in 25 until it has served one. So the wait takes a number of
+    // calls, not a time, and one call for each look would sometimes be too few.
+    const CALLS_PER_LOOK: usize = 50;
+    eventually(server, async || {
+        for _ in 0..CALLS_PER_LOOK {
+            if client.hello("x").await.expect("no call fails").node == server {
+                return Ok(());
+            }
         }
+        Err(format!("another server takes all calls: {:?}", find(client).await))
     })
     .await;
 }
