@@ -451,15 +451,12 @@ impl Caller {
     /// Tells a service of this node who calls, and where the call entered the cluster: at the forwarding node, as proven by
     /// its certificate, or else `here`. The token has been removed: it is for nodes only.
     pub fn identify(&self, headers: &mut HeaderMap, here: &HeaderValue) {
-        self.identify_as(self.header.as_ref(), headers, here);
+        set_principal(headers, self.header.as_ref());
+        self.name_entry_node(headers, here);
     }
 
-    /// Sets or removes `p2p-principal`, and names the entry node: the forwarding node, or else `here`.
-    fn identify_as(&self, principal: Option<&HeaderValue>, headers: &mut HeaderMap, here: &HeaderValue) {
-        match principal {
-            Some(header) => headers.insert(PRINCIPAL, header.clone()),
-            None => headers.remove(PRINCIPAL),
-        };
+    /// Names the entry node in `headers`: the forwarding node, or else `here`.
+    fn name_entry_node(&self, headers: &mut HeaderMap, here: &HeaderValue) {
         let forwarder = self.forwarded_by.as_ref().and_then(|node| HeaderValue::from_str(node.as_str()).ok());
         headers.insert(ENTRY_NODE, forwarder.unwrap_or_else(|| here.clone()));
     }
@@ -472,9 +469,10 @@ impl Caller {
 
     /// Tells the next node who calls: by the token, which it verifies itself, or else by name. A token that may write never
     /// leaves this node. A built-in method then sees this node as its caller, and a user service an anonymous one.
-    pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
+    #[doc(hidden)]
+    pub fn tell_next_node(&self, headers: &mut HeaderMap) {
         let name = if self.shown.is_none() { self.header.as_ref() } else { None };
-        self.identify_as(name, headers, here);
+        set_principal(headers, name);
         headers.insert(HOP, HeaderValue::from_static("1"));
         if let Some(shown) = &self.shown
             && !self.has_writing_token()
@@ -482,6 +480,21 @@ impl Caller {
             headers.append(AUTHORIZATION, shown.header.clone());
         }
     }
+
+    /// Tells the next node who calls, and names the entry node.
+    #[deprecated(note = "the router does this; a node knows the entry node by its certificate")]
+    pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
+        self.tell_next_node(headers);
+        self.name_entry_node(headers, here);
+    }
+}
+
+/// Sets [`PRINCIPAL`] to `principal`, or removes it.
+fn set_principal(headers: &mut HeaderMap, principal: Option<&HeaderValue>) {
+    match principal {
+        Some(header) => headers.insert(PRINCIPAL, header.clone()),
+        None => headers.remove(PRINCIPAL),
+    };
 }
 
 /// Why authentication failed.

@@ -330,7 +330,7 @@ impl Scenario {
         let admits = |auth: &Auth, caller: &Caller| {
             auth.authorize(caller, Access::Authenticated, self.path, "").is_ok()
         };
-        let (mut headers, here) = (HeaderMap::new(), HeaderValue::from_static("entry"));
+        let mut headers = HeaderMap::new();
         let connection = match self.client {
             Client::Anonymous | Client::Claim(_) => connect(None),
             Client::Certificate(id) => connect(Some(id)),
@@ -360,7 +360,7 @@ impl Scenario {
         };
         let mut admitted = admits(&entry, &caller);
         if let Some(provider) = &provider {
-            caller.pass_on(&mut headers, &here);
+            caller.tell_next_node(&mut headers);
             if let Client::Claim(name) = self.client {
                 headers.insert(PRINCIPAL, HeaderValue::from_static(name));
                 admitted = true;

@@ -117,15 +117,15 @@ fn a_service_hears_who_calls_and_which_node_proved_to_have_forwarded_it() {
 #[test]
 fn the_next_node_gets_the_token_itself_or_the_name_of_a_certificate() {
     let gate = Gate::new();
-    let here = HeaderValue::from_static("here");
     let mut sent = HeaderMap::new();
-    gate.bearer("*").pass_on(&mut sent, &here);
+    gate.bearer("*").tell_next_node(&mut sent);
+    assert!(!sent.contains_key(ENTRY_NODE), "the certificate names that");
     assert!(!sent.contains_key(PRINCIPAL), "no claim where there is evidence");
     assert!(sent[AUTHORIZATION].is_sensitive() && sent.contains_key(HOP));
     let next = gate.enter(Some(WORKER), &mut sent).expect("it verifies again");
     assert_eq!(next.principal.to_string(), "ci");
     let mut sent = HeaderMap::new();
-    gate.caller(Some(ADMIN), &[]).pass_on(&mut sent, &here);
+    gate.caller(Some(ADMIN), &[]).tell_next_node(&mut sent);
     assert_eq!(
         (&sent[&PRINCIPAL], sent.contains_key(AUTHORIZATION)),
         (&HeaderValue::from_static(ADMIN), false)

@@ -264,7 +264,7 @@ impl Call<'_> {
         sent: &SentOver,
         now: Instant,
     ) -> Outcome {
-        self.caller.pass_on(request.headers_mut(), &self.router.entry_node);
+        self.caller.tell_next_node(request.headers_mut());
         // `Host` names this node. HTTP/2 has no other headers that belong to the connection.
         request.headers_mut().remove(header::HOST);
         let stream = self.peer_stream_for(endpoint, &mut request, &attempt, now);
