@@ -194,7 +194,7 @@ fn split_at_padding(body: Body) -> Body {
 pub fn may_come_from_a_page(request: &Request<Body>) -> bool {
     // "The same origin" proves nothing there: a local network can point a name without dots at this host.
     request.headers().contains_key(header::ORIGIN)
-        || request.headers().contains_key("sec-fetch-site")
+        || request.headers().contains_key(origin::SEC_FETCH_SITE)
         || may_come_from_another_site(request)
 }
 

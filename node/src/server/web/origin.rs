@@ -3,9 +3,11 @@
 
 use crate::config::origin::WebOrigin;
 use arc_swap::ArcSwap;
-use http::{HeaderMap, HeaderValue, Method, Request, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use std::sync::Arc;
 
+/// Where a browser's request comes from, relative to the origin that it goes to.
+pub(super) const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// How long browsers may remember a preflight, in seconds.
 const MAX_AGE: &str = "600";
 
@@ -65,16 +67,17 @@ impl Cors {
 
 /// Whether a page of another origin may have caused `request`. Pages cannot set the headers that tell.
 pub(super) fn is_of_another_site<B>(request: &Request<B>) -> bool {
-    let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    match (text("sec-fetch-site"), text("origin")) {
+    let text = |name: HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    match (text(SEC_FETCH_SITE), text(header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
-            let host = request.uri().authority().map(|it| it.as_str()).or(text("host"));
+            let host = request.uri().authority().map(|it| it.as_str()).or(text(header::HOST));
             origin.split_once("://").is_none_or(|(_, origin)| Some(origin) != host)
         }
         // Images and links have no `Origin`, and in older browsers or at http://0.0.0.0 no `Sec-Fetch-Site` either.
         (None, None) => {
-            request.method() == Method::GET && text("user-agent").is_some_and(|it| it.starts_with("Mozilla/"))
+            request.method() == Method::GET
+                && text(header::USER_AGENT).is_some_and(|it| it.starts_with("Mozilla/"))
         }
     }
 }
