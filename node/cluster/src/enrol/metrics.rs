@@ -60,7 +60,7 @@ impl CaMetrics {
         let metrics = Self::default();
         registry.register(
             "coordinator_ca_certificate_expiry_timestamp_seconds",
-            "Expiry of this coordinator's own CA, as Unix time; 0 on workers and on the holder of the root's key",
+            "Expiry of this coordinator's own CA, as Unix time; 0 on workers and on the first coordinator",
             metrics.expiry.clone(),
         );
         registry.register(
