@@ -12,7 +12,7 @@ For each number of nodes (--nodes accepts several), starts one coordinator and t
 - kill: from SIGKILL to a worker until each other node sees it down;
 - revoke: from the start of `p2pctl token revoke` until every node refuses the token (up to 16 nodes).
 
---storm also cuts 64 nodes into halves for 6 s, with and without a CPU quota (gossip_storm.py). That needs root.
+--storm also cuts 64 nodes into halves for 6 s (gossip_storm.py). That needs root.
 
 The times come from the nodes' logs, which are read afterwards, so that polling does not distort the measurement. Rate limits
 are off.

@@ -32,7 +32,7 @@ PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
 PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
 EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
-SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--storm", "--nodes", "16", "128"]}
+SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--storm", "--nodes", "64"]}
 QUICK = {
     "path": ["--runs", "1", "--rounds", "1", "--seconds", "0.5", "--no-instructions"],
     "telemetry": ["--rounds", "1", "--seconds", "1", "--warmup", "0.3", "--no-instructions"],
@@ -62,7 +62,7 @@ def run():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="as short as possible, to try it")
     parser.add_argument("--only", choices=PARTS, help="run only this part")
-    parser.add_argument("--nodes", type=int, nargs="+", help="numbers of nodes for gossip (default 16 128)")
+    parser.add_argument("--nodes", type=int, nargs="+", help="numbers of nodes for gossip (default 64)")
     parser.add_argument("--envoy", metavar="FILE", help="compare the path with this Envoy, too")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown")
     parser.add_argument("--write", nargs="?", const=PAGE, metavar="PAGE", help="put the tables into the page (default docs/benchmarks.md)")

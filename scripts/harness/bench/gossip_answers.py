@@ -10,15 +10,10 @@ OTHERS = {"serf": "Serf"}
 # Question, digits, key of the result and how to read it.
 QUESTIONS = [
     ("{} start at once, until each sees all, s", 2, "join", lambda join: join["from_first"]["max"]),
-    ("{}, the same from the last start on, s", 2, "join", lambda join: join["from_last"]["max"]),
     ("{}, idle: bytes/s of each on the wire", 0, "idle", lambda idle: idle["wire_bytes_per_second"]),
     ("{}, one change, until all know, s", 2, "change", lambda tries: typical(tries, "max")),
     ("{}, one killed, until all know, s", 2, "kill", lambda tries: typical(tries, "max")),
-    ("{}, a token revoked, until all refuse it, s", 2, "revoke", lambda tries: typical(tries, "refused")),
-    ("{}, CPU time until all have joined, s", 1, "join_cpu_seconds", float),
-    ("{}, a partition of 6 s: its CPU time, s", 2, "partition", lambda costs: costs["cpu_seconds"]),
-    ("{}, its bytes, MB", 1, "partition", lambda costs: costs["bytes"] / 1e6),
-    ("{}, the same on a fifth of a core: until calm, s", 0, "starved", lambda costs: costs["calm"]),
+    ("{}, a partition of 6 s: MB on the wire", 1, "partition", lambda costs: costs["bytes"] / 1e6),
 ]
 OK = 'p2p_peer_dials_total{result="ok"}'
 
@@ -64,9 +59,8 @@ def three(values, form):
 
 def course(result):
     """Figures that all systems have."""
-    for key in ("partition", "starved"):
-        if key in result:
-            yield key, ", ".join(f"{name} {value:.2f}" for name, value in result[key].items())
+    if "partition" in result:
+        yield "partition", ", ".join(f"{name} {value:.2f}" for name, value in result["partition"].items())
     if "join" in result:
         yield "join, from the first start: first / median / last node", three(result["join"]["from_first"], ".2f") + " s"
         yield "join, from the last start", three(result["join"]["from_last"], ".2f") + " s"

@@ -1,13 +1,12 @@
-"""What a short partition costs a cluster, and how soon a starved one is calm again.
+"""What a short partition costs a cluster.
 
-Half of the members run on each of two hosts. Needs root, nftables, and the cpu controller of cgroups.
+Half of the members run on each of two hosts. Needs root and nftables.
 """
 
 import math
-import os
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -21,11 +20,10 @@ from harness.process import Trouble, wait_for
 
 NODES = 64
 HOSTS = {"west": f"{namespaces.SUBNET}.1", "east": f"{namespaces.SUBNET}.2"}
-CORES = 0.2
-QUOTA_PERIOD_US = 20_000
 # The rest are seconds.
 PARTITION = 6
-REST = 20
+# Until then, neighbours change, and the connections of the join are still open.
+REST = 90
 IDLE_WINDOW = 10
 # A cluster is calm once all see all alive, and it has sent at most twice its idle traffic for this long.
 CALM_WINDOW = 5
@@ -85,28 +83,6 @@ def start_serf(create: Callable[[int, float], Serf], stack: ExitStack) -> Member
     return Members(pids, lambda: [state for state, _ in list(serf.known.values())].count("alive") == NODES**2)
 
 
-@contextmanager
-def quota(pids: list[int]) -> Iterator[None]:
-    """Lets the processes share `CORES`."""
-    is_v1 = Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us").exists()
-    group = Path("/sys/fs/cgroup", "cpu" if is_v1 else "", f"p2p-storm-{os.getpid()}")
-    share = int(CORES * QUOTA_PERIOD_US)
-    group.mkdir()
-    try:
-        if is_v1:
-            (group / "cpu.cfs_period_us").write_text(str(QUOTA_PERIOD_US))
-            (group / "cpu.cfs_quota_us").write_text(str(share))
-        else:
-            (group / "cpu.max").write_text(f"{share} {QUOTA_PERIOD_US}")
-        for pid in pids:
-            (group / "cgroup.procs").write_text(str(pid))
-        yield
-    finally:
-        for member in (group / "cgroup.procs").read_text().split():
-            (group.parent / "cgroup.procs").write_text(member)
-        group.rmdir()
-
-
 def partition(members: Members) -> dict[str, float]:
     """Returns the seconds from the end of a partition until calm, and its costs beyond those of an idle cluster."""
 
@@ -140,19 +116,11 @@ def partition(members: Members) -> dict[str, float]:
 
 
 def measure(start: Callable[[ExitStack], Members]) -> dict[str, object]:
-    """Each partition gets a new cluster, because the connections that one leaves would make the next cheaper."""
-    result: dict[str, object] = {}
     try:
         create_hosts()
-        for key in "partition", "starved":
-            with ExitStack() as stack:
-                members = start(stack)
-                wait_for(members.see_all_alive, "all members alive", 2 * PATIENCE, pause=0.25)
-                result.setdefault("join_cpu_seconds", members.cpu_seconds())
-                if key == "starved":
-                    time.sleep(IDLE_WINDOW)
-                    stack.enter_context(quota(members.pids))
-                result[key] = partition(members)
+        with ExitStack() as stack:
+            members = start(stack)
+            wait_for(members.see_all_alive, "all members alive", 2 * PATIENCE, pause=0.25)
+            return {"partition": partition(members)}
     except (Trouble, OSError) as trouble:
-        result["trouble"] = str(trouble)
-    return result
+        return {"trouble": str(trouble)}
