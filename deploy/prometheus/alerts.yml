@@ -460,7 +460,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The own CA of coordinator {{ $labels.node_id }} expires in {{ $value | humanizeDuration }}
-          action: Make sure that the coordinator reaches the one with the root's key, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again.
+          action: Make sure that the coordinator reaches the first coordinator, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcoordinatorcaexpires
 
       - alert: P2pRenewalFails

@@ -721,7 +721,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: warning }
             exp_annotations:
               summary: "The own CA of coordinator c1 expires in 29d 22h 0m 0s"
-              action: "Make sure that the coordinator reaches the one with the root's key, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again."
+              action: "Make sure that the coordinator reaches the first coordinator, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcoordinatorcaexpires
       - eval_time: 2h
         alertname: P2pRenewalFails
