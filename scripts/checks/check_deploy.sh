@@ -78,7 +78,9 @@ install -D -m 0755 /bin/sh "$tree/bin/sh"
 for target in network-online multi-user sysinit basic shutdown; do
     printf '[Unit]\nDescription=%s\n' "$target" >"$tree/lib/systemd/system/$target.target"
 done
-systemd-analyze verify --root="$tree" p2p-node.service >"$work/verify" 2>&1 || { cat "$work/verify"; exit 1; }
+# Despite --root, systemd would look for the unit's manual page on this machine. `documented` has found it in the package.
+grep -qx 'Documentation=man:p2p-node(1)' "$tree/lib/systemd/system/p2p-node.service"
+systemd-analyze verify --man=no --root="$tree" p2p-node.service >"$work/verify" 2>&1 || { cat "$work/verify"; exit 1; }
 if grep p2p-node "$work/verify"; then exit 1; fi
 systemd-analyze security --offline=yes --threshold=20 deploy/systemd/p2p-node.service | tail -n 1
 
