@@ -189,7 +189,7 @@ make c-1 1
 cp "$work/shop-ca.backup" "$work/c-1/root/"
 boot c-1
 install_package c-1
-follow docs/certificates.md#the-coordinator-with-the-root-key-is-gone
+follow docs/certificates.md#the-first-coordinator-is-gone
 await c-1 'w-1 worker alive' p2pctl cluster nodes
 
 echo "==> a database"
