@@ -76,7 +76,9 @@ boot c-1
 boot web-1
 cp "$work/c-1.pid" "$work/db-1.pid"
 echo "==> the image and compose.yaml"
-on web-1 /src/scripts/lib/check_compose.sh /target "${prometheus:+/target/containers/prometheus/usr/bin/prometheus}"
+# An installed Prometheus lies outside the folders that the hosts share.
+[ -z "$prometheus" ] || cp "$prometheus" "$on_web/prometheus"
+on web-1 /src/scripts/lib/check_compose.sh /target "${prometheus:+/root/prometheus}"
 
 echo "==> a cluster with servers"
 install_package c-1
