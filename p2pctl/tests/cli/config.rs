@@ -170,7 +170,7 @@ fn certificate_files_that_a_start_could_not_use_are_mistakes() {
     run("certs generate --out certs --node worker-7");
     run("config set ssl_cert_file certs/worker-7_cert.pem --file node.yaml");
     run("config set ssl_key_file certs/worker-7_key.pem --file node.yaml");
-    // A port in use is a note, and the README's cluster may hold the file's.
+    // `validate` adds a note if the port is in use, as 8002 is while `p2pctl dev` runs.
     run(&format!("config set port {} --file node.yaml", p2p_testkit::reserve_port()));
     let valid = "node.yaml: the configuration is valid\n";
     assert_eq!(run("config validate --file node.yaml"), (Some(0), valid.to_owned()));
