@@ -122,6 +122,7 @@ def test_alarms_that_cannot_be_read_do_not_count_as_silent():
 @pytest.mark.parametrize("name", [*TOLERANCES, *CLUSTER_TOLERANCES])
 @pytest.mark.parametrize("life", [48, 24, 12])
 def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
+    monkeypatch.setattr("levels.CALL_THREADS", 2)
     monkeypatch.setattr("levels.threading", MagicMock())
     levels = Levels(MagicMock(nodes={}))
     for group in *levels.groups, CLUSTER:
@@ -131,6 +132,21 @@ def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
     step = (TOLERANCES | CLUSTER_TOLERANCES)[name] / 12
     levels.samples["the coordinators" if name in TOLERANCES else CLUSTER, name] = [it % life * step for it in range(48)]
     assert next(levels.violations()).startswith(name)
+
+
+@pytest.mark.parametrize("lives", [4, 8])
+@pytest.mark.parametrize(("leak_mib", "is_leak"), [(0, False), (0.33, True)])
+def test_warm_up_after_each_restart_is_no_leak_and_hides_none(lives, leak_mib, is_leak, monkeypatch):
+    # The first samples of a real node with eight call threads, in MiB. One that keeps running stays at 84.
+    warm_up = [73.4, 75.0, 75.5, 77.9, 79.1, 79.4, 79.3, 79.7, 80.2, 80.3, 81.4, 81.2, 81.8, 81.7, 82.1, 82.9]
+    name = "process_resident_memory_bytes"
+    monkeypatch.setattr("levels.threading", MagicMock())
+    levels = Levels(MagicMock(nodes={}))
+    for life in range(lives):
+        for age, mib in enumerate(warm_up):
+            levels.samples["web-1", name].append((mib + age * leak_mib) * (1 << 20))
+            levels.samples["web-1", STARTED].append(life)
+    assert (levels.growth("web-1", name) > TOLERANCES[name]) == is_leak
 
 
 @pytest.mark.parametrize(

@@ -41,11 +41,18 @@ PERIODS = {"certificate": 50, "token signer": 50, "CA": 150}
 STARTED = "process_start_time_seconds"
 # A process with fewer samples is still warming up in its second quarter.
 SHORTEST_LIFE = 12
+# Memory warms up for longer: glibc's arenas, one for each thread, take about five minutes to reach their size. So a
+# young process rises by about this much per call thread without any leak, and does so again after each restart.
+WARM_UP_PER_THREAD = {"process_resident_memory_bytes": 256 << 10}
 
 
 def rise(samples: list[float]) -> float:
     quarter = max(len(samples) // 4, 1)
     return min(samples[-quarter:]) - statistics.median(samples[: 2 * quarter][-quarter:])
+
+
+def call_threads(group: str) -> int:
+    return CALL_THREADS_MAX if group in LARGE_HOSTS else CALL_THREADS
 
 
 def labels(series: str) -> set[str]:
@@ -111,9 +118,8 @@ class Levels:
         self.samples[CLUSTER, "tunnels without a connection"].append(max(unused, 0))
 
     def pool_limit(self, group: str) -> int:
-        threads = CALL_THREADS_MAX if group in LARGE_HOSTS else CALL_THREADS
         tcp_peers = {*self.company.providers["db.orders"], *self.company.coordinators}
-        return len(self.company.nodes) * (threads + 1) + len(tcp_peers) * TCP_CONNECTIONS
+        return len(self.company.nodes) * (call_threads(group) + 1) + len(tcp_peers) * TCP_CONNECTIONS
 
     def tolerances(self, group: str) -> dict[str, float]:
         if group == CLUSTER:
@@ -142,7 +148,9 @@ class Levels:
         lives: dict[float, list[float]] = defaultdict(list)
         for started, sample in zip(self.samples[group, STARTED], samples, strict=False):
             lives[started].append(sample)
-        return max(rise(samples), sum(rise(life) for life in lives.values() if len(life) >= SHORTEST_LIFE))
+        warm_up = WARM_UP_PER_THREAD.get(name, 0) * call_threads(group)
+        rises = [rise(life) - warm_up for life in lives.values() if len(life) >= SHORTEST_LIFE]
+        return max(rise(samples), sum(rises))
 
     def violations(self) -> Iterator[str]:
         if not self.sampler.is_alive():
@@ -153,8 +161,10 @@ class Levels:
                 yield f"the pool of {group} had {most} connections, above its limit of {self.pool_limit(group)}"
         for group in *self.groups, CLUSTER:
             for name, tolerance in self.tolerances(group).items():
-                if self.growth(group, name) > tolerance:
-                    yield f"{name} of {group} keeps growing: {self.samples[group, name][::2]}"
+                growth = self.growth(group, name)
+                if growth > tolerance:
+                    samples = [round(it) for it in self.samples[group, name]]
+                    yield f"{name} of {group} has grown by {growth:.0f}, more than {tolerance:.0f}: {samples}"
         for (node, kind), seen in self.credentials.items():
             if len(seen) < (time.monotonic() - self.start) // PERIODS[kind]:
                 yield f"the {kind} of {node} was replaced only {len(seen) - 1} times"
