@@ -12,7 +12,7 @@ from alarms import Alarm, Alarms, Fault, speed_up
 from company import SECRET, Company
 from harness.process import Trouble
 from ledger import HANG, Ledger, Request, Window
-from levels import CLUSTER, CLUSTER_TOLERANCES, CONNECTIONS, STARTED, TOLERANCES, Levels
+from levels import CLUSTER, CLUSTER_TOLERANCES, CONNECTIONS, STARTED, TOLERANCES, Levels, disk_usage
 
 
 @pytest.fixture(autouse=True)
@@ -147,6 +147,15 @@ def test_warm_up_after_each_restart_is_no_leak_and_hides_none(lives, leak_mib, i
             levels.samples["web-1", name].append((mib + age * leak_mib) * (1 << 20))
             levels.samples["web-1", STARTED].append(life)
     assert (levels.growth("web-1", name) > TOLERANCES[name]) == is_leak
+
+
+def test_the_journal_is_measured_apart_from_other_files():
+    sizes = {"state/jwt_blacklist.json": 100, "state/jwt_blacklist.json.journal": 20, "etc/certs/ca_cert.pem": 3}
+    for name, size in sizes.items():
+        file = Path("web-1", name)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(bytes(size))
+    assert disk_usage(Path("web-1")) == {"disk_files": 3, "disk_bytes": 103, "journal_bytes": 20}
 
 
 @pytest.mark.parametrize(

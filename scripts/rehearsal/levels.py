@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from http.client import HTTPException
+from pathlib import Path
 
 from company import CALL_THREADS_MAX, LARGE_HOSTS, Company
 from harness.host import Host
@@ -26,6 +27,8 @@ TOLERANCES = {
     "series": 100,
     "disk_bytes": 32 << 10,
     "disk_files": 4,
+    # The journal swings by about 20 KiB between merges, since coordinators sign all revocations again at each renewal.
+    "journal_bytes": 64 << 10,
 }
 # Pools fill on demand and empty when idle, so connections may grow at any time. Each adds this much to a tolerance.
 CONNECTIONS = ["p2p_connections", "p2p_peer_connections", "p2p_relay_tunnels"]
@@ -53,6 +56,15 @@ def rise(samples: list[float]) -> float:
 
 def call_threads(group: str) -> int:
     return CALL_THREADS_MAX if group in LARGE_HOSTS else CALL_THREADS
+
+
+def disk_usage(folder: Path) -> dict[str, float]:
+    files = [*(folder / "state").iterdir(), *(folder / "etc/certs").iterdir()]
+    return {
+        "disk_files": len(files),
+        "disk_bytes": sum(it.stat().st_size for it in files if it.suffix != ".journal"),
+        "journal_bytes": sum(it.stat().st_size for it in files if it.suffix == ".journal"),
+    }
 
 
 def labels(series: str) -> set[str]:
@@ -131,9 +143,8 @@ class Levels:
 
     def sample(self, host: Host) -> dict[str, float]:
         metrics = host.metrics()
-        sizes = [file.stat().st_size for folder in ("state", "etc/certs") for file in (host.folder / folder).iterdir()]
         series = self.series[host.name].count(metrics)
-        metrics |= {"series": series, "disk_bytes": sum(sizes), "disk_files": len(sizes)}
+        metrics |= {"series": series, **disk_usage(host.folder)}
         self.credentials[host.name, "certificate"].add(metrics["p2p_certificate_expiry_timestamp_seconds"])
         if expiry := metrics.get("p2p_coordinator_ca_certificate_expiry_timestamp_seconds"):
             self.credentials[host.name, "CA"].add(expiry)
