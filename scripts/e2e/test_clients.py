@@ -133,6 +133,8 @@ def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_c
     cluster.run("client", client)
     wait_for(lambda: has_served(50), "the first calls", 60)
     for _ in range(4):
+        # After a refused connection, a client waits a second or more before it dials that node again.
+        wait_for(lambda: set(entered[-20:]) == set(ENTRIES), "both nodes are used")
         used = entered[-1]
         nodes[used].stop()
         wait_for(partial(has_served, len(entered) + 50), "calls at the other node")
