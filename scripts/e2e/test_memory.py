@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
@@ -29,9 +30,16 @@ def memory(node, field):
 
 
 def is_full(node):
-    """The node holds half of its budget, or has shrunk its windows so far that the streams cannot fill that half."""
+    """The node holds half of its budget, or as much as the windows of its streams let in."""
+    held = node.metric("p2p_buffered_bytes")
     windows = STREAMS * node.metric("p2p_stream_window_limit_bytes")
-    return node.metric("p2p_buffered_bytes") > min(BUDGET / 2, windows)
+    if held > min(BUDGET / 2, windows):
+        return True
+    if held < BUDGET / 4:
+        return False
+    # Streams can stall with windows below the limit, and then no further byte arrives.
+    time.sleep(0.5)
+    return node.metric("p2p_buffered_bytes") == held
 
 
 def is_empty(node):
