@@ -1,6 +1,7 @@
 """A node with the threads of a large host stays within its documented size."""
 
 import asyncio
+import resource
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -82,9 +83,17 @@ class Grpc:
 class Sockets:
     """The same over HTTP/1.1, which also serves as the bytes of a TCP service."""
 
-    def __init__(self, is_upload):
+    def __init__(self, is_upload, streams=STREAMS):
         self.is_upload = is_upload
+        self.streams = streams
         self.writers = []
+        self.chunks = 0
+
+    async def has_stalled(self):
+        """Both ends of every stream are connected, and nothing is written for three seconds."""
+        chunks = self.chunks
+        await asyncio.sleep(3)
+        return len(self.writers) == 2 * self.streams and self.chunks == chunks
 
     async def converse(self, writer, head, writes):
         self.writers.append(writer)
@@ -93,6 +102,7 @@ class Sockets:
         while writes:
             writer.write(CHUNK)
             await writer.drain()
+            self.chunks += 1
         await writer.wait_closed()
 
     def small_socket(self):
@@ -110,7 +120,7 @@ class Sockets:
 
         listener = self.small_socket()
         listener.bind(("127.0.0.1", port))
-        self.server = await asyncio.start_server(respond, sock=listener, backlog=STREAMS)
+        self.server = await asyncio.start_server(respond, sock=listener, backlog=self.streams)
 
     async def stall(self, port):
         async def request():
@@ -121,13 +131,26 @@ class Sockets:
             await self.converse(writer, head, self.is_upload)
 
         try:
-            await asyncio.gather(*(request() for _ in range(STREAMS)))
+            await asyncio.gather(*(request() for _ in range(self.streams)))
         finally:
             while self.writers:
                 self.writers.pop().transport.abort()
 
     async def stop(self):
         self.server.close()
+
+
+def start_nodes(cluster, protocol, upstream, port, other_listeners=()):
+    """Returns the entry node and the provider, once calls at `port` reach `upstream`."""
+    name = "shop.Files" if protocol == "grpc" else "files"
+    url = f"{'tcp' if protocol == 'tcp' else 'http'}://127.0.0.1:{upstream}"
+    service = {"name": name, "upstream": url, "protocol": protocol, "health": "none"}
+    listener = {"listen": port} | ({} if protocol == "grpc" else {"service": name, "protocol": protocol})
+    entry = cluster.start("entry", settings={"listeners": [listener | {"workload": "app"}, *other_listeners]})
+    provider = cluster.start("provider", settings={"services": [service]})
+    wait_for(lambda: entry.ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
+    cluster.apply('workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
+    return entry, provider
 
 
 SLOW = [("grpc", "upload"), ("http", "download"), ("http", "upload"), ("tcp", "download"), ("tcp", "upload")]
@@ -139,18 +162,8 @@ SLOW = [("grpc", "upload"), ("http", "download"), ("http", "upload"), ("tcp", "d
 def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, direction):
     upstream, port, idle = free_ports(3)
     cluster = new_cluster("entry", "provider", call_threads=THREADS, buffer_max_bytes=BUDGET, rate_limit_enabled=False)
-    name = "shop.Files" if protocol == "grpc" else "files"
-    url = f"{'tcp' if protocol == 'tcp' else 'http'}://127.0.0.1:{upstream}"
-    service = {"name": name, "upstream": url, "protocol": protocol, "health": "none"}
-    listener = {"listen": port} | ({} if protocol == "grpc" else {"service": name, "protocol": protocol})
     programs = (Grpc if protocol == "grpc" else Sockets)(direction == "upload")
     nodes = []
-
-    def start():
-        nodes.append(cluster.start("entry", settings={"listeners": [listener | {"workload": "app"}, {"listen": idle}]}))
-        nodes.append(cluster.start("provider", settings={"services": [service]}))
-        wait_for(lambda: nodes[0].ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
-        cluster.apply('workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
 
     async def await_nodes(how_many, condition):
         await asyncio.to_thread(
@@ -170,7 +183,7 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
     async def load():
         await programs.serve(upstream)
         try:
-            await asyncio.to_thread(start)
+            nodes.extend(await asyncio.to_thread(start_nodes, cluster, protocol, upstream, port, [{"listen": idle}]))
             await stall_on_each_thread()
         finally:
             # A grpcio server that outlives its event loop blocks the garbage collector in a later test.
@@ -181,6 +194,34 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
     wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", 15)
     print(f"heaps: {peaks} MiB at the peak, then {[memory(it, 'RssAnon') // MIB for it in nodes]}")
     assert max(peaks) * MIB <= 2 * BUDGET
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("direction", ["download", "upload"])
+def test_a_stalled_http_body_takes_little_beyond_the_budget(new_cluster, direction):
+    streams = 1000
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    upstream, port = free_ports(2)
+    cluster = new_cluster("entry", "provider", buffer_max_bytes=BUDGET // 4, rate_limit_enabled=False)
+    programs = Sockets(direction == "upload", streams)
+
+    async def measure():
+        await programs.serve(upstream)
+        entry, provider = await asyncio.to_thread(start_nodes, cluster, "http", upstream, port)
+        clients = asyncio.create_task(programs.stall(port))
+        async with asyncio.timeout(2 * PATIENCE):
+            while not await programs.has_stalled():
+                assert not clients.done(), clients.exception()
+        sizes = [(memory(it, "RssAnon") - it.metric("p2p_buffered_bytes")) / streams for it in (entry, provider)]
+        clients.cancel()
+        await programs.stop()
+        return sizes
+
+    at_entry, at_provider = asyncio.run(measure())
+    print(f"KB per stream beyond the budget: entry {at_entry / 1000:.0f}, provider {at_provider / 1000:.0f}")
+    # The HTTP library alone would buffer this much at the node that writes to the stalled reader.
+    assert (at_provider if programs.is_upload else at_entry) < 64 * 1024
 
 
 def test_the_memory_of_large_messages_is_returned(new_cluster, stack):

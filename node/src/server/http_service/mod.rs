@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::{HeaderMap, Request, Response, StatusCode, Version, header};
 use http_body::Body as HttpBody;
-use p2p_transport::{http_call, lock};
+use p2p_transport::{flow::Backpressure, http_call, lock};
 use socket::{ClientSocket, SocketControl};
 use std::{
     future::poll_fn,
@@ -39,6 +39,7 @@ use tonic::{Status, body::Body};
 /// The adapter for one HTTP/1 connection, which hyper must serve with upgrades.
 pub struct Adapter {
     socket: Arc<SocketControl>,
+    backpressure: Arc<Backpressure>,
     /// What outlasts the last response: an upgraded connection, or an upload.
     unfinished: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
 }
@@ -47,8 +48,9 @@ impl Adapter {
     /// Also returns the stream to serve in place of `stream`.
     pub fn new(stream: TcpStream) -> (Self, impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let socket = Arc::<SocketControl>::default();
-        let stream = ClientSocket::new(stream, socket.clone());
-        (Self { socket, unfinished: Arc::default() }, stream)
+        let backpressure = Arc::<Backpressure>::default();
+        let stream = ClientSocket::new(stream, socket.clone(), backpressure.clone());
+        (Self { socket, backpressure, unfinished: Arc::default() }, stream)
     }
 
     /// Lets `send` make the call of `service` for `request`, which may name this host or one of `hosts`. `overdue` is as in
@@ -111,7 +113,7 @@ impl Adapter {
             *response.version_mut() = version;
             self.socket.end_with_connection();
         }
-        Ok(response)
+        Ok(response.map(|body| Body::new(self.backpressure.pace(body))))
     }
 
     /// Runs an upload that outlasts its response. Only a failed connection can then tell the client that it was cut.

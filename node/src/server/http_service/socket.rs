@@ -2,7 +2,7 @@
 
 use futures_util::task::AtomicWaker;
 use p2p_transport::{
-    flow::Budget,
+    flow::{Backpressure, Budget},
     tap::Reading as _,
     tcp::{HttpAck, Keepalive},
 };
@@ -49,13 +49,25 @@ pub(super) struct ClientSocket {
     keepalive: Keepalive,
     ack: HttpAck,
     control: Arc<SocketControl>,
+    backpressure: Arc<Backpressure>,
     /// Whether closing the socket resets the connection.
     resets: bool,
 }
 
 impl ClientSocket {
-    pub(super) fn new(stream: TcpStream, control: Arc<SocketControl>) -> Self {
-        Self { keepalive: Keepalive::new(&stream), ack: HttpAck::default(), stream, control, resets: false }
+    pub(super) fn new(
+        stream: TcpStream,
+        control: Arc<SocketControl>,
+        backpressure: Arc<Backpressure>,
+    ) -> Self {
+        Self {
+            keepalive: Keepalive::new(&stream),
+            ack: HttpAck::default(),
+            stream,
+            control,
+            backpressure,
+            resets: false,
+        }
     }
 
     /// The stream to write to. Before a response that ends with the connection, a linger of zero makes closing it a reset.
@@ -93,7 +105,9 @@ impl AsyncWrite for ClientSocket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.writer()?.poll_write(context, bytes)
+        let written = self.writer()?.poll_write(context, bytes);
+        self.backpressure.record(&written);
+        written
     }
 
     fn poll_write_vectored(
@@ -101,7 +115,9 @@ impl AsyncWrite for ClientSocket {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.writer()?.poll_write_vectored(context, buffers)
+        let written = self.writer()?.poll_write_vectored(context, buffers);
+        self.backpressure.record(&written);
+        written
     }
 
     fn is_write_vectored(&self) -> bool {

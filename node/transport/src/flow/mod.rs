@@ -10,8 +10,10 @@
 //! | `early_ack` | larger windows apply before they are acknowledged |
 //! | `queue` | between nodes, windows shrink to fit a slow link |
 //! | `budget` | the memory that waiting data may take |
+//! | `backpressure` | an HTTP/1 body waits while its socket is full |
 //! | `receive` `send` | the two halves of a stream |
 
+mod backpressure;
 mod budget;
 mod early_ack;
 mod meter;
@@ -22,6 +24,8 @@ mod send;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use backpressure::{Backpressure, Paced};
 pub(crate) use budget::Loan;
 pub use budget::{Budget, Charge};
 pub use meter::{Metered, fuzz_meter};

@@ -13,7 +13,12 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use p2p_auth::auth::{ENTRY_NODE, PRINCIPAL};
-use p2p_transport::{head::HEAD_MAX, lane::Lane, lock};
+use p2p_transport::{
+    flow::{Backpressure, Paced},
+    head::HEAD_MAX,
+    lane::Lane,
+    lock,
+};
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex, Weak},
@@ -81,7 +86,8 @@ pub(crate) enum SendError {
 /// A connection outside the pool. If this is dropped, it closes after its current request.
 #[derive(Debug)]
 pub(crate) struct ServerConnection {
-    sender: SendRequest<Body>,
+    sender: SendRequest<Paced<Body>>,
+    backpressure: Arc<Backpressure>,
     owner: Owner,
     /// The generation of the pool when it was dialled.
     generation: u64,
@@ -203,13 +209,14 @@ impl HttpClient {
         }
         loop {
             if !connection.has_expired(Instant::now()) {
-                let mut error = match connection.sender.try_send_request(request).await {
+                let paced = request.map(|body| connection.backpressure.pace(body));
+                let mut error = match connection.sender.try_send_request(paced).await {
                     Ok(response) => return Ok(connection.responded(response)),
                     Err(error) => error,
                 };
                 // hyper hands back a request that it has not sent. Only a connection from the pool gets a successor.
                 request = match error.take_message() {
-                    Some(unsent) if connection.expires.is_some() => unsent,
+                    Some(unsent) if connection.expires.is_some() => unsent.map(Paced::into_inner),
                     Some(_) => return Err(SendError::Unsent(error.into_error())),
                     None => return Err(SendError::Sent(error.into_error())),
                 };
@@ -232,6 +239,7 @@ impl HttpClient {
     async fn connect(&self, owner: Owner) -> Result<ServerConnection, SendError> {
         let generation = lock(&self.pool).generation;
         let stream = self.dialler.dial_http().await.map_err(SendError::Dial)?;
+        let backpressure = Arc::<Backpressure>::default();
         let (sender, connection) = Builder::new()
             .max_buf_size(HEAD_MAX)
             .max_headers(HEADERS_MAX)
@@ -240,12 +248,13 @@ impl HttpClient {
             .allow_obsolete_multiline_headers_in_responses(true)
             // As browsers do.
             .ignore_invalid_headers_in_responses(true)
-            .handshake(TokioIo::new(ServerSocket::new(stream)))
+            .handshake(TokioIo::new(ServerSocket::new(stream, backpressure.clone())))
             .await
             .map_err(SendError::Unsent)?;
         tokio::spawn(connection.with_upgrades());
         Ok(ServerConnection {
             sender,
+            backpressure,
             owner,
             generation,
             expires: None,
@@ -307,6 +316,7 @@ mod tests {
             let (sender, _) = Builder::new().handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
             client.release(ServerConnection {
                 sender,
+                backpressure: Arc::default(),
                 owner: owner("w1", "shop", id),
                 generation: 0,
                 expires: None,

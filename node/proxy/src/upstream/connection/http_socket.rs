@@ -2,13 +2,14 @@
 
 use super::dial::Stream;
 use p2p_transport::{
-    flow::Budget,
+    flow::{Backpressure, Budget},
     tap::Reading as _,
     tcp::{HttpAck, Keepalive, is_acknowledged},
 };
 use std::{
     io::{self, ErrorKind, IoSlice},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -20,6 +21,7 @@ pub(crate) struct ServerSocket {
     stream: Box<dyn Stream>,
     keepalive: Option<Keepalive>,
     ack: HttpAck,
+    backpressure: Arc<Backpressure>,
     /// Whether the last read has found the end of the stream.
     has_ended: bool,
     /// The system reports a reset once. If a write gets it, the reader would see a clean end.
@@ -27,11 +29,12 @@ pub(crate) struct ServerSocket {
 }
 
 impl ServerSocket {
-    pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
+    pub(crate) fn new(stream: Box<dyn Stream>, backpressure: Arc<Backpressure>) -> Self {
         Self {
             keepalive: stream.tcp().map(Keepalive::new),
             stream,
             ack: HttpAck::default(),
+            backpressure,
             has_ended: false,
             was_reset: false,
         }
@@ -95,7 +98,9 @@ impl AsyncWrite for ServerSocket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.backpressure.record(&written);
+        let written = ready!(written);
         Poll::Ready(written.or_else(|error| self.defer(error, slices.iter().map(|slice| slice.len()).sum())))
     }
 
