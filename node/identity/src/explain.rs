@@ -50,7 +50,7 @@ fn theirs(reason: &CertificateError) -> String {
         }
         CertificateError::Revoked => {
             "the peer, or the coordinator whose CA issued its certificate, was evicted from the cluster, or its id \
-             was given to another host"
+             was given to another host, or it is a revoked admin"
                 .to_owned()
         }
         CertificateError::Other(other) => {

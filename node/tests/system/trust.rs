@@ -91,6 +91,7 @@ async fn a_revoked_admin_loses_connections_and_sessions_and_a_later_certificate_
         assert!(admits(certificates, node, &later).await);
         assert!(admits(certificates, node, &certificates.pair("g1")).await);
     }
+    cluster.c1.logs("it is a revoked admin").await;
     for node in [&mut cluster.c1, &mut cluster.w1, &mut cluster.g1] {
         kill(node).await;
     }

@@ -61,7 +61,7 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
         return Err(format!("{name} is reserved for gRPC"));
     }
     let value = HeaderValue::from_bytes(value.trim().as_bytes())
-        .map_err(|_| "the value must be one line of ASCII".to_owned())?;
+        .map_err(|_| "the value must be one line, without control characters".to_owned())?;
     Ok((name, value))
 }
 
