@@ -19,6 +19,7 @@ MIB = 1 << 20
 BUDGET = 64 * MIB
 THREADS = 8
 STREAMS = 300
+TRIMMED_WITHIN = 15  # seconds
 CHUNK = bytes(1 << 16)
 ENDLESS = b"content-length: 1000000000\r\n\r\n"
 KEEP_ALIVE = b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n"
@@ -89,11 +90,11 @@ class Sockets:
         self.writers = []
         self.chunks = 0
 
-    async def has_stalled(self):
-        """Both ends of every stream are connected, and nothing is written for three seconds."""
+    async def has_stalled(self, streams):
+        """Both ends of `streams` streams are connected, and nothing is written for three seconds."""
         chunks = self.chunks
         await asyncio.sleep(3)
-        return len(self.writers) == 2 * self.streams and self.chunks == chunks
+        return len(self.writers) == 2 * streams and self.chunks == chunks
 
     async def converse(self, writer, head, writes):
         self.writers.append(writer)
@@ -191,37 +192,54 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
 
     asyncio.run(load())
     peaks = [(memory(it, "VmHWM") - memory(it, "RssFile")) // MIB for it in nodes]
-    wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", 15)
+    wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", TRIMMED_WITHIN)
     print(f"heaps: {peaks} MiB at the peak, then {[memory(it, 'RssAnon') // MIB for it in nodes]}")
     assert max(peaks) * MIB <= 2 * BUDGET
 
 
+# The HTTP library's own buffer would add about 40 KB to each stream, and exceed these limits.
 @pytest.mark.release
-@pytest.mark.parametrize("direction", ["download", "upload"])
-def test_a_stalled_http_body_takes_little_beyond_the_budget(new_cluster, direction):
-    streams = 1000
+@pytest.mark.parametrize(("direction", "limit"), [("download", 44 * 1024), ("upload", 64 * 1024)])
+def test_a_stalled_http_body_takes_little_beyond_the_budget(new_cluster, direction, limit):
+    streams = 500
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     upstream, port = free_ports(2)
     cluster = new_cluster("entry", "provider", buffer_max_bytes=BUDGET // 4, rate_limit_enabled=False)
     programs = Sockets(direction == "upload", streams)
+    batches = []
+
+    async def stall_a_batch():
+        batches.append(asyncio.create_task(programs.stall(port)))
+        async with asyncio.timeout(2 * PATIENCE):
+            while not await programs.has_stalled(len(batches) * streams):
+                assert not batches[-1].done(), batches[-1].exception()
+        # Freed buffers stay resident until the node's next trim, which no metric reports.
+        await asyncio.sleep(TRIMMED_WITHIN)
+
+    def beyond_budget(node):
+        return memory(node, "RssAnon") - node.metric("p2p_buffered_bytes")
 
     async def measure():
         await programs.serve(upstream)
         entry, provider = await asyncio.to_thread(start_nodes, cluster, "http", upstream, port)
-        clients = asyncio.create_task(programs.stall(port))
-        async with asyncio.timeout(2 * PATIENCE):
-            while not await programs.has_stalled():
-                assert not clients.done(), clients.exception()
-        sizes = [(memory(it, "RssAnon") - it.metric("p2p_buffered_bytes")) / streams for it in (entry, provider)]
-        clients.cancel()
+        writer = provider if programs.is_upload else entry
+        # The first batch finds the budget empty, so the size of its reads and windows depends on the host's load.
+        await stall_a_batch()
+        for name, node in (("entry", entry), ("provider", provider)):
+            print(f"KB for each of the first streams, at the {name}: {beyond_budget(node) / streams / 1000:.0f}")
+        before = beyond_budget(writer)
+        await stall_a_batch()
+        growth = beyond_budget(writer) - before
+        for batch in batches:
+            batch.cancel()
+        await asyncio.wait(batches)
         await programs.stop()
-        return sizes
+        return growth / streams
 
-    at_entry, at_provider = asyncio.run(measure())
-    print(f"KB per stream beyond the budget: entry {at_entry / 1000:.0f}, provider {at_provider / 1000:.0f}")
-    # The HTTP library alone would buffer this much at the node that writes to the stalled reader.
-    assert (at_provider if programs.is_upload else at_entry) < 64 * 1024
+    size = asyncio.run(measure())
+    print(f"KB for each further stream, at the node that writes to its reader: {size / 1000:.0f}")
+    assert size < limit
 
 
 def test_the_memory_of_large_messages_is_returned(new_cluster, stack):
