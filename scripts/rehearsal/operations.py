@@ -28,7 +28,7 @@ from ledger import STREAMS, Request, Window
 # team.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
-ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (production.md)"
+ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (first-cluster.md)"
 PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operating.md)"
 LASTING = (*STREAMS, "poll")
 # databases.md promises that TCP connections survive it.
