@@ -34,6 +34,8 @@ tree=$work/root
 dpkg-deb --extract "$dist"/p2p-node_*.deb "$tree"
 dpkg-deb --control "$dist"/p2p-node_*.deb "$work/control"
 for script in postinst prerm postrm; do sh -n "$work/control/$script"; done
+# No check has a host with SELinux, which may deny that a script passes its files or pipes to systemd.
+if grep -rE '^[^#]*--(pipe|pty)' "$work/control"; then echo "a script passes its output to systemd" >&2; exit 1; fi
 for example in coordinator worker; do
     "$tree/usr/bin/p2p-node" --config "$tree/usr/share/doc/p2p-node/examples/$example.yaml" --check
 done

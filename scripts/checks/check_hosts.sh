@@ -66,6 +66,7 @@ on w-1 mv /run/dbus/system_bus_socket /run/dbus/away
 new=$(upgrade)
 on w-1 mv /run/dbus/away /run/dbus/system_bus_socket
 [ "$new" != "$old" ] || { cat "$work/dpkg" >&2; echo "without D-Bus, the old release keeps running" >&2; exit 1; }
+grep 'restarted unchecked' "$work/dpkg" || { echo "the package does not say that it skipped its check" >&2; exit 1; }
 # Nor must it fail if the administrator has masked the unit.
 on w-1 systemctl mask --now p2p-node
 upgrade >/dev/null
