@@ -164,7 +164,13 @@ if [ $profile = release ] && command -v rpmbuild >/dev/null; then
     # The rpm owns every file, but only the directories that have its name.
     {
         find "$tree/etc" -type f -printf '%%config(noreplace) /etc/%P\n'
-        find "$tree/usr" ! -type d -printf '/usr/%P\n'
+        find "$tree/usr" ! -type d -printf '/usr/%P\n' | while read -r file; do
+            case $file in
+                */copyright | */LICENSE | */THIRD-PARTY-LICENSES.yaml) echo "%license $file" ;;
+                /usr/share/doc/* | /usr/share/man/*) echo "%doc $file" ;;
+                *) echo "$file" ;;
+            esac
+        done
         find "$tree/usr" -type d -path "$tree/usr/*/p2p-node*" -printf '%%dir /usr/%P\n'
     } >"$work/files"
     rpmbuild -bb --quiet --define "_topdir $work/rpm" --define "_buildhost localhost" \

@@ -6,6 +6,8 @@
 # Whatever the build host prefers, RHEL 9 reads these, also in FIPS mode.
 %global _binary_payload w9.gzdio
 %global _binary_filedigest_algorithm 8
+# The list of files marks the documentation. rpm would mark the licences in /usr/share/doc, too, and --excludedocs drop them.
+%global __docdir_path %{nil}
 
 Name: p2p-node
 Version: %{p2p_version}
@@ -26,13 +28,20 @@ cp -a %{p2p_tree}/. %{buildroot}
 
 %preun
 # The argument is the number of versions that remain. In an upgrade, the new one has already restarted the node.
-if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+[ "$1" = 0 ] || exit 0
+# rpm has no purge that would remove the unit's links later. Disabling needs no running systemd.
+systemctl --no-reload disable p2p-node.service
+if [ -d /run/systemd/system ]; then
     systemctl stop p2p-node.service
 fi
 
 %postun
 # Configuration, certificates and state are kept: they may include the only copy of the CA's key.
-if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+[ "$1" = 0 ] || exit 0
+# systemctl does not disable a masked unit, whose link now leads nowhere.
+link=/etc/systemd/system/multi-user.target.wants/p2p-node.service
+[ -e "$link" ] || rm -f "$link"
+if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
 fi
 

@@ -54,6 +54,10 @@ rpm --query --package --queryformat '[%{FILEMODES:perms} %{FILENAMES}\n]' "$rpm"
 dpkg-deb --contents "$target"/dist/p2p-node_*.deb | awk '/^[-l]/ { print substr($6, 2) }' |
     sed 's|^/lib/|/usr/lib/|; s|vendor-completions|site-functions|' | sort | diff "$work/rpm" -
 
+echo "==> the licences are marked"
+printf '/usr/share/doc/p2p-node/%s\n' LICENSE THIRD-PARTY-LICENSES.yaml copyright >"$work/licences"
+rpm --query --package --licensefiles "$rpm" | diff "$work/licences" -
+
 echo "==> three hosts"
 scripts/lib/rpm_requirements.sh "$rpm" "$work/requirements.rpm"
 make c-1 1
@@ -64,7 +68,9 @@ for host in w-1 api-1; do systemctl --quiet --root="$work/$host" disable firewal
 for host in c-1 w-1 api-1; do boot $host; done
 for host in c-1 w-1; do on $host rpm --install /root/requirements.rpm; done
 follow deploy/README.md#rhel-and-its-relatives docs/first-cluster.md#create-the-cluster
-on w-1 sh -c 'rpm --install /root/p2p-node-*.rpm'
+on w-1 sh -c 'rpm --install --excludedocs /root/p2p-node-*.rpm'
+on w-1 test -s /usr/share/doc/p2p-node/LICENSE || fail "an installation without documentation lacks the licence"
+on w-1 test ! -e /usr/share/doc/p2p-node/README.md || fail "the documentation is not marked"
 
 echo "==> firewalls are named, and opened"
 on w-1 ufw --force enable
@@ -92,13 +98,20 @@ on w-1 p2pctl listeners add echo.api-1 --listen 7002
 echo "==> upgrades under load"
 # A reinstallation runs the scripts of an upgrade, in the same order.
 for host in c-1 w-1; do under_load $host on $host sh -c 'rpm --reinstall /root/p2p-node-*.rpm'; done
+on c-1 systemctl is-enabled p2p-node || fail "an upgrade has disabled the unit"
 # A new login, which begins in the folder with the archive.
 on api-1 sh -c 'rm /run/docs-shell*'
 under_load api-1 follow deploy/README.md#from-the-archive deploy/README.md#upgrade-from-the-archive
 
 echo "==> an upgrade that the configuration refuses"
 before=$(node_process w-1)
-on w-1 sh -c 'echo "prot: 1" >>/etc/p2p/node.yaml; rpm --reinstall /root/p2p-node-*.rpm' 2>&1 | grep 'the old one keeps running'
+on w-1 sh -c 'echo "prot: 1" >>/etc/p2p/node.yaml'
+# The second upgrade must not repeat the error of the first.
+for _ in first second; do
+    on w-1 sh -c 'rpm --reinstall /root/p2p-node-*.rpm >/root/upgrade.log 2>&1'
+    on w-1 grep 'the old one keeps running' /root/upgrade.log
+    [ "$(on w-1 grep -cw prot /root/upgrade.log)" = 1 ] || fail "the upgrade does not name the wrong key exactly once"
+done
 [ "$(node_process w-1)" = "$before" ] || fail "a release that cannot start has replaced the running one"
 
 echo "==> logs are rotated, and alerts find the manual"
@@ -117,4 +130,8 @@ on c-1 dnf --assumeyes remove p2p-node
 await api-1 'c-1 coordinator left' p2pctl cluster nodes
 on c-1 sh -ec '! test -e /usr/bin/p2p-node && ! test -e /usr/share/doc/p2p-node && ! test -e /usr/share/p2p-node'
 on c-1 ls /etc/p2p/certs/ca_key.pem /etc/p2p/node.yaml /var/lib/p2p-node/identity_state.json
+on w-1 sh -ec 'systemctl mask p2p-node; rpm --erase p2p-node'
+for host in c-1 w-1; do
+    on $host test ! -L /etc/systemd/system/multi-user.target.wants/p2p-node.service || fail "the unit is still enabled on $host"
+done
 echo "the rpm and the archive work as the pages say"
