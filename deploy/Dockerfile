@@ -2,6 +2,7 @@
 #   docker build -f deploy/Dockerfile --build-arg PROGRAMS=archive -t p2p-core .
 # In the root of the repository, which compiles a plain build:
 #   docker build -f deploy/Dockerfile -t p2p-core .
+# Both forms need BuildKit, which is the default from Docker 23. With an older Docker, set DOCKER_BUILDKIT=1.
 ARG PROGRAMS=source
 
 FROM rust:1.95-bookworm AS source
@@ -34,7 +35,7 @@ COPY --from=programs /usr/local/bin/p2p-node /usr/local/bin/p2pctl /usr/local/bi
 COPY --from=programs /src/LICENSE /src/THIRD-PARTY-LICENSES.yaml /usr/share/doc/p2p-node/
 COPY config/container.yaml config/coordinator.yaml config/worker.yaml /etc/p2p/
 # The entry point tells by this copy whether a container has mounted a worker.yaml of its own.
-COPY config/worker.yaml deploy/entrypoint.sh /usr/share/p2p-node/
+COPY config/worker.yaml deploy/entrypoint.sh deploy/healthcheck.sh /usr/share/p2p-node/
 USER p2p
 WORKDIR /etc/p2p
 # Relative paths start at /etc/p2p; state belongs on a volume. Over the socket, p2pctl needs no certificates in here.
@@ -46,6 +47,6 @@ EXPOSE 8001 8002
 STOPSIGNAL SIGTERM
 # Healthy while this node takes calls, whatever other nodes do. The start period is long because joining with a token retries.
 HEALTHCHECK --interval=10s --timeout=6s --start-period=180s \
-    CMD ["p2pctl", "--endpoint", "unix:/run/p2p/node.sock", "health", "--ready"]
+    CMD ["/usr/share/p2p-node/healthcheck.sh"]
 ENTRYPOINT ["/usr/share/p2p-node/entrypoint.sh"]
 CMD ["--config", "/etc/p2p/container.yaml"]

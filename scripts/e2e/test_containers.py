@@ -392,3 +392,24 @@ def test_the_file_of_the_image_needs_only_a_token_and_a_volume(new_cluster, bina
         wait_for(lambda node=node: node.alive() and health().returncode == 0, "the container is healthy")
         wait_for(lambda: coordinator.states().get("007") == "alive", "it is a member")
         node.stop(signal.SIGTERM)
+
+
+def check_image_health(variable, *arguments):
+    """Runs the image's health check below a first process that has the container's arguments, as `--init` does."""
+    script = Path(ROOT, "deploy/healthcheck.sh")
+    command = namespaces.isolate("sh", "-c", '"$0" || exit', script, *arguments)
+    return subprocess.run(command, env=os.environ | {"P2PNODE_LISTEN_SOCKET": variable}, capture_output=True, text=True)
+
+
+def test_the_health_check_of_the_image_follows_the_socket(new_cluster):
+    cluster = new_cluster("c")
+    moved = f"{cluster.directory}/moved node.sock"
+    absent = f"{cluster.directory}/absent.sock"
+    cluster.start("c", settings={"listen_socket": moved}).await_ready()
+    assert check_image_health(moved).returncode == 0
+    assert check_image_health(absent).returncode != 0
+    assert check_image_health(absent, "--set", f"listen_socket={moved}").returncode == 0
+    assert check_image_health(absent, f"--set=listen_socket={moved}", "--set=zone=a").returncode == 0
+    without_socket = check_image_health(moved, "--set", "listen_socket=")
+    assert without_socket.returncode == 1
+    assert "set P2PNODE_LISTEN_SOCKET" in without_socket.stderr

@@ -1,7 +1,7 @@
 #!/bin/sh
 # check_compose.sh TARGET PROMETHEUS: runs deploy/compose.yaml, without Grafana, on a host of scripts/checks/check_containers.sh. Compose
 # builds the image, starts a coordinator, two workers and Prometheus, stops them, removes them, and starts them again.
-# Then the image is built from the archive.
+# Then the image is built from the archive, and must become healthy with a moved socket.
 set -eu
 cd "$(dirname "$0")/../.."
 target=$1 prometheus=$2 work=$(mktemp -d)
@@ -56,6 +56,24 @@ check_archive_image() {
     docker run --rm --network none --entrypoint p2p-node p2p-core --config /etc/p2p/coordinator.yaml --check
 }
 
+# await_healthy ARGUMENT...: runs a container with these arguments of `docker run`, until its health check passes.
+await_healthy() {
+    quietly docker run --detach --name moved --network none --health-interval 1s --tmpfs /var/lib/p2p-node:mode=1777 \
+        --env P2PNODE_HTTPS_ENABLED=false --env P2PNODE_BIND_ADDRESS=127.0.0.1 "$@"
+    await '^healthy' docker inspect --format '{{.State.Health.Status}} {{json .State.Health.Log}}' moved
+    quietly docker rm --force moved
+}
+
+# With another user or a read-only root, the node cannot create its socket in /run/p2p.
+check_moved_socket() {
+    echo "==> the health check follows the socket"
+    socket=/var/lib/p2p-node/node.sock
+    await_healthy --user 1234 --env P2PNODE_LISTEN_SOCKET=$socket p2p-core
+    await_healthy --read-only --env P2PNODE_LISTEN_SOCKET=$socket p2p-core
+    await_healthy --read-only --user 1234 --init p2p-core --config /etc/p2p/container.yaml --set listen_socket=$socket
+}
+
 images
 check_compose
 check_archive_image
+check_moved_socket
