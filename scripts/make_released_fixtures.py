@@ -41,7 +41,7 @@ access:
   - methods: ["shop-api/GET"]
     allow: ["workload:reports", alice, "others:default"]
 providers:
-  - {services: ["shop.*", shop-api, shop-files], nodes: ["w*"]}
+  - {services: ["shop.*", shop-api, shop-files, shop-web], nodes: ["w*"]}
 routes:
   - methods: ["shop.Orders/*"]
     split: [{labels: {tier: gold}, weight: 95}, {labels: {tier: green}, weight: 5}]
@@ -127,6 +127,9 @@ def register_services() -> None:
         "db.read-only --upstream tcp://127.0.0.1:5433 --health-url http://127.0.0.1:8010/ --standby",
         "shop-api --protocol http --upstream http://127.0.0.1:8080 --health-url /healthz",
         "shop-files --protocol http --upstream unix:/srv/files.sock --share-connections --no-check-bodies",
+        "shop-web --protocol http --upstream http://127.0.0.1:8081 --health-url /up --health-timeout 4s"
+        " --health-host shop.example",
+        "db.search --upstream tcp://127.0.0.1:9200 --health-url http://127.0.0.1:9201/ready --no-fence",
     ):
         p2pctl(f"services register {registration}", "w1")
     p2pctl("services drain shop.Prices", "w1")
@@ -157,7 +160,7 @@ def stop_a_host() -> None:
 def write_nodes() -> None:
     p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
     nodes = {"c1": start("c1")}
-    services_of_w1 = "shop.*", "staging.*", "db.*", "shop-api", "shop-files"
+    services_of_w1 = "shop.*", "staging.*", "db.*", "shop-api", "shop-files", "shop-web"
     grants = " ".join(f"--allow-service {it}" for it in services_of_w1)
     # The pattern makes w1 ephemeral.
     for name, options in ("c2", "--node c2 --role coordinator"), ("w1", f"--node w* {grants}"):

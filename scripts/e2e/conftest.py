@@ -80,6 +80,12 @@ def node_0_7() -> Path:
     return released.build(released.source("eab7b9d7")) / "p2p-node"
 
 
+@pytest.fixture(scope="session")
+def node_0_8() -> Path:
+    """The last node that knows neither the health settings nor `CheckDrain`."""
+    return released.build(released.source("877ef9a4")) / "p2p-node"
+
+
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
     """What ends with the test, including its changes to the environment."""

@@ -109,13 +109,12 @@ def test_a_server_that_checks_host_passes_with_the_name_that_its_finding_suggest
     pair.awaits("web", "serving")
 
 
-def test_the_latest_release_refuses_the_new_settings_but_starts_a_registration_that_has_them(
-    pair, stack, released_binaries
-):
+@pytest.mark.release
+def test_a_node_of_0_8_refuses_the_settings_but_starts_a_registration_that_has_them(pair, stack, node_0_8):
     web = Web(stack)
     pair.offer("web", web.port, "http", "--health-url=/up", "--health-timeout=5s")
     pair.provider.stop()
-    old = pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
+    old = pair.cluster.start("provider", node_0_8, port=pair.provider.port).await_ready()
     pair.services("enable", "web", "--wait=20s")
     assert "health_timeout" in Path("provider/service_state.json").read_text()
     with pytest.raises(Trouble, match=r"too old for --health-timeout.*0\.9\.0"):

@@ -242,8 +242,14 @@ def test_a_slow_download_is_named_and_does_not_stop_a_deploy(new_cluster, stack)
     fleet.awaits("a")
 
 
-def test_the_latest_release_cannot_say_where_calls_would_go(new_cluster, stack, released_binaries):
+def test_a_deploy_works_with_nodes_of_the_latest_release(new_cluster, stack, released_binaries):
     fleet = Fleet(new_cluster, stack, binary=released_binaries / "p2p-node")
+    assert "restarted a, b" in fleet.deploy(0, "api", "--all")
+
+
+@pytest.mark.release
+def test_a_node_of_0_8_cannot_say_where_calls_would_go(new_cluster, stack, node_0_8):
+    fleet = Fleet(new_cluster, stack, binary=node_0_8)
     assert "too old" in fleet.deploy(1) and not fleet.restarted
     assert "restarted a, b" in fleet.deploy(0, "api", "--all", "--allow-outage")
 

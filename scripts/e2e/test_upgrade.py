@@ -44,13 +44,14 @@ ORDER = ["provider-1", "entry-1", "coordinator", "provider-2", "entry-2"]
 METHODS = ["Get", "Watch", "Count", "Trade"]
 PAUSE_SECONDS = 0.02
 OUTBOUND_ONLY = "provider-2"
+HEALTH_HOST = "shop.example"
 POLICY_VERSIONS_KEPT = 10
 POLICY = """\
 default: deny
 workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
 providers:
-  - {{services: ["shop.*", "staging.*", "session.*", "shop-api"], nodes: ["provider-*"]}}
+  - {{services: ["shop.*", "staging.*", "session.*", "shop-*"], nodes: ["provider-*"]}}
 access:
   - {{methods: ["staging.*", "session.*", "shop-api/POST"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
@@ -133,6 +134,11 @@ def start_http_server(provider: str) -> int:
             self.send_header("content-length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
+
+        def do_GET(self) -> None:
+            self.send_response_only(200 if self.headers["host"] == HEALTH_HOST else 400)
+            self.send_header("content-length", "0")
+            self.end_headers()
 
         def handle(self) -> None:
             # A node may reset an idle connection.
@@ -227,7 +233,18 @@ class Rollout:
             self.p2pctl(name, f"services register shop.Stock --upstream http://127.0.0.1:{port}")
             self.p2pctl(name, f"services register raw.stock --namespace staging --upstream tcp://127.0.0.1:{port}")
             http_port = start_http_server(name)
-            self.p2pctl(name, f"services register shop-api --protocol http --upstream http://127.0.0.1:{http_port}")
+            upstream = f"--protocol http --upstream http://127.0.0.1:{http_port}"
+            self.p2pctl(name, f"services register shop-api {upstream}")
+            # The server's health check passes only with this host name.
+            health = f"--health-url /up --health-host {HEALTH_HOST} --health-timeout 4s"
+            self.p2pctl(name, f"services register shop-checked {upstream} {health}")
+            self.p2pctl(name, f"services register shop-drained {upstream}")
+            self.p2pctl(name, "services drain shop-drained")
+        self.drained_since = {name: self.upstream(name, "shop-drained")["since"] for name in PROVIDERS}
+
+    def upstream(self, node: str, service: str) -> Any:
+        (found,) = (item for item in self.items(node, "services list") if item["name"] == service)
+        return found["upstreams"][0]
 
     def policy(self) -> str:
         return POLICY.format(version=self.policy_version, user=os.geteuid())
@@ -325,6 +342,9 @@ class Rollout:
             assert_carries(client, server)
         for name in ORDER:
             self.check_node(name)
+        for name in PROVIDERS:
+            expect(self.upstream(name, "shop-drained")["since"], self.drained_since[name], "the time of the drain")
+            self.p2pctl(name, "services enable shop-checked --wait 20s")
         if len(self.items("coordinator", "cluster join-token list")) != len(self.join_tokens):
             raise Trouble("join tokens were lost")
         if len(self.items("coordinator", "policy history")) != min(self.policy_version, POLICY_VERSIONS_KEPT):

@@ -16,9 +16,11 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "877ef9a4";
-const RELEASES: [&str; 9] =
-    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", LATEST];
+const LATEST: &str = "c16daf84";
+const RELEASES: [&str; 10] = [
+    "f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", "877ef9a4",
+    LATEST,
+];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
@@ -213,6 +215,27 @@ async fn a_token_has_the_right_that_it_was_issued_with_and_no_other() {
                 assert_eq!(status, expected, "{method} with --{right}");
             }
         }
+    }
+}
+
+#[tokio::test]
+async fn health_settings_and_the_time_of_a_drain_are_kept() {
+    for release in since("c16daf84") {
+        let stored: Value = serde_json::from_str(&read(release, "w1/state/service_state.json")).unwrap();
+        let stored = &stored["services"];
+        assert_eq!(stored["shop-web"]["registration"]["options"]["health_host"], "shop.example");
+        assert_eq!(stored["db.search"]["registration"]["options"]["fence"], "false");
+
+        let (_node, http, _home) = start(release, "w1").await;
+        let listed = call(&http, "p2p.v1.RegistryService/ListServices", &json!({})).await;
+        let upstream = |name: &str| {
+            let services = listed["result"]["services"].as_array().unwrap();
+            services.iter().find(|service| service["name"] == name).unwrap()["upstreams"][0].clone()
+        };
+        assert_eq!(upstream("shop-web")["healthTimeoutMs"], 4000);
+        let since: prost_types::Timestamp =
+            upstream("shop.Prices")["since"].as_str().unwrap().parse().unwrap();
+        assert_eq!(since.seconds, stored["shop.Prices"]["since"]);
     }
 }
 

@@ -4,8 +4,10 @@ use crate::support::{p2pctl, text};
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 9] =
-    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", "877ef9a4"];
+const RELEASES: [&str; 10] = [
+    "f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", "877ef9a4",
+    "c16daf84",
+];
 
 /// A copy of the fixtures of `release` that only this user can read.
 fn fixtures(release: &str) -> TempDir {
@@ -81,7 +83,7 @@ fn the_configuration_of_a_host_loads() {
 fn verbs_and_flags_remain() {
     let home = tempfile::tempdir().unwrap();
     for (verb, flags) in
-        include_str!("../released/877ef9a4/flags.txt").lines().map(|line| line.split_once(':').unwrap())
+        include_str!("../released/c16daf84/flags.txt").lines().map(|line| line.split_once(':').unwrap())
     {
         let help = run(home.path(), &format!("{verb} --help"));
         for flag in flags.split_whitespace() {

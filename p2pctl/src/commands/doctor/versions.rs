@@ -10,6 +10,8 @@ pub(super) fn mixed(nodes: &[NodeInfo]) -> Option<Finding> {
     for node in nodes.iter().filter(|node| node.state() == MemberState::Alive && !node.evicted) {
         releases.entry(&node.version).or_default().push(&node.node_id);
     }
+    let mut releases: Vec<_> = releases.into_iter().collect();
+    releases.sort_by_key(|(release, _)| numbers(release));
     let shown: Vec<String> =
         releases.iter().map(|(release, nodes)| format!("{release} ({})", nodes.join(", "))).collect();
     (releases.len() > 1).then(|| Finding {
@@ -21,6 +23,11 @@ pub(super) fn mixed(nodes: &[NodeInfo]) -> Option<Finding> {
                nodes"
             .to_owned(),
     })
+}
+
+/// The numbers in a version, by which 0.9.0 comes before 0.10.0.
+fn numbers(version: &str) -> Vec<u64> {
+    version.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -35,11 +42,11 @@ mod tests {
             state: state.into(),
             ..NodeInfo::default()
         };
-        let old = node("c-1", "0.1.0", MemberState::Alive);
+        let old = node("c-1", "0.9.0", MemberState::Alive);
         let gone = node("w-9", "0.0.9", MemberState::Left);
         assert_eq!(mixed(&[old.clone(), gone.clone()]), None);
-        let new = [node("w-1", "0.2.0", MemberState::Alive), node("w-2", "0.2.0", MemberState::Alive)];
+        let new = [node("w-1", "0.10.0", MemberState::Alive), node("w-2", "0.10.0", MemberState::Alive)];
         let found = mixed(&[&[old, gone], new.as_slice()].concat()).expect("two releases");
-        assert_eq!(found.what, "its nodes run different releases: 0.1.0 (c-1), 0.2.0 (w-1, w-2)");
+        assert_eq!(found.what, "its nodes run different releases: 0.9.0 (c-1), 0.10.0 (w-1, w-2)");
     }
 }
