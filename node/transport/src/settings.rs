@@ -1,7 +1,7 @@
 //! Every HTTP/2 setting, of both directions. Windows only start here; [`crate::flow`] changes them.
 
 use crate::head::{HEAD_TAKEN, HEAD_TAKEN_FROM_SERVICES};
-use p2p_core::flow::connection_window;
+use p2p_core::{calls::Resets, flow::connection_window};
 use std::time::Duration;
 
 /// How many cancelled calls a client connection remembers. For five seconds, responses to them are ignored; by default, h2
@@ -119,11 +119,11 @@ pub(crate) fn server(inbound: Inbound, window: u32) -> h2::server::Builder {
         .max_send_buffer_size(SEND_BUFFER)
         .data_frame_budget(SMALL_FRAMES);
     match inbound {
-        // After a stall, all calls that timed out in it arrive together with their resets. Floods (CVE-2023-44487) are told by
-        // their rate, in `p2p_core::calls::Resets`.
-        Inbound::Client { streams } => {
-            builder.max_concurrent_streams(streams).max_pending_accept_reset_streams(streams as usize)
-        }
+        // After a stall, all calls that timed out in it arrive together with their resets, and h2 may read them all before
+        // it hands one over. So h2 allows the same burst as `Resets`, which tells floods (CVE-2023-44487) by their rate.
+        Inbound::Client { streams } => builder
+            .max_concurrent_streams(streams)
+            .max_pending_accept_reset_streams(Resets::burst(streams) as usize),
         // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender;
         // those refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
         Inbound::Peer => builder

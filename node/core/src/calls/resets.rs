@@ -33,10 +33,13 @@ impl Default for Resets {
 impl Resets {
     /// For a client that may have this many concurrent calls.
     pub fn for_streams(streams: u32) -> Self {
-        Self {
-            burst: streams.saturating_mul(BURST_PER_STREAM).max(RESETS_MAX),
-            bucket: LeakyBucket::default(),
-        }
+        Self { burst: Self::burst(streams), bucket: LeakyBucket::default() }
+    }
+
+    /// How many calls a client with this many concurrent `streams` may cancel at once.
+    #[doc(hidden)]
+    pub fn burst(streams: u32) -> u32 {
+        streams.saturating_mul(BURST_PER_STREAM).max(RESETS_MAX)
     }
 
     /// Records a call cancelled at `now`, `after` it was made. Returns whether there are too many.

@@ -91,6 +91,17 @@ async fn as_many_calls_as_a_client_may_have_can_time_out_together() {
     }
 }
 
+/// A client replaces calls that have timed out, so a longer stall holds more calls than the client may have at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_rounds_of_timed_out_calls_can_arrive_together() {
+    let (certificates, node, _token) = start().await;
+    // Without a token, the frames are small enough for the node to read them all before it takes the first call.
+    let mut raw = Raw::connect(&certificates, node.address, HELLO, b"").await;
+    let frames: Vec<u8> = (0..3000).flat_map(|_| begin_and_take_back(&mut raw, false)).collect();
+    assert_eq!(raw.send(&frames).await, Ok(()));
+    assert_eq!(raw.send(&[]).await, Ok(()));
+}
+
 /// The frames of a call that the node itself has to reset: a window beyond 2^31-1 is a stream error (RFC 9113 § 6.9.1).
 fn begin_and_break(raw: &mut Raw) -> Vec<u8> {
     let (stream, begun) = raw.begin();
