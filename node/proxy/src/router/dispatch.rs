@@ -59,7 +59,7 @@ impl<'a> Dispatch<'a> {
             caller: self.caller,
             deadline: self.deadline,
             endpoints: self.endpoints(target)?,
-            idempotent: route.idempotent.unwrap_or(self.method.is_repeatable()),
+            idempotent: route.is_idempotent(self.method),
             is_long_poll: route.is_long_poll,
             queues: route.queues,
             key,

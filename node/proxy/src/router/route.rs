@@ -24,6 +24,11 @@ impl RouteSettings {
         self.idempotent == Some(false)
     }
 
+    /// Whether a call of `method` may run twice. The route overrules what the providers declare.
+    pub(super) fn is_idempotent(&self, method: &Method) -> bool {
+        self.idempotent.unwrap_or(method.is_repeatable())
+    }
+
     /// The settings for a call of `method` under the policy in force.
     pub fn of(router: &Router, method: &Method) -> Self {
         let settings = |route: &Route| Self {

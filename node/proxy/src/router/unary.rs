@@ -280,14 +280,15 @@ impl UnaryCall<'_> {
         let (response, node) = match target {
             // Another node is called at the given endpoint, without a plan or the queue.
             Target::Provider(provider) if provider.node != *router.registry.node() => {
+                let route = RouteSettings::of(router, method);
                 let call = Call {
                     router,
                     method,
                     caller,
                     deadline,
                     endpoints: Endpoints::only(provider),
-                    idempotent: method.is_repeatable(),
-                    is_long_poll: RouteSettings::of(router, method).is_long_poll,
+                    idempotent: route.is_idempotent(method),
+                    is_long_poll: route.is_long_poll,
                     queues: false,
                     key: Some(UNBALANCED_KEY),
                 };
