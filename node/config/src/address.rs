@@ -1,8 +1,9 @@
-//! Addresses of seeds, and addresses that this node advertises to others.
+//! Addresses of seeds, and addresses that this node advertises to others. An IPv4-mapped IPv6 address is read as the
+//! IPv4 address.
 
 use std::{
     fmt,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     str::FromStr,
 };
 
@@ -71,9 +72,9 @@ impl FromStr for SeedAddress {
         let text = without_scheme(text);
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
             let (host, rest) = rest.split_once(']').ok_or(InvalidAddress::Ipv6)?;
-            let host = host.parse().map_err(|_| InvalidAddress::Ipv6)?;
+            let host: Ipv6Addr = host.parse().map_err(|_| InvalidAddress::Ipv6)?;
             let port = rest.strip_prefix(':').ok_or(InvalidAddress::NoPort)?;
-            (SeedHost::Ip(IpAddr::V6(host)), port)
+            (SeedHost::Ip(host.to_canonical()), port)
         } else {
             let (host, port) = text.rsplit_once(':').ok_or(InvalidAddress::NoPort)?;
             (parse_host(host)?, port)
@@ -116,10 +117,10 @@ impl FromStr for AdvertiseAddress {
     fn from_str(text: &str) -> Result<Self, InvalidAddress> {
         let text = without_scheme(text);
         let address = if let Ok(ip) = text.parse::<IpAddr>() {
-            Self { ip, port: None }
+            Self { ip: ip.to_canonical(), port: None }
         } else {
             let socket: SocketAddr = text.parse().map_err(|_| InvalidAddress::NotAnIp)?;
-            Self { ip: socket.ip(), port: Some(socket.port()) }
+            Self { ip: socket.ip().to_canonical(), port: Some(socket.port()) }
         };
         if address.port == Some(0) {
             return Err(InvalidAddress::Port);
@@ -145,8 +146,7 @@ fn without_scheme(text: &str) -> &str {
 
 /// Refuses a multicast address, and an unspecified one with the error `unspecified`.
 fn check_ip(ip: IpAddr, unspecified: InvalidAddress) -> Result<(), InvalidAddress> {
-    // An IPv4-mapped IPv6 address counts as the IPv4 address.
-    match ip.to_canonical() {
+    match ip {
         ip if ip.is_unspecified() => Err(unspecified),
         ip if ip.is_multicast() => Err(InvalidAddress::Multicast),
         _ => Ok(()),
@@ -195,6 +195,19 @@ mod tests {
             assert_eq!(text.parse::<SeedAddress>().unwrap().to_string(), text);
         }
         assert_eq!("Host.Example.:8001".parse::<SeedAddress>().unwrap().to_string(), "host.example:8001");
+    }
+
+    #[test]
+    fn a_mapped_address_is_read_as_ipv4() {
+        let config = |ip: &str, host: &str| {
+            let text = format!(
+                "node_id: a\nbind_address: '{ip}'\nadvertise_addresses: ['{ip}', '{host}:2']\n\
+                 coordinator_addresses: ['{host}:1']\n"
+            );
+            let config = crate::Config::from_yaml(&text, "test").unwrap();
+            (config.bind_address, config.advertise_addresses, config.coordinator_addresses)
+        };
+        assert_eq!(config("::ffff:10.0.0.5", "[::ffff:10.0.0.5]"), config("10.0.0.5", "10.0.0.5"));
     }
 
     #[test]

@@ -163,7 +163,15 @@ impl FromStr for Network {
             None => bits,
             Some(prefix) => prefix.parse().map_err(|_| InvalidNetwork::Prefix)?,
         };
-        if prefix > bits { Err(InvalidNetwork::Prefix) } else { Ok(Self { address, prefix }) }
+        if prefix > bits {
+            return Err(InvalidNetwork::Prefix);
+        }
+        // Logs of dual-stack servers show 10.0.0.5 as ::ffff:10.0.0.5, whose last 32 bits are the IPv4 address.
+        let canonical = address.to_canonical();
+        if canonical != address && prefix >= 96 {
+            return Ok(Self { address: canonical, prefix: prefix - 96 });
+        }
+        Ok(Self { address, prefix })
     }
 }
 
@@ -237,6 +245,10 @@ mod tests {
         assert!(contains("10.0.0.0/8", "10.255.0.1") && !contains("10.0.0.0/8", "11.0.0.1"));
         assert!(contains("10.0.0.5", "10.0.0.5") && contains("10.0.0.5", "::ffff:10.0.0.5"));
         assert!(contains("2001:db8::/32", "2001:db8:1::1") && !contains("2001:db8::/32", "2001:db9::"));
+        assert!(contains("::ffff:10.0.0.5", "10.0.0.5") && contains("::ffff:10.0.0.5", "::ffff:10.0.0.5"));
+        assert!(
+            contains("::ffff:10.0.0.0/104", "10.255.0.1") && !contains("::ffff:10.0.0.0/104", "11.0.0.1")
+        );
         assert!(contains("0.0.0.0/0", "1.2.3.4") && !contains("0.0.0.0/0", "::1"));
         for (bad, why) in [("10.0.0/8", InvalidNetwork::Address), ("10.0.0.0/33", InvalidNetwork::Prefix)] {
             assert_eq!(bad.parse::<Network>(), Err(why));

@@ -75,8 +75,9 @@ impl Listener {
     #[doc(hidden)]
     pub fn address_covers(listen: SocketAddr, address: SocketAddr) -> bool {
         let own = listen.ip().to_canonical();
-        let is_within = own.is_unspecified() && (own.is_ipv6() || address.ip().to_canonical().is_ipv4());
-        listen == address || (is_within && listen.port() == address.port())
+        let ip = address.ip().to_canonical();
+        let is_within = own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4());
+        (own == ip || is_within) && listen.port() == address.port()
     }
 
     /// Whether it and a socket at `address` cannot both listen.
@@ -249,6 +250,7 @@ mod tests {
         for (entry, why) in [
             ("{listen: '224.0.0.1:1'}", "an address of this host"),
             ("{listen: '0.0.0.0:1'}, {listen: 1}", "overlaps"),
+            ("{listen: '[::ffff:127.0.0.1]:1'}, {listen: 1}", "overlaps"),
             ("{listen: '10.0.0.1:1', workload: a}, {listen: '[::]:1'}", "overlaps"),
             ("{listen: '0.0.0.0:1'}]\nservices: [{name: a, upstream: 'tcp://127.0.0.9:1'}", "own listener"),
             ("{listen: '[::]:1'}]\nservices: [{name: a, upstream: 'tcp://localhost:1'}", "own listener"),

@@ -134,9 +134,19 @@ textual! {
     ClusterId: "a cluster id such as p2p-core";
     SeedAddress: "an address such as 10.0.0.5:8001";
     AdvertiseAddress: "an address such as 10.0.0.5 or 10.0.0.5:8001";
-    IpAddr: "an IP address such as 0.0.0.0, 127.0.0.1 or ::";
     FileName: "a file name without a directory";
     LogFormat: "pretty or json";
+}
+
+impl Setting for IpAddr {
+    const EXPECTED: &'static str = "an IP address such as 0.0.0.0, 127.0.0.1 or ::";
+    fn read(value: &Value) -> Result<Self, Wrong> {
+        let address: Self = text(value)?.parse().map_err(|why| Wrong::because(value, why))?;
+        Ok(address.to_canonical())
+    }
+    fn show(&self) -> Value {
+        Value::from(self.to_string())
+    }
 }
 
 impl Setting for String {

@@ -54,7 +54,7 @@ impl ProxyEnv {
     /// Whether `host`, a name or an IP address, must be reached without the proxy.
     pub fn exempts(&self, host: &str) -> bool {
         let matches = |entry: &str| match host.parse::<IpAddr>() {
-            Ok(ip) => entry.parse() == Ok(ip) || entry.parse().is_ok_and(|net: IpNet| net.contains(&ip)),
+            Ok(ip) => covers(entry, ip),
             Err(_) => {
                 let domain = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
                 domain(host).ends_with(&domain(entry))
@@ -83,6 +83,20 @@ impl ProxyEnv {
         let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
         let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
         Ok(Server { authority, credentials: (!userinfo.is_empty()).then(|| STANDARD.encode(decoded)) })
+    }
+}
+
+/// Whether an entry of `NO_PROXY` is the address `ip`, or a network with it. An IPv4 address also matches in its
+/// IPv4-mapped form.
+fn covers(entry: &str, ip: IpAddr) -> bool {
+    let Ok(network) = entry.parse::<IpNet>().or_else(|_| entry.parse::<IpAddr>().map(IpNet::from)) else {
+        return false;
+    };
+    match ip.to_canonical() {
+        IpAddr::V4(ip) if network.addr().to_canonical() != network.addr() => {
+            network.contains(&IpAddr::V6(ip.to_ipv6_mapped()))
+        }
+        ip @ (IpAddr::V4(_) | IpAddr::V6(_)) => network.contains(&ip),
     }
 }
 
@@ -127,5 +141,15 @@ pub(super) mod tests {
             assert!(!listed.exempts(host), "{host}");
             assert!(env(&[("https_proxy", "gw"), ("no_proxy", "*")]).exempts(host));
         }
+    }
+
+    #[test]
+    fn a_mapped_address_counts_as_ipv4() {
+        let listed =
+            env(&[("https_proxy", "gw"), ("no_proxy", "10.1.0.0/16,::ffff:10.2.0.1,::ffff:10.3.0.0/112")]);
+        for host in ["::ffff:10.1.9.9", "10.2.0.1", "10.3.9.9"] {
+            assert!(listed.exempts(host), "{host}");
+        }
+        assert!(!listed.exempts("10.2.0.2"));
     }
 }
