@@ -12,6 +12,7 @@ fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
     p2p_heap::fix_thresholds();
+    p2p_transport::tls::install_as_default();
     let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());
     let file = app::named_config_file(arguments.config, arguments.sets, arguments.join.as_ref());
     if arguments.check {

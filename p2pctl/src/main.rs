@@ -29,6 +29,7 @@ use output::{Format, Output};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    p2p_transport::tls::install_as_default();
     let cli = match cli::Cli::read().map_err(p2p_node::app::redact_usage_error) {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && Format::asked_by(std::env::args_os()).is_structured() => {

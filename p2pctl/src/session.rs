@@ -18,6 +18,7 @@ use std::{
 };
 
 mod lasting;
+pub(crate) mod stall;
 mod token;
 
 pub(crate) use lasting::{Lasting, endpoints_of, may_pass};
@@ -59,7 +60,11 @@ pub(crate) const RATE_LIMIT_WAIT: Duration = Duration::from_secs(60);
 
 /// Connects to a node. All commands do it here, so that each of their requests waits for rate limits.
 pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, ConnectError> {
-    Ok(Connection::connect(options).await?.waiting_for_rate_limits(RATE_LIMIT_WAIT))
+    match Connection::connect(options).await {
+        Ok(connection) => Ok(connection.waiting_for_rate_limits(RATE_LIMIT_WAIT)),
+        Err(error @ ConnectError::TimedOut { .. }) => Err(stall::detect(options).await.unwrap_or(error)),
+        Err(error) => Err(error),
+    }
 }
 
 impl<'a> Session<'a> {
@@ -377,6 +382,7 @@ impl<'a> Session<'a> {
                 self.global.endpoint
             )),
             ConnectError::Files { .. } => Failure::usage(message).hint(&format!("Check {}", self.files())),
+            ConnectError::Unreachable { .. } if stall::is_stall(error) => stall::failure(error),
             ConnectError::Unreachable { endpoint, .. } if endpoint.socket().is_some() => {
                 Failure::unreachable(message).hint(
                     "Is the node running with this listen_socket, and is your user in the socket's group?",
@@ -455,6 +461,9 @@ impl<'a> Session<'a> {
             }
             ErrorKind::Denied => Failure::denied(message),
             ErrorKind::NotFound => Failure::not_found(message),
+            ErrorKind::Unreachable if message.starts_with("this port speaks TLS") => {
+                Failure::unreachable(format!("{} speaks TLS; omit http://", self.global.endpoint))
+            }
             ErrorKind::Unreachable => {
                 Failure::unreachable(message).hint("`p2pctl cluster nodes` shows which nodes are alive")
             }

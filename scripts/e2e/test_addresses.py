@@ -34,6 +34,14 @@ def test_a_seed_whose_port_is_open_but_silent_suggests_the_mtu(new_cluster, stac
     cluster = new_cluster("c", "w")
     worker = cluster.start("w", settings={"coordinator_addresses": [f"127.0.0.1:{port}"]}).await_ready(60)
     assert "MTU" in doctor(cluster, worker)
+    worker.await_output("Likely causes are a wrong MTU")
+
+
+@pytest.mark.parametrize("command", ["cluster nodes", "health", "metrics", "doctor", "rpc list"])
+def test_a_command_whose_handshake_stalls_names_the_mtu(new_cluster, stack, command):
+    port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+    ended = new_cluster("c").attempt(*command.split(), "--timeout=1s", at=f"127.0.0.1:{port}")
+    assert ended.returncode == 8 and "MTU" in ended.stderr and "middlebox" in ended.stderr
 
 
 @pytest.mark.namespaces

@@ -1,4 +1,4 @@
-//! Finds out why a node closed a connection right after the handshake.
+//! Finds out why a connection has failed, by repeating its handshake.
 //!
 //! In TLS 1.3 the client's handshake is complete before the node has read the client's certificate. A refusal arrives later, as
 //! an alert, when HTTP libraries are already writing the request: they report a closed connection and drop the alert. So the
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::{io::AsyncReadExt as _, time::timeout};
 use tokio_rustls::TlsConnector;
 
-/// Timeout for the alert, which immediately follows the handshake.
+/// Timeout of a repeated handshake, and of the alert that immediately follows it.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the node at the first endpoint of `options` refuses their certificate, or the lack of one; `None` if it does not.
@@ -23,6 +23,22 @@ pub async fn refusal(options: &ConnectOptions) -> Option<ConnectError> {
     let error = timeout(options.timeout.min(ALERT_TIMEOUT), await_alert(options)).await.ok()?.err()?;
     let error = connect_error(&error, &options.endpoint);
     matches!(error, ConnectError::Tls { .. }).then_some(error)
+}
+
+/// Whether TCP connects to the first endpoint of `options`, and the TLS handshake then gets no response.
+/// [`ConnectError::TimedOut`] is released, so it gains no field for that.
+#[doc(hidden)]
+pub async fn stalls(options: &ConnectOptions) -> bool {
+    if options.endpoint.is_plain() {
+        return false;
+    }
+    let (Ok(config), Some(name)) = (client_config(options), server_name(&options.endpoint)) else {
+        return false;
+    };
+    let limit = options.timeout.min(ALERT_TIMEOUT);
+    let dialler = Dialler::new(options.endpoint.clone(), None);
+    let Ok(Ok(stream)) = timeout(limit, dialler.connect_tcp()).await else { return false };
+    timeout(limit, TlsConnector::from(config).connect(name, stream)).await.is_err()
 }
 
 /// The reasons of a failed handshake that a caller acts on. [`ConnectError::Tls`] is released, so it gains no field for them.

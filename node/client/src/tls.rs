@@ -8,10 +8,9 @@ use crate::{
 use p2p_core::{Role, SpiffeId};
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
 };
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 use webpki::EndEntityCert;
 
 /// The TLS configuration for all connections of `options`.
@@ -24,7 +23,7 @@ pub(crate) fn client_config(options: &ConnectOptions) -> Result<Arc<ClientConfig
         return Ok(tls.clone());
     }
     let roots = roots(options)?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+    let builder = ClientConfig::builder_with_provider(p2p_transport::tls::provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| files_error(&error))?
         .with_root_certificates(roots);
@@ -69,7 +68,12 @@ pub(crate) fn roots(options: &ConnectOptions) -> Result<RootCertStore, ConnectEr
 pub(crate) fn server_name(endpoint: &Endpoint) -> Option<ServerName<'static>> {
     let authority = endpoint.authority();
     let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).ok()
+    let host = host.trim_matches(['[', ']']);
+    // Certificates name an IPv4 address in its plain form.
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Some(ip.to_canonical().into());
+    }
+    ServerName::try_from(host.to_owned()).ok()
 }
 
 /// Selects the `trusted` certificates that may vouch for nodes with `role`: those that name no role, such as CAs, and

@@ -103,7 +103,7 @@ pub struct NodeIdentity {
     chain: Vec<CertificateDer<'static>>,
     key: NodeKey,
     trust: Arc<Trust>,
-    server: Arc<ServerConfig>,
+    server: tls::ServerConfigs,
     peer_client: Arc<ClientConfig>,
     warnings: Vec<Warning>,
     stands_alone: bool,
@@ -149,7 +149,7 @@ impl NodeIdentity {
         // A joining node contacts a coordinator first and needs to see the root whose key its join token pins.
         // If it is a company's intermediate CA, clients that trust only the company's root need it from every node.
         let root = root.filter(|root| certificate.spiffe.role == Role::Coordinator || !is_self_issued(root));
-        let server = tls::server_config(chain.clone(), root, &key, Arc::clone(&trust)).map_err(tls)?;
+        let server = tls::server_configs(chain.clone(), root, &key, Arc::clone(&trust)).map_err(tls)?;
         let peer_client = tls::peer_client_config(chain.clone(), &key, Arc::clone(&trust)).map_err(tls)?;
         Ok(Self { certificate, chain, key, trust, server, peer_client, warnings, stands_alone, ca_not_after })
     }
@@ -200,7 +200,12 @@ impl NodeIdentity {
 
     /// TLS for the listener: client certificates optional, verified if presented; ALPN `h2`, `http/1.1`.
     pub fn server_config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.server)
+        Arc::clone(&self.server.complete)
+    }
+
+    /// [`Self::server_config`] with the key exchange groups that suit the client of `hello`.
+    pub(super) fn server_config_for(&self, hello: &rustls::server::ClientHello<'_>) -> Arc<ServerConfig> {
+        self.server.for_client(hello)
     }
 
     /// TLS for dialling nodes: accepts any node of our cluster, whatever name was dialled; ALPN `h2`.

@@ -1,6 +1,6 @@
 //! TLS to a coordinator while only the hash of its root's key is known, from a join token.
 //!
-//! Coordinators include their root in the chain (`tls::server_config`). TLS servers may omit it (RFC 8446 § 4.4.2), but
+//! Coordinators include their root in the chain (`tls::server_configs`). TLS servers may omit it (RFC 8446 § 4.4.2), but
 //! a pin alone cannot verify a chain. Nothing is sent until the handshake has proven that the root's key is pinned and
 //! that the peer is a coordinator of the token's cluster with a currently valid certificate below that root.
 

@@ -64,10 +64,10 @@ impl IdentityStore {
         self.replaced.subscribe()
     }
 
-    /// TLS for the next client: that of the current identity, with the public certificate if there is one.
+    /// TLS for the client of `hello`: that of the current identity, with the public certificate if there is one.
     #[doc(hidden)]
-    pub fn listener_config(&self) -> Arc<rustls::ServerConfig> {
-        let cluster = self.current.load().server_config();
+    pub fn listener_config(&self, hello: &rustls::server::ClientHello<'_>) -> Arc<rustls::ServerConfig> {
+        let cluster = self.current.load().server_config_for(hello);
         match self.public.load_full() {
             Some(public) => super::public::beside(&cluster, public),
             None => cluster,

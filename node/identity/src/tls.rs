@@ -12,16 +12,18 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature},
-    server::danger::{ClientCertVerified, ClientCertVerifier},
+    server::{
+        ClientHello,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+    sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// The number of session tickets that the peer client remembers; rustls keeps up to eight for each server.
 const CLIENT_SESSIONS: usize = 8 * 256;
-
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(aws_lc_rs::default_provider()));
 
 /// The ALPN protocol of a connection between nodes that carries no calls. It is HTTP/2; older nodes choose `h2` instead.
 #[doc(hidden)]
@@ -30,31 +32,61 @@ pub const GOSSIP_ALPN: &[u8] = b"p2p-gossip";
 /// The cryptography for every TLS connection: aws-lc with AEAD suites only. rustls's process-wide default is neither
 /// read nor set.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::clone(&PROVIDER)
+    p2p_transport::tls::provider()
 }
 
-/// The server configuration. Client certificates are optional, but must be of our cluster if presented. ALPN `h2`,
+/// A node's two server configurations, which differ only in their key exchange groups.
+#[derive(Debug)]
+pub(super) struct ServerConfigs {
+    /// Without P-384.
+    pub(super) fast: Arc<ServerConfig>,
+    pub(super) complete: Arc<ServerConfig>,
+}
+
+impl ServerConfigs {
+    /// The configuration for one client. Only a client that lists none of the fast groups is offered P-384.
+    pub(super) fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let groups = hello.named_groups().unwrap_or_default();
+        if groups.iter().copied().any(p2p_transport::tls::is_fast) {
+            Arc::clone(&self.fast)
+        } else {
+            Arc::clone(&self.complete)
+        }
+    }
+}
+
+/// The server configurations. Client certificates are optional, but must be of our cluster if presented. ALPN `h2`,
 /// `http/1.1` and `http/1.0`.
 ///
-/// Session tickets are encrypted with keys of this configuration (rotated every 6 h), so replacing it ends the
+/// Session tickets are encrypted with keys that both share (rotated every 6 h), so replacing the two ends the
 /// resumption of sessions that were verified with older trust. A resumed session is not verified again: code that
 /// accepts the connection has to check the validity period and revocations of the peer's certificate.
 ///
 /// `root`, if given, is sent after the chain, because a joining node knows only the hash of its key.
-pub(super) fn server_config(
+pub(super) fn server_configs(
     mut chain: Vec<CertificateDer<'static>>,
     root: Option<CertificateDer<'static>>,
     key: &NodeKey,
     trust: Arc<Trust>,
-) -> Result<Arc<ServerConfig>, rustls::Error> {
+) -> Result<ServerConfigs, rustls::Error> {
     chain.extend(root);
-    let mut config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13, &TLS12])?
-        .with_client_cert_verifier(Arc::new(Verifier::new(trust)))
-        .with_single_cert(chain, key.to_der())?;
-    config.alpn_protocols = [GOSSIP_ALPN, b"h2", b"http/1.1", b"http/1.0"].map(<[u8]>::to_vec).into();
-    config.ticketer = aws_lc_rs::Ticketer::new()?;
-    Ok(Arc::new(config))
+    let certificate =
+        Arc::new(SingleCertAndKey::from(CertifiedKey::from_der(chain, key.to_der(), &provider())?));
+    let verifier = Arc::new(Verifier::new(trust));
+    let ticketer = aws_lc_rs::Ticketer::new()?;
+    let config_with = |provider| -> Result<Arc<ServerConfig>, rustls::Error> {
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13, &TLS12])?
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(certificate.clone());
+        config.alpn_protocols = [GOSSIP_ALPN, b"h2", b"http/1.1", b"http/1.0"].map(<[u8]>::to_vec).into();
+        config.ticketer = ticketer.clone();
+        Ok(Arc::new(config))
+    };
+    Ok(ServerConfigs {
+        fast: config_with(p2p_transport::tls::fast_provider())?,
+        complete: config_with(provider())?,
+    })
 }
 
 /// The client configuration for connections between nodes: presents our certificate and accepts nodes of our cluster,
@@ -163,7 +195,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, signature, &PROVIDER.signature_verification_algorithms)
+        verify_tls12_signature(message, cert, signature, &provider().signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(
@@ -172,11 +204,11 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, signature, &PROVIDER.signature_verification_algorithms)
+        verify_tls13_signature(message, cert, signature, &provider().signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        PROVIDER.signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -198,7 +230,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, signature, &PROVIDER.signature_verification_algorithms)
+        verify_tls12_signature(message, cert, signature, &provider().signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(
@@ -207,10 +239,10 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, signature, &PROVIDER.signature_verification_algorithms)
+        verify_tls13_signature(message, cert, signature, &provider().signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        PROVIDER.signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -67,7 +67,7 @@ impl PeerPool {
             // Nobody dials this address again until the handshake ends, even if its host has rebooted meanwhile.
             let _guard = HandshakeGuard::new(&tcp, DIAL_TIMEOUT)
                 .map_err(|error| DialError::Network { address, error })?;
-            self.handshake(address, &Class::Calls, tcp).await
+            dial::warn_if_stalled(address, self.handshake(address, &Class::Calls, tcp)).await
         };
         Ok(self.adopt(self.checked_within(CONNECTED_TIMEOUT, address, dial).await?))
     }

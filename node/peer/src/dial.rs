@@ -15,6 +15,7 @@ use p2p_auth::{
 };
 use p2p_core::NodeId;
 use p2p_identity::{GOSSIP_ALPN, PeerCertificate, explain, schedule};
+use p2p_runtime::log::Throttle;
 use p2p_transport::{
     connect::connect_to_node,
     connection::Connection,
@@ -23,12 +24,13 @@ use p2p_transport::{
     read_ahead::ReadAhead,
     settings::{Outbound, PEER_TLS_BUFFER},
     tap::{Reading, Tap},
+    tls::STALLED,
 };
 use rustls_pki_types::{ServerName, UnixTime};
 use std::{
     io,
     net::SocketAddr,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
@@ -42,6 +44,9 @@ use tokio_util::io::{InspectReader, InspectWriter};
 
 /// How long calls in flight may continue after the certificate of a peer that cannot [reauthenticate](reauth) has expired.
 pub const OVERTIME: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long a handshake may take before it is logged as stalled. It is less than the timeout of a dial.
+const STALL_WARNING: Duration = Duration::from_secs(3);
 
 const CERTIFICATE_ENDED: &str = "the certificate behind the connection was revoked or has expired";
 
@@ -263,7 +268,8 @@ pub async fn dial(
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
-    let dialled = handshake(Purpose::Calls, address, connect(address).await?, config, live).await?;
+    let tcp = connect(address).await?;
+    let dialled = warn_if_stalled(address, handshake(Purpose::Calls, address, tcp, config, live)).await?;
     let overtime = Duration::from_secs(dialled.expires.as_secs()).saturating_add(OVERTIME);
     dialled.close_at(schedule::reached(UnixTime::since_unix_epoch(overtime)));
     Ok(dialled)
@@ -277,6 +283,20 @@ pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError>
             DialError::Network { address, error }
         }
     })
+}
+
+/// Awaits the `handshake` of a TCP connection to `address`, and logs the likely causes if it stalls. The timeout that
+/// ends the dial cannot tell a stall from a closed port.
+pub(super) async fn warn_if_stalled<T>(address: SocketAddr, handshake: impl Future<Output = T>) -> T {
+    static WARNINGS: Throttle = Throttle::new();
+    let mut handshake = pin!(handshake);
+    if let Ok(result) = tokio::time::timeout(STALL_WARNING, &mut handshake).await {
+        return result;
+    }
+    if WARNINGS.admit(address).is_some() {
+        p2p_runtime::warn!(peer.address = %address, "{STALLED}");
+    }
+    handshake.await
 }
 
 /// What a new connection will carry.

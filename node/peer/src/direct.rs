@@ -112,7 +112,8 @@ impl<P: Fn() -> bool> DirectDial<'_, P> {
         let tcp = self.connect(address, rank).await?;
         self.connected.fetch_add(1, Relaxed);
         let (node, known_address) = self.place;
-        let answered = self.pool.handshake(*known_address, self.class, tcp).await;
+        let handshake = self.pool.handshake(*known_address, self.class, tcp);
+        let answered = dial::warn_if_stalled(address, handshake).await;
         match answered.and_then(|connection| connection.expect(node)) {
             Ok(connection) if (self.needs_proof)() => {
                 Ok(Reached { address, connection: prove_path(connection).await })

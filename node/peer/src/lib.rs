@@ -225,7 +225,8 @@ impl PeerPool {
     pub async fn get_any(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
         let dialled = self
             .checked(address, async {
-                self.handshake(address, &Class::Calls, dial::connect(address).await?).await
+                let tcp = dial::connect(address).await?;
+                dial::warn_if_stalled(address, self.handshake(address, &Class::Calls, tcp)).await
             })
             .await?;
         Ok(self.adopt(dialled))

@@ -19,6 +19,7 @@ mod failover;
 mod gateway;
 mod hop;
 mod join;
+mod key_exchange;
 mod local;
 mod metrics;
 mod panics;

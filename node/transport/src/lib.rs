@@ -18,6 +18,7 @@
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
 //! | [`cork`] [`read_ahead`] [`tap`] [`lane`] | byte streams that batch writes, batch reads or inspect them; the runtime of a connection |
+//! | `tls` | the key exchange groups of all TLS connections |
 //! | `arena` | short byte strings without an allocation of their own |
 //! | [`count`] | how many calls or connections are in some state |
 //! | [`text`] | the encodings of credentials and other files that users write |
@@ -51,6 +52,8 @@ pub mod stream;
 pub mod tap;
 pub mod tcp;
 pub mod text;
+#[doc(hidden)]
+pub mod tls;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

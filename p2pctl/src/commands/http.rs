@@ -3,7 +3,7 @@
 use crate::{
     error::Failure,
     output::progress::waiting,
-    session::{RATE_LIMIT_WAIT, Session},
+    session::{RATE_LIMIT_WAIT, Session, stall},
 };
 use p2p_client::{
     ConnectError, ConnectOptions,
@@ -127,6 +127,11 @@ async fn read(
 /// Explains a failed request. If the node seems unreachable, a second connection finds out whether it refuses the certificate.
 async fn failure(error: &reqwest::Error, options: &ConnectOptions, session: &Session<'_>) -> Failure {
     let endpoint = &options.endpoint;
+    if error.is_timeout()
+        && let Some(stalled) = stall::detect(options).await
+    {
+        return stall::failure(&stalled);
+    }
     if error.is_timeout() && !error.is_connect() {
         return Failure::timed_out(format!("{endpoint} did not answer within {:?}", options.timeout))
             .hint("Use --timeout to wait longer");

@@ -107,7 +107,7 @@ fn each_leg_to_the_coordinator_that_breaks_is_named() {
     for (address, code, why) in [
         ("c.invalid:8001".to_owned(), 5, "the coordinator's name c.invalid does not resolve on this host"),
         (format!("127.0.0.1:{}", closed.port), 5, "refuses connections. Is it running?"),
-        (format!("127.0.0.1:{silent_port}"), 8, "did not answer within 1s"),
+        (format!("127.0.0.1:{silent_port}"), 8, "Likely causes are a wrong MTU"),
         (format!("127.0.0.1:{}", other.port), 4, "shows no CA certificate that the join token pins"),
     ] {
         let token = JoinToken { coordinators: vec![address.parse().expect("an address")], ..token.clone() };

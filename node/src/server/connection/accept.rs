@@ -10,12 +10,12 @@ use super::{
     expiry::Expiry,
     http2::{self, Requests},
     linger::linger,
+    plaintext,
     preface::{Heads, Missed, PrefaceDeadline, Waiting},
     unparsed::Explained,
 };
 use crate::{
     auth::{Connection, session::Side},
-    error::{Fault, Reason},
     identity::{GOSSIP_ALPN, IdentityStore, PeerCertificate, explain},
     pace::Paced,
     peer::{self, reauth, relay::Tunnel},
@@ -36,7 +36,7 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, Principal, Role};
 use p2p_transport::{count::CountGuard, head::HEAD_MAX, read_ahead::ReadAhead, settings::PEER_TLS_BUFFER};
-use rustls::ServerConnection;
+use rustls::{ServerConnection, server::Acceptor};
 use rustls_pki_types::UnixTime;
 use std::{
     convert::Infallible,
@@ -54,19 +54,14 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpStream, UnixStream},
     runtime::Handle,
+    time::Instant,
 };
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 
-/// First byte of every TLS handshake (RFC 8446 § 5.1, content type 22).
-const TLS_HANDSHAKE: u8 = 22;
-
 /// How the preface of HTTP/2 begins (RFC 9113 § 3.4). Without TLS there is no ALPN, so this tells HTTP/2 from HTTP/1.1.
-const HTTP2_START: &[u8] = b"PRI";
-
-/// The answer to plain HTTP.
-const SPEAK_TLS: &str = "this port speaks TLS; use https:// in the address";
+pub(super) const HTTP2_START: &[u8] = b"PRI";
 
 /// Why a connection ended before its first request.
 #[derive(Debug, thiserror::Error)]
@@ -258,9 +253,9 @@ async fn prove(
     if !exempt {
         throttle_handshake(server, peer.ip()).await?;
     }
-    let acceptor = TlsAcceptor::from(identity.listener_config());
-    let timeout = server.admission.limits().handshake;
-    let handshake = tokio::time::timeout(timeout, accept_tls(server, &acceptor, tcp, peer.ip()));
+    let deadline = Instant::now() + server.admission.limits().handshake;
+    let tcp = plaintext::expect_tls(tcp, deadline).await?;
+    let handshake = tokio::time::timeout_at(deadline, accept_tls(server, identity, tcp, peer.ip()));
     let tls = handshake.await.map_err(|_elapsed| Refusal::Timeout)??;
     match connection_of(&tls, peer) {
         Ok(connection) => register(server, identity, tls, connection, ticket),
@@ -286,12 +281,11 @@ async fn throttle_handshake(server: &Server, address: IpAddr) -> Result<(), Refu
 /// Performs the TLS handshake, and lets the client learn why it has failed.
 async fn accept_tls(
     server: &Server,
-    acceptor: &TlsAcceptor,
-    mut tcp: TcpStream,
+    identity: &IdentityStore,
+    tcp: TcpStream,
     address: IpAddr,
 ) -> Result<TlsSocket, Refusal> {
-    expect_tls(&mut tcp).await?;
-    let (error, mut tcp) = match acceptor.accept(ReadAhead::of(tcp)).into_fallible().await {
+    let (error, mut tcp) = match shake_hands(identity, ReadAhead::of(tcp)).await {
         Ok(tls) => return Ok(Box::new(tls)),
         Err(failed) => failed,
     };
@@ -305,6 +299,20 @@ async fn accept_tls(
     tcp.shutdown().await?;
     linger(&mut tcp).await;
     Err(refusal)
+}
+
+/// Reads the ClientHello, and completes the handshake with the configuration for that client. A failure returns the socket.
+async fn shake_hands<S>(identity: &IdentityStore, socket: S) -> Result<TlsStream<S>, (io::Error, S)>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
+    let start = match (&mut acceptor).await {
+        Ok(start) => start,
+        Err(error) => return Err((error, acceptor.take_io().expect("a failed acceptor keeps its socket"))),
+    };
+    let config = identity.listener_config(&start.client_hello());
+    start.into_stream(config).into_fallible().await
 }
 
 /// Serves a connection that a member has opened through a relay. It has no address: the relay's would pass for its own.
@@ -415,31 +423,6 @@ pub(in crate::server) async fn serve_local(
 fn is_invalid_certificate(error: &io::Error) -> bool {
     let Some(cause) = error.get_ref() else { return false };
     matches!(cause.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
-}
-
-/// Refuses a client whose first byte is not that of TLS. Plain HTTP gets a readable hint.
-async fn expect_tls(tcp: &mut TcpStream) -> Result<(), Refusal> {
-    let mut first = [0; 1];
-    if tcp.peek(&mut first).await? == 0 {
-        return Err(Refusal::Io(io::ErrorKind::UnexpectedEof.into()));
-    }
-    match first[0] {
-        TLS_HANDSHAKE => Ok(()),
-        // An HTTP request begins with its method, such as GET.
-        byte if byte.is_ascii_uppercase() => {
-            let problem = Fault::new(Reason::InvalidArgument, SPEAK_TLS).to_problem().to_string();
-            let answer = format!(
-                "HTTP/1.1 400 Bad Request\r\ncontent-type: application/problem+json\r\nconnection: close\r\n\
-                content-length: {}\r\n\r\n{problem}",
-                problem.len()
-            );
-            tcp.write_all(answer.as_bytes()).await?;
-            tcp.shutdown().await?;
-            linger(tcp).await;
-            Err(Refusal::PlainHttp)
-        }
-        _ => Err(Refusal::Garbage),
-    }
 }
 
 /// Identifies the client by its certificate. The handshake verified the chain, but a resumed session was not verified again,

@@ -5,6 +5,7 @@
 //! | `admission` | connection limits, and which connection makes room for a new one |
 //! | `threads` | the threads that serve connections |
 //! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
+//! | `plaintext` | the response to a client that has forgotten TLS |
 //! | `http2` `unseen` | the streams of an HTTP/2 connection; requests that h2 refuses itself |
 //! | `authority` | how gRPC's C core names the local socket |
 //! | `preface` `unparsed` | the deadline for the head of a request; the response to one that cannot be parsed |
@@ -19,6 +20,7 @@ mod expiry;
 pub(super) mod http2;
 mod linger;
 pub(super) mod metrics;
+mod plaintext;
 mod preface;
 pub(super) mod threads;
 mod unparsed;

@@ -67,7 +67,7 @@ async fn plain_http_is_told_to_use_https() {
     // Longer than one TCP segment: a reset must not discard the response.
     let long =
         format!("POST /rpc HTTP/1.1\r\nhost: x\r\ncontent-length: 100000\r\n\r\n{}", "x".repeat(100_000));
-    for request in ["GET /health HTTP/1.1\r\nhost: x\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &long] {
+    for request in ["GET /health HTTP/1.1\r\nhost: x\r\n\r\n", &long] {
         let mut tcp = TcpStream::connect(node.address).await.expect("connected");
         let (mut read, mut write) = tcp.split();
         let (answer, _sent) = tokio::join!(answer(&mut read), write.write_all(request.as_bytes()));
@@ -78,13 +78,35 @@ async fn plain_http_is_told_to_use_https() {
         assert_eq!(problem["detail"], "this port speaks TLS; use https:// in the address");
         assert!(head.contains(&format!("content-length: {}", body.len())), "{head}");
     }
-    observer.awaits_sample(&refused("plain_http"), 3.0).await;
-    // The same, as an HTTP client sees it.
+    observer.awaits_sample(&refused("plain_http"), 2.0).await;
+    // The same, as clients of HTTP/1.1 and HTTP/2 see it.
     let url = format!("http://{}/health", node.address);
-    let seen = reqwest::Client::builder().no_proxy().build().expect("a client").get(url).send().await;
-    let seen = seen.expect("an answer");
-    assert_eq!(seen.status(), 400);
-    assert!(seen.text().await.expect("a body").contains("use https://"));
+    for builder in [reqwest::Client::builder(), reqwest::Client::builder().http2_prior_knowledge()] {
+        let seen = builder.no_proxy().build().expect("a client").get(&url).send().await;
+        let seen = seen.expect("an answer");
+        assert_eq!(seen.status(), 400);
+        assert!(seen.text().await.expect("a body").contains("use https://"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_grpc_is_told_to_use_tls() {
+    let (_certificates, node, observer) = start().await;
+    let endpoint = format!("http://{}", node.address).parse().expect("an endpoint");
+    let connection = p2p_client::Connection::connect(&p2p_client::ConnectOptions::new(endpoint)).await;
+    let error = connection.expect("connected").info().await.expect_err("refused");
+    assert!(error.to_string().starts_with("this port speaks TLS; "), "{error}");
+    assert_eq!(error.kind(), p2p_client::ErrorKind::Unreachable);
+    observer.awaits_sample(&refused("plain_http"), 1.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_http2_without_a_request_is_closed_at_the_handshake_timeout() {
+    let (_certificates, node, observer) = start_with("1s").await;
+    let mut tcp = TcpStream::connect(node.address).await.expect("connected");
+    tcp.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("sent");
+    answer(&mut tcp).await;
+    observer.awaits_sample(&refused("plain_http"), 1.0).await;
 }
 
 /// Opens a TLS connection with `protocol` as its ALPN.

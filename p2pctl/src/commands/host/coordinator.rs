@@ -4,7 +4,7 @@
 //! name ─► address ─► TCP ─► TLS, with a chain to a root that the token pins ─► only then the request, with the secret
 //! ```
 
-use crate::{error::Failure, output::progress::waiting};
+use crate::{error::Failure, output::progress::waiting, session::stall};
 use p2p_client::{
     CallError, ConnectError, ConnectOptions, Connection, ErrorKind,
     refusal::{Distrust, distrust},
@@ -210,6 +210,7 @@ async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> 
             "{address} is not the coordinator that the join token is for: {refused}. Nothing was sent"
         ))
         .hint("Is the token from this cluster, and does no proxy terminate TLS?")),
+        (Err(error), None) if stall::is_stall(&error) => Err(stall::failure(&error)),
         (Err(error), None) => {
             let is_silent = matches!(error, ConnectError::TimedOut { .. });
             let message = error.to_string();
