@@ -64,6 +64,8 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Whether the message says that nothing was changed.
     pub(crate) says_unchanged: bool,
+    /// The details of a called method's error, as proto3 JSON.
+    pub(crate) details: Vec<serde_json::Value>,
 }
 
 /// What a verb returns.
@@ -71,7 +73,7 @@ pub(crate) type Outcome = Result<Exit, Failure>;
 
 impl Failure {
     fn new(exit: Exit, code: &'static str, message: impl Into<String>) -> Self {
-        Self { exit, code, message: message.into(), says_unchanged: false }
+        Self { exit, code, message: message.into(), says_unchanged: false, details: Vec::new() }
     }
 
     /// The command line, or a file that it names, is invalid.

@@ -8,6 +8,7 @@
 //! | `editions` | rewriting .proto files in an edition as proto2 or proto3 |
 //! | [`json`] | conversion between proto3 JSON and encoded messages |
 //! | `any` | the kinds of `google.protobuf.Any` that prost-reflect lacks |
+//! | `details` | the details of a gRPC error, and their standard types |
 //! | `outline` | the services in a descriptor set, without reading the rest |
 //! | [`cache`] | schemas of other nodes |
 //!
@@ -18,6 +19,8 @@ pub mod cache;
 #[doc(hidden)]
 pub mod compile;
 pub mod descriptors;
+#[doc(hidden)]
+pub mod details;
 mod editions;
 pub mod json;
 mod non_finite;

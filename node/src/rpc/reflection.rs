@@ -58,6 +58,13 @@ struct Catalog {
 }
 
 impl Catalog {
+    /// Adds the types of `google.rpc`, with which a client decodes the details of an error. They come last, so a
+    /// service's own version of them counts.
+    fn with_error_details(mut self) -> Self {
+        self.schemas.push(("google.rpc".to_owned(), p2p_schema::details::standard_types()));
+        self
+    }
+
     /// The name under which `file` is served, if that is not its own. Of the files with one name, the first keeps it, and so do
     /// its versions. Any other is named after the first service that has a version of it.
     fn alias(&self, file: &FileDescriptor) -> Option<String> {
@@ -165,20 +172,21 @@ impl Session {
         catalog
     }
 
+    /// The schemas of all services that the caller may see, and the standard types of error details.
     async fn all(&self) -> Catalog {
-        self.catalog(self.services(), Duration::MAX).await
+        self.catalog(self.services(), Duration::MAX).await.with_error_details()
     }
 
     /// The file with this `name` or alias, with its imports. Counts a conflict if services have different files of that name.
     async fn file(&self, name: &str) -> Result<Vec<Bytes>, Fault> {
-        let catalog = self.all().await;
+        let catalog = self.catalog(self.services(), Duration::MAX).await;
         let mut namesakes = catalog.schemas.iter().filter_map(|(_, schema)| schema.file(name));
         if let Some(first) = namesakes.next()
             && namesakes.any(|other| differ(first, other))
         {
             self.router.count_conflict();
         }
-        catalog.first_file(&format!("file {name:?}"), |service, schema| {
+        catalog.with_error_details().first_file(&format!("file {name:?}"), |service, schema| {
             let aliased = || name.strip_prefix(service)?.strip_prefix('/');
             schema.pool().get_file_by_name(name).or_else(|| schema.pool().get_file_by_name(aliased()?))
         })

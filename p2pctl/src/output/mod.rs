@@ -84,6 +84,8 @@ struct Object<'a, T> {
 struct ErrorBody<'a> {
     code: &'a str,
     message: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    details: &'a [serde_json::Value],
 }
 
 #[derive(Serialize)]
@@ -245,8 +247,12 @@ impl Output {
         let is_response = matches!(failure.exit, Exit::Answered(_));
         let message =
             if is_response { failure.message.clone() } else { p2p_core::redact::message(&failure.message) };
-        let body = ErrorBody { code: failure.code, message: &message };
-        self.tell("Error", &body, &format!("error: {}", message.trim_end()));
+        let body = ErrorBody { code: failure.code, message: &message, details: &failure.details };
+        let mut lines = vec![format!("error: {}", message.trim_end())];
+        for detail in &failure.details {
+            lines.push(format!("detail: {}", json::pretty(&detail.to_string())));
+        }
+        self.tell("Error", &body, &lines.join("\n"));
         failure.exit.into()
     }
 
@@ -329,7 +335,7 @@ mod tests {
             serde_json::to_string(&list).expect("serializes"),
             r#"{"schema":"p2pctl/v1","kind":"NodeList","items":["a"]}"#
         );
-        let body = ErrorBody { code: "unavailable", message: "why" };
+        let body = ErrorBody { code: "unavailable", message: "why", details: &[] };
         assert_eq!(
             serde_json::to_string(&Object { schema: SCHEMA, kind: "Error", changed: None, body: &body })
                 .expect("serializes"),

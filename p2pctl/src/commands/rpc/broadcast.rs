@@ -75,6 +75,8 @@ struct NodeResult {
 struct NodeError {
     code: &'static str,
     message: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    details: Vec<serde_json::Value>,
 }
 
 /// Runs the verb.
@@ -105,11 +107,16 @@ fn read(response: BroadcastResponse) -> NodeResult {
         Some(broadcast_response::Result::Json(json)) => (serde_json::from_str(&json).ok(), None, json),
         Some(broadcast_response::Result::Error(error)) => {
             let code = code_word(Code::from_i32(error.code));
-            (None, Some(NodeError { code, message: error.message.clone() }), error.message)
+            let details = p2p_node::schema::details::to_json(&error.details, None);
+            (None, Some(NodeError { code, message: error.message.clone(), details }), error.message)
         }
         Some(broadcast_response::Result::Binary(_)) | None => {
             let message = "the response has an unexpected format".to_owned();
-            (None, Some(NodeError { code: "failure", message: message.clone() }), message)
+            (
+                None,
+                Some(NodeError { code: "failure", message: message.clone(), details: Vec::new() }),
+                message,
+            )
         }
     };
     let node_id = response.node;

@@ -12,7 +12,7 @@ use futures_util::{Stream, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_client::{RawAnswers, RawError};
 use p2p_core::{MethodPath, NodeId, suggest::nearest};
-use p2p_node::schema::{Schema, decode_json, encode_json};
+use p2p_node::schema::{Schema, decode_json, details, encode_json};
 use prost_reflect::{MethodDescriptor, prost::bytes::Bytes};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output)
         // No progress line while the user may be typing requests.
         let answers =
             if method.is_client_streaming() { answers.await } else { waiting(WAITING, answers).await };
-        let answers = answers.map_err(|error| why(&args.method, error, session))?;
+        let answers = answers.map_err(|error| why(&args.method, &method, error, session))?;
         print(answers, &method, args, session, output).await
     };
     tokio::select! {
@@ -180,7 +180,9 @@ async fn print(
     session: &Session<'_>,
     output: &Output,
 ) -> Outcome {
-    while let Some(message) = answers.next().await.map_err(|error| why(&args.method, error, session))? {
+    while let Some(message) =
+        answers.next().await.map_err(|error| why(&args.method, method, error, session))?
+    {
         let json = decode_json(&method.output(), message, MAX_ANSWER_BYTES);
         let json = json.map_err(|fault| Failure::other(fault.message))?;
         let json = json.ok_or_else(|| Failure::other("the response is larger than 64 MiB as JSON"))?;
@@ -201,13 +203,14 @@ fn text(json: &str, format: Format, one_of_many: bool) -> Result<String, Failure
 }
 
 /// The failure for an error of the method itself, or for why it was not reached.
-fn why(method: &MethodPath, error: RawError, session: &Session<'_>) -> Failure {
+fn why(path: &MethodPath, method: &MethodDescriptor, error: RawError, session: &Session<'_>) -> Failure {
     match error {
         RawError::Call(error) => session.call_failure(&error),
         RawError::Answered { node, status } => {
             let word = code_word(status.code()).to_uppercase();
-            let message = format!("{method} on {node} returned {word}: {}", printable(status.message()));
-            Failure::answered(status.code(), message)
+            let message = format!("{path} on {node} returned {word}: {}", printable(status.message()));
+            let details = details::to_json(status.details(), Some(method.parent_pool()));
+            Failure { details, ..Failure::answered(status.code(), message) }
         }
     }
 }
