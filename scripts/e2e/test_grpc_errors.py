@@ -51,8 +51,8 @@ def test_call_and_broadcast_show_the_details_of_an_error(pair, stack):
     register(pair, start_server(stack, place))
     plain = pair.cluster.attempt("rpc", "call", "shop.Orders/Place")
     assert plain.returncode == 67 and '"field": "sku"' in plain.stderr and "\x1b" not in plain.stderr
-    called = json.loads(pair.cluster.attempt("rpc", "call", "shop.Orders/Place", "-ojson").stderr)
-    broadcast = json.loads(pair.cluster.attempt("rpc", "broadcast", "shop.Orders/Place", "-ojson").stdout)
+    called = json.loads(pair.cluster.attempt("rpc", "call", "shop.Orders/Place", "-o", "json").stderr)
+    broadcast = json.loads(pair.cluster.attempt("rpc", "broadcast", "shop.Orders/Place", "-o", "json").stdout)
     for error in called, broadcast["error"]:
         (detail,) = error["details"]
         assert detail["@type"] == "type.googleapis.com/google.rpc.BadRequest"

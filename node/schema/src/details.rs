@@ -1,7 +1,8 @@
 //! The details of a gRPC error: the messages in `grpc-status-details-bin`, such as `google.rpc.BadRequest`.
 
-use crate::{Schema, decode_json};
+use crate::{Schema, decode_json, descriptors, rename::rename};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::DescriptorPool;
 use prost_types::Any;
@@ -11,8 +12,17 @@ use std::sync::{Arc, LazyLock};
 /// The largest detail that is converted, in bytes of JSON.
 const DETAIL_MAX_BYTES: usize = 1024 * 1024;
 
-static STANDARD_TYPES: LazyLock<Arc<Schema>> =
-    LazyLock::new(|| Arc::new(Schema::built_in(tonic_types::pb::FILE_DESCRIPTOR_SET)));
+static STANDARD_TYPES: LazyLock<Arc<Schema>> = LazyLock::new(|| {
+    let set = Bytes::from_static(tonic_types::pb::FILE_DESCRIPTOR_SET);
+    let files = descriptors::split(&set).expect("tonic's descriptors are valid");
+    let files = files.iter().map(|file| rename(file, usual_name)).collect();
+    Arc::new(Schema::decode(descriptors::join(files)).expect("tonic's descriptors are valid"))
+});
+
+/// The name under which clients know a file of `google.rpc`. tonic leaves out the folder.
+fn usual_name(file: &str) -> Option<String> {
+    if file.contains('/') { None } else { Some(format!("google/rpc/{file}")) }
+}
 
 /// The descriptors of `google.rpc`. Services use these types in errors without importing them.
 pub fn standard_types() -> Arc<Schema> {
