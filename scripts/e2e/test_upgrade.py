@@ -51,7 +51,7 @@ default: deny
 workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
 providers:
-  - {{services: ["shop.*", "staging.*", "session.*", "shop-*"], nodes: ["provider-*"]}}
+  - {{services: ["shop.*", "staging.*", "session.*", "shop-api"], nodes: ["provider-*"]}}
 access:
   - {{methods: ["staging.*", "session.*", "shop-api/POST"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}

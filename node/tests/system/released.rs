@@ -232,7 +232,7 @@ async fn health_settings_and_the_time_of_a_drain_are_kept() {
             let services = listed["result"]["services"].as_array().unwrap();
             services.iter().find(|service| service["name"] == name).unwrap()["upstreams"][0].clone()
         };
-        assert_eq!(upstream("shop-web")["healthTimeoutMs"], 4000);
+        assert_eq!(upstream("shop-web")["healthTimeoutMs"], "4000");
         let since: prost_types::Timestamp =
             upstream("shop.Prices")["since"].as_str().unwrap().parse().unwrap();
         assert_eq!(since.seconds, stored["shop.Prices"]["since"]);
