@@ -46,8 +46,8 @@ impl PeerPool {
             return self.get(node, address).await;
         }
         self.slots.attach(self);
-        let dial = self.relays.paths.reach(self, &place, &Class::Calls, Paths::Background(options));
-        Ok(self.adopt(self.checked_within(CONNECTED_TIMEOUT, address, dial).await?))
+        Ok(self
+            .adopt(self.reach(CONNECTED_TIMEOUT, &place, &Class::Calls, Paths::Background(options)).await?))
     }
 
     /// [`Self::get_any`] for gossip. It reuses a connection that is so new that its stream may still be opening.

@@ -1,6 +1,6 @@
 //! The connector of one peer.
 
-use crate::{BackgroundDial, DialError, Key, PeerConnection, PeerPool};
+use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Key, PeerConnection, PeerPool};
 use p2p_core::balancer::{SILENCE_TIMEOUT, TICK};
 use p2p_transport::{
     liveness::beside,
@@ -89,7 +89,7 @@ impl Connector for PeerConnector {
                 peers.unreachable.report(&peers, place);
             }
         };
-        beside(overdue, peers.checked(address, peers.relays.paths.reach(&peers, place, class, paths))).await
+        beside(overdue, peers.reach(DIAL_TIMEOUT, place, class, paths)).await
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {
@@ -97,7 +97,7 @@ impl Connector for PeerConnector {
     }
 
     fn backoff(error: &DialError) -> Duration {
-        if matches!(error, DialError::Timeout { .. }) { TIMEOUT_SHARED } else { Duration::ZERO }
+        if error.is_timeout() { TIMEOUT_SHARED } else { Duration::ZERO }
     }
 
     /// Leaves the slot with one connection, the oldest usable one.

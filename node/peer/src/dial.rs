@@ -24,7 +24,7 @@ use p2p_transport::{
     read_ahead::ReadAhead,
     settings::{Outbound, PEER_TLS_BUFFER},
     tap::{Reading, Tap},
-    tls::STALLED,
+    tls::{STALL_ADVICE, STALLED},
 };
 use rustls_pki_types::{ServerName, UnixTime};
 use std::{
@@ -101,6 +101,11 @@ pub enum DialError {
     },
 }
 
+/// The cause in [`DialError::stalled`].
+#[derive(Debug, thiserror::Error)]
+#[error("{STALLED}")]
+struct Stalled;
+
 /// `address` for an error message. That of an outbound-only node is only a placeholder.
 fn shown(address: &SocketAddr) -> String {
     if *address == p2p_core::relay::OUTBOUND_ONLY {
@@ -114,11 +119,26 @@ impl DialError {
     /// All words, so that every series exists from the start.
     pub(super) const WORDS: [&str; 6] = ["refused", "timeout", "network", "tls", "evicted", "other_node"];
 
+    /// The timeout of a dial whose TCP has connected. This enum is released, so it gains no variant for that.
+    pub(super) fn stalled(address: SocketAddr) -> Self {
+        Self::Network { address, error: io::Error::new(io::ErrorKind::TimedOut, Stalled) }
+    }
+
+    /// Whether the dial has run out of time, before or after TCP connected.
+    #[doc(hidden)]
+    pub fn is_timeout(&self) -> bool {
+        if let Self::Network { error, .. } = self {
+            return error.get_ref().is_some_and(|cause| cause.is::<Stalled>());
+        }
+        matches!(self, Self::Timeout { .. })
+    }
+
     /// The label for metrics, one of `WORDS`.
     pub fn word(&self) -> &'static str {
         match self {
             Self::Refused { .. } => "refused",
             Self::Timeout { .. } => "timeout",
+            Self::Network { .. } if self.is_timeout() => "timeout",
             Self::Network { .. } => "network",
             Self::Tls { .. } => "tls",
             Self::Evicted { .. } => "evicted",
@@ -285,8 +305,7 @@ pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError>
     })
 }
 
-/// Awaits the `handshake` of a TCP connection to `address`, and logs the likely causes if it stalls. The timeout that
-/// ends the dial cannot tell a stall from a closed port.
+/// Awaits the `handshake` of a TCP connection to `address`, and logs the likely causes if it stalls.
 pub(super) async fn warn_if_stalled<T>(address: SocketAddr, handshake: impl Future<Output = T>) -> T {
     static WARNINGS: Throttle = Throttle::new();
     let mut handshake = pin!(handshake);
@@ -294,7 +313,7 @@ pub(super) async fn warn_if_stalled<T>(address: SocketAddr, handshake: impl Futu
         return result;
     }
     if WARNINGS.admit(address).is_some() {
-        p2p_runtime::warn!(peer.address = %address, "{STALLED}");
+        p2p_runtime::warn!(peer.address = %address, "{STALLED}. {STALL_ADVICE}");
     }
     handshake.await
 }

@@ -59,7 +59,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -296,6 +296,25 @@ impl PeerPool {
         let reauthenticator = reauth::Reauthenticator::new(&dialled, self.identity.clone());
         dialled.close_at(reauthenticator.run(present, self.view.subscribe()));
         Ok(dialled)
+    }
+
+    /// Connects to `place` over one of `paths`, as [`Self::checked_within`] does. After a timeout, the error says whether
+    /// TCP had connected.
+    async fn reach(
+        self: &Arc<Self>,
+        timeout: Duration,
+        place: &Place,
+        class: &Class,
+        paths: Paths,
+    ) -> Result<PeerConnection, DialError> {
+        let (_, address) = *place;
+        let past_tcp = AtomicUsize::new(0);
+        let dialling = self.relays.paths.reach(self, place, class, paths, &past_tcp);
+        let result = self.checked_within(timeout, address, dialling).await;
+        if matches!(result, Err(DialError::Timeout { .. })) && past_tcp.load(Ordering::Relaxed) > 0 {
+            return Err(DialError::stalled(address));
+        }
+        result
     }
 
     /// Limits a dial in time, refuses an evicted node, and counts the result.

@@ -89,9 +89,7 @@ impl PeerPool {
         let place = (node.clone(), address);
         match self.slots.existing(&place).and_then(|slot| slot.peek(PeerConnection::clone)) {
             Some(open) => Ok(open),
-            None => Ok(self
-                .checked(address, self.relays.paths.reach(self, &place, &Class::Calls, Paths::Any))
-                .await?),
+            None => Ok(self.reach(crate::DIAL_TIMEOUT, &place, &Class::Calls, Paths::Any).await?),
         }
     }
 }

@@ -158,7 +158,7 @@ async fn a_dial_goes_on_without_its_caller_and_its_timeout_is_shared_for_a_momen
     tokio::time::sleep(DIAL_TIMEOUT - Duration::from_secs(1)).await;
     assert_eq!(timeouts(), 1, "the dial went on");
     let error = pool.get(&node, address).await.unwrap_err();
-    assert!(matches!(*error, DialError::Timeout { .. }), "{error}");
+    assert!(error.is_timeout() && error.to_string().contains("MTU"), "{error}");
     assert_eq!(timeouts(), 1, "nobody dialled again");
     tokio::time::sleep(TIMEOUT_SHARED).await;
     assert!(pool.slots.all().is_empty(), "the slot of a failed dial is not kept");

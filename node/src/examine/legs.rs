@@ -3,7 +3,7 @@
 use crate::{auth::CALL_ID, peer::PeerPool};
 use futures_util::{StreamExt as _, stream};
 use p2p_core::{NodeId, gossip::View};
-use p2p_peer::{DIAL_TIMEOUT, DialError, relay::DetourCause};
+use p2p_peer::{DIAL_TIMEOUT, relay::DetourCause};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     v1::{Leg, MemberState},
@@ -141,7 +141,7 @@ async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -
     let address = address.ok_or_else(|| Unanswered::Other("its current address is not known".to_owned()))?;
     let connection = match pool.get(node, address).await {
         Ok(connection) => connection,
-        Err(error) if matches!(*error, DialError::Timeout { .. }) => {
+        Err(error) if error.is_timeout() => {
             return Err(Unanswered::Timeout(error.to_string()));
         }
         Err(error) => return Err(Unanswered::Other(error.to_string())),

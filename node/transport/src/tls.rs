@@ -27,6 +27,9 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 pub const STALLED: &str = "TCP connects, but the TLS handshake gets no response. Likely causes are a wrong MTU, as \
     on a VPN, a middlebox that drops large handshakes, or a node that hangs";
 
+/// What to do about [`STALLED`].
+pub const STALL_ADVICE: &str = "Lower the MTU of this host's interface, or let the router clamp TCP's MSS";
+
 fn provider_of(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() })
 }

@@ -2,7 +2,7 @@
 
 use crate::error::Failure;
 use p2p_client::{ConnectError, ConnectOptions};
-use p2p_transport::tls::STALLED;
+use p2p_transport::tls::{STALL_ADVICE, STALLED};
 
 /// Connects again after a timeout, and returns a more precise error if the handshake stalls.
 pub(crate) async fn detect(options: &ConnectOptions) -> Option<ConnectError> {
@@ -19,6 +19,5 @@ pub(crate) fn is_stall(error: &ConnectError) -> bool {
 
 /// The failure for an `error` of [`detect`]. Its exit code is that of any other timeout.
 pub(crate) fn failure(error: &ConnectError) -> Failure {
-    Failure::timed_out(error.to_string())
-        .hint("Lower the MTU of this host's interface, or let the router clamp TCP's MSS")
+    Failure::timed_out(error.to_string()).hint(STALL_ADVICE)
 }

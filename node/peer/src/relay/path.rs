@@ -160,16 +160,18 @@ impl PathFinder {
         lock(&self.causes).get(node).copied().unwrap_or(DetourCause::NoConnection)
     }
 
-    /// Connects to `place`, over one of `paths`. Boxed, because the dial of a relay comes here again.
+    /// Connects to `place`, over one of `paths`. `past_tcp` counts the direct attempts whose TCP has connected.
+    /// Boxed, because the dial of a relay comes here again.
     pub(crate) fn reach<'a>(
         &'a self,
         pool: &'a Arc<PeerPool>,
         place: &'a Place,
         class: &'a Class,
         paths: Paths,
+        past_tcp: &'a AtomicUsize,
     ) -> BoxFuture<'a, Result<PeerConnection, DialError>> {
         async move {
-            let dial = Dial { finder: self, pool, place, class, past_tcp: AtomicUsize::new(0) };
+            let dial = Dial { finder: self, pool, place, class, past_tcp };
             if dial.address() == OUTBOUND_ONLY {
                 return dial.reach_outbound_only().await;
             }
@@ -392,7 +394,7 @@ struct Dial<'a> {
     place: &'a Place,
     class: &'a Class,
     /// The number of direct attempts whose TCP has connected. A member may have several addresses.
-    past_tcp: AtomicUsize,
+    past_tcp: &'a AtomicUsize,
 }
 
 impl Dial<'_> {
@@ -434,7 +436,7 @@ impl Dial<'_> {
             PathProof::IfUnreachable => self.pool.unreachable.contains(self.node()),
         };
         let dialled =
-            self.pool.direct.dial(self.pool, self.place, self.class, needs_proof, &self.past_tcp).await;
+            self.pool.direct.dial(self.pool, self.place, self.class, needs_proof, self.past_tcp).await;
         if self.is_past_tcp() {
             lock(&self.finder.refusing).remove(self.node());
         }
@@ -470,7 +472,7 @@ impl Dial<'_> {
         };
         tokio::select! {
             biased;
-            direct = target.dial(self.pool, self.class, &self.past_tcp) => match direct {
+            direct = target.dial(self.pool, self.class, self.past_tcp) => match direct {
                 Ok(connection) => Ok(connection),
                 Err(_) => self.relayed(RelayChoice::Any).await,
             },

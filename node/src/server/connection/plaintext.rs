@@ -15,7 +15,7 @@ use tokio::{
     net::TcpStream,
     time::{Instant, timeout_at},
 };
-use tonic::Code;
+use tonic::Status;
 
 /// First byte of every TLS handshake (RFC 8446 § 5.1, content type 22).
 const TLS_HANDSHAKE: u8 = 22;
@@ -89,8 +89,7 @@ fn respond(headers: &HeaderMap, mut responder: SendResponse<Bytes>) -> Result<()
     let content_type = headers.get(header::CONTENT_TYPE);
     if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
         // UNAVAILABLE is what a gRPC client reports for any other failure to connect.
-        let status = Fault::new(Reason::InvalidArgument, GRPC_ADVICE).to_status_with(Code::Unavailable);
-        responder.send_response(status.into_http(), true)?;
+        responder.send_response(Status::unavailable(GRPC_ADVICE).into_http(), true)?;
         return Ok(());
     }
     let response = Response::builder()
