@@ -166,12 +166,13 @@ impl FromStr for Network {
         if prefix > bits {
             return Err(InvalidNetwork::Prefix);
         }
-        // Logs of dual-stack servers show 10.0.0.5 as ::ffff:10.0.0.5, whose last 32 bits are the IPv4 address.
+        // Dual-stack servers log 10.0.0.5 as ::ffff:10.0.0.5. Its prefix may count the bits of either form.
         let canonical = address.to_canonical();
-        if canonical != address && prefix >= 96 {
-            return Ok(Self { address: canonical, prefix: prefix - 96 });
+        match prefix {
+            96.. if canonical.is_ipv4() => Ok(Self { address: canonical, prefix: prefix - 96 }),
+            ..=32 => Ok(Self { address: canonical, prefix }),
+            _ => Ok(Self { address, prefix }),
         }
-        Ok(Self { address, prefix })
     }
 }
 
@@ -249,6 +250,7 @@ mod tests {
         assert!(
             contains("::ffff:10.0.0.0/104", "10.255.0.1") && !contains("::ffff:10.0.0.0/104", "11.0.0.1")
         );
+        assert!(contains("::ffff:10.0.0.0/8", "10.255.0.1") && !contains("::ffff:10.0.0.0/8", "::1"));
         assert!(contains("0.0.0.0/0", "1.2.3.4") && !contains("0.0.0.0/0", "::1"));
         for (bad, why) in [("10.0.0/8", InvalidNetwork::Address), ("10.0.0.0/33", InvalidNetwork::Prefix)] {
             assert_eq!(bad.parse::<Network>(), Err(why));
