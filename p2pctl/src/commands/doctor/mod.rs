@@ -285,6 +285,10 @@ fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Findi
             Some(_) | None => kept.push(finding),
         }
     }
+    // A silent node is suspect for a few seconds before it is down. The other findings say more about it.
+    let silent: Vec<String> =
+        kept.iter().filter(|it| is_about_silence(it)).map(|it| it.subject.clone()).collect();
+    kept.retain(|finding| finding.check != "node_suspect" || !silent.contains(&finding.subject));
     kept
 }
 
@@ -341,6 +345,21 @@ fn names(nodes: &[String]) -> String {
 mod tests {
     use super::*;
     use crate::output::Format;
+
+    #[test]
+    fn a_suspect_node_is_listed_once() {
+        let finding = |check: &'static str, subject: &str| Finding {
+            check: check.into(),
+            subject: subject.to_owned(),
+            what: String::new(),
+            why: "".into(),
+            fix: String::new(),
+        };
+        let unreachable = finding("unreachable_leg", "w-1");
+        let only_suspect = finding("node_suspect", "w-2");
+        let found = vec![finding("node_suspect", "w-1"), unreachable.clone(), only_suspect.clone()];
+        assert_eq!(one_per_silent_node(found, &[]), [unreachable, only_suspect]);
+    }
 
     #[test]
     fn each_finding_says_what_why_and_how_to_mend_it() {
