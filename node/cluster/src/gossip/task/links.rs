@@ -13,7 +13,7 @@ use crate::gossip::{
 use p2p_auth::revocation::Live;
 use p2p_core::{Moment, NodeId, gossip::Engine, membership::Dial, relay::OUTBOUND_ONLY};
 use p2p_peer::{BackgroundDial, DialError, PeerPool};
-use p2p_proto::v1::gossip_message::Kind;
+use p2p_proto::v1::{MemberState, gossip_message::Kind};
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     net::SocketAddr,
@@ -150,6 +150,11 @@ impl Links {
     pub(super) fn linked(&mut self, engine: &mut Engine, now: Moment, link: Link) {
         let node = link.peer.identity.node.clone();
         if engine.is_banned(&node) {
+            return engine.dial_failed(now, &node);
+        }
+        // A dial can end after `leave_relay` has run. Its stream would keep the relay from stopping.
+        let relay = link.via.as_ref().and_then(|relay| engine.members().get(relay));
+        if relay.is_some_and(|relay| relay.state == MemberState::Left) {
             return engine.dial_failed(now, &node);
         }
         p2p_runtime::debug!(peer.id = %node, peer.address = %link.peer.identity.address, "gossip stream open");
