@@ -90,15 +90,27 @@ def instances(channel: Any, servers: list[Server]) -> str:
 
 # Its title, the host of each server, their workers, and the seconds that a call takes.
 CASES: list[tuple[str, list[str], int, float, Callable[[Any, list[Server]], str]]] = [
-    ("one of three fails at once with INTERNAL: calls that fail, from 5 s on", THREE, 64, 0.05, failing),
+    ("1 of 3 instances fails every call with INTERNAL: failed calls after the first 5 s", THREE, 64, 0.05, failing),
     ("the same on one host", ["w1"] * 3, 64, 0.05, failing),
-    ("90 calls a second; one of three is local, each can do 40: failed", ["entry", *THREE[1:]], 4, 0.1, overloaded),
-    ("15 calls a second: calls that stay local", ["entry", *THREE[1:]], 4, 0.1, light),
-    ("an idempotent method of 2 s at 93 % load: executions per call; median", THREE, 2, 2, busy),
-    ("all fail for 0.2 s: shares in the next 10 s", THREE, 64, 0.03, outage),
-    ("one of two has an open stream: its share of the calls", THREE[:2], 64, 0.02, watched),
-    ("150 streams", THREE, 200, 0, streams),
-    ("a host with three instances beside a host with one: share of that one", ["w1"] * 3 + ["w2"], 64, 0.01, instances),
+    (
+        "90 calls/s to 3 instances (1 is local) that handle 40 calls/s each: failed calls",
+        ["entry", *THREE[1:]],
+        4,
+        0.1,
+        overloaded,
+    ),
+    ("15 calls/s to 3 instances (1 is local): calls that stay on the local host", ["entry", *THREE[1:]], 4, 0.1, light),
+    ("an idempotent method that takes 2 s, at 93 % load: executions per call; median latency", THREE, 2, 2, busy),
+    ("all 3 instances fail for 0.2 s: each instance's share of the calls in the next 10 s", THREE, 64, 0.03, outage),
+    ("1 of 2 instances has an open stream: that instance's share of the calls", THREE[:2], 64, 0.02, watched),
+    ("150 streams to 3 instances: streams per instance", THREE, 200, 0, streams),
+    (
+        "one host has 3 instances and another has 1: the single instance's share of the calls",
+        ["w1"] * 3 + ["w2"],
+        64,
+        0.01,
+        instances,
+    ),
 ]
 
 

@@ -28,6 +28,8 @@ TOKEN = "package, token and policy"
 AT_LISTENER = " at a listener"
 WORKLOAD = f"package, workload and policy{AT_LISTENER}"
 RIVALS = ["haproxy", "Envoy"]
+# The first rows of the tables: each of ours, followed by the rivals to compare it with. The variants of ours come last.
+FIRST_ROWS = [WORKLOAD, *(rival + AT_LISTENER for rival in RIVALS), TOKEN, *RIVALS, "nginx"]
 # Bytes of a message, connections, and calls in flight on each.
 LOADS = {
     "small": (100, 8, 32),
@@ -179,7 +181,9 @@ class Results:
 
     def figures(self, title: str, columns: list[Column]) -> Table:
         table = Table(title, *(column[0] for column in columns))
-        for system in dict.fromkeys(system for system, _ in self.rounds):
+        measured = [system for system, _ in self.rounds]
+        first = [system for system in FIRST_ROWS if system in measured]
+        for system in dict.fromkeys(first + measured):
             medians = (self.median(system, *column[1:]) for column in columns)
             table.row(system, *("" if median is None else f"{median:,.0f}" for median in medians))
         return table
@@ -212,9 +216,11 @@ class Results:
         texts = [table.text(markdown) for table in tables if table.rows]
         if ratio := self.ratio(TOKEN, PACKAGE, "small", "cpu_us"):
             texts.append(
-                f"With 256 in flight, a call with a token takes {ratio} times the CPU time of an anonymous one."
+                f"With 256 calls in flight, a call with an access token takes {ratio} times the CPU time "
+                "of an anonymous call."
             )
-        if self.instructions:
+        # This count is for contributors, so it stays out of the page. docs/design/benchmarks.md quotes it.
+        if self.instructions and not markdown:
             texts.append(
                 f"Both nodes of the plain build together take {self.instructions:,.0f} instructions per small call."
             )

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Runs the comparative benchmarks: path (a call through two nodes, beside haproxy, nginx and Envoy), telemetry (with and without
-traces) and gossip (beside Serf). docs/benchmarks.md has the methods.
+traces) and gossip (beside Serf). docs/benchmarks.md and docs/design/benchmarks.md have the methods.
 
     scripts/bench/run.py --quick       checks in about two minutes that it works here; too short for reliable figures
     scripts/bench/run.py --only path   one part; this one takes about 15 minutes after the build
-    scripts/bench/run.py --write       runs everything, in about 40 minutes, and replaces the tables in docs/benchmarks.md
+    scripts/bench/run.py --write       runs everything, in about 40 minutes, and replaces the tables in those pages
 
 Use a machine that does nothing else: the report says so if other programs took more than 5 % of its time. Serf and valgrind
 are skipped, with a notice, if they are not installed:
@@ -12,7 +12,7 @@ are skipped, with a notice, if they are not installed:
     apt-get install --no-install-recommends nghttp2-client nginx-light haproxy serf valgrind
 
 build_optimized.sh builds the packaged node, which path and gossip measure. Each result is a line in bench.jsonl in the target folder.
---from prints the tables of such a file without measuring, and with --write puts them into the page.
+--from prints the tables of such a file without measuring, and with --write puts them into the pages.
 """
 
 import argparse
@@ -28,7 +28,12 @@ from harness.nodes import binaries
 from harness.process import ROOT, Trouble, main_with
 from harness.bench.record import Run, place
 
-PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
+# The page that has the tables of each part.
+PAGES = {
+    "path": os.path.join(ROOT, "docs", "benchmarks.md"),
+    "telemetry": os.path.join(ROOT, "docs", "design", "benchmarks.md"),
+    "gossip": os.path.join(ROOT, "docs", "benchmarks.md"),
+}
 PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
 EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
@@ -65,7 +70,7 @@ def run():
     parser.add_argument("--nodes", type=int, nargs="+", help="numbers of nodes for gossip (default 64)")
     parser.add_argument("--envoy", metavar="FILE", help="compare the path with this Envoy, too")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown")
-    parser.add_argument("--write", nargs="?", const=PAGE, metavar="PAGE", help="put the tables into the page (default docs/benchmarks.md)")
+    parser.add_argument("--write", nargs="?", const=True, metavar="PAGE", help="put the tables into their pages, or all of them into PAGE")
     parser.add_argument("--out", help="file to append results to (default bench.jsonl in the target folder)")
     parser.add_argument("--from", dest="earlier", metavar="FILE", help="print the tables of the last run in this file instead of measuring")
     parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
@@ -73,10 +78,11 @@ def run():
     if arguments.quick and arguments.write:
         parser.error("--quick is too short for figures worth keeping")
     found = Run({part: results() for part, (_, results) in PARTS.items() if arguments.only in (None, part)})
+    pages = PAGES if arguments.write is True else dict.fromkeys(PAGES, arguments.write)
     if arguments.write:
         # Fail now rather than after 40 minutes.
         for part in found.parts:
-            place(arguments.write, part)
+            place(pages[part], part)
     if arguments.earlier:
         found.read(arguments.earlier)
     else:
@@ -84,10 +90,11 @@ def run():
     for part in found.measured():
         print(f"\n{found.text(part, arguments.markdown)}")
     if arguments.write:
-        found.write(arguments.write)
+        found.write(pages)
         if "path" in found.measured():
-            found.parts["path"].draw(os.path.dirname(arguments.write))
-        print(f"\n{arguments.write} has the new tables; check that its text about them is still true")
+            found.parts["path"].draw(os.path.dirname(pages["path"]))
+        for page in sorted({pages[part] for part in found.measured()}):
+            print(f"\n{page} has the new tables; check that its text about them is still true")
     return 0 if found.whole else 1
 
 

@@ -1,4 +1,4 @@
-"""What metrics and traces cost a node. A part of run.py; docs/benchmarks.md has the method."""
+"""What metrics and traces cost a node. A part of run.py; docs/design/benchmarks.md has the method."""
 
 import argparse
 import json
@@ -65,8 +65,8 @@ class Results:
         if result["kind"] == "node":
             self.nodes[result["node"]].append(result)
         else:
-            scrape = f"{result['bytes'] / 1e3:.0f} KB, and take {result['scrape_ms']:.1f} ms"
-            self.metrics = [f"The metrics of 1,000 members have {scrape}."]
+            scrape = f"{result['bytes'] / 1e3:.0f} KB and takes {result['scrape_ms']:.1f} ms"
+            self.metrics = [f"With 1,000 members, a scrape returns {scrape}."]
         return json.dumps(result)
 
     def tables(self, markdown: bool) -> list[str]:

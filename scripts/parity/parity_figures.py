@@ -34,6 +34,12 @@ def best_time(testbed: Testbed, setup: Setup, direct: bool, plan: Plan, beside: 
 
 
 def print_times(binaries: Path) -> None:
+    """Compares grpcio's calls through two nodes with direct ones, without and with TLS.
+
+    A forwarder delays one leg, and does not limit its bandwidth. Each time is the best of three on a warm connection.
+    Streams are slower through nodes if all programs share few cores, because the nodes add two legs with TLS.
+    """
+
     def row(testbed: Testbed, case: str, setup: Setup, plan: Plan, beside: int = 0) -> None:
         others = [replace(TINY, responses=(1, 60_000))] * beside
         paths = (setup, True), (replace(setup, direct_tls=True), True), (setup, False)

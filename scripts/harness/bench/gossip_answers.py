@@ -9,11 +9,11 @@ from harness.bench.tables import Ratios
 OTHERS = {"serf": "Serf"}
 # Question, digits, key of the result and how to read it.
 QUESTIONS = [
-    ("{} start at once, until each sees all, s", 2, "join", lambda join: join["from_first"]["max"]),
-    ("{}, idle: bytes/s of each on the wire", 0, "idle", lambda idle: idle["wire_bytes_per_second"]),
-    ("{}, one change, until all know, s", 2, "change", lambda tries: typical(tries, "max")),
-    ("{}, one killed, until all know, s", 2, "kill", lambda tries: typical(tries, "max")),
-    ("{}, a partition of 6 s: MB on the wire", 1, "partition", lambda costs: costs["bytes"] / 1e6),
+    ("{} nodes start together: seconds until every node sees all nodes", 2, "join", lambda join: join["from_first"]["max"]),
+    ("{} idle nodes: bytes/s on the wire per node", 0, "idle", lambda idle: idle["wire_bytes_per_second"]),
+    ("{} nodes, one change: seconds until all nodes know", 2, "change", lambda tries: typical(tries, "max")),
+    ("{} nodes, one is killed: seconds until all nodes know", 2, "kill", lambda tries: typical(tries, "max")),
+    ("{} nodes, a partition of 6 s: MB on the wire", 1, "partition", lambda costs: costs["bytes"] / 1e6),
 ]
 OK = 'p2p_peer_dials_total{result="ok"}'
 

@@ -134,11 +134,11 @@ class Run:
         """Returns the parts that have results."""
         return [part for part, found in self.parts.items() if found.tables(markdown=True)]
 
-    def write(self, page):
-        """Replaces the text between the marks of each measured part."""
+    def write(self, pages):
+        """Replaces the text between the marks of each measured part. `pages`: part → the page that shows it."""
         for part in self.measured():
-            before, _, after = place(page, part)
-            with open(page, "w") as file:
+            before, _, after = place(pages[part], part)
+            with open(pages[part], "w") as file:
                 file.write(f"{before}\n{self.text(part, markdown=True)}\n\n{after}")
 
 
