@@ -21,8 +21,7 @@ use std::{path::PathBuf, sync::LazyLock, time::Duration};
 
 /// What follows the options in the root help. The examples are the first steps of a newcomer, in this order.
 const AFTER_HELP: &str = "\
-Data goes to stdout, the rest to stderr. On real hosts, begin with `init` or
-`join`, and run `doctor`.
+Data goes to stdout, and messages go to stderr.
 
 Exit codes:
   0 ok              1 failure          2 usage       3 not found
@@ -33,7 +32,7 @@ Exit codes:
 
 Examples:
   p2pctl dev                        start a local cluster, until Ctrl-C
-  # In the same folder: offer a server, open a port to it, say who may connect
+  # In the same folder: register a server, add a listener, allow a client
   p2pctl services register db.orders --upstream tcp://127.0.0.1:5432
   p2pctl listeners add db.orders --listen 25432 \\
       --file .p2p-dev/coordinator-1/config.yaml
@@ -46,9 +45,14 @@ Examples:
   p2pctl rpc call p2p.v1.SystemService/GetInfo --node worker-3
   p2pctl token issue --subject app --scope 'shop.*'
   p2pctl config set rate_limit_rpc_requests 200 --reload \\
-      --file .p2p-dev/coordinator-1/config.yaml";
+      --file .p2p-dev/coordinator-1/config.yaml
+  # On real hosts: create a cluster, add a host, add a listener, find problems
+  p2pctl init
+  p2pctl cluster join-token create | ssh host p2pctl join -
+  p2pctl listeners add db.orders --listen 15432
+  p2pctl doctor";
 
-/// Administers a P2P Core cluster, or runs a local one to try it out
+/// Manages a P2P Core service mesh, or runs a local cluster for you to try
 #[derive(Debug, Parser)]
 #[command(name = "p2pctl", version, long_version = build(), after_help = AFTER_HELP, max_term_width = 100)]
 #[command(propagate_version = true, subcommand_required = true, arg_required_else_help = true)]
@@ -63,8 +67,8 @@ pub(crate) struct Cli {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalOptions {
-    /// Node to connect to; prefix it with http:// to connect without TLS. Default: the context's node. Without a context or
-    /// credentials, this host's socket (/run/p2p/node.sock) if there is one
+    /// Node to connect to; the prefix http:// turns TLS off. By default, the context's node. Without a
+    /// context or credentials, /run/p2p/node.sock if it exists
     #[arg(long, global = true, env = "P2PCTL_ENDPOINT", value_name = "HOST:PORT|unix:PATH")]
     #[arg(default_value = "127.0.0.1:8001")]
     pub(crate) endpoint: Endpoint,
@@ -77,20 +81,20 @@ pub(crate) struct GlobalOptions {
     /// Private key for --cert
     #[arg(long, global = true, env = "P2PCTL_KEY", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// Access token; @FILE reads it from a file, - from stdin. Takes precedence over --cert
+    /// Access token, used instead of --cert. @FILE reads a file, and - reads stdin
     #[arg(long, global = true, env = "P2PCTL_TOKEN", hide_env_values = true, value_name = "TOKEN|@FILE|-")]
     #[arg(allow_hyphen_values = true)]
     pub(crate) token: Option<TokenSource>,
-    /// Context to use instead of the current one; other flags and environment variables override its settings
+    /// Context to use. Flags and environment variables override the context
     #[arg(long, global = true, env = "P2PCTL_CONTEXT", value_name = "NAME")]
     pub(crate) context: Option<String>,
-    /// Output format: table, wide (with more columns), json or yaml. Tables have colours on a terminal, unless NO_COLOR is set
+    /// Output format: table, wide (more columns), json or yaml. NO_COLOR turns colours off
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "table")]
     // A list with an explanation of each value would make the root help several screens long.
     #[arg(hide_possible_values = true)]
     pub(crate) output: Format,
-    /// Time limit for connecting and for each call, as in 500ms, 5s or 2m. The default is higher (25s) for calls that take a node
-    /// longer, such as reloading its files
+    /// Time limit for connecting and for each call, such as 500ms or 2m. Slow operations, such as a reload,
+    /// get 25s by default
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = timeout)]
     pub(crate) timeout: Duration,
     #[arg(skip)]
@@ -290,13 +294,13 @@ pub(crate) enum Command {
     Init(host::init::InitArgs),
     Join(host::join::JoinArgs),
     Leave(host::leave::LeaveArgs),
-    /// Creates, shows and verifies certificate files, and revokes an admin's
+    /// Creates, inspects and verifies certificates, and revokes admin certificates
     #[command(alias = "cert", subcommand, after_help = "Examples:\n  p2pctl certs generate --help")]
     Certs(certs::CertsCommand),
-    /// Backs up, restores and rotates the CA of the cluster
+    /// Backs up, restores and rotates the cluster's certificate authority (CA)
     #[command(subcommand, after_help = "Examples:\n  p2pctl ca backup --out shop-ca.backup")]
     Ca(ca::CaCommand),
-    /// Shows the cluster's members and state, admits nodes (join tokens) and evicts them
+    /// Shows the cluster's members and status, manages join tokens, and evicts nodes
     #[command(alias = "clusters", subcommand, after_help = "Examples:\n  p2pctl cluster nodes -o wide")]
     Cluster(cluster::ClusterCommand),
     /// Lists, describes and calls the methods that the cluster provides
@@ -308,7 +312,7 @@ pub(crate) enum Command {
     /// Adds, lists and removes listeners: local ports that lead to services
     #[command(alias = "listener", subcommand, after_help = "Examples:\n  p2pctl listeners list")]
     Listeners(listeners::ListenersCommand),
-    /// Checks, applies and shows the cluster's policy: who may call which service, and where calls go
+    /// Manages the cluster's policy: access rules and routes
     #[command(
         alias = "policies",
         subcommand,
@@ -319,7 +323,7 @@ pub(crate) enum Command {
     #[command(alias = "tokens", subcommand)]
     #[command(after_help = "Examples:\n  p2pctl token issue --subject ci --scope 'shop.*'")]
     Token(token::TokenCommand),
-    /// Shows, changes and validates the configuration file of a node, and reloads it
+    /// Shows, changes, validates and reloads the configuration of a node
     #[command(alias = "configs", subcommand)]
     #[command(after_help = "Examples:\n  p2pctl config set port 9001 --file config/worker.yaml --dry-run")]
     Config(config::ConfigCommand),

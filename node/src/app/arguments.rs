@@ -6,11 +6,15 @@ use clap::{Parser, error::ContextValue};
 use p2p_core::redact::{self, Redacted};
 use std::{convert::Infallible, path::PathBuf};
 
-/// A node of a P2P Core cluster: gossip, RPC routing and an HTTP gateway on one TLS port.
+/// Runs a node of the P2P Core service mesh: gossip, RPC routing and an HTTP gateway on one TLS port.
 ///
-/// The configuration comes from FILE; `P2PNODE_<KEY>` in the environment overrides it, and --set overrides both.
-/// SIGTERM and SIGINT shut the node down gracefully, a second signal at once. SIGHUP and `p2pctl config reload` reload
-/// the configuration and certificates, all or nothing; the log says what needs a restart.
+/// The node reads its configuration from the file in --config. Environment variables named `P2PNODE_<KEY>`
+/// override the file, and --set overrides both.
+///
+/// SIGTERM and SIGINT shut the node down gracefully. A second signal stops the node immediately.
+///
+/// SIGHUP and `p2pctl config reload` reload the configuration and the certificates. If any part is invalid,
+/// the node keeps all current settings. The log lists the changes that need a restart.
 #[derive(Debug, Parser)]
 #[command(
     name = "p2p-node",
@@ -28,25 +32,28 @@ pub struct Arguments {
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
 
-    /// Override one key; VALUE is YAML, an empty one resets the key to its default
+    /// Override one configuration key. VALUE is YAML. An empty VALUE resets the key to its default
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub sets: Vec<String>,
 
-    /// Join a cluster with a token from `p2pctl cluster join-token create`: the token, @FILE, or - for standard input
+    /// Join a cluster with a join token: the token itself, @FILE, or - for standard input
     ///
-    /// Ignored if the node has a certificate. Prefer a file or standard input: every user of the host can see the command
-    /// line in the list of processes.
+    /// Create the token with `p2pctl cluster join-token create`. A node that already has a certificate
+    /// ignores this option.
+    ///
+    /// Prefer a file or standard input, because every user of the host can see the command line in the
+    /// process list.
     #[arg(long, value_name = "TOKEN|@FILE|-", value_parser = source)]
     pub join: Option<JoinSource>,
 
-    /// Accept access tokens even if revocations on disk were lost
+    /// Accept access tokens even if the list of revocations on disk was lost
     ///
-    /// A node with damaged revocations refuses all tokens until another node has sent it the revocations again. Use this
-    /// if there is no such node; revoked tokens may then be accepted again.
+    /// If the list is damaged, the node rejects all access tokens until another node sends a copy. Use this
+    /// option when no other node has a copy. The node may then accept revoked tokens again.
     #[arg(long)]
     pub accept_state_loss: bool,
 
-    /// Check the configuration and the files and ports that it names, then exit
+    /// Check the configuration, including the files and ports in it, then exit
     #[arg(long)]
     pub check: bool,
 }

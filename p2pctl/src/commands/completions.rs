@@ -10,7 +10,7 @@ use clap_complete::Shell;
 
 /// Prints the completion script for a shell
 ///
-/// Use it once for each shell, and again after updating p2pctl.
+/// Use it once for each shell, and again after you upgrade p2pctl.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

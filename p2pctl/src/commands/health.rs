@@ -15,15 +15,18 @@ use serde_json::{Map, Value};
 
 /// Shows the health of one node
 ///
-/// Prints what the node reports about itself, with the reasons if you show an admin's certificate. Use it in probes
-/// and scripts: exit code 0 means healthy, 6 degraded, 1 not ready, 5 unreachable.
+/// Use it in probes and scripts. The exit code is 0 if the node is healthy, 6 if degraded, 1 if not ready,
+/// and 5 if unreachable.
+///
+/// The output is the node's own report. If you connect with an admin certificate, the report includes the
+/// reasons.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl --ca certs/ca_cert.pem health
   p2pctl --endpoint 10.0.0.7:8001 health -o json")]
 pub(crate) struct HealthArgs {
-    /// Ask only whether the node takes calls, as /readyz does, whatever other nodes do
+    /// Check only whether this node accepts calls, like /readyz. The state of other nodes is ignored
     #[arg(long)]
     ready: bool,
 }

@@ -10,16 +10,17 @@ use clap_mangen::Man;
 use p2p_node::app::Arguments;
 use std::{fs, io, path::PathBuf};
 
-/// Prints the manual page of p2pctl, or writes the pages of all verbs to a directory
+/// Prints the manual page of p2pctl, or writes the pages of all commands to a directory
 ///
-/// Use it with --out when you build packages; this also writes the page of p2p-node. The pages have the same text as --help.
+/// Use it with --out when you build packages. With --out, p2pctl also writes the page of p2p-node. The pages
+/// have the same text as --help.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl man | man -l -
   p2pctl man --out man1")]
 pub(crate) struct ManArgs {
-    /// Directory to write the pages of all verbs and of p2p-node to
+    /// Directory for the pages of all commands and of p2p-node
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }

@@ -17,7 +17,8 @@ const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
 #[derive(Debug, Args)]
 pub(super) struct WatchArgs {
-    /// Keep the output up to date until Ctrl-C; if it is not a terminal, print it again after each change
+    /// Keep the output up to date until you press Ctrl-C. If stdout is not a terminal, print the output again
+    /// after each change
     #[arg(long)]
     pub(super) watch: bool,
 }

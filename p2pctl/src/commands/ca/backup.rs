@@ -20,9 +20,14 @@ use tokio::task::spawn_blocking;
 
 /// Saves the CA's key and certificates to a file encrypted with a passphrase
 ///
-/// Use it after setting up a cluster, and again after `p2pctl ca rotate`: if the key is lost, no node can be added any more, and
-/// nothing brings it back. Run it on the host with the key: without a CA in certs, it looks in . and /etc/p2p/certs. Keep the file elsewhere, apart from the passphrase. It is an
-/// age file, which `age -d FILE` can open, too.
+/// Use it after you set up a cluster, and again after `p2pctl ca rotate`. A lost CA key cannot be recreated,
+/// and you cannot add nodes without the key.
+///
+/// Run the command on the host that has the key. If the default directory has no CA, p2pctl also looks in the
+/// current directory and in /etc/p2p/certs.
+///
+/// Store the backup on another machine, separately from the passphrase. The backup is in the age format, so
+/// you can also decrypt it with `age -d FILE`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,7 +36,7 @@ Examples:
   p2pctl ca backup --out shop-ca.backup \\
       --passphrase-file /run/secrets/ca-passphrase")]
 pub(crate) struct BackupArgs {
-    /// File to write; it must not exist
+    /// File to write the backup to. The file must not exist yet
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     #[command(flatten)]

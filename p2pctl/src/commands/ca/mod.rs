@@ -28,10 +28,10 @@ pub(crate) struct CaFiles {
     /// Directory with ca_cert.pem and ca_key.pem
     #[arg(long, value_name = "DIR", default_value = "certs")]
     ca_dir: PathBuf,
-    /// The CA's certificate (see ssl_ca_cert_file), if it is not ca_cert.pem in --ca-dir
+    /// Path of the CA certificate (see ssl_ca_cert_file). By default, ca_cert.pem in --ca-dir
     #[arg(long, value_name = "FILE")]
     ca_cert_file: Option<PathBuf>,
-    /// The CA's private key (see ssl_ca_key_file), if it is not ca_key.pem in --ca-dir
+    /// Path of the CA's private key (see ssl_ca_key_file). By default, ca_key.pem in --ca-dir
     #[arg(long, value_name = "FILE")]
     ca_key_file: Option<PathBuf>,
 }

@@ -51,7 +51,8 @@ impl Passphrase {
 /// The source of a passphrase for non-interactive use.
 #[derive(Debug, Args)]
 pub(super) struct PassphraseSource {
-    /// File with the passphrase in its first line, or - for stdin; without this flag, p2pctl asks on the terminal
+    /// Read the passphrase from the first line of this file, or - for stdin. By default, p2pctl prompts for
+    /// the passphrase
     #[arg(long, value_name = "FILE|-")]
     passphrase_file: Option<PathBuf>,
 }

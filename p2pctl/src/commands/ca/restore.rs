@@ -25,8 +25,10 @@ const MAX_BACKUP_LEN: u64 = 4 * 1024 * 1024;
 
 /// Restores a CA from a backup made by `p2pctl ca backup`
 ///
-/// Use it on the host of a new coordinator when the old one is lost. It never overwrites an existing CA, and writes nothing
-/// unless the passphrase is right and the key belongs to the certificate.
+/// Use it on the host of a new coordinator after you lose the old coordinator.
+///
+/// Before writing any file, p2pctl checks the passphrase and that the key matches the certificate. An
+/// existing CA is never overwritten.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -22,10 +22,16 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// Replaces the cluster's root CA step by step, without downtime
 ///
-/// Use it before the root expires, or if its key may have leaked, at the coordinator that holds the key. First every member
-/// trusts both roots, then each gets a certificate below the new one, then the old root is dropped. If interrupted, run it
-/// again: it resumes where it stopped. It waits for members that are offline, except retired ones and those named with
-/// --force, which may have to join again. Back up the new CA afterwards.
+/// Use it before the root CA expires, or if the root key may have leaked. Run the command against the
+/// coordinator that holds the root key. Back up the new CA afterwards.
+///
+/// The rotation has three steps. First, every node starts to trust both the old and the new root. Next, each
+/// node gets a certificate under the new root. Finally, the nodes stop trusting the old root.
+///
+/// The rotation waits for nodes that are offline. It skips retired nodes and the nodes that you list with
+/// --force. A skipped node may have to join the cluster again.
+///
+/// If the command is interrupted, run it again to resume the rotation.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,13 +40,13 @@ Examples:
   p2pctl ca rotate --status
   p2pctl ca rotate --force worker-1 --force worker-2")]
 pub(crate) struct RotateArgs {
-    /// Nodes not to wait for
+    /// Continue without waiting for these nodes
     #[arg(long = "force", value_name = "NODE", num_args = 1..)]
     force: Vec<NodeId>,
-    /// Go as far as possible now, and show which nodes it waits for
+    /// Advance as far as possible, then list the nodes that the rotation is waiting for and exit
     #[arg(long)]
     no_wait: bool,
-    /// Only show the status
+    /// Only show the status of the rotation
     #[arg(long, conflicts_with_all = ["force", "no_wait"])]
     status: bool,
     /// Skip the confirmation prompt; required without a terminal

@@ -25,10 +25,13 @@ const DEFAULT_NODES: [&str; 2] = ["coordinator:coordinator", "worker:worker"];
 
 /// Creates a CA, and certificates for nodes and an admin
 ///
-/// Use it to set up a cluster by hand, and again later to add nodes: an existing CA in the directory is used, and never
-/// replaced. Prints the files that it wrote; keys are readable only by their owner. It also saves a context with the
-/// cluster's name, so that p2pctl connects as the admin without flags: to --endpoint or, for a new cluster, to port 8001 of
-/// the first --san. An existing context of another cluster with that name is left unchanged.
+/// Use it to set up a cluster manually, and again later to add nodes. If the directory already has a CA,
+/// p2pctl uses that CA and never replaces it. The output lists the new files. Only the owner can read the key
+/// files.
+///
+/// The command also saves a context named after the cluster, so that p2pctl connects as the admin without
+/// flags. The context points to --endpoint. For a new cluster, the default is port 8001 of the first --san.
+/// If another cluster already has a context with that name, the existing context is kept.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -39,26 +42,29 @@ Examples:
   p2pctl certs generate --out shop --endpoint 10.0.0.5:9001
   p2pctl certs generate --self-signed --out standalone")]
 pub(crate) struct GenerateArgs {
-    /// Directory for the files
+    /// Directory to write the files to
     #[arg(long, value_name = "DIR", default_value = "certs")]
     out: PathBuf,
-    /// Cluster of the certificates; defaults to that of the CA in --out, or to p2p-core
+    /// Name of the cluster. By default, the cluster of the CA in --out, or p2p-core for a new CA
     #[arg(long, value_name = "ID")]
     cluster_id: Option<ClusterId>,
-    /// Node to create a certificate for, with :coordinator or :worker; by default it keeps its role, or is a worker. Repeat for more
+    /// Node to create a certificate for; may be repeated. Append :coordinator or :worker to set the role. By
+    /// default, an existing node keeps its role and a new node is a worker
     #[arg(long = "node", value_name = "NAME[:ROLE]")]
     #[arg(default_values = DEFAULT_NODES)]
     nodes: Vec<NodeRole>,
-    /// Host name or IP address of the nodes, in addition to localhost; repeat for more
+    /// Host name or IP address of the nodes, in addition to localhost; may be repeated
     #[arg(long = "san", value_name = "HOST|IP")]
     sans: Vec<San>,
-    /// Validity in days, also of a new CA
+    /// Number of days for which the certificates and a new CA are valid
     #[arg(long, default_value = "3650", value_parser = super::days)]
     days: u32,
-    /// Create self-signed certificates without a CA; nodes trust those in their ssl_ca_cert_file
+    /// Create self-signed certificates without a CA. A node trusts the certificates that are in its
+    /// ssl_ca_cert_file
     #[arg(long)]
     self_signed: bool,
-    /// Replace existing certificates of nodes and admin, but never a CA; nodes keep the names and services of the old ones
+    /// Replace existing node and admin certificates. A new node certificate keeps the names and services of
+    /// the old certificate. The CA is never replaced
     #[arg(long)]
     force: bool,
 }
@@ -146,7 +152,7 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
 fn note_new_ca(out: &Path, output: &Output) {
     let key = out.join("ca_key.pem");
     output.note(&format!(
-        "Whoever has {} controls the cluster: give it to coordinators only, and keep a copy offline.",
+        "Whoever has {} controls the cluster: keep it on one coordinator only, with a copy offline.",
         key.display()
     ));
     let other = out.with_file_name("ca_key.pem");

@@ -16,10 +16,10 @@ use std::path::PathBuf;
 /// A certificate with fewer days left is shown as a warning.
 const EXPIRES_SOON_DAYS: i64 = 30;
 
-/// Shows the holder, names and expiry of certificates
+/// Shows the holder, names and expiry date of certificates
 ///
-/// Use it to find out why two sides do not trust each other. It does not verify trust itself; for that, use
-/// `p2pctl certs verify`.
+/// Use it to troubleshoot TLS errors between nodes or clients. The command only displays certificates. To
+/// check a certificate against a CA, use `p2pctl certs verify`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -15,8 +15,10 @@ use std::path::PathBuf;
 
 /// Issues a certificate to another admin
 ///
-/// Use it to give each person an admin certificate of their own, so that the audit log shows who did what. It needs the key of
-/// the cluster's root. Prints the files that it wrote; the key is readable only by its owner.
+/// Use it to give each person a separate admin certificate, so that the audit log shows who made each change.
+/// You need the cluster's root CA key.
+///
+/// The output lists the new files. Only the owner can read the key file.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,10 +28,11 @@ pub(crate) struct IssueArgs {
     /// Name of the admin, as shown in audit logs and used in access rules
     #[arg(long, value_name = "NAME")]
     admin: NodeId,
-    /// Validity in days
+    /// Number of days for which the certificate is valid
     #[arg(long, default_value = "30", value_parser = super::days)]
     days: u32,
-    /// Directory with ca_cert.pem and ca_key.pem, where the new files are written, too; if the default has no CA, . or /etc/p2p/certs
+    /// Directory with ca_cert.pem and ca_key.pem. The new files are also written there. If the default
+    /// directory has no CA, p2pctl looks in the current directory and in /etc/p2p/certs
     #[arg(long, value_name = "DIR", default_value = "certs")]
     out: PathBuf,
     /// Replace an existing certificate

@@ -10,18 +10,20 @@ use clap::Args;
 use p2p_client::Connection;
 use serde::Serialize;
 
-/// Voids all certificates that were issued to an admin until now, on every node
+/// Revokes all existing certificates of an admin, on every node
 ///
-/// Use it when an admin leaves, or has lost a key. Their open connections are closed. It cannot be undone, but a certificate
-/// that is issued under the same name afterwards is valid. Access tokens and join tokens that they have created stay valid.
+/// Use it when an admin leaves your team or loses a key. The nodes close the admin's open connections.
+///
+/// You cannot undo a revocation, but you can issue a new certificate under the same name. Access tokens and
+/// join tokens that the admin created stay valid.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl certs revoke --admin bob
 
-Exit code 6 means that some members may still admit the admin.")]
+Exit code 6 means that some nodes may still accept the admin's certificates.")]
 pub(crate) struct RevokeArgs {
-    /// The admin's name, as it was given to `certs issue`
+    /// Name of the admin, as given to `certs issue`
     #[arg(long, value_name = "NAME")]
     admin: p2p_core::NodeId,
 }

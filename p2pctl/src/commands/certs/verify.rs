@@ -15,8 +15,10 @@ use std::path::{Path, PathBuf};
 
 /// Verifies certificates against a CA, as a node would
 ///
-/// Use it before you hand out or install certificates. Each must be issued by that CA, currently valid, and have one SPIFFE ID
-/// of its cluster. If NAME_key.pem is beside NAME_cert.pem, it must be the certificate's key. Exit code 1 if any check fails.
+/// Use it before you distribute or install certificates. The exit code is 1 if any check fails.
+///
+/// Each certificate must be issued by the CA, be valid now, and have exactly one SPIFFE ID of the CA's
+/// cluster. If NAME_key.pem is in the same directory as NAME_cert.pem, the key must match the certificate.
 #[derive(Debug, Args)]
 #[command(override_usage = "p2pctl certs verify --ca <FILE> <FILE>...")]
 #[command(after_help = "\
@@ -28,7 +30,7 @@ pub(crate) struct VerifyArgs {
     /// CA certificate to verify against: the ca_cert.pem of the cluster
     #[arg(long, value_name = "FILE", env = "P2PCTL_CA")]
     ca: Option<PathBuf>,
-    /// PEM file with the certificate, followed by its intermediates
+    /// PEM file with the certificate, followed by any intermediate certificates
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 }

@@ -21,11 +21,14 @@ const NODE_WIDTH: usize = 16;
 /// The pause before events are requested from another node.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Shows the membership changes seen by the answering node, oldest first, and the reason for each
+/// Shows the membership changes that the connected node has seen, with the reason for each change
 ///
-/// Use it to see what happened in the cluster and in which order, or to watch an update. A node keeps the last 4096 events
-/// since its start, at most 16 about each member. With --follow, p2pctl continues with another node if the answering one
-/// stops, and does not repeat what it has printed.
+/// Use it to see what happened in the cluster, or to watch an upgrade. The oldest event comes first.
+///
+/// A node keeps the last 4096 events since it started, and at most 16 events for each member.
+///
+/// With --follow, p2pctl automatically switches to another node if the connected node stops. Events that were
+/// already printed are not repeated.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,8 +37,8 @@ Examples:
   p2pctl cluster events -o json | jq -r \\
       '.items[] | select(.to == \"down\").node_id'
 
-With --follow, -o json prints one object per line. If the reader is too slow, a line says how many events were \
-missed.")]
+With --follow, -o json prints one object per line. If your application reads too slowly, a line reports how \
+many events were skipped.")]
 pub(crate) struct EventsArgs {
     /// Keep printing new events until Ctrl-C
     #[arg(short, long)]

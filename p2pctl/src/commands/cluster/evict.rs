@@ -17,11 +17,15 @@ use std::{
 
 /// Bans a node from the cluster, and waits until the other nodes enforce the ban
 ///
-/// Use it when a host was stolen; for one that is only lost, use `cluster forget`.
-/// Whatever certificate it holds, its connections are
-/// closed, what it publishes is refused, and it can neither join nor renew its certificate until `cluster readmit`, or until a
-/// new host takes its name. Evicting a coordinator also invalidates what it has signed, its evictions included.
-/// You can run it against any node: p2pctl finds a coordinator.
+/// Use it when a host was stolen or compromised. For a host that is only lost, use `cluster forget`. You can
+/// run the command against any node, because p2pctl finds a coordinator automatically.
+///
+/// The other nodes close the evicted node's connections and reject everything that it publishes. The evicted
+/// node cannot join again or renew its certificate. The ban covers all of the node's certificates. It lasts
+/// until you run `cluster readmit`, or until a new host takes the node's name.
+///
+/// Evicting a coordinator also invalidates everything that the coordinator signed, including its evictions of
+/// other nodes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -29,15 +33,17 @@ Examples:
   p2pctl cluster evict worker-9 --unknown --yes
   p2pctl cluster evict worker-3 --yes -o json | jq .missing
 
-Exit code 6 means that some live members have not confirmed the ban yet; they learn of it by gossip.")]
+Exit code 6 means that some live members have not confirmed the ban yet. Those members \
+receive the ban through gossip.")]
 pub(crate) struct EvictArgs {
     /// Id of the node, as shown by `cluster nodes`
     #[arg(value_name = "NODE")]
     node: p2p_core::NodeId,
-    /// Ban the id even if no such node is known
+    /// Ban the id even if the cluster knows no such node
     #[arg(long)]
     unknown: bool,
-    /// For a coordinator: keep out the hosts that it has evicted or replaced. Leave it out if a thief may have done that
+    /// When you evict a coordinator, keep the bans on the hosts that the coordinator evicted or replaced.
+    /// Omit this option if an attacker may have made those bans
     #[arg(long)]
     keep_bans: bool,
     /// Skip the confirmation prompt; required without a terminal

@@ -12,15 +12,17 @@ use serde::Serialize;
 
 /// Retires a member that is down or stopped, without banning it
 ///
-/// Use it when a host is gone for good, and `p2pctl leave` was not run there. The member raises no alarm any more, no rotation
-/// of the CA waits for it, and a new host may join under a worker's name at once. Until one does, the old host may return.
-/// If its key may be in other hands, use `cluster evict`.
+/// Use it when a host is permanently gone and you did not run `p2pctl leave` on it. If an attacker may have
+/// the host's key, use `cluster evict` instead.
+///
+/// A retired member triggers no alerts, and a CA rotation does not wait for it. A new host can immediately
+/// join under a retired worker's name. The old host can still return until a new host takes the name.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl cluster forget worker-1
 
-Exit code 6 means that some members still show it as down.")]
+Exit code 6 means that some nodes still show the member as down.")]
 pub(crate) struct ForgetArgs {
     /// Id of the node, as shown by `cluster nodes`
     #[arg(value_name = "NODE")]

@@ -24,10 +24,13 @@ const SERVICES_SHOWN: usize = 2;
 /// expire.
 pub(crate) const EXPIRES_SOON: i64 = 7 * 86_400;
 
-/// Lists the members of the cluster as the answering node sees them
+/// Lists the members of the cluster, as the connected node sees them
 ///
-/// Use it first when something is wrong: it shows which members are alive, suspect, down or have left, since when, and
-/// their round-trip time from the answering node. With --watch, p2pctl continues with another node if that one stops.
+/// Use it to see the state of each member: alive, suspect, down or left. The list also shows when each state
+/// began, and the round-trip time from the connected node. To troubleshoot a cluster, start with
+/// `p2pctl cluster status` and `p2pctl doctor`.
+///
+/// With --watch, p2pctl automatically switches to another node if the connected node stops.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

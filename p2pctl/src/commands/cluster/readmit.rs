@@ -12,8 +12,10 @@ use serde::Serialize;
 
 /// Lifts the ban of an evicted node
 ///
-/// Use it if the node was evicted by mistake: its certificates become valid again. If its key may have leaked, let the host join
-/// again instead: a worker's with a token of `cluster join-token create --node NAME --replace`, a coordinator's under a new
+/// Use it if you evicted a node by mistake. The node's certificates become valid again.
+///
+/// If the node's key may have leaked, keep the ban and join the host again instead. For a worker, create the
+/// join token with `cluster join-token create --node NAME --replace`. A coordinator must join under a new
 /// name.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -21,7 +23,7 @@ Examples:
   p2pctl cluster readmit worker-3
   p2pctl cluster nodes -o wide")]
 pub(crate) struct ReadmitArgs {
-    /// Id of the node
+    /// Id of the evicted node
     #[arg(value_name = "NODE")]
     node: p2p_core::NodeId,
 }

@@ -22,8 +22,13 @@ const KIND: &str = "ClusterStatus";
 
 /// Summarizes the cluster: members by state, coordinators, services and problems
 ///
-/// Use it in cron jobs and dashboards: exit code 0 means healthy, and 6 degraded, with the problems and findings that are
-/// listed. Without the right to see statistics, it judges only the members, and says so. With --watch, p2pctl continues with another node if the answering one stops.
+/// Use it as the first step of troubleshooting, and in cron jobs and dashboards. Exit code 0 means that the
+/// cluster is healthy. Exit code 6 means that the cluster is degraded, and the output lists the problems and
+/// findings.
+///
+/// If you do not have permission to view statistics, p2pctl checks only the members and prints a note.
+///
+/// With --watch, p2pctl automatically switches to another node if the connected node stops.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

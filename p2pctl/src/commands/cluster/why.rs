@@ -13,11 +13,15 @@ use crate::{
 use clap::Args;
 use p2p_proto::v1::{Evidence, MemberState, WhyResponse};
 
-/// Explains why the answering node considers a member alive, suspect, down or left
+/// Explains why the connected node considers a member alive, suspect, down or left
 ///
-/// Use it to find out why a node is suspect or down: a failed probe and the members asked to help with it, a refused connection,
-/// another member's word, a timeout, or how the node came back. A node keeps the last 16 pieces of evidence on each member.
-/// Other nodes have their own: ask them with --endpoint. If the last word was another node's, the command to ask that one follows.
+/// Use it to find out why a member is suspect or down. The output lists the evidence, such as a refused
+/// connection, a timeout or a report from another node. For a failed probe, the output includes the members
+/// that were asked to repeat the probe. You also see how a member recovered.
+///
+/// A node keeps the last 16 pieces of evidence for each member. Each node collects evidence separately, so
+/// use --endpoint to ask another node. If the latest evidence came from another node, p2pctl prints the
+/// command that asks that node.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -13,9 +13,9 @@ use serde_yaml::Value;
 /// The line width of the explanations, for the narrowest usual terminal.
 const WIDTH: usize = 80;
 
-/// Explains the configuration keys: their meaning, their default, and how to choose a value
+/// Explains the configuration keys: the meaning, the default, and how to choose a value
 ///
-/// Use it to look up a key, or to start a new file: the output is a valid configuration with every key
+/// Use it to look up a key, or to start a new file. The output is a valid configuration with every key
 /// commented out.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -24,7 +24,7 @@ Examples:
   p2pctl config show-defaults port shutdown_grace
   p2pctl config show-defaults -o json | jq -r '.items[].key'")]
 pub(crate) struct ShowDefaultsArgs {
-    /// Keys to explain; by default, all
+    /// Keys to explain. By default, all keys
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
 }

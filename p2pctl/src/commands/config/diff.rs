@@ -14,9 +14,12 @@ use std::time::Duration;
 
 /// Shows how a configuration file differs from the defaults, or from the running node
 ///
-/// Use it to see at a glance what is special about a node: keys that the file sets to their default are not listed.
-/// With --running, it shows which settings are not in force, and why: the node was not reloaded or restarted, or its
-/// environment or --set overrides them. That requires an admin, or the node's user over its socket.
+/// Use it to see which settings of a node you have customized. Keys that have the default value are omitted.
+///
+/// With --running, the output lists the settings in the file that the node is not using, with the reason.
+/// Either the node needs a reload or restart, or an environment variable or --set overrides the file.
+///
+/// For --running, connect as an admin, or as the node's Unix user through the local socket.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -16,8 +16,11 @@ use serde_yaml::Value;
 
 /// Shows the settings in a configuration file, or the value of one key
 ///
-/// Use it to look up settings, also in scripts: for a single key, it prints only the value. A key that the file does not
-/// set has its default; overrides by the node's environment and --set are not considered.
+/// Use it to look up settings. For a single key, p2pctl prints only the value, which is convenient in
+/// scripts.
+///
+/// If the file does not set the key, p2pctl prints the default. The command ignores overrides from the node's
+/// environment variables and --set.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -25,7 +28,7 @@ Examples:
   p2pctl config get port --file config/worker.yaml
   p2pctl config get labels -o json --file config/worker.yaml")]
 pub(crate) struct GetArgs {
-    /// Key to show; by default, all keys that the file sets
+    /// Key to show. By default, all keys that the file sets
     #[arg(value_name = "KEY")]
     name: Option<String>,
     #[command(flatten)]

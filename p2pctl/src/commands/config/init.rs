@@ -24,8 +24,10 @@ const TRIES: usize = 3;
 
 /// Creates the configuration file of a new node
 ///
-/// Use it on a host that will run a node. On a terminal, it asks for what the flags leave open; without one, --role is
-/// required, and --coordinator-address for a worker. It never replaces an existing file: change that with `p2pctl config set`.
+/// Use it on a host that will run a node. On a terminal, p2pctl prompts for the values that you did not pass
+/// as flags. Without a terminal, you must pass --role. A worker then also needs --coordinator-address.
+///
+/// The command never replaces an existing file. To change a file, use `p2pctl config set`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -35,25 +37,26 @@ Examples:
   p2pctl config init --file w-2.yaml --role worker --node-id w-2 \\
       --coordinator-address '[2001:db8::5]:8001' --port 9001")]
 pub(crate) struct InitArgs {
-    /// Role of the node; a cluster needs one coordinator, or two
+    /// Role of the node. A cluster needs one or two coordinators
     #[arg(long)]
     role: Option<NodeRole>,
-    /// Name of the node, unique in its cluster; defaults to the host name
+    /// Name of the node, unique in the cluster. By default, the host name
     #[arg(long, value_name = "ID")]
     node_id: Option<NodeId>,
-    /// Cluster of the node; defaults to that of its certificate
+    /// Name of the cluster. By default, the cluster in the node's certificate
     #[arg(long, value_name = "ID")]
     cluster_id: Option<ClusterId>,
     /// Port of the node
     #[arg(long, default_value_t = 8001, value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
-    /// Address of a node of the cluster to join; repeat for more
+    /// Address of a node in the cluster to join; may be repeated
     #[arg(long = "coordinator-address", value_name = "HOST:PORT")]
     coordinator_addresses: Vec<Address>,
-    /// Directory of the certificates; defaults to certs beside the file
+    /// Directory of the certificates. By default, certs next to the configuration file
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
-    /// Directory of the node's state; defaults to /var/lib/p2p-node for a file in /etc/p2p, otherwise to data beside the file
+    /// Directory of the node's state. By default, /var/lib/p2p-node if the configuration file is in /etc/p2p,
+    /// or else data next to the file
     #[arg(long, value_name = "DIR")]
     state_directory: Option<PathBuf>,
     #[command(flatten)]
@@ -62,9 +65,9 @@ pub(crate) struct InitArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum NodeRole {
-    /// Works as a CA, in addition to what a worker does
+    /// Does everything that a worker does, and also acts as a CA
     Coordinator,
-    /// Publishes, routes and serves calls
+    /// Publishes services, and routes and serves calls
     Worker,
 }
 

@@ -18,10 +18,10 @@ use serde_yaml::Value;
 pub(crate) struct ListOptions {
     #[command(flatten)]
     file: FileOption,
-    /// Show the change as a diff, without writing it
+    /// Show the change as a diff, without writing the file
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Only edit the file, as for a node that is not running
+    /// Edit the file without reloading the node, for example when the node is not running
     #[arg(long)]
     pub(crate) no_reload: bool,
 }

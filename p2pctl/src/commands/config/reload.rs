@@ -11,9 +11,14 @@ use serde::Serialize;
 
 /// Reloads the configuration and certificates of the running node
 ///
-/// Use it instead of SIGHUP after changing the node's file: it shows which changes were applied, and which need a restart. If
-/// the file has mistakes, it lists them, and nothing is applied (exit code 1). The node reads its own file on its own host,
-/// with the overrides of its environment and --set. That requires an admin, or the node's user over its socket.
+/// Use it after you change the node's configuration file. Unlike SIGHUP, the command shows which changes were
+/// applied and which changes need a restart. If the file has errors, the node keeps its current settings, and
+/// p2pctl lists the errors and exits with code 1.
+///
+/// The node reads the file on its own host. The node's environment variables and --set still override the
+/// file.
+///
+/// You must connect as an admin, or as the node's Unix user through the local socket.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -23,10 +23,13 @@ use std::path::Path;
 
 /// Changes settings in a configuration file
 ///
-/// Use it instead of an editor, by hand or in scripts: comments, order and quoting stay as they are, a value that the
-/// node would refuse is refused here with the same message, and the file is replaced atomically. VALUE is YAML, as in
-/// --set of p2p-node: 9001, true, 30s, '["10.0.0.5:8001"]'. The output says whether to reload or to restart the node for the
-/// change to take effect; --reload reloads the running node at once, and restores the file if the node refuses it.
+/// Use it instead of an editor, interactively or in scripts. p2pctl validates each value as the node would,
+/// and replaces the file atomically. Comments, key order and quoting are preserved.
+///
+/// VALUE is YAML, as in --set of p2p-node. For example: 9001, true, 30s or '["10.0.0.5:8001"]'.
+///
+/// The output tells you whether the change needs a reload or a restart. With --reload, p2pctl reloads the
+/// running node immediately. If the node rejects the change, p2pctl restores the file.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,7 +46,7 @@ pub(crate) struct SetArgs {
     /// New value, as YAML
     #[arg(allow_hyphen_values = true)]
     value: String,
-    /// More keys, each followed by its value; all are set, or none
+    /// More pairs of key and value. If any value is invalid, the file stays unchanged
     #[arg(value_name = "KEY VALUE", allow_negative_numbers = true)]
     more: Vec<String>,
     #[command(flatten)]
@@ -55,10 +58,10 @@ pub(crate) struct SetArgs {
 pub(super) struct EditOptions {
     #[command(flatten)]
     pub(super) file: FileOption,
-    /// Show the change as a diff, without writing it
+    /// Show the change as a diff, without writing the file
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Then reload the connected node, like `config reload`
+    /// Reload the connected node after the change, like `config reload`
     #[arg(long, conflicts_with = "dry_run")]
     pub(super) reload: bool,
 }

@@ -9,10 +9,12 @@ use crate::{error::Outcome, output::Output, session::Session};
 use clap::Args;
 use p2p_node::config::TakesEffect;
 
-/// Removes settings from a configuration file, which restores their defaults
+/// Removes settings from a configuration file, so that the defaults apply
 ///
-/// Use it to return to a default, which `p2pctl config show-defaults KEY` explains. The lines of the setting are removed,
-/// including comments on them; the comments above it stay.
+/// Use it to reset a key. To see the default first, run `p2pctl config show-defaults KEY`.
+///
+/// p2pctl removes the lines of the setting, including any comments on those lines. Comments above the setting
+/// are kept.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

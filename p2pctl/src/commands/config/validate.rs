@@ -10,12 +10,15 @@ use clap::Args;
 use p2p_node::config::{Config, ConfigError, Origin};
 use serde::Serialize;
 
-/// Checks a configuration file, as the node does at start
+/// Checks a configuration file, as the node does at startup
 ///
-/// Use it before a restart, or on generated files: it reports all mistakes at once, each with its line and the expected
-/// value, and exits with code 1 if there are any. It also checks the files and ports that the configuration names;
-/// what this host lacks is only a note if the file may be for another host.
-/// `p2p-node --check` takes the environment and --set into account, too.
+/// Use it before a restart, or to check generated files. The output lists every error, with the line number
+/// and the expected value. The exit code is 1 if the file has errors.
+///
+/// The command also checks the files and ports in the configuration. If the configuration may be meant for
+/// another host, anything missing on this host is only a note.
+///
+/// To include environment variables and --set in the check, use `p2p-node --check`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -16,7 +16,7 @@ Examples:
   p2pctl context use dev
   p2pctl --context dev cluster nodes")]
 pub(crate) struct UseArgs {
-    /// Name of the context, as `p2pctl context list` shows it
+    /// Name of the context, as shown by `p2pctl context list`
     name: String,
 }
 

@@ -9,7 +9,8 @@ use clap::Args;
 
 /// Prints the name of the current context
 ///
-/// Use it in scripts and prompts, or to see which cluster p2pctl uses by default; exit code 3 if there is none.
+/// Use it in scripts and shell prompts, or to see which cluster p2pctl uses by default. The exit code is 3 if
+/// no context is selected.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -10,14 +10,14 @@ use serde::Serialize;
 
 /// Removes a context
 ///
-/// Use it when a cluster is gone. The certificate files stay. If it was the current context, there is none afterwards. It can be
-/// repeated.
+/// Use it when a cluster no longer exists. The certificate files are kept. If you remove the current context,
+/// no context is selected afterwards. You can safely run the command again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl context remove staging")]
 pub(crate) struct RemoveArgs {
-    /// Name of the context, as `p2pctl context list` shows it
+    /// Name of the context, as shown by `p2pctl context list`
     name: String,
 }
 

@@ -31,10 +31,14 @@ use std::{path::PathBuf, time::Instant};
 
 /// Starts a local cluster: one coordinator and some workers, with certificates
 ///
-/// Use it to try P2P Core, or to develop a service against a real cluster. It shows the nodes, and makes a test call. All
-/// files are in one directory, and the next start uses them again, with the settings that you have changed. Ctrl-C stops
-/// all nodes. It also saves the context dev, so that p2pctl connects without flags, and prints an address that opens the web
-/// page for a day.
+/// Use it to try P2P Core, or to develop a service against a real cluster. The command lists the nodes and
+/// makes a test call. Press Ctrl-C to stop all nodes.
+///
+/// The command saves a context named dev, so that p2pctl connects without flags. It also prints a link to the
+/// web UI, which is valid for one day.
+///
+/// All files are in one directory. The next start reuses these files, including any settings that you
+/// changed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -45,13 +49,13 @@ pub(crate) struct DevArgs {
     /// Number of workers, in addition to the coordinator
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=50))]
     workers: u16,
-    /// Port of the coordinator; the workers use the following ones
+    /// Port of the coordinator. The workers use the next higher ports
     #[arg(long, value_name = "PORT", default_value_t = 8001, value_parser = clap::value_parser!(u16).range(1..))]
     base_port: u16,
     /// Directory for certificates, configurations, state and logs
     #[arg(long, default_value = ".p2p-dev")]
     dir: PathBuf,
-    /// Stop all nodes after the test call, and save no context
+    /// Stop all nodes after the test call, without saving a context
     #[arg(long)]
     once: bool,
 }

@@ -40,18 +40,27 @@ use p2p_proto::v1::NodeInfo;
 use serde::Serialize;
 use std::{borrow::Cow, time::Duration};
 
-/// Finds present and upcoming problems in the cluster, and says how to fix them
+/// Finds current and upcoming problems in the cluster, and shows how to fix them
 ///
-/// Use it in cron jobs: exit code 0 means no findings, 6 that some are listed, each with the reason and the command that
-/// fixes it. It names instances that fail or are overloaded, and leases that run out.
-/// It checks whether the certificates of --ca and
-/// --cert expire soon, whether nodes are late in renewing theirs, and
-/// whether nodes run different releases. It also asks each node, at its own address and with your credentials, for its clock, the members
-/// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
-/// permissions, the limit of open files, another holder of its id, a CA without a backup, addresses that lead to no
-/// coordinator. If connected over the socket of this
-/// host, it asks as the admin of `p2pctl init` or of a context, if it can read those files. Only a --view token reaches
-/// outbound-only nodes from afar; nodes that it could not ask are named.
+/// Use it for troubleshooting and in cron jobs. Exit code 0 means that there are no findings. Exit code 6
+/// means that the output lists findings, each with the reason and the command that fixes it.
+///
+/// For services, doctor reports failing instances, overloaded instances and leases that expire soon.
+///
+/// For certificates, doctor reports late renewals on nodes, and warns if the files in --ca and --cert expire
+/// soon.
+///
+/// For nodes, doctor compares the releases and the clocks, and checks which members each node can reach.
+///
+/// Each node also checks itself. The node reports unapplied configuration changes, and problems with the
+/// state directory, file permissions or the open file limit. It also reports a duplicate node id, a CA
+/// without a backup, and addresses that lead to no coordinator.
+///
+/// p2pctl connects to each node directly, with your credentials. If you use the local socket, p2pctl uses the
+/// admin certificate from `p2pctl init` or from a context, provided that you can read the files.
+///
+/// To check outbound-only nodes from another host, you need an access token issued with --view. The output
+/// lists the nodes that p2pctl could not check.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -60,8 +69,10 @@ Examples:
   p2pctl doctor --expires-within 90d -o json | jq -r \\
       '.items[] | \"\\(.subject): \\(.fix)\"'")]
 pub(crate) struct DoctorArgs {
-    /// Report certificates, and your token, if they expire within this time, as in 14d or 12h. By default, files are reported in
-    /// the last third of their lifetime (at most 30d), nodes only if their renewal is late, and the token never
+    /// Report the certificates and your access token if they expire within this time, such as 14d or 12h. By
+    /// default, a certificate file is reported in the last third of its lifetime, at most 30d before expiry.
+    /// A node's certificate is reported by default only if the renewal is late. The token is reported only
+    /// with this option
     #[arg(long, value_name = "TIME", value_parser = within)]
     expires_within: Option<Duration>,
 }

@@ -19,12 +19,15 @@ use clap::Args;
 use p2p_core::{ClusterId, Role};
 use p2p_node::identity::{DEFAULT_CLUSTER_ID, IdentityFiles, NodeIdentity, San};
 
-/// Creates a cluster, with this host as its coordinator and CA
+/// Creates a cluster, with this host as the first coordinator and CA
 ///
-/// Use it once, on the first host of the cluster. It writes /etc/p2p/node.yaml, creates the CA and
-/// the certificates in /etc/p2p/certs, enables and starts the systemd unit, and waits until the node is ready. It also saves a
-/// context, so that p2pctl connects without flags. Existing files are kept: a second run changes nothing, and an
-/// interrupted one can be repeated.
+/// Use it once, on the first host of the cluster.
+///
+/// The command writes /etc/p2p/node.yaml, and creates the CA and the certificates in /etc/p2p/certs. It then
+/// enables and starts the systemd unit, and waits until the node is ready. It also saves a context, so that
+/// p2pctl connects without flags.
+///
+/// Existing files are kept, so you can safely run the command again, for example after an interruption.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -32,10 +35,10 @@ Examples:
   p2pctl init --cluster-id shop --node c-1 --san c-1.example.com
   p2pctl init --advertise 203.0.113.7 --port 9001 --dry-run")]
 pub(crate) struct InitArgs {
-    /// Name of the new cluster; defaults to p2p-core
+    /// Name of the new cluster. By default, p2p-core
     #[arg(long, value_name = "ID")]
     cluster_id: Option<ClusterId>,
-    /// Additional host name or IP address under which clients reach this host; repeat for more
+    /// Additional host name or IP address that clients use to reach this host; may be repeated
     #[arg(long = "san", value_name = "HOST|IP")]
     sans: Vec<San>,
     #[command(flatten)]

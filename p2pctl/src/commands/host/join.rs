@@ -36,10 +36,15 @@ const COORDINATOR_ADDRESSES_MAX: usize = 64;
 
 /// Joins this host to a cluster as a new node, with a join token
 ///
-/// Use it on each further host, with a token from `p2pctl cluster join-token create`. It checks the connection to the
-/// coordinator step by step, and reports where it fails. Then it generates the node's key, and the coordinator issues a
-/// certificate after checking that it can reach this host, unless that is --outbound-only. It writes /etc/p2p/node.yaml, and enables and
-/// starts the systemd unit. Existing files are kept: a second run changes nothing, and an interrupted one can be repeated.
+/// Use it on each additional host, with a token from `p2pctl cluster join-token create`.
+///
+/// p2pctl first tests the connection to the coordinator, and reports any step that fails. It then generates
+/// the node's key. The coordinator checks that it can reach this host, and issues a certificate. With
+/// --outbound-only, the coordinator skips that check.
+///
+/// Finally, p2pctl writes /etc/p2p/node.yaml, and enables and starts the systemd unit.
+///
+/// Existing files are kept, so you can safely run the command again, for example after an interruption.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -47,15 +52,16 @@ Examples:
   p2pctl join @/root/join-token --zone rack-7 --dry-run
   p2pctl join - --service shop.Orders=http://127.0.0.1:50051
 
-Every user of this host can see a token on the command line, in the list of processes. Use @FILE or - (standard input) to \
-avoid that.")]
+If you type the token on the command line, every user of this host can see it in the process list. Use @FILE \
+or - (standard input) to keep the token private.")]
 pub(crate) struct JoinArgs {
     /// The join token, @FILE, or - for standard input
     #[arg(value_name = "TOKEN|@FILE|-")]
     join_token: TokenSource,
     #[command(flatten)]
     node: NodeOptions,
-    /// For a host that other nodes cannot connect to, as behind NAT: they reach it through relays. It also tries HTTPS_PROXY
+    /// Join a host that other nodes cannot connect to, for example behind NAT. Other nodes then reach the
+    /// host through relays. The node also tries the proxy in HTTPS_PROXY
     #[arg(long, conflicts_with = "advertise")]
     outbound_only: bool,
     #[command(flatten)]

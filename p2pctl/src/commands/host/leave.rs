@@ -21,11 +21,15 @@ use p2p_node::{
 };
 use std::{fs, path::PathBuf};
 
-/// Retires the node of this host: it leaves the cluster, and is not started again
+/// Removes this host's node from the cluster, and disables the node
 ///
-/// Use it before you decommission a host, or move it to another cluster. Calls in flight finish, and the other nodes no
-/// longer expect it. Its configuration, certificates and state are kept, so that `systemctl enable --now p2p-node` brings it
-/// back, unless you pass --purge. A second run changes nothing.
+/// Use it before you decommission a host or move the host to another cluster. The node shuts down gracefully,
+/// so calls in flight finish. The other nodes no longer expect the node to be running.
+///
+/// The node's configuration, certificates and state are kept unless you pass --purge. To bring the node back,
+/// run `systemctl enable --now p2p-node`.
+///
+/// Running `leave` a second time changes nothing.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -33,7 +37,8 @@ Examples:
   p2pctl leave --purge
   p2pctl leave --purge --yes -o json")]
 pub(crate) struct LeaveArgs {
-    /// Delete the node's configuration, certificates, keys and state, including the CA if it is on this host
+    /// Delete the node's configuration, certificates, keys and state. If the CA is on this host, the CA is
+    /// deleted too
     #[arg(long)]
     purge: bool,
     /// Skip the confirmation prompt; required without a terminal

@@ -52,7 +52,8 @@ pub(crate) struct HostOptions {
     /// Run all checks and show what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Directory with the file system of another host, such as an image, to set up without starting its node
+    /// Work on the files of another host under this directory, such as a mounted image. No node is started or
+    /// stopped
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
 }

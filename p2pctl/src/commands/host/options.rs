@@ -10,20 +10,22 @@ use std::{fmt::Display, str::FromStr};
 /// Settings for the node's configuration.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct NodeOptions {
-    /// Name of the node, unique in its cluster; defaults to the host name
+    /// Name of the node, unique in the cluster. By default, `join` uses the name in the join token, if the
+    /// token has one. Otherwise the default is the host name
     #[arg(long, alias = "node-id", value_name = "NAME")]
     pub(super) node: Option<NodeId>,
-    /// Port of the node; defaults to 8001
+    /// Port of the node. By default, 8001
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) port: Option<u16>,
-    /// Address at which other nodes reach this host, if it is behind NAT or has several networks; repeat for more. Detected by
-    /// default
+    /// Address that other nodes use to reach this host; may be repeated. By default, the address is detected
+    /// automatically. Set this option if the host is behind NAT or has several networks
     #[arg(long, value_name = "IP[:PORT]")]
     pub(super) advertise: Vec<AdvertiseAddress>,
     /// Location of the host: a rack, data centre or cloud zone
     #[arg(long)]
     zone: Option<String>,
-    /// Service provided by a process on this host, as in shop.Orders=http://127.0.0.1:50051; repeat for more
+    /// Service that a server on this host provides, such as shop.Orders=http://127.0.0.1:50051; may be
+    /// repeated
     #[arg(long = "service", value_name = "NAME=URL")]
     services: Vec<Upstream>,
     /// A flag of `join` alone.

@@ -23,35 +23,46 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Opens a port on this host that leads to a service
 ///
-/// Use it on the host of a client, which then needs neither TLS nor a token. It adds the listener to the node's file, keeping
-/// comments, and reloads the node; if that fails, nothing changes. It can be repeated. For a gRPC service, or without a NAME,
-/// the port leads to all gRPC and HTTP services. `p2pctl policy allow` says who may use them. A wildcard widens
-/// the listener that has its port, and keeps that one's connections.
+/// Use it on the host where your client application runs. The application connects to the port without TLS or
+/// a token. Then grant the application access with `p2pctl policy allow`.
+///
+/// A listener for a TCP or HTTP service leads only to that service. If NAME is a gRPC service, or if you omit
+/// NAME, the listener leads to all gRPC and HTTP services.
+///
+/// p2pctl adds the listener to the node's configuration file and reloads the node. Comments in the file are
+/// preserved. If the reload fails, the file stays unchanged. You can safely run the command again.
+///
+/// If a listener already uses the port, a wildcard address such as 0.0.0.0:PORT extends that listener to all
+/// addresses. Existing connections stay open.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  p2pctl listeners add db.orders --listen 15432
+  # For the local development cluster, pass the node's file
   p2pctl listeners add db.orders --listen 25432 \\
       --file .p2p-dev/coordinator-1/config.yaml")]
 pub(crate) struct AddArgs {
-    /// The service
+    /// Name of the service
     #[arg(value_parser = services::name)]
     name: Option<ServiceName>,
-    /// PORT for users of this host; 0.0.0.0:PORT also for containers whose bridge the policy names; or one IP:PORT
+    /// Address to listen on. PORT accepts clients on this host. 0.0.0.0:PORT also accepts containers on the
+    /// bridges that the policy lists. IP:PORT listens on one address
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: SocketAddr,
-    /// What the service speaks: tcp, http or grpc; needed only before it is registered
+    /// Protocol of the service: tcp, http or grpc. Needed only if the service is not registered yet
     #[arg(long, value_name = "NAME", requires = "name")]
     protocol: Option<Protocol>,
-    /// The namespace of the service
+    /// Namespace of the service
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
-    /// Treat every caller as this workload, whatever its Unix user or bridge
+    /// Treat every client of the listener as this workload, regardless of Unix user or bridge
     #[arg(long, value_name = "NAME")]
     workload: Option<NodeId>,
-    /// Further name to accept in the Host header; may be repeated, and replaces the listener's earlier names
+    /// Additional name to accept in the Host header; may be repeated. Replaces the listener's previous names
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
-    /// Also let pages of this origin, such as `https://app.example`, use the HTTP service; '*' for all; may be repeated
+    /// Also allow web pages from this origin to call the HTTP service (CORS); may be repeated. For example,
+    /// `https://app.example`, or '*' for all origins
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = origin)]
     origins: Vec<WebOrigin>,
     #[command(flatten)]

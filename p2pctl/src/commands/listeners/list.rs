@@ -15,9 +15,10 @@ use p2p_proto::v1::ListenerInfo;
 /// The most providers that a row names, unless the table is wide.
 const PROVIDERS_SHOWN: usize = 3;
 
-/// Lists the listeners of the connected node, with their providers, connections and last refusal
+/// Lists the listeners of the connected node, with providers, connections and the last refusal
 ///
-/// Use it when a client cannot connect: a refused TCP client sees only a reset, and this shows why.
+/// Use it when a client cannot connect. A refused TCP client sees only a connection reset, and this command
+/// shows the reason.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -11,22 +11,25 @@ use clap::Args;
 use p2p_core::{Protocol, ServiceName, namespace::Namespace};
 use std::net::SocketAddr;
 
-/// Closes the listeners of a service, or the one at an address
+/// Closes the listeners of a service, or the listener at an address
 ///
-/// Use it to undo `listeners add`: it edits the node's file and reloads the node, which ends the connections of these
-/// listeners. It can be repeated. A listener for gRPC is shared by all services, so it needs --listen.
+/// Use it to undo `listeners add`. p2pctl edits the node's configuration file and reloads the node. The node
+/// closes the open connections of the removed listeners. You can safely run the command again.
+///
+/// All gRPC services share a gRPC listener, so select a gRPC listener with --listen.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  p2pctl listeners remove db.orders
   p2pctl listeners remove db.orders --file .p2p-dev/coordinator-1/config.yaml")]
 pub(crate) struct RemoveArgs {
-    /// The service
+    /// Name of the service
     #[arg(value_parser = services::name, required_unless_present = "listen")]
     name: Option<ServiceName>,
-    /// Only the listener at this PORT, localhost:PORT or IP:PORT
+    /// Remove only the listener at this PORT, localhost:PORT or IP:PORT
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: Option<SocketAddr>,
-    /// The namespace of the service
+    /// Namespace of the service
     #[arg(long, value_name = "NAME", requires = "name")]
     namespace: Option<Namespace>,
     #[command(flatten)]

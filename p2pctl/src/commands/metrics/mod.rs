@@ -13,7 +13,8 @@ use exposition::Family;
 
 /// Prints the metrics of one node, or a single metric family
 ///
-/// The text is what Prometheus scrapes. Use it to look up a value without a Prometheus server.
+/// Use it to look up a value without a Prometheus server. The output is the same text that Prometheus
+/// scrapes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -21,7 +22,7 @@ Examples:
   p2pctl metrics p2p_build_info
   p2pctl metrics p2p_build_info -o json")]
 pub(crate) struct MetricsArgs {
-    /// Metric family to print, as in p2p_build_info; also accepts names that end in _total, _bucket, _sum or _count
+    /// Metric family to print, such as p2p_build_info. The name may end in _total, _bucket, _sum or _count
     name: Option<String>,
 }
 

@@ -22,10 +22,12 @@ use std::collections::BTreeSet;
 /// The maximum number of other callers that the summary names.
 const NAMED_MAX: usize = 8;
 
-/// Lets a workload or another caller call a service
+/// Allows a workload or another caller to call a service
 ///
-/// Use it after `listeners add`. It declares the workload, adds it to the service's rule, and prints the diff. Comments and
-/// other rules stay, and repeating it changes nothing. It says who else is admitted.
+/// Use it after `listeners add`. The command declares the workload in the policy, and adds the workload to
+/// the service's access rule. The output shows the diff, and the other callers that are allowed.
+///
+/// Comments and other rules are preserved. Running the command a second time changes nothing.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -33,28 +35,32 @@ Examples:
   p2pctl policy allow shop-api/GET --workload cron --nodes web-1 --dry-run
   p2pctl policy allow db.orders --caller admin --dry-run")]
 pub(crate) struct AllowArgs {
-    /// The service, SERVICE/METHOD for one gRPC method or HTTP verb, or a pattern such as 'shop.*'
+    /// Name of the service, or a pattern such as 'shop.*'. Use SERVICE/METHOD for one gRPC method or HTTP
+    /// method
     #[arg(value_parser = methods::parse)]
     service: MethodGlob,
-    /// The callers' name in the policy
+    /// Name of the workload in the policy
     #[arg(long, value_name = "NAME", required_unless_present = "callers")]
     workload: Option<NodeId>,
-    /// Another entry of `allow` to add, such as node, admin, token or a subject; may be repeated
+    /// Another caller to add to the rule's `allow` list, such as node, admin, token or a token's subject; may
+    /// be repeated
     #[arg(long = "caller", value_name = "CALLER")]
     callers: Vec<Allow>,
-    /// Their Unix user or uid; omit it for containers, or a listener with `workload`
+    /// Unix user name or uid of the workload. Omit this option for containers, or for a listener that has a
+    /// `workload`
     #[arg(long, requires = "workload")]
     user: Option<String>,
-    /// The bridge of their containers, such as br-shop; it may end in *
+    /// Network bridge of the workload's containers, such as br-shop. The name may end in *
     #[arg(long, value_name = "BRIDGE", requires = "workload")]
     interface: Option<InterfaceGlob>,
-    /// Their nodes, where * is any text; required for a new workload
+    /// Nodes on which the workload runs, where * matches any text. Required for a new workload
     #[arg(long, value_delimiter = ',', num_args = 1.., requires = "workload")]
     nodes: Vec<NameGlob>,
-    /// Correct the workload: --user, --interface and --nodes replace its earlier ones, for all its services
+    /// Replace the workload's previous settings with --user, --interface and --nodes. The change affects
+    /// every service that the workload calls
     #[arg(long, requires = "workload")]
     replace: bool,
-    /// grpc, http or tcp; by default as registered
+    /// Protocol of the service: grpc, http or tcp. By default, the registered protocol
     #[arg(long)]
     protocol: Option<Protocol>,
     #[command(flatten)]

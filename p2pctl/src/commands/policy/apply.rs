@@ -14,17 +14,23 @@ use std::path::PathBuf;
 
 /// Replaces the cluster's policy with a file
 ///
-/// Use it to change who may call which service, or to move calls between releases. It prints the diff, and how many nodes
-/// enforce the new version. Mistakes, a failing test, a stale base version, or members that are too old refuse the change.
-/// It warns if it replaces a version that somebody else has made, unless --base-version names that. A file that is already in
-/// force makes no new version. Only coordinators apply policies; if necessary, p2pctl finds one.
+/// Use it to change who may call which service, or to shift traffic between releases. The output shows the
+/// diff, and how many nodes enforce the new version.
+///
+/// The change is rejected if the file has errors, a policy test fails, --base-version is out of date, or some
+/// nodes run a release that is too old. If the file matches the current policy, no new version is created.
+///
+/// p2pctl warns you when you replace a version that another person applied. To avoid the warning, pass that
+/// version as --base-version.
+///
+/// Only coordinators apply policies. If necessary, p2pctl finds a coordinator automatically.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy apply config/policy.yaml
   p2pctl policy apply config/policy.yaml --base-version 1")]
 pub(crate) struct ApplyArgs {
-    /// The policy in YAML; - for stdin
+    /// Policy file in YAML, or - for stdin
     file: PathBuf,
     #[command(flatten)]
     base: Base,
@@ -32,15 +38,17 @@ pub(crate) struct ApplyArgs {
 
 /// Applies an earlier version of the policy again
 ///
-/// Use it to undo the last change. The earlier document becomes a new version, so a second rollback undoes the first. Rolling
-/// back the first version leaves the cluster without rules.
+/// Use it to undo the last change. The earlier policy is saved as a new version, so a second rollback undoes
+/// the first rollback.
+///
+/// If you roll back the very first version, the cluster is left without rules.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy rollback
   p2pctl policy rollback -o json")]
 pub(crate) struct RollbackArgs {
-    /// A version that `policy history` lists; by default the one before the present
+    /// Version to restore, as shown by `policy history`. By default, the previous version
     #[arg(long, value_name = "VERSION")]
     to: Option<u64>,
     #[command(flatten)]
@@ -49,7 +57,7 @@ pub(crate) struct RollbackArgs {
 
 #[derive(Debug, Args)]
 struct Base {
-    /// Refuse unless the policy in force has this version; 0 for none
+    /// Make the change only if the current policy has this version. Use 0 if the cluster has no policy yet
     #[arg(long, value_name = "VERSION")]
     base_version: Option<u64>,
 }

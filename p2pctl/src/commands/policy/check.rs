@@ -21,17 +21,20 @@ use std::{
 /// How long a check waits for the cluster, which it can do without.
 pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks a policy file and runs its tests; needs no running node
+/// Validates a policy file and runs the tests in it
 ///
-/// Use it before a review, or in CI. It finds the same mistakes as `policy apply`, and names their lines. It warns of likely
-/// slips, and if it reaches a cluster as an admin, also of services, nodes, users and labels that do not exist there.
+/// Use it before a review, or in CI. You do not need a running node. The command reports the same errors as
+/// `policy apply`, with line numbers, and warns about likely mistakes.
+///
+/// If p2pctl can connect to a cluster as an admin, it also warns about services, nodes, users and labels that
+/// do not exist in the cluster.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy check config/policy.yaml
   p2pctl policy check config/policy.yaml -o json")]
 pub(crate) struct CheckArgs {
-    /// The policy in YAML; - for stdin
+    /// Policy file in YAML, or - for stdin
     file: PathBuf,
 }
 

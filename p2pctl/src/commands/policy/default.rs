@@ -10,17 +10,20 @@ use p2p_core::policy::{Allow, Policy, Verdict, as_caller};
 use p2p_proto::v1::{Stats, StatsRow};
 use p2pctl_edit::policy::{Draft, listed};
 
-/// Sets what happens to callers that no rule lists
+/// Sets whether the policy allows or denies callers that no rule lists
 ///
-/// Use it to close a cluster, best before the first `policy allow`. It prints the diff, and `deny` names the callers of the last
-/// minute whom it locks out. The nodes' own services stay open to admins.
+/// Use it to deny access by default, ideally before your first `policy allow`. Admins can always call the
+/// nodes' built-in services.
+///
+/// The output shows the diff. For `deny`, the output also lists the clients that called in the last minute
+/// and will now be denied.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy default deny --dry-run
   p2pctl policy default allow")]
 pub(crate) struct DefaultArgs {
-    /// deny refuses them; allow admits all that have credentials
+    /// deny blocks the callers that no rule lists. allow accepts such callers if they have credentials
     decision: Decision,
     #[command(flatten)]
     pub(super) edit: EditOptions,

@@ -16,15 +16,17 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shows what applying a policy file would change
 ///
-/// Use it to review a change. It checks the file like `policy check`, and changes nothing. Pass the version that it names to
-/// `policy apply --base-version`, so that nobody else's change is overwritten in between.
+/// Use it to review a change before you apply it. The command also validates the file, like `policy check`.
+///
+/// The output includes the current version of the policy. Pass that version to `policy apply --base-version`,
+/// so that you do not overwrite a change that another person makes in the meantime.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy diff config/policy.yaml
   p2pctl policy diff config/policy.yaml -o json")]
 pub(crate) struct DiffArgs {
-    /// The policy in YAML; - for stdin
+    /// Policy file in YAML, or - for stdin
     file: PathBuf,
 }
 

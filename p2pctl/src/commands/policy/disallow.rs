@@ -19,23 +19,26 @@ use p2p_core::{
 use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed, workload_entry};
 use std::sync::OnceLock;
 
-/// Takes a caller's access to a service away
+/// Removes a caller's access to a service
 ///
-/// Use it to undo `policy allow`, or to narrow a rule. It removes the caller from the rules for the service, prints the diff,
-/// and ends the caller's open connections. If something else still admits the caller, it says what, and exits with 6.
+/// Use it to undo `policy allow`, or to narrow a rule. The command removes the caller from the service's
+/// rules and prints the diff. The nodes close the caller's open connections.
+///
+/// If another rule or the default still allows the caller, p2pctl prints the reason and exits with code 6.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy disallow db.orders --workload shop
   p2pctl policy disallow db.orders --caller node --caller token --dry-run")]
 pub(crate) struct DisallowArgs {
-    /// The service, SERVICE/METHOD, or a pattern; '*' for all services
+    /// Name of the service, SERVICE/METHOD, or a pattern. Use '*' for all services
     #[arg(value_parser = methods::parse)]
     service: MethodGlob,
-    /// The workload to remove
+    /// Workload to remove
     #[arg(long, value_name = "NAME", required_unless_present = "callers")]
     workload: Option<NodeId>,
-    /// Another entry of `allow` to remove, such as node, admin, token or a subject; may be repeated
+    /// Another caller to remove from the rule's `allow` list, such as node, admin, token or a token's
+    /// subject; may be repeated
     #[arg(long = "caller", value_name = "CALLER")]
     callers: Vec<Allow>,
     #[command(flatten)]

@@ -25,10 +25,10 @@ const BACKOFF: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
 pub(super) struct EditOptions {
-    /// Edit this file instead of the policy in force
+    /// Edit this file instead of the cluster's current policy
     #[arg(long)]
     pub(super) file: Option<PathBuf>,
-    /// Print the diff, and change nothing
+    /// Print the diff without applying the change
     #[arg(long)]
     dry_run: bool,
 }

@@ -11,20 +11,21 @@ use crate::{
 use clap::Args;
 use p2p_proto::v1::{GetPolicyRequest, PolicyInfo};
 
-/// Prints the policy that a node holds
+/// Prints the policy that the connected node has
 ///
-/// Use it to edit the policy in force: the document goes to stdout as it was applied, and its version and the number of
-/// nodes that enforce it to stderr.
+/// Use it to get the current policy for editing. p2pctl prints the policy to stdout exactly as it was
+/// applied. The version, and the number of nodes that enforce that version, go to stderr.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy get
   p2pctl policy get -o json")]
 pub(crate) struct GetArgs {
-    /// Print the version that lost to one applied on the other side of a partition
+    /// Print the version that was discarded because another version was applied on the other side of a
+    /// network partition
     #[arg(long)]
     discarded: bool,
-    /// Print an earlier version that `policy history` lists
+    /// Print an earlier version, as shown by `policy history`
     #[arg(long, value_name = "VERSION", conflicts_with = "discarded")]
     at: Option<u64>,
 }

@@ -15,8 +15,10 @@ use p2p_proto::v1::PolicyInfo;
 
 /// Lists the last ten versions of the policy
 ///
-/// Use it to find the version for `policy rollback --to` or `policy get --at`. Each coordinator keeps the versions that it has
-/// held; if necessary, p2pctl finds one.
+/// Use it to find the version for `policy rollback --to` or `policy get --at`.
+///
+/// Each coordinator keeps a history of the versions that it has received. If necessary, p2pctl finds a
+/// coordinator automatically.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -24,18 +24,21 @@ const ANY_NODE: &str = "any node";
 
 /// Lists who may call a service
 ///
-/// Use it to review access. Each row has an admitted caller, where it may call from, and the deciding rule. A row for all
-/// methods applies to those without rows of their own. A node's own `access` is not shown; `rpc explain` includes it.
+/// Use it to review access. Each row shows an allowed caller, where the caller may call from, and the rule
+/// that allows the call. A row for all methods covers every method that has no separate row.
+///
+/// The list leaves out the `access` setting in each node's configuration. To include that setting, use
+/// `rpc explain`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy who db.orders
   p2pctl policy who --workload shop -o json")]
 pub(crate) struct WhoArgs {
-    /// The service, SERVICE/METHOD, or a pattern; by default all services
+    /// Name of the service, SERVICE/METHOD, or a pattern. By default, all services
     #[arg(value_parser = methods::parse)]
     service: Option<MethodGlob>,
-    /// Only what this workload may call
+    /// Show only what this workload may call
     #[arg(long, value_name = "NAME")]
     workload: Option<NodeId>,
 }

@@ -23,9 +23,11 @@ const TIME_WIDTH: usize = 7;
 
 /// Calls a unary method on every node that provides it, and prints the responses as they arrive
 ///
-/// Use it to send the same request to all providers of a service, or to all nodes: each provides `p2p.v1.SystemService`. If
-/// a node fails, the others still answer. --timeout applies to the whole broadcast; a tenth of it, at most 1s, is reserved
-/// for reporting the nodes that did not answer.
+/// Use it to send the same request to all providers of a service. To reach every node, call a method of
+/// `p2p.v1.SystemService`. If one node fails, you still get the responses of the other nodes.
+///
+/// --timeout applies to the whole broadcast. A tenth of that time, at most 1s, is reserved for reporting the
+/// nodes that did not respond.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -35,18 +37,18 @@ Examples:
   p2pctl rpc broadcast p2p.v1.SystemService/GetMetrics -o json | jq -r \\
       'select(.ok) | .node_id'
 
-Exit codes: 0 if all nodes answered, 7 if only some did, 1 if none did, 3 if no node matches.
+Exit codes: 0 if all nodes responded, 7 if only some responded, 1 if no node responded, 3 if no node matches.
 With -o json, each line is one node's result.")]
 pub(crate) struct BroadcastArgs {
     /// Method to call, as shown by `rpc list`: package.Service/Method
     method: MethodPath,
-    /// Request message as JSON; @FILE reads it from a file, - from stdin
+    /// Request message as JSON. @FILE reads a file, and - reads stdin
     #[arg(default_value = "{}", value_name = "JSON|@FILE|-", allow_hyphen_values = true)]
     payload: String,
     /// Call only nodes with this role: coordinator or worker
     #[arg(long, value_name = "ROLE", value_parser = role)]
     role: Option<Role>,
-    /// Call only nodes with this label; if repeated, with all of them
+    /// Call only nodes with this label. If you repeat the option, a node must have all the labels
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = labels::pair)]
     labels: Vec<(String, String)>,
 }

@@ -24,10 +24,13 @@ const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
 /// Calls a method with JSON requests and prints the responses
 ///
-/// Any node accepts the call and routes it to a provider of the method; no .proto file is needed. If the method streams
-/// responses, each is printed as it arrives. If it takes a stream of requests, pass several JSON values; each is sent as
-/// soon as it is read. Use it to try out a method, or in scripts: if the method itself returns an error, the exit code is
-/// 64 plus the gRPC code.
+/// Use it to try out a method, or in scripts. You can connect to any node, which routes the call to a
+/// provider of the method. You do not need a .proto file.
+///
+/// For a server-streaming method, p2pctl prints each response as it arrives. For a client-streaming method,
+/// pass several JSON values. p2pctl sends each value as soon as it is read.
+///
+/// If the method returns an error, the exit code is 64 plus the gRPC status code.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -38,18 +41,18 @@ Examples:
   p2pctl rpc call grpc.reflection.v1.ServerReflection/ServerReflectionInfo \\
       '{\"listServices\": \"\"} {\"fileContainingSymbol\": \"p2p.v1.RpcService\"}'
 
---timeout applies only to unary calls; a stream runs until it ends or until Ctrl-C.
+--timeout applies only to unary calls. A stream runs until it finishes or you press Ctrl-C.
 With -o json, each response of a stream is one line.")]
 pub(crate) struct CallArgs {
     /// Method to call, as shown by `rpc list`: package.Service/Method
     method: MethodPath,
-    /// Request message as JSON; @FILE reads it from a file, - from stdin
+    /// Request message as JSON. @FILE reads a file, and - reads stdin
     #[arg(default_value = "{}", value_name = "JSON|@FILE|-", allow_hyphen_values = true)]
     payload: String,
     /// Node that must serve the call
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
-    /// Metadata to send with the call; can be repeated
+    /// Metadata to send with the call; may be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME:VALUE", value_parser = header)]
     headers: Vec<(HeaderName, HeaderValue)>,
 }

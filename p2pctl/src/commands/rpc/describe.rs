@@ -16,8 +16,8 @@ use std::str::FromStr;
 
 /// Shows the schema of a method or service, with an example request
 ///
-/// The schema comes from the cluster; no .proto file is needed. Use it before `rpc call` to see what a
-/// request looks like.
+/// Use it before `rpc call` to see what a request looks like. The schema comes from the cluster, so you do
+/// not need a .proto file.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,7 +26,7 @@ Examples:
   p2pctl rpc describe p2p.v1.SystemService/Echo -o json | jq \\
       '.methods[0].example'")]
 pub(crate) struct DescribeArgs {
-    /// package.Service/Method or package.Service
+    /// Method or service to describe: package.Service/Method or package.Service
     #[arg(value_name = "METHOD|SERVICE")]
     target: Target,
 }

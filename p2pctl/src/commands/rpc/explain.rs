@@ -9,20 +9,23 @@ use clap::Args;
 use p2p_core::{MethodPath, policy::Allow};
 use p2p_proto::v1::ExplainRequest;
 
-/// Says whether a call would be allowed, and where it would go
+/// Shows whether a call would be allowed, and where the call would go
 ///
-/// Use it when a call is denied, or reaches the wrong instance. It shows the deciding rule, the route, and each endpoint with
-/// why it would or would not be chosen, for a call that enters at the node that you ask. Providers are asked, too. For a
-/// workload that does not run there, the call enters at one of its own nodes.
+/// Use it when a call is denied or reaches the wrong instance. The output shows the access rule that decides,
+/// the route, and why each instance would or would not be chosen. p2pctl also checks with the providers.
+///
+/// The connected node is treated as the entry node of the call. If --as specifies a workload that does not
+/// run on that node, one of the workload's nodes is used instead.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl rpc explain shop.Stock/Get
   p2pctl rpc explain shop.Stock/Get --as workload:orders")]
 pub(crate) struct ExplainArgs {
-    /// The method, as in shop.Stock/Get
+    /// Method to explain, such as shop.Stock/Get
     method: MethodPath,
-    /// Another caller than you: workload:NAME, admin, node, anonymous, a SPIFFE id, uid:N, or the subject of a token
+    /// Explain the call for another caller: workload:NAME, admin, node, anonymous, a SPIFFE ID, uid:N, or a
+    /// token's subject
     #[arg(long = "as", value_name = "PRINCIPAL")]
     principal: Option<Allow>,
 }

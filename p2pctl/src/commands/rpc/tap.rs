@@ -19,11 +19,16 @@ use std::time::Duration;
 /// Pause before a stream that has ended is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_millis(250);
 
-/// Shows the calls of the whole cluster as they end, one line each
+/// Shows the calls of the whole cluster as they finish, one line for each call
 ///
-/// Use it to see single calls behind the figures of `services stats`. A line has the time, the status and who gave it, the
-/// duration, the method, the caller, the entry node and the instance, the attempts and the call's id; never a message, metadata
-/// or a token. If you read too slowly, lines are left out and counted, and no call waits. It takes an admin, and a coordinator.
+/// Use it to see the individual calls behind the figures of `services stats`. You must be an admin, and a
+/// coordinator must be running.
+///
+/// Each line shows the time, the status and who set it, the duration, the method and the caller. The line
+/// also shows the entry node, the instance, the number of attempts and the call's id. Messages, metadata and
+/// tokens are never shown.
+///
+/// If you read the output too slowly, lines are dropped and counted. A slow reader never delays a call.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,16 +36,16 @@ Examples:
   p2pctl rpc tap 'shop.Orders/*' --errors
   p2pctl rpc tap --slower-than 1s --caller workload:web -o json")]
 pub(crate) struct TapArgs {
-    /// Only these methods: shop.Orders/Get, 'shop.Orders/*' or 'shop.*'
+    /// Show only these methods, such as shop.Orders/Get, 'shop.Orders/*' or 'shop.*'
     #[arg(value_name = "GLOB", value_parser = glob)]
     methods: Option<MethodGlob>,
-    /// Only calls whose status is not OK
+    /// Show only calls with a status other than OK
     #[arg(long)]
     errors: bool,
-    /// Only calls that took at least this long
+    /// Show only calls that took at least this long
     #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
     slower_than: Option<Duration>,
-    /// Only calls of this caller, named as in `services stats --by caller`
+    /// Show only calls from this caller, as shown by `services stats --by caller`
     #[arg(long, value_name = "NAME")]
     caller: Option<String>,
 }

@@ -58,32 +58,36 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The host names that an HTTP request may use besides those of this host.
 const NO_OTHER_HOSTS: &[String] = &[];
 
-/// Reaches a service from this machine, with your credentials
+/// Connects this machine to a service, with your credentials
 ///
-/// Use it where no node runs, such as on a laptop. With a NAME, the port leads to that TCP or HTTP service; without --listen,
-/// standard input and output do (TCP only), as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME,
-/// it takes gRPC, Connect and gRPC-Web calls, and HTTP requests for NAME.localhost. By default, only your own Unix user may
-/// connect to it.
+/// Use it on a machine without a node, such as your laptop. With NAME and --listen, p2pctl forwards a local
+/// port to that TCP or HTTP service. By default, only your own Unix user may connect to the port.
+///
+/// Without NAME, the port accepts gRPC, Connect and gRPC-Web calls. The port also forwards HTTP requests for
+/// the host NAME.localhost to the service NAME.
+///
+/// Without --listen, p2pctl connects standard input and output to a TCP service. For example:
+/// `ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl services connect db.orders --listen 127.0.0.1:15432
   p2pctl services connect --listen 127.0.0.1:12379 --namespace staging")]
 pub(crate) struct ConnectArgs {
-    /// A TCP or HTTP service
+    /// Name of a TCP or HTTP service
     #[arg(required_unless_present = "listen")]
     name: Option<ServiceName>,
-    /// PORT, localhost:PORT, or a loopback address and port
+    /// Local address to listen on: PORT, localhost:PORT, or a loopback address and port
     #[arg(long, value_name = "ADDRESS", value_parser = loopback)]
     listen: Option<SocketAddr>,
-    /// What NAME speaks; by default, the node is asked
+    /// Protocol of the service. By default, p2pctl asks the node
     #[arg(long, value_parser = ["tcp", "http"], requires_all = ["name", "listen"])]
     protocol: Option<String>,
-    /// The namespace of the services
+    /// Namespace of the services
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
-    /// Let every user of this machine connect, with your rights; needed where the system cannot name a connection's user, as
-    /// on macOS
+    /// Let every user of this machine connect with your permissions. Required on systems that cannot identify
+    /// the user of a connection, such as macOS
     #[arg(long, requires = "listen")]
     allow_all_users: bool,
 }

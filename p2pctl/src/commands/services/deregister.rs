@@ -9,11 +9,15 @@ use crate::{
 use clap::Args;
 use serde::Serialize;
 
-/// Removes a registered process from the connected node
+/// Removes a registered instance from the connected node
 ///
-/// Use it when the process is gone for good. Calls in flight finish; to avoid losing calls that are still on their way,
-/// drain the service first. Also use it after you have moved a registered service into the node's configuration and reloaded
-/// that: the entry then goes on serving. An entry of the configuration itself must be removed there.
+/// Use it when an instance is permanently gone. Calls in flight finish. Drain the service first, so that
+/// calls on the way to the node do not fail.
+///
+/// Also use it after you move a registered service into the node's configuration file and reload the node.
+/// The entry in the file then keeps serving calls.
+///
+/// To remove a service that is defined in the configuration file, edit the file instead.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -21,15 +21,23 @@ pub(super) const KIND: &str = "ServiceList";
 
 const METHODS_SHOWN: usize = 3;
 
-/// Lists the services of the cluster, with their states, providers and processes
+/// Lists the services of the cluster, with states, providers and instances
 ///
-/// Use it to see which nodes provide a service and whether it takes calls. UPSTREAM, IN-FLIGHT and CIRCUIT are as seen by
-/// the connected node; choose another one with --endpoint. SINCE is when its process was drained or disabled, or began to
-/// fail. CIRCUIT shows whether that node sends calls to each provider:
-/// closed means yes, open 12s means not for another 12s because calls failed, and half-open means that it is trying a
-/// single call; PROBLEM says why. A provider that is unresponsive (its process), suspect or unreachable (its node) gets calls only if no other
-/// is healthy. The brackets hold the calls in flight there and their recent latency. With --watch, p2pctl switches to
-/// another node if the connected one goes away.
+/// Use it to see which nodes provide a service, and whether the service accepts calls.
+///
+/// UPSTREAM, IN-FLIGHT and CIRCUIT show the view of the connected node. To see the view of another node, use
+/// --endpoint. SINCE shows when the instance was drained, was disabled or began to fail.
+///
+/// CIRCUIT shows the circuit breaker for each provider. "closed" means that the provider gets calls. "open
+/// 12s" means that calls failed, so the provider gets no calls for another 12s. "half-open" means that the
+/// node is testing the provider with a single call. PROBLEM shows the reason.
+///
+/// "unresponsive" means that the instance does not respond. "suspect" and "unreachable" refer to the
+/// instance's node. In these three states, an instance gets calls only if no healthy instance is available.
+///
+/// The brackets after a provider show the number of calls in flight and the recent latency.
+///
+/// With --watch, p2pctl automatically switches to another node if the connected node stops.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -47,10 +47,11 @@ pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output
 /// Upstreams of the connected node.
 #[derive(Clone, Debug, Args)]
 struct Target {
-    /// Full name of the service, or the pattern under which it was registered
+    /// Full name of the service, or the pattern that you registered
     #[arg(value_parser = name)]
     name: ServiceName,
-    /// Only this instance, instead of all on the node; `default` is the one without a name
+    /// Select only this instance. By default, all of the service's instances on the node are selected. An
+    /// instance that was registered without a name is called `default`
     #[arg(long, value_name = "NAME")]
     instance: Option<InstanceName>,
 }

@@ -42,16 +42,27 @@ const MANUALS: [&str; 2] = ["/usr/share/doc/p2p-node/docs", "/usr/local/share/do
 const FENCE: &str = "The health URL fences this server, as it should a database's primary: one failed check resets all its \
     connections, and a 503 counts as a standby's. If the URL only says that the server is ready, register it with --no-fence.";
 
-/// Registers a process with the connected node, as a provider of a service
+/// Registers your server with the connected node, as an instance of a service
 ///
-/// The node connects to the process and publishes the service; from then on, every node of the cluster routes calls to
-/// it. Use it for any gRPC, HTTP or TCP server that runs next to a node. A permanent service needs --lease 0, or an entry under
-/// `services:` in the node's configuration. A schema is needed only for JSON calls and reflection, and is read from the process if that
-/// has reflection. The registration survives restarts of the node. Registering a name and instance again replaces the
-/// earlier registration, so repeat every flag; a drained or disabled one stays so until `enable`.
+/// Use it for any gRPC, HTTP or TCP server that runs next to a node. The node connects to your server and
+/// publishes the service through service discovery. Every node in the cluster can then route calls to the
+/// instance.
+///
+/// A registration survives restarts of the node, but expires if your server stops responding for the time in
+/// --lease. For a permanent service, pass --lease 0, or add an entry under `services:` in the node's
+/// configuration file.
+///
+/// A gRPC service needs a schema only for JSON calls and reflection. If your server supports reflection, the
+/// node reads the schema automatically.
+///
+/// Registering the same name and instance again replaces the earlier registration, so repeat every flag. A
+/// drained or disabled instance keeps that state until you run `services enable`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  p2pctl services register shop-api --upstream http://127.0.0.1:8080 \\
+      --protocol http --health-url /healthz --lease 0
+  p2pctl services register db.orders --upstream tcp://127.0.0.1:5432 --lease 0
   p2pctl services register shop.Orders --upstream http://127.0.0.1:50051
   p2pctl services register 'shop.*' --upstream http://127.0.0.1:50051 \\
       --instance blue --stream-idle-timeout 0
@@ -59,48 +70,53 @@ Examples:
   p2pctl services register shop.Orders --upstream http://127.0.0.1:50051 \\
       --descriptors shop.bin --health tcp
   p2pctl services register shop.Search --upstream https://localhost:8443 \\
-      --tls-ca search_ca.pem --max-concurrent 64 --label release=blue
-  p2pctl services register db.orders --upstream tcp://127.0.0.1:5432")]
+      --tls-ca search_ca.pem --max-concurrent 64 --label release=blue")]
 pub(crate) struct RegisterArgs {
-    /// Full name of the service, package.Service, or a pattern, 'package.*'; by default each service that reflection or the
-    /// schema lists
+    /// Name of the service. For HTTP and TCP, choose a name such as shop-api or db.orders. For gRPC, use the
+    /// full name (package.Service) or a pattern ('package.*'). By default, all gRPC services that reflection
+    /// or the schema lists are registered
     #[arg(value_parser = super::name)]
     name: Option<ServiceName>,
-    /// Where the node reaches the process: http://HOST:PORT, https:// for TLS, or unix:PATH; tcp://HOST:PORT for plain TCP
+    /// Address of your server: http://HOST:PORT, https:// for TLS, unix:PATH, or tcp://HOST:PORT for plain
+    /// TCP
     #[arg(long, value_name = "URL")]
     upstream: UpstreamTarget,
-    /// What it speaks: grpc, http (REST APIs, WebSockets) or tcp; by default grpc, or tcp for tcp://
+    /// Protocol of your server: grpc, http (REST APIs, WebSockets) or tcp. The default is tcp for a tcp://
+    /// upstream, and grpc otherwise
     #[arg(long, value_name = "NAME")]
     protocol: Option<Protocol>,
-    /// Keeps it apart from services of the same name; its full name is then NAMESPACE.NAME
+    /// Namespace that separates the service from other services with the same name. The full name becomes
+    /// NAMESPACE.NAME
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
-    /// Name of this process, if the host runs several for the service
+    /// Name of the instance, if the host runs several instances of the service
     #[arg(long, value_name = "NAME", default_value = "default")]
     instance: InstanceName,
-    /// Schema of a process without reflection: a .proto file; may be repeated
+    /// A .proto file with the schema, for a server without reflection; may be repeated
     #[arg(long, value_name = "FILE", conflicts_with = "descriptors")]
     proto: Vec<PathBuf>,
-    /// Directory in which to find .proto files and their imports; may be repeated
+    /// Directory to search for .proto files and imports; may be repeated
     #[arg(long = "import-path", short = 'I', value_name = "DIR", requires = "proto")]
     import_paths: Vec<PathBuf>,
     /// The schema as a FileDescriptorSet, as written by `protoc --include_imports --descriptor_set_out FILE`
     #[arg(long, value_name = "FILE")]
     descriptors: Option<PathBuf>,
-    /// Do not use the reflection of the process, for example because it is incomplete
+    /// Ignore the server's reflection, for example because the reflection is incomplete
     #[arg(long, requires = "name")]
     no_reflection: bool,
-    /// Timeout of calls without a deadline, in place of rpc_default_timeout; 0 for none
+    /// Timeout of gRPC calls that have no deadline, or 0 for no timeout. Overrides rpc_default_timeout
     #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
     call_timeout: Option<Duration>,
-    /// How long a stream may be idle, in place of rpc_stream_idle_timeout; 0 for no limit
+    /// How long a gRPC stream may be idle, or 0 for no limit. Overrides rpc_stream_idle_timeout
     #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
     stream_idle_timeout: Option<Duration>,
-    /// Health check: auto (grpc.health.v1 if the process supports it), grpc, tcp or none
+    /// Type of health check: auto (grpc.health.v1 if the server supports it), grpc, tcp or none
     #[arg(long, value_name = "HOW", default_value = "auto")]
     health: HealthCheck,
-    /// An http:// or https:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end.
-    /// For an HTTP service it may be a path, and running requests finish, as they do with --no-fence
+    /// An http:// or https:// URL that returns a 2xx status while the instance is healthy. For an HTTP
+    /// service, a path such as /healthz is enough. An instance that fails the check stops getting calls. For
+    /// a TCP or gRPC service, the node also closes open connections and streams, unless you pass --no-fence.
+    /// Running HTTP requests finish
     #[arg(long, value_name = "URL", conflicts_with = "health")]
     health_url: Option<HealthUrl>,
     /// Time between health checks
@@ -109,25 +125,30 @@ pub(crate) struct RegisterArgs {
     /// How long a health check may take, at most 20s
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = p2p_node::config::parse_duration)]
     health_timeout: Duration,
-    /// The Host header of requests for the health URL, for a server that checks it
+    /// Host header to send with requests for the health URL, if your server checks that header
     #[arg(long, value_name = "NAME", requires = "health_url")]
     health_host: Option<HealthHost>,
-    /// The health URL says that the server is ready, not that it is the primary: a failed check ends no connection or stream
+    /// Keep connections and streams open when the health check fails. Use this option if the health URL
+    /// reports whether the server is ready, rather than whether the server is the primary
     #[arg(long, requires = "health_url", conflicts_with = "standby")]
     no_fence: bool,
-    /// Maximum number of concurrent calls; further calls go to other providers, wait for their queue_timeout, or are refused
+    /// Maximum number of concurrent calls to the instance. Additional calls go to other instances, wait for
+    /// the route's queue_timeout, or are rejected
     #[arg(long, value_name = "N")]
     max_concurrent: Option<NonZeroU32>,
-    /// CA certificate (PEM) to verify an https upstream or health URL with. The node keeps a copy: register again when it changes
+    /// CA certificate (PEM) for verifying an https upstream or health URL. The node keeps a copy, so register
+    /// again when the certificate changes
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Client certificate (PEM) for an https server that demands one: a file on the node's host, read for each connection
+    /// Client certificate (PEM) for an https server that requires mTLS. The file must be on the node's host.
+    /// The node reads the file for each connection
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     tls_cert: Option<PathBuf>,
-    /// Private key (PEM) of that certificate, also on the node's host
+    /// Private key (PEM) for --tls-cert. The file must be on the node's host
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// How long to keep the registration once the process has stopped responding; 0 means for ever
+    /// How long to keep the registration after your server stops responding. With 0, the registration never
+    /// expires
     #[arg(long, value_name = "TIME", default_value = "1d", value_parser = p2p_node::config::parse_duration)]
     lease: Duration,
     /// Label to publish with the service, as shown by `services list -o wide`; may be repeated
@@ -135,7 +156,7 @@ pub(crate) struct RegisterArgs {
     labels: Vec<(String, String)>,
     #[command(flatten)]
     switches: Switches,
-    /// Do not ask at a terminal before dropping the health URL of an earlier registration
+    /// Skip the confirmation prompt that appears when the new registration drops an earlier health URL
     #[arg(long, short)]
     yes: bool,
 }

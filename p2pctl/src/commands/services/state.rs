@@ -26,7 +26,8 @@ const WAITING: &str = "waiting for calls in flight";
 /// The node whose service is changed.
 #[derive(Debug, Args)]
 struct At {
-    /// Act on this member, such as one behind NAT, through the first coordinator
+    /// Act on this node instead of the connected node, for example on a node behind NAT. The request goes
+    /// through the first coordinator
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
 }
@@ -171,9 +172,14 @@ impl<'a> Controlled<'a> {
 
 /// Enables a disabled or drained service on the connected node
 ///
-/// Use it after `disable` or `drain`. It waits until the process has passed a health check and other nodes know. The service
-/// stays enabled across restarts. Exit code 8 means that it was not ready after --wait; it gets calls once it is.
-/// A standby is ready if it declines its check, its port accepts, and another instance serves.
+/// Use it after `disable` or `drain`. The command waits until the instance passes a health check and the
+/// other nodes learn of the change. The service stays enabled across restarts.
+///
+/// Exit code 8 means that the instance was not ready after --wait. The instance still gets calls as soon as
+/// it is ready.
+///
+/// A standby instance counts as ready even though it fails the health check. The standby's port must accept
+/// connections, and another instance must be serving.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -184,15 +190,18 @@ pub(crate) struct EnableArgs {
     target: Target,
     #[command(flatten)]
     at: At,
-    /// Fail unless it serves within this time; 0 does not wait. Without it, only warn after 30s
+    /// Fail if the instance is not ready within this time. Use 0 to return immediately. By default, p2pctl
+    /// waits 30s and then only prints a warning
     #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
     wait: Option<Duration>,
 }
 
 /// Disables a service on the connected node immediately
 ///
-/// Use it to take a broken process out of service. Calls in flight continue; new calls, including those already on their
-/// way, go to other nodes or are refused. The service stays disabled across restarts, until `enable`.
+/// Use it to take a broken instance out of service. Calls in flight continue. New calls go to other nodes or
+/// are rejected, including calls that are already on the way to this node.
+///
+/// The service stays disabled across restarts, until you run `services enable`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -210,8 +219,12 @@ pub(crate) struct DisableArgs {
 
 /// Drains a service on the connected node: new calls go elsewhere, and calls in flight can finish
 ///
-/// Use it before you stop the process, so that no call fails; `deploy` also restarts it. The service stays drained across restarts, until
-/// `enable`. Exit code 8 means that calls were still in flight after --wait; the service keeps draining.
+/// Use it before you stop your server, so that no call fails. To drain and restart in one step, use
+/// `services deploy`.
+///
+/// The service stays drained across restarts, until you run `services enable`.
+///
+/// Exit code 8 means that calls were still in flight after --wait. The service keeps draining in that case.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -224,10 +237,10 @@ pub(crate) struct DrainArgs {
     target: Target,
     #[command(flatten)]
     at: At,
-    /// How long to wait for calls in flight; 0 does not wait
+    /// How long to wait for calls in flight. Use 0 to return immediately
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_node::config::parse_duration)]
     wait: Duration,
-    /// End the streams and the unanswered requests, such as long polls, that outlast --wait
+    /// After --wait, close the remaining streams and cancel unanswered requests, such as long polls
     #[arg(long)]
     end_streams: bool,
 }

@@ -15,11 +15,15 @@ use p2p_proto::v1::{Finding, Stats, StatsRow};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Shows the calls of the whole cluster over the last minute, worst first
+/// Shows statistics of the whole cluster's calls in the last minute, worst first
 ///
-/// Use it to find what fails, where, and for whom. Each call counts once, with the status that its caller got. P50 and P99
-/// leave out streams. A TCP service's calls are its connections, and BYTES those from and to its clients. Nodes that did not
-/// respond are named; the calls that entered there are missing.
+/// Use it to find which services fail, on which instances, and for which callers.
+///
+/// Each call counts once, with the status that the caller received. P50 and P99 exclude streams. For a TCP
+/// service, each connection counts as one call, and BYTES is the traffic to and from the clients.
+///
+/// The output lists any nodes that did not respond. Calls that entered the cluster at those nodes are missing
+/// from the figures.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,10 +31,10 @@ Examples:
   p2pctl services stats shop.Stock --by instance
   p2pctl services stats --by caller -o json | jq '.items[0]'")]
 pub(crate) struct StatsArgs {
-    /// Only this service, or those of a pattern such as 'shop.*'
+    /// Show only this service, or the services that match a pattern such as 'shop.*'
     #[arg(value_parser = super::name)]
     name: Option<ServiceName>,
-    /// Show a row for each of these within a service
+    /// Split each service into one row for each method, instance or caller
     #[arg(long, value_name = "WHAT")]
     by: Option<By>,
 }

@@ -15,11 +15,13 @@ use p2p_proto::{Timestamp, v1::VerifyTokenResponse};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// Shows the contents of an access token, and whether the node accepts it
+/// Shows the contents of an access token, and whether the node accepts the token
 ///
-/// Use it when a call is refused, or to see what a token allows. p2pctl decodes the header and the claims without
-/// verifying them. If the node can be reached, it also says whether it accepts the token; exit code 4
-/// means that it does not.
+/// Use it when a call is denied, or to see what a token allows. p2pctl decodes the header and the claims
+/// without verifying the signature.
+///
+/// If the node is reachable, p2pctl also asks the node to verify the token. Exit code 4 means that the node
+/// rejects the token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,7 +29,7 @@ Examples:
   p2pctl --token @ci.token token inspect
   p2pctl token inspect @ci.token -o json | jq .claims.scope")]
 pub(crate) struct InspectArgs {
-    /// Token to inspect; @FILE reads it from a file, - from stdin. Defaults to the one in --token
+    /// Token to inspect. @FILE reads a file, and - reads stdin. By default, the token in --token
     #[arg(value_name = "TOKEN|@FILE|-", allow_hyphen_values = true)]
     token: Option<TokenSource>,
 }

@@ -26,10 +26,16 @@ use std::time::Duration;
 
 /// Issues an access token and prints it to stdout
 ///
-/// Use it to let a program or person without a certificate call services, view the cluster, deploy or change the policy. Anyone who
-/// has the token can use it until it expires, so choose the narrowest scope and the shortest lifetime that work.
-/// A token whose scope names p2p.v1.AuthService/IssueToken can issue other tokens, whose scope and lifetime
-/// cannot exceed its own. Only coordinators issue tokens; if necessary, p2pctl finds one.
+/// Use it to give access to an application or a person without a certificate. A token can allow calling
+/// services, viewing the cluster, deploying, or changing the policy.
+///
+/// Anyone who has the token can use it until it expires. Choose the narrowest scope and the shortest lifetime
+/// that you need.
+///
+/// If the scope includes p2p.v1.AuthService/IssueToken, the holder can issue more tokens. The new tokens
+/// cannot have a wider scope or a longer lifetime than the holder's token.
+///
+/// Only coordinators issue tokens. If necessary, p2pctl finds a coordinator automatically.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -42,27 +48,27 @@ Examples:
       --scope shop.Orders/Get --ttl 10m")]
 #[command(group = ArgGroup::new("grants").required(true).multiple(true))]
 pub(crate) struct IssueArgs {
-    /// Name of the token's holder, as services, logs and revocations show it
+    /// Name of the token's holder, as shown to services, in logs and in revocations
     #[arg(long, value_name = "NAME")]
     subject: Subject,
-    /// Methods that the token can call: shop.Orders/Get, shop.Orders, 'shop.*' or '*'; the last two
-    /// never match p2p. and grpc. services
+    /// Methods that the holder may call, such as shop.Orders/Get, shop.Orders, 'shop.*' or '*'. Patterns such
+    /// as 'shop.*' and '*' never match the built-in p2p. and grpc. services
     #[arg(long, value_name = "GLOB", group = "grants", num_args = 1..)]
     scope: Vec<String>,
-    /// Let it use /ui, top, doctor and the verbs that list or explain
+    /// Allow the holder to use the web UI (/ui), top, doctor and the commands that list or explain
     #[arg(long, group = "grants")]
     view: bool,
-    /// Let it drain and enable this service; repeatable
+    /// Allow the holder to drain and enable this service; may be repeated
     #[arg(long, value_name = "NAME", group = "grants", value_parser = deployed)]
     deploy: Vec<ServiceName>,
-    /// Let it use every verb of `p2pctl policy`
+    /// Allow the holder to use every `p2pctl policy` command
     #[arg(long, group = "grants")]
     policy: bool,
-    /// Lifetime of the token, as in 15m, 24h or 30d
+    /// Lifetime of the token, such as 15m, 24h or 30d
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = ttl)]
     ttl: Duration,
-    /// Let the token issue others, but only for these subjects, as in 'ci-*'; the cluster's policy honours no other subject
-    /// that it gives out
+    /// Allow the holder to issue tokens for the subjects that match this pattern, such as 'ci-*'. The
+    /// cluster's policy ignores any other subject in a token that the holder issues
     #[arg(long, value_name = "GLOB", num_args = 1..)]
     may_issue: Vec<NameGlob>,
 }

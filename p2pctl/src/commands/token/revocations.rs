@@ -13,10 +13,12 @@ use crate::{
 use clap::Args;
 use p2p_proto::v1::RevocationInfo;
 
-/// Lists the revoked tokens, subjects and admins, and the evicted nodes that the answering node enforces
+/// Lists the revocations that the connected node enforces: tokens, subjects, admins and evicted nodes
 ///
-/// Use it to see whether a revocation has reached a node. An entry disappears a few minutes after the last token that it
-/// covers has expired; evictions stay until the node is readmitted.
+/// Use it to see whether a revocation has reached a node.
+///
+/// A revocation is removed from the list a few minutes after the last affected token expires. An eviction
+/// stays in the list until you readmit the node.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -20,10 +20,13 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// Revokes access tokens on all nodes, permanently
 ///
-/// Use it when a token has leaked, or to revoke all tokens of a subject. When the command returns, the revocation is on
-/// a coordinator's disk; within a second, every node refuses calls with the token and closes the connections that used
-/// it. There is no confirmation prompt, because a leak is urgent and a new token is easy to issue. Requires an admin
-/// certificate, and one of --jti, --token and --subject.
+/// Use it when a token has leaked, or to revoke all tokens of a subject. Select the tokens with --jti,
+/// --token or --subject. You need an admin certificate.
+///
+/// When the command returns, the revocation is saved on a coordinator's disk. Within a second, every node
+/// rejects calls with the token and closes the connections that used the token.
+///
+/// The command does not ask for confirmation, because a leak is urgent and a new token is easy to issue.
 #[derive(Debug, Args)]
 #[command(override_usage = "p2pctl token revoke --subject NAME | --jti ID | --token TOKEN")]
 #[command(after_help = "\
@@ -36,13 +39,14 @@ pub(crate) struct RevokeArgs {
     /// Id of the token, as shown by `token inspect`
     #[arg(long, value_name = "ID")]
     jti: Option<String>,
-    /// The token itself; @FILE reads it from a file, - from stdin. P2PCTL_TOKEN is ignored
+    /// Token to revoke. @FILE reads a file, and - reads stdin. P2PCTL_TOKEN is ignored
     #[arg(long, value_name = "TOKEN|@FILE|-", allow_hyphen_values = true)]
     token: Option<TokenSource>,
-    /// All tokens of this subject that have been issued, or will be within the next minute
+    /// Revoke all tokens of this subject, including tokens that are issued within the next minute
     #[arg(long, value_name = "NAME")]
     subject: Option<Subject>,
-    /// Also revoke tokens issued before this time: a date as in 2026-12-24T18:00:00Z, or a time from now, as in 2h
+    /// Also revoke tokens that are issued before this time. Give a date such as 2026-12-24T18:00:00Z, or a
+    /// duration from now such as 2h
     #[arg(long, value_name = "TIME", requires = "subject", value_parser = before)]
     before: Option<i64>,
 }

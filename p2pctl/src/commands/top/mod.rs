@@ -45,14 +45,24 @@ const WIDTH: u16 = 120;
 const INTERVAL_LEAST: Duration = Duration::from_secs(1);
 const INTERVAL_MOST: Duration = Duration::from_secs(60);
 
-/// Shows a live view of the cluster: services with their errors and latency, nodes with their metrics, and events
+/// Shows a live view of the cluster's services, nodes and events
 ///
-/// Use it to watch a cluster during an update or an incident. p2pctl connects to one node, which queries the others, and
-/// switches to another one if that node goes away. The totals and the services count each call of the last minute once; Enter
-/// opens a service into its instances and callers. A node's CALLS/S has the calls that it took in or served, and with its P99
-/// (of unary calls) covers the last five intervals. INTERVAL is the time between two comparisons of records with a peer,
-/// GOSSIP/S the gossip traffic in both directions, and CERT the remaining validity of the certificate. A dash means that the
-/// node did not report the value: it is down, had no calls, or runs a release without it.
+/// Use it to watch errors, latency and node metrics during an upgrade or an incident. Press Enter on a
+/// service to see the instances and callers.
+///
+/// p2pctl connects to one node, which queries the other nodes. If the connected node stops, p2pctl
+/// automatically switches to another node.
+///
+/// The totals and the service rows cover the last minute, and count each call once.
+///
+/// In a node's row, CALLS/S counts the calls that entered at the node or were served there. P99 is the
+/// latency of unary calls. Both columns cover the last five screen updates.
+///
+/// INTERVAL is the time between two gossip rounds, in which the node compares records with a peer. GOSSIP/S
+/// is the gossip traffic in both directions. CERT is the time until the node's certificate expires.
+///
+/// A dash means that the node did not report the value. The node may be down, have had no calls, or run a
+/// release without that value.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -70,7 +80,7 @@ Keys:
   s, S               sort nodes by the next or the previous column
   r                  reverse the order
   /                  filter by name, state, role, zone, label or address;
-                     Esc clears it")]
+                     Esc clears the filter")]
 pub(crate) struct TopArgs {
     /// Print a single snapshot and exit; supports -o json
     #[arg(long)]

@@ -146,6 +146,14 @@ pub(crate) const HOSTS: &[Step] = &[
     ),
     Before("p2pctl leave --purge --yes"),
     Example("p2pctl init --cluster-id shop --node c-1 --san c-1.example.com", &[]),
+    Example(
+        "p2pctl services register shop-api --upstream http://127.0.0.1:8080 --protocol http \
+         --health-url /healthz --lease 0",
+        &[],
+    ),
+    Example("p2pctl services register db.orders --upstream tcp://127.0.0.1:5432 --lease 0", &[]),
+    Example("p2pctl listeners add db.orders --listen 15432", &[]),
+    Example("p2pctl listeners remove db.orders", &[]),
 ];
 
 /// As `leave --purge` advises, because the name worker-1 is taken.

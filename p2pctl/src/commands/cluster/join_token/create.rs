@@ -17,9 +17,11 @@ use std::time::Duration;
 
 /// Creates a join token at a coordinator
 ///
-/// Use it to let a new host join without copying keys: run `p2pctl join TOKEN` there, or start the node yourself with
-/// `p2p-node --join`. Only the token is printed to stdout. Keep it secret until it is used up, since anybody who has it can join:
-/// pass it on like a password, and bind it to one node with --node if you can.
+/// Use it to add a host to the cluster without copying keys. On the new host, run `p2pctl join TOKEN`, or
+/// start the node yourself with `p2p-node --join`. The command prints only the token to stdout.
+///
+/// Treat the token like a password, because anyone who has a valid token can join the cluster. If possible,
+/// restrict the token to one node with --node.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,23 +33,26 @@ Examples:
   p2pctl cluster join-token create --role coordinator --node c-2
   p2pctl cluster join-token create | ssh host p2pctl join -")]
 pub(crate) struct CreateArgs {
-    /// Role of the joining nodes: worker, or coordinator, which gets a CA of its own
+    /// Role of the joining nodes: worker or coordinator. A coordinator gets a CA of its own
     #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = role)]
     role: Role,
-    /// Name of the only node that may join with the token, or a pattern like 'web-*', which also reuses departed workers' names
+    /// Name of the only node that may join with the token, or a pattern such as 'web-*'. A pattern also lets
+    /// new hosts reuse the names of workers that have left
     #[arg(long, value_name = "NAME", value_parser = name_or_pattern)]
     node: Option<String>,
-    /// Service that the nodes may provide, as in shop.Orders or 'shop.*'; by default, all but p2p.* and grpc.*
+    /// Service that the nodes may provide, such as shop.Orders or 'shop.*'. By default, all services except
+    /// p2p.* and grpc.*
     #[arg(long = "allow-service", value_name = "GLOB")]
     allow_services: Vec<String>,
-    /// Lifetime of the token, as in 15m, 1h or 7d
+    /// Lifetime of the token, such as 15m, 1h or 7d
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = ttl)]
     ttl: Duration,
     /// Number of nodes that may join with the token
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// Allow taking over the name of a node whose certificate is still valid; a worker's old certificate becomes invalid
+    /// Let the new host take the name of a node that still has a valid certificate. If that node is a worker,
+    /// the old certificate becomes invalid
     #[arg(long)]
     replace: bool,
 }

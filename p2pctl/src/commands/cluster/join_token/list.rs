@@ -13,10 +13,13 @@ use clap::Args;
 use p2p_client::Connection;
 use p2p_proto::v1::{JoinTokenInfo, JoinTokenState};
 
-/// Lists the join tokens of a coordinator, without their secrets
+/// Lists the join tokens of a coordinator, without the secrets
 ///
-/// Use it to see which tokens are still valid, which nodes joined with them, and why a token is refused. Tokens are shown for a
-/// day after they become invalid. Each coordinator knows only its own.
+/// Use it to see which tokens are still valid, which nodes joined with each token, and why a token is
+/// rejected.
+///
+/// A token stays in the list for one day after it becomes invalid. Each coordinator lists only the tokens
+/// that it created.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -8,10 +8,12 @@ use crate::{
 use clap::Args;
 use p2p_client::Connection;
 
-/// Revokes a join token, so that no other node can join with it
+/// Revokes a join token, so that no more nodes can join with it
 ///
-/// Use it when a token has leaked, or is no longer needed. Nodes that joined with it stay members; the output lists them. It does
-/// not ask for confirmation: a leak is urgent, and a new token is easy to create.
+/// Use it when a token has leaked or is no longer needed. Nodes that already joined with the token stay in
+/// the cluster. The output lists those nodes.
+///
+/// The command does not ask for confirmation, because a leak is urgent and a new token is easy to create.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -28,12 +28,20 @@ use routing::Routing;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Restarts servers without failing calls: drains each host, runs your command, and waits until it is healthy
+/// Runs a rolling deploy: drains each host, runs your command, and waits until the instances are healthy
 ///
-/// Use it to deploy a new release. It begins only if calls have somewhere to go: another instance, or a route with
-/// queue_timeout. Hosts that serve nothing come first. It stops at the first failure, and however it ends, it enables what
-/// it has drained. The command runs here, without a shell, with {node} replaced by the host's node id. Exit code 6 means
-/// that a host was down and keeps its old release; 8 that a server was not healthy after --wait.
+/// Use it to deploy a new release without downtime. Before it starts, p2pctl checks that the restart will not
+/// fail any calls. That needs another healthy instance, or a route with queue_timeout. Hosts that get no
+/// traffic are deployed first.
+///
+/// Your command runs on this machine, without a shell. p2pctl replaces {node} in the command with the node id
+/// of each host.
+///
+/// The deploy stops at the first failure. Whether the deploy succeeds or fails, p2pctl enables every instance
+/// that it drained.
+///
+/// Exit code 6 means that a host was down and still has the old release. Exit code 8 means that an instance
+/// was not healthy after --wait.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -41,28 +49,31 @@ Examples:
   p2pctl services deploy shop.Orders --all -- \\
       ssh {node} systemctl restart orders")]
 pub(crate) struct DeployArgs {
-    /// The services, or the patterns under which they were registered. Those of one host are drained together
+    /// Names of the services, or the patterns that you registered. Services on the same host are drained
+    /// together
     #[arg(value_name = "NAME", required = true, value_parser = super::name)]
     names: Vec<ServiceName>,
-    /// Deploy this member instead of the connected node, through the first coordinator
+    /// Deploy to this node instead of the connected node. The requests go through the first coordinator
     #[arg(long, value_name = "NODE", conflicts_with = "all")]
     node: Option<NodeId>,
-    /// Deploy every host that provides one of the services, through the first coordinator
+    /// Deploy to every host that provides one of the services. The requests go through the first coordinator
     #[arg(long)]
     all: bool,
-    /// Only this instance, instead of all on each host; `default` is the one without a name
+    /// Deploy only this instance on each host. An instance that was registered without a name is called
+    /// `default`
     #[arg(long, value_name = "NAME")]
     instance: Option<InstanceName>,
-    /// How long a restarted server may take to become healthy
+    /// How long a restarted instance may take to become healthy
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = positive)]
     wait: Duration,
-    /// How long calls in flight may take before their streams are ended; by default 30s, or 5s if new calls wait meanwhile
+    /// How long to wait for calls in flight before open streams are closed. By default 30s, or 5s if new
+    /// calls are queued in the meantime
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     drain_wait: Option<Duration>,
-    /// Go on although calls will fail while a host restarts
+    /// Deploy even if calls will fail during the restart
     #[arg(long)]
     allow_outage: bool,
-    /// The command that restarts the server, such as: ssh {node} systemctl restart shop-api
+    /// Command that restarts your server, after `--`. For example: ssh {node} systemctl restart shop-api
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
