@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Checks the page `/ui` in a real browser, with a real cluster behind it, and takes screenshots.
 
+- A healthy cluster is shown without findings.
 - An unauthenticated visitor is told how to get in. The command on the page creates a token, which the page accepts.
 - The page shows members, services and their states, calls and events, on a wide screen and a phone, light and dark.
 - Markup in a label is shown as text, no foreign script runs, and the console stays silent.
@@ -11,10 +12,11 @@
 If tmux is installed, it takes a screenshot of `p2pctl top`, too.
 
 Prints a line for each check, and exits with 1 if one failed. The screenshots go to target/check_ui, or to --pictures.
+The manual uses four of them: copy ui.png, ui-dark.png, ui-findings.png and top.png to docs/images.
 
 Needs chromium and chromedriver (Debian: chromium, chromium-driver), and python3 with venv, and says what is missing. The first
 run needs a network: it installs grpcio, for the services of the cluster, into a virtual environment in target/released. Takes
-about a minute after the build.
+about two minutes after the build.
 """
 
 import argparse
@@ -37,9 +39,18 @@ from harness.terminal import Terminal
 
 WIDE, PHONE = (1280, 960), (390, 844)
 # Columns and rows.
-TERMINAL = (110, 32)
+TERMINAL = (132, 32)
 # Seconds within which the page must refresh, if it does.
 ROUND = 7
+# Hides the panels below the map and the node's own, and returns the height of what remains.
+CROP = """
+const panel = (id) => document.getElementById(id).closest('section').getBoundingClientRect();
+const bottom = Math.max(panel('map').bottom, panel('node').bottom);
+for (const section of document.querySelectorAll('#shown section')) {
+    section.style.visibility = section.getBoundingClientRect().bottom > bottom ? 'hidden' : '';
+}
+return Math.ceil(bottom + scrollY) + 20;
+"""
 
 
 class Page:
@@ -69,10 +80,31 @@ class Page:
             self.browser.picture(os.path.join(self.pictures, f"{name}-{form}.png"), whole or phone)
         self.browser.look(*WIDE)
 
+    def picture_for_manual(self, name, dark=False):
+        """Takes a screenshot of the upper panels, so that no panel is cut."""
+        self.browser.look(*WIDE, dark)
+        self.browser.look(WIDE[0], self.browser.run(CROP), dark)
+        self.browser.picture(os.path.join(self.pictures, f"{name}.png"))
+        self.browser.run("for (const section of document.querySelectorAll('#shown section')) section.style.visibility = ''")
+        self.browser.look(*WIDE)
+
     def silent(self, *expected):
         """Checks that the console has no messages except those that contain one of `expected`."""
         said = [line for line in self.browser.complaints() if not any(word in line for word in expected)]
         self.told("the console is silent", not said, said)
+
+
+def healthy(page, cluster, node):
+    """Looks at the cluster before anything is drained or killed."""
+    token = cluster.p2pctl("token", "issue", "--subject=manual", "--view")
+    page.browser.open(f"https://localhost:{node.port}/ui#token={token}")
+    page.becomes("all hosts of a healthy cluster are alive", "#lead", f"{len(NODES)} of {len(NODES)}")
+    # The rates and their chart need a few refreshes.
+    time.sleep(6 * ROUND)
+    page.told("and there are no findings", page.browser.text("#problems") is None, page.browser.text("#problems"))
+    page.picture_for_manual("ui")
+    page.picture_for_manual("ui-dark", dark=True)
+    page.silent()
 
 
 def enter(page, cluster, node):
@@ -108,6 +140,7 @@ def looks(page, nodes):
     page.becomes("and among the events", "#events", "stock-2", "down")
     time.sleep(2 * ROUND)
     page.picture("cluster")
+    page.picture_for_manual("ui-findings")
     browser.click('#members [data-node="mail-1"]')
     page.becomes("markup in a label is shown as text", "#detail", HOSTILE)
     ran = browser.run("return document.title === 'run' || document.querySelectorAll('main img, dialog img, main script').length > 0")
@@ -187,9 +220,11 @@ def run():
     pictures = arguments.pictures or released.TARGET / "check_ui"
     os.makedirs(pictures, exist_ok=True)
     with shop(folder, sys.executable) as (cluster, nodes), Browser() as browser:
-        cluster.p2pctl("services", "drain", "shop.Prices", at=nodes["api-2"].address)
         page, first = Page(browser, pictures), nodes["coordinator-1"]
         browser.look(*WIDE)
+        # This node has calls of its own to show.
+        healthy(page, cluster, nodes["api-3"])
+        cluster.p2pctl("services", "drain", "shop.Prices", at=nodes["api-2"].address)
         enter(page, cluster, first)
         looks(page, nodes)
         screen = top(cluster, first) if shutil.which("tmux") else print("SKIP  p2pctl top: tmux is missing")
