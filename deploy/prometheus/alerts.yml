@@ -23,7 +23,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No instance of {{ $labels.service }} in {{ $labels.cluster_id }} serves
-          action: Start an instance, or promote a standby. `p2pctl doctor` says what became of each.
+          action: Start an instance, or promote a standby. `p2pctl doctor` shows the state of each instance.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoprovider
 
       - alert: P2pServiceFails
@@ -42,7 +42,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Calls of {{ $labels.service }} in {{ $labels.cluster_id }} fail again and again
-          action: Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` names the hosts.
+          action: Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` lists the hosts.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
 
       # The finding itself takes 15 s, and planned work does not cause it.
@@ -51,7 +51,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No instance of {{ $labels.service }} in {{ $labels.cluster_id }} responds, and its callers give up
-          action: Restart its server, or repair what that waits for. `p2pctl doctor` names the instances.
+          action: Restart your server, or fix the dependency that it is waiting for. `p2pctl doctor` lists the instances.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicehangs
 
       - alert: P2pListenerDropsData
@@ -59,7 +59,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A listener in {{ $labels.cluster_id }} drops data for {{ $labels.service }}
-          action: Its clients write and close at once, so give it a `workload`. `p2pctl doctor` names the node.
+          action: Clients disconnect before the node can identify their Unix user, so set `workload` on the listener. `p2pctl doctor` shows the node.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plistenerdropsdata
 
       - alert: P2pAllCallsDenied
@@ -104,7 +104,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A listener in {{ $labels.cluster_id }} names {{ $labels.service }}, which does not exist
-          action: Register the service, or correct the name. `p2pctl doctor` names the node.
+          action: Register the service, or correct the name. `p2pctl doctor` shows the node.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plistenerwithoutservice
 
       - alert: P2pPolicyProblem
@@ -142,7 +142,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: The node beside Prometheus does not respond at {{ $labels.instance }}, so no node is monitored
+          summary: The node on the Prometheus host does not respond at {{ $labels.instance }}, so no node is monitored
           action: Run `systemctl status p2p-node` and `p2pctl listeners list` on the host of Prometheus.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plocalnodedown
 
@@ -152,7 +152,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Prometheus can scrape no node of {{ $labels.cluster_id }}; its token has probably expired
-          action: Its page /targets has the error. For a 401, write a new token to its file; for a certificate error, copy the current CA file. Otherwise, check the network and the nodes.
+          action: The /targets page of Prometheus shows the error. For a 401, write a new token to the token file; for a certificate error, copy the current CA file. Otherwise, check the network and the nodes.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pallscrapesfail
 
       - alert: P2pNoTargets
@@ -170,7 +170,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Prometheus cannot fetch the list of nodes, so new ones are not scraped
-          action: Its log shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down.
+          action: The log of Prometheus shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdiscoveryfails
 
       - alert: P2pNodeDown
@@ -191,7 +191,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No coordinator of {{ $labels.cluster_id }} answers
-          action: Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md).
+          action: Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/backup.md).
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnocoordinator
 
       # It must last as long as its window, so that a few restarts by an operator do not count.
@@ -218,7 +218,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node_id }} refused to reload its configuration
-          action: It keeps its previous settings, but might not start again. Its log says what is wrong; correct that, and run `p2pctl config reload`.
+          action: The node keeps its previous settings, but might not start again. Fix the errors in the node's log, and run `p2pctl config reload`.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2preloadrefused
 
       - alert: P2pStateNotKept
@@ -226,7 +226,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Node {{ $labels.node_id }} cannot write to its state_directory
-          action: Check whether the disk is full or read-only. The node still serves calls, but refuses revocations, join tokens and registrations, and could not start again.
+          action: Check whether the disk is full or read-only. The node still serves calls, but rejects revocations, join tokens and registrations. Do not restart the node, because it cannot start.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pstatenotkept
 
       - alert: P2pFilesNearLimit
@@ -308,7 +308,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The clock of node {{ $labels.node_id }} differs from the others' by {{ $value | humanizeDuration }}
-          action: Fix time synchronisation on that host (`timedatectl`, chrony). Beyond a minute, the node refuses new tokens or accepts expired ones.
+          action: Fix time synchronization on that host (`timedatectl`, chrony). A node that is behind accepts expired tokens for that much longer, and rejects new tokens if it is over five minutes behind. A node that is ahead expires tokens early.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pclockwrong
 
       - alert: P2pGossipDropsFrames
@@ -326,7 +326,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node_id }} refuses gossip from other nodes ({{ $labels.reason }})
-          action: Its log names the peer. docs/alerts.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA.
+          action: The node's log identifies the peer. docs/alerts.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pgossiprefused
 
   - name: p2p-calls
@@ -346,7 +346,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node_id }} sends no calls to {{ $value }} providers because they failed
-          action: Its log names them. Check whether the node can reach them, and whether their processes respond.
+          action: The node's log lists the providers. Check whether the node can reach them, and whether their instances respond.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcircuitsopen
 
       - alert: P2pRetriesDenied
@@ -433,7 +433,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The certificate of node {{ $labels.node_id }} expires in {{ $value | humanizeDuration }}
-          action: Its renewal is long overdue; the node's log says why it fails. Check that the node reaches a coordinator with the CA's key.
+          action: The renewal is long overdue; the node's log shows why it fails. Check that the node reaches a coordinator with the CA's key.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpires
 
       - alert: P2pCertificateExpiresNow
@@ -442,7 +442,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The certificate of node {{ $labels.node_id }} expires within a day
-          action: As for P2pCertificateExpires, but now. Once the certificate has expired, no other node accepts it.
+          action: Fix the renewal now; the node's log shows why it fails. Once the certificate has expired, other nodes reject this node.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpiresnow
 
       - alert: P2pCaExpires
@@ -450,7 +450,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A root certificate of {{ $labels.cluster_id }} expires in {{ $value | humanizeDuration }}
-          action: Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody.
+          action: Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once the root has expired, nodes stop trusting each other.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcaexpires
 
       # It is reissued when a third of its lifetime is left. As above, a short-lived one alerts only if that is late.
@@ -478,7 +478,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Node {{ $labels.node_id }} has lost revocations and accepts no access token
-          action: It gets them back from the first node that it reaches; find out why it reaches none. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again.
+          action: The node restores its revocations from any other node, so find out why it cannot reach one. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2prevocationsincomplete
 
       - alert: P2pAuditLinesMissing

@@ -176,7 +176,7 @@ tests:
           - exp_labels: { cluster_id: shop, service: db.orders, severity: critical }
             exp_annotations:
               summary: "No instance of db.orders in shop serves"
-              action: "Start an instance, or promote a standby. `p2pctl doctor` says what became of each."
+              action: "Start an instance, or promote a standby. `p2pctl doctor` shows the state of each instance."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoprovider
       - eval_time: 1m
         alertname: P2pServiceFails
@@ -224,7 +224,7 @@ tests:
           - exp_labels: { cluster_id: shop, service: db.orders, severity: warning }
             exp_annotations:
               summary: "A listener in shop names db.orders, which does not exist"
-              action: "Register the service, or correct the name. `p2pctl doctor` names the node."
+              action: "Register the service, or correct the name. `p2pctl doctor` shows the node."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plistenerwithoutservice
       - eval_time: 5m
         alertname: P2pPolicyProblem
@@ -266,7 +266,7 @@ tests:
           - exp_labels: { cluster_id: shop, service: api, severity: critical }
             exp_annotations:
               summary: "Calls of api in shop fail again and again"
-              action: "Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` names the hosts."
+              action: "Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` lists the hosts."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
       - { eval_time: 10m, alertname: P2pServiceFlaps, exp_alerts: [] }
 
@@ -417,7 +417,7 @@ tests:
           - exp_labels: { cluster_id: shop, severity: critical }
             exp_annotations:
               summary: "No coordinator of shop answers"
-              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
+              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/backup.md)."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnocoordinator
 
   - name: every alert fires for a node with every problem
@@ -476,7 +476,7 @@ tests:
           - exp_labels: { severity: warning }
             exp_annotations:
               summary: "Prometheus cannot fetch the list of nodes, so new ones are not scraped"
-              action: "Its log shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down."
+              action: "The log of Prometheus shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdiscoveryfails
       - eval_time: 2h
         alertname: P2pNodeDown
@@ -492,7 +492,7 @@ tests:
           - exp_labels: { cluster_id: shop, severity: critical }
             exp_annotations:
               summary: "No coordinator of shop answers"
-              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
+              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/backup.md)."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnocoordinator
       - eval_time: 2h
         alertname: P2pNodeRestarts
@@ -516,7 +516,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, result: refused, severity: warning }
             exp_annotations:
               summary: "Node c1 refused to reload its configuration"
-              action: "It keeps its previous settings, but might not start again. Its log says what is wrong; correct that, and run `p2pctl config reload`."
+              action: "The node keeps its previous settings, but might not start again. Fix the errors in the node's log, and run `p2pctl config reload`."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2preloadrefused
       - eval_time: 2h
         alertname: P2pStateNotKept
@@ -524,7 +524,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: critical }
             exp_annotations:
               summary: "Node c1 cannot write to its state_directory"
-              action: "Check whether the disk is full or read-only. The node still serves calls, but refuses revocations, join tokens and registrations, and could not start again."
+              action: "Check whether the disk is full or read-only. The node still serves calls, but rejects revocations, join tokens and registrations. Do not restart the node, because it cannot start."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pstatenotkept
       - eval_time: 2h
         alertname: P2pFilesNearLimit
@@ -588,7 +588,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: warning }
             exp_annotations:
               summary: "The clock of node c1 differs from the others' by 2m 0s"
-              action: "Fix time synchronisation on that host (`timedatectl`, chrony). Beyond a minute, the node refuses new tokens or accepts expired ones."
+              action: "Fix time synchronization on that host (`timedatectl`, chrony). A node that is behind accepts expired tokens for that much longer, and rejects new tokens if it is over five minutes behind. A node that is ahead expires tokens early."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pclockwrong
       - eval_time: 2h
         alertname: P2pGossipDropsFrames
@@ -604,7 +604,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, reason: untrusted, severity: warning }
             exp_annotations:
               summary: "Node c1 refuses gossip from other nodes (untrusted)"
-              action: "Its log names the peer. docs/alerts.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
+              action: "The node's log identifies the peer. docs/alerts.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pgossiprefused
       - eval_time: 2h
         alertname: P2pMethodFails
@@ -620,7 +620,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, state: open, severity: warning }
             exp_annotations:
               summary: "Node c1 sends no calls to 2 providers because they failed"
-              action: "Its log names them. Check whether the node can reach them, and whether their processes respond."
+              action: "The node's log lists the providers. Check whether the node can reach them, and whether their instances respond."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcircuitsopen
       - eval_time: 2h
         alertname: P2pRetriesDenied
@@ -697,7 +697,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: warning }
             exp_annotations:
               summary: "The certificate of node c1 expires in 5m 0s"
-              action: "Its renewal is long overdue; the node's log says why it fails. Check that the node reaches a coordinator with the CA's key."
+              action: "The renewal is long overdue; the node's log shows why it fails. Check that the node reaches a coordinator with the CA's key."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpires
       - eval_time: 2h
         alertname: P2pCertificateExpiresNow
@@ -705,7 +705,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: critical }
             exp_annotations:
               summary: "The certificate of node c1 expires within a day"
-              action: "As for P2pCertificateExpires, but now. Once the certificate has expired, no other node accepts it."
+              action: "Fix the renewal now; the node's log shows why it fails. Once the certificate has expired, other nodes reject this node."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpiresnow
       - eval_time: 2h
         alertname: P2pCaExpires
@@ -713,7 +713,7 @@ tests:
           - exp_labels: { cluster_id: shop, severity: critical }
             exp_annotations:
               summary: "A root certificate of shop expires in 29d 22h 0m 0s"
-              action: "Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody."
+              action: "Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once the root has expired, nodes stop trusting each other."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcaexpires
       - eval_time: 2h
         alertname: P2pCoordinatorCaExpires
@@ -737,7 +737,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: critical }
             exp_annotations:
               summary: "Node c1 has lost revocations and accepts no access token"
-              action: "It gets them back from the first node that it reaches; find out why it reaches none. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again."
+              action: "The node restores its revocations from any other node, so find out why it cannot reach one. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2prevocationsincomplete
       - eval_time: 2h
         alertname: P2pAuditLinesMissing
