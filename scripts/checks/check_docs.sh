@@ -2,9 +2,9 @@
 # Follows the tutorial and the guides like a reader, block by block in a separate folder, and compares the output with the page
 # (scripts/lib/run_docs.py). Also checks that every link between pages leads to an existing file and heading, that a script runs
 # each block of commands on the pages, and that every command `p2pctl ...` on any page exists, with its flags. Exits with 1 at the
-# first difference.
+# first difference. A page is any Markdown file of the repository, and a block that the scripts cannot see is an error.
 #
-# Needs cargo, bash, curl, python3 with venv, and a network: guides install grpcio into a virtual environment, and one
+# Needs git, cargo, bash, curl, python3 with venv, and a network: guides install grpcio into a virtual environment, and one
 # builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are
 # missing, or fail if the variable CI is set.
 # grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed, and Prometheus from Debian.
@@ -45,11 +45,13 @@ if [ -n "$clone" ]; then
 fi
 
 echo "==> links and blocks"
-python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md docs/design/*.md
-# Old entries name files that have moved since.
+pages=$(python3 scripts/lib/pages.py)
+# Old entries of the changelog name files and commands that have changed since.
+current=$(echo "$pages" | grep -vx CHANGELOG.md)
+python3 scripts/lib/check_links.py $current
 python3 scripts/lib/check_links.py --installed CHANGELOG.md
 python3 scripts/lib/check_printed_links.py
-python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md docs/*.md docs/design/*.md
+python3 scripts/lib/check_blocks.py $pages
 [ -z "$links_only" ] || exit 0
 
 if [ -z "$bin" ]; then
@@ -76,8 +78,7 @@ program=$(prometheus_program prometheus "$tools")
 [ -z "$program" ] || PATH=$PATH:$(dirname "$program")
 
 echo "==> verbs and flags"
-python3 scripts/lib/check_verbs.py "$bin/p2pctl" README.md CONTRIBUTING.md deploy/README.md docs/*.md deploy/prometheus/*.yml \
-    deploy/kubernetes/*.yaml ARCHITECTURE.md docs/design/*.md
+python3 scripts/lib/check_verbs.py "$bin/p2pctl" $current deploy/prometheus/*.yml deploy/kubernetes/*.yaml
 
 # The service that a guide builds needs no debug information.
 export CARGO_PROFILE_DEV_DEBUG=0
@@ -108,6 +109,8 @@ follow docs/grpc.md
 follow docs/rust.md
 follow docs/calling.md
 follow docs/limits.md
+follow docs/deploys.md
+follow docs/monitoring.md
 follow docs/operating.md
 follow docs/certificates.md#certificates-the-ca-and-disaster-recovery docs/certificates.md#lifetimes \
     docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 # Options before the verb that take a value.
-GLOBAL = {"--endpoint", "--ca", "--cert", "--key", "--token", "--timeout", "-o"}
+GLOBAL = {"--context", "--endpoint", "--ca", "--cert", "--key", "--token", "--timeout", "-o"}
 
 
 def commands(text):
@@ -34,6 +34,9 @@ def check(program, command, seen):
         return None
     while tokens and tokens[0].startswith("-"):
         tokens = tokens[2 if tokens[0] in GLOBAL else 1 :]
+    # The rest is another program's command, as in `services deploy NAME -- COMMAND`.
+    if "--" in tokens:
+        tokens = tokens[: tokens.index("--")]
     verb = []
     for token in tokens:
         if not re.fullmatch(r"[a-z]+(-[a-z]+)*", token):

@@ -8,10 +8,13 @@
     ```sh host=NAME       check_hosts.sh, check_rpm.sh or check_containers.sh runs it as root on this host, where its story needs it
     ```console            the same for a session on several hosts: lines `HOST$ COMMAND`, with the output below, if any. A word with
                           `…` in a command stands for the last one like it that was printed
+    ```sh example         only in docs/cli.md: nothing runs it, but `bash -n` and check_verbs.py must accept it
     ```sh skip            nothing runs it; CONTRIBUTING.md says why
     ```text               the output of the previous block, line by line; spacing may differ, and `…` matches anything. On hosts,
                           it may be an excerpt
     ```proto FILE         (or any other language with a file name) is written to FILE
+
+A fence is three backticks at the start of a line. check_blocks.py rejects all other ways to write a block.
 
 Lines for other actions of the reader:
 
@@ -19,17 +22,27 @@ Lines for other actions of the reader:
     <!-- stop: COMMAND -->      presses Ctrl-C in the terminal where COMMAND runs
     <!-- running: COMMAND -->   starts this local cluster, which the page asks for in its text, and waits until it is ready
     <!-- instead: COMMAND -->   runs COMMAND in the background, in place of a skipped program
-    <!-- type: TEXT -->         answers the questions of the next block on a host"""
+    <!-- type: TEXT -->         answers the questions of the next block on a host
 
+As a program, this file prints the paths of all pages."""
+
+import os
 import re
+import subprocess
 
 # Options of blocks that only run when asked for.
-SPECIAL = ("clone", "host", "skip")
+SPECIAL = ("clone", "example", "host", "skip")
 STEP = re.compile(
     r"^(?:#+ (?P<heading>[^\n]+)|<!-- (?P<action>needs|stop|running|instead|type): (?P<what>[^\n]*) -->"
     r"|```(?P<language>\S*)(?P<info>[^\n]*)\n(?P<body>.*?)^```)$",
     re.MULTILINE | re.DOTALL,
 )
+
+
+def all_pages() -> list[str]:
+    """Returns the Markdown files in the current folder and below it, including new ones that git does not ignore."""
+    listed = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", ":(icase)*.md"], text=True)
+    return sorted({page for page in listed.split("\0") if os.path.isfile(page)})
 
 
 def anchor(heading):
@@ -56,3 +69,7 @@ def options(block):
 def special(block):
     """Returns which of SPECIAL a block is, or None if it always runs."""
     return "host" if block["language"] == "console" else next((word for word in SPECIAL if word in options(block)), None)
+
+
+if __name__ == "__main__":
+    print("\n".join(all_pages()))
