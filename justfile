@@ -36,6 +36,10 @@ lint:
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 
+# Build the manual as a site in target/site, and check its links
+site:
+    scripts/build_site.sh
+
 # Start a local cluster: `just dev --workers 5`
 dev *ARGS:
     cargo run --locked -p p2pctl -- dev {{ ARGS }}
