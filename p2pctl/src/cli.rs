@@ -31,7 +31,7 @@ Exit codes:
   64 + gRPC code    `rpc call`: the called method itself returned an error
 
 Examples:
-  p2pctl dev                        start a local cluster, until Ctrl-C
+  p2pctl dev                        # start a local cluster, until Ctrl-C
   # In the same folder: register a server, add a listener, allow a client
   p2pctl services register db.orders --upstream tcp://127.0.0.1:5432
   p2pctl listeners add db.orders --listen 25432 \\
@@ -144,7 +144,7 @@ impl Cli {
             if error.kind() == ErrorKind::MissingSubcommand {
                 return asking_for_a_verb(Self::tree()).try_get_matches();
             }
-            Err(with_a_suggestion(error))
+            Err(with_a_suggestion(with_separator_tip(error)))
         })?;
         let mut cli = Self::from_arg_matches(&matches)?;
         let source = |name| source(&matches, name);
@@ -187,6 +187,17 @@ fn without_variables(command: clap::Command, left_out: fn(&Arg) -> bool) -> clap
 fn asking_for_a_verb(tree: clap::Command) -> clap::Command {
     let help = tree.clone().render_help();
     without_variables(tree, |_| true).override_help(help)
+}
+
+/// Adds a tip if the command of `services deploy` is missing. Without `--`, clap takes its words for names of services.
+fn with_separator_tip(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::Strings(missing)) = error.get(ContextKind::InvalidArg) else { return error };
+    if error.kind() == ErrorKind::MissingRequiredArgument && missing.iter().any(|it| it.contains("<COMMAND>"))
+    {
+        let tip = "put `--` before the command, as in: p2pctl services deploy shop-api -- systemctl restart shop-api";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 /// Improves clap's suggestions for an unknown verb, which include aliases, and verbs that have little in common with it.

@@ -93,6 +93,14 @@ fn errors_begin_with_a_small_letter() {
 }
 
 #[test]
+fn a_deploy_without_the_separator_is_told_where_to_put_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (code, _, error) = run(dir.path(), &["services", "deploy", "api", "systemctl", "restart", "api"]);
+    assert_eq!(code, Some(2));
+    assert!(error.contains("put `--` before the command"), "{error}");
+}
+
+#[test]
 fn a_name_that_is_nearly_right_gets_the_right_one() {
     let dir = tempfile::tempdir().expect("a directory");
     for (line, right) in [

@@ -167,13 +167,13 @@ settings! {
     @switches
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
     share_connections = false, http_only: true, flag: "share-connections",
-        help: "Let the clients of one caller at one node share connections to an HTTP server";
+        help: "Share connections to an HTTP server among the clients that have the same identity and entry node";
     /// Whether an HTTP request is refused if its body begins with a request line.
     check_bodies = true, http_only: true, flag: "no-check-bodies",
-        help: "Pass on HTTP bodies that begin like a request, for a server that stores files";
+        help: "Forward HTTP bodies that start like a request, for example to a server that stores files";
     /// Whether it fails its health check on purpose while another instance is the active one.
     standby = false, http_only: false, flag: "standby",
-        help: "The process fails its health check on purpose while another instance is the active one";
+        help: "The instance is a standby, which fails its health check on purpose while another instance is active";
 }
 
 impl UpstreamConfig {

@@ -104,7 +104,8 @@ pub(crate) struct RegisterArgs {
     /// Ignore the server's reflection, for example because the reflection is incomplete
     #[arg(long, requires = "name")]
     no_reflection: bool,
-    /// Timeout of gRPC calls that have no deadline, or 0 for no timeout. Overrides rpc_default_timeout
+    /// Timeout of HTTP requests, and of gRPC calls that have no deadline, or 0 for no timeout. Default: none for
+    /// HTTP, and rpc_default_timeout for gRPC
     #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
     call_timeout: Option<Duration>,
     /// How long a gRPC stream may be idle, or 0 for no limit. Overrides rpc_stream_idle_timeout

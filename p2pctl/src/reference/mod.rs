@@ -1,15 +1,12 @@
-//! The reference pages in `docs/`, generated from the code: every configuration key, verb, endpoint and method.
+//! The reference pages in `docs/`, generated from the code: every configuration key, command, endpoint and method.
 //!
 //! `UPDATE_GOLDEN=1 cargo test -p p2pctl reference` rewrites the part of each page below the marker; the part above it is
 //! written by hand. Without that variable, the tests fail if a page is out of date.
 
-use crate::{
-    cli::Cli,
-    commands::{config::effect, rpc::proto_text::comment},
-};
-use clap::{Arg, Command, CommandFactory as _};
+mod commands;
+
+use crate::commands::{config::effect, rpc::proto_text::comment};
 use p2p_node::{
-    app::Arguments,
     auth::{Access, access_of},
     config,
     gateway::Endpoint,
@@ -18,9 +15,7 @@ use prost_reflect::DescriptorPool;
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 
 const MARK: &str = "<!-- Generated from here on, by UPDATE_GOLDEN=1 cargo test -p p2pctl reference -->\n";
-/// What follows this is written by hand again.
-const END_MARK: &str = "\n<!-- End of the generated part -->";
-const OPENAPI: &str = include_str!("../../node/src/gateway/openapi.json");
+const OPENAPI: &str = include_str!("../../../node/src/gateway/openapi.json");
 
 /// The sections of configuration.md, each with its keys.
 const SECTIONS: &[(&str, &str)] = &[
@@ -65,9 +60,8 @@ fn assert_page(name: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
     let page = fs::read_to_string(&path).expect("the page");
     let (by_hand, written) = page.split_once(MARK).expect("the mark");
-    let (written, rest) = written.split_at(written.find(END_MARK).unwrap_or(written.len()));
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        fs::write(&path, format!("{by_hand}{MARK}{generated}{rest}")).expect("the page is writable");
+        fs::write(&path, format!("{by_hand}{MARK}{generated}")).expect("the page is writable");
         return;
     }
     assert_eq!(generated, written, "docs/{name} is out of date; if that is right, run with UPDATE_GOLDEN=1");
@@ -129,129 +123,6 @@ fn the_page_of_configuration_explains_every_key() {
     }
     assert!(missing.is_empty(), "add these to SECTIONS: {missing:?}");
     assert_page("configuration.md", &page);
-}
-
-#[test]
-fn the_page_of_verbs_has_each_with_its_arguments() {
-    let mut root = Cli::command().disable_help_subcommand(true);
-    root.build();
-    let mut page = format!("\n## Global options\n\n| option | | {VALUES} |\n|---|---|---|\n");
-    for arg in root.get_arguments().filter(|arg| arg.is_global_set()) {
-        let values = values(arg).unwrap_or_default();
-        writeln!(page, "| `{}` | {} | {values} |", cell_of(arg), help(arg)).expect("text");
-    }
-    let head = format!("| `p2pctl …` | | {VALUES} |\n|---|---|---|\n");
-    let (groups, verbs): (Vec<_>, Vec<_>) = shown(&root).partition(|verb| verb.has_subcommands());
-    write!(page, "\n## Top-level verbs\n\n{head}").expect("text");
-    verbs.iter().for_each(|verb| rows(verb, "", &mut page));
-    for group in groups {
-        let name = group.get_name();
-        let about = cell(&about(group));
-        write!(page, "\n## {name}\n\n{about}.\n\n{head}").expect("text");
-        rows(group, "", &mut page);
-    }
-    let mut node = Arguments::command();
-    node.build();
-    write!(page, "\n## p2p-node\n\n{}.\n\n| option | |\n|---|---|\n", cell(&about(&node))).expect("text");
-    for arg in node.get_arguments().filter(|arg| !is_everywhere(arg)) {
-        writeln!(page, "| `{}` | {} |", cell_of(arg), help(arg)).expect("text");
-    }
-    assert_page("cli.md", &page);
-}
-
-fn shown(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|verb| !verb.is_hide_set())
-}
-
-fn about(verb: &Command) -> String {
-    verb.get_about().map(ToString::to_string).unwrap_or_default()
-}
-
-fn cell_of(arg: &Arg) -> String {
-    arg.to_string().replace('|', "\\|")
-}
-
-fn help(arg: &Arg) -> String {
-    cell(&arg.get_help().map(ToString::to_string).unwrap_or_default())
-}
-
-/// Whether every command has the option.
-fn is_everywhere(arg: &Arg) -> bool {
-    arg.is_global_set() || ["help", "version"].contains(&arg.get_id().as_str())
-}
-
-/// The header of the column of [`values`].
-const VALUES: &str = "default (values, variable)";
-
-/// An option's default, possible values and environment variable.
-fn values(arg: &Arg) -> Option<String> {
-    if !arg.get_action().takes_values() {
-        return None;
-    }
-    let default = arg.get_default_values().iter().filter(|_| !arg.is_hide_default_value_set());
-    let default: Vec<_> = default.map(|value| format!("`{}`", value.display())).collect();
-    let named = arg.get_possible_values().into_iter().map(|value| value.get_name().to_owned());
-    let others: Vec<_> = named.chain(arg.get_env().map(|name| format!("`{}`", name.display()))).collect();
-    let others = if others.is_empty() { String::new() } else { format!("({})", others.join(", ")) };
-    let all = format!("{} {others}", default.join(" ")).trim().to_owned();
-    Some(all).filter(|all| !all.is_empty())
-}
-
-/// Adds a row for a verb, or for each verb of a group.
-fn rows(verb: &Command, before: &str, page: &mut String) {
-    let name = format!("{before}{}", verb.get_name());
-    if verb.has_subcommands() {
-        shown(verb).for_each(|deeper| rows(deeper, &format!("{name} "), page));
-        return;
-    }
-    let own = verb.get_arguments().filter(|arg| !arg.is_hide_set() && !is_everywhere(arg));
-    let own: Vec<&Arg> = own.collect();
-    let values = own.iter().filter_map(|arg| {
-        let name = arg.get_long().map(|long| format!("`--{long}` ")).unwrap_or_default();
-        values(arg).map(|values| name + &values)
-    });
-    let values = values.collect::<Vec<_>>().join(", ");
-    let arguments = own.iter().map(|arg| {
-        if arg.is_required_set() || arg.is_positional() {
-            format!(" {}", cell_of(arg))
-        } else {
-            format!(" [{}]", cell_of(arg))
-        }
-    });
-    let arguments: String = arguments.collect();
-    writeln!(page, "| `{name}{arguments}` | {} | {values} |", cell(&about(verb))).expect("text");
-}
-
-#[test]
-fn the_page_of_verbs_lists_every_kind_of_output() {
-    let page = include_str!("../../docs/cli.md");
-    let (_, section) = page.split_once("\n## Kinds of structured output\n").expect("the section");
-    let rows = section.lines().take_while(|line| !line.starts_with("## "));
-    let listed: Vec<&str> = rows
-        .filter_map(|row| row.strip_prefix("| `")?.split('`').next())
-        .filter(|kind| *kind != "kind")
-        .collect();
-    let mut kinds = BTreeSet::new();
-    add_kinds(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut kinds);
-    assert_eq!(listed, Vec::from_iter(&kinds), "the list in docs/cli.md, in alphabetical order");
-}
-
-/// Finds the kinds that the source files below `directory` pass to [`crate::output::Output`].
-fn add_kinds(directory: &Path, kinds: &mut BTreeSet<String>) {
-    let before = [".list(\"", ".next_list(\"", ".object(\"", ".next(\"", ".tell(\"", "constKIND:&str=\""];
-    for entry in fs::read_dir(directory).expect("a directory") {
-        let path = entry.expect("readable").path();
-        if path.is_dir() {
-            add_kinds(&path, kinds);
-            continue;
-        }
-        // Without spaces, since rustfmt may break a line before the kind.
-        let text: String = fs::read_to_string(&path).expect("text").split_whitespace().collect();
-        for call in before {
-            let found = text.split(call).skip(1).filter_map(|rest| rest.split('"').next());
-            kinds.extend(found.map(str::to_owned));
-        }
-    }
 }
 
 #[test]
