@@ -123,7 +123,7 @@ def test_the_last_instance_is_drained_only_if_its_calls_wait_or_may_fail(fleet):
     fleet.services("b", "drain", "api")
     fleet.awaits("a,b(draining)")
     said = fleet.deploy(1, "api", at="a")
-    assert "without a, calls of api/" in said and "--allow-outage" in said
+    assert "without a, api would have no healthy instance" in said and "--allow-outage" in said
     assert not fleet.restarted and "a,b(draining)" in fleet.services("a", "list")
     fleet.deploy(0, "api", "--allow-outage", at="a")
 

@@ -64,7 +64,7 @@ pub enum Problem {
         first: u64,
     },
     /// A value of the wrong type or out of range.
-    #[error("found {found}{}, expected {expected}", .why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default())]
+    #[error("{}", invalid_value(found, why.as_deref(), expected))]
     Value {
         /// The value, shortened.
         found: String,
@@ -76,6 +76,18 @@ pub enum Problem {
     /// A rule across keys is violated, or no default could be found.
     #[error("{0}")]
     Rule(String),
+}
+
+/// Describes an invalid value. If one item of a list has a reason, the form of the whole list is beside the point.
+fn invalid_value(found: &str, why: Option<&str>, expected: &str) -> String {
+    let Some(why) = why else { return format!("found {found}, expected {expected}") };
+    if !found.starts_with("item ") {
+        return format!("found {found} ({why}), expected {expected}");
+    }
+    match found.strip_suffix("a mapping") {
+        Some(item) => format!("{item}{why}"),
+        None => format!("found {found} ({why})"),
+    }
 }
 
 fn did_you_mean(nearest: Option<&str>) -> String {

@@ -1,7 +1,7 @@
 //! The table of all configuration keys. The CLI and docs/configuration.md show its doc comments, so they explain how to
 //! choose a value.
 //!
-//! To add a key, add an entry here, and its name to a section in `p2pctl/src/reference.rs`. `at reload` means
+//! To add a key, add an entry here, and its name to a section in `p2pctl/src/reference/mod.rs`. `at reload` means
 //! that a running node adopts a new value (see `app/reload.rs`), `at start` that it needs a restart.
 
 use super::{
@@ -173,7 +173,8 @@ settings! {
     /// number of scrapers that share an address.
     rate_limit_metrics_burst: u32 = "50", at reload;
 
-    /// Calls to user services and to gRPC reflection per minute and client. With 0, the default, callers with
+    /// Calls to your services and to gRPC reflection per minute and client. Despite its name, this limit also
+    /// counts HTTP requests and TCP connections. With 0, the default, callers with
     /// a certificate or token have no limit, and anonymous callers have that of rate_limit_default_requests.
     /// Set it to protect slow services; concurrent calls are limited by calls_per_client_max.
     rate_limit_grpc_requests: u32 = "0", at reload;
@@ -295,12 +296,12 @@ settings! {
     /// are always written at once, new members within a second. A longer interval spares flash memory.
     state_autosave_interval: Duration = "30s", at start;
 
-    /// The timeout of unary calls whose caller set no deadline; 0 for no limit. Choose it above the slowest
+    /// For gRPC only: the timeout of unary calls whose caller set no deadline; 0 for no limit. Choose it above the slowest
     /// method that is called without one. A service's own `timeout` replaces it. Calls of methods without a
     /// schema are exempt, because they may be streams.
     rpc_default_timeout: Duration = "30s", at reload;
 
-    /// How long a stream may go without a message in either direction before it ends with UNAVAILABLE; 0 for
+    /// For gRPC only: how long a stream may go without a message in either direction before it ends with UNAVAILABLE; 0 for
     /// no limit. Choose it above the longest normal silence. A service's own `stream_idle_timeout` replaces
     /// it. The node's own streams are exempt.
     rpc_stream_idle_timeout: Duration = "1h", at reload;

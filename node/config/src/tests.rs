@@ -246,8 +246,8 @@ shutdown_grace: 5 x => found "5 x", expected seconds or a duration such as 250ms
 shutdown_grace: -5 => found -5, expected seconds or a duration such as 250ms, 5s, 2m, 1h or 30d
 shutdown_grace: 99999d => found "99999d" (a duration is at most 36500d), expected seconds or a duration such as 250ms, 5s, 2m, 1h or 30d
 coordinator_addresses: a:1 => found "a:1", expected a list such as ["10.0.0.5:8001", "coordinator.example:8001"]
-coordinator_addresses: ['a:1', b] => found item 2: "b" (the port is missing), expected a list such as ["10.0.0.5:8001", "coordinator.example:8001"]
-advertise_addresses: [0.0.0.0] => found item 1: "0.0.0.0" (others cannot reach an unspecified address; set the one they should dial, such as 10.0.0.5, or leave advertise_addresses empty to have it found), expected a list such as ["10.0.0.5"] or ["10.0.0.5:8001"]
+coordinator_addresses: ['a:1', b] => found item 2: "b" (the port is missing)
+advertise_addresses: [0.0.0.0] => found item 1: "0.0.0.0" (others cannot reach an unspecified address; set the one they should dial, such as 10.0.0.5, or leave advertise_addresses empty to have it found)
 labels: [a] => found a list, expected a mapping such as {disk: ssd}
 labels: {a: 1} => found 1 for the label "a" (put it in quotes to make it text), expected a mapping such as {disk: ssd}
 labels: {'a=b': c} => found a mapping (label name "a=b" is not 1 to 63 of letters, digits, '.', '_', '-' and '/'), expected a mapping such as {disk: ssd}

@@ -31,7 +31,7 @@ with `at=\"provider\"` by the node that serves the call. To count calls, use `at
 - **Prometheus** adds `cluster_id`, `node_id`, `role` and `zone` to every series when it discovers the nodes through \
 `/prometheus/targets`; `deploy/prometheus` has its configuration.
 
-This page is generated from a running node by `UPDATE_GOLDEN=1 cargo test --workspace metrics::`. The same test fails if \
+This page is generated from a running node by `UPDATE_GOLDEN=1 cargo test -p p2p-node --test system metrics`. The same test fails if \
 the page is out of date.
 ";
 

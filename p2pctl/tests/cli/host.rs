@@ -381,7 +381,7 @@ fn who_purges_a_ca_hears_of_it_also_where_the_configuration_does_not_read() {
     }
 }
 
-/// Runs the commands of docs/certificates.md.
+/// Runs the commands of docs/backup.md.
 #[test]
 fn a_root_that_was_lost_comes_back_on_another_host_and_finds_its_cluster() {
     let (c, mut w, mut other) = (Host::coordinator(), Host::new(), Host::new());

@@ -199,6 +199,11 @@ impl Auth {
         match requester.principal {
             Principal::Anonymous => {
                 let uid = requester.uid?;
+                if let Some(via) = &caller.connection.via
+                    && let Some(command) = command_to_allow(caller, via, policy, path)
+                {
+                    return Some(format!("an admin can allow it with `{command}`"));
+                }
                 let advice = "make the user a workload with `p2pctl policy allow`";
                 if policy.is_some() {
                     return Some(advice.to_owned());

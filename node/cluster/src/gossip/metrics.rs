@@ -294,7 +294,7 @@ impl GossipMetrics {
         );
         registry.register_with_unit(
             "clock_skew",
-            "Median lead of other nodes' clocks over this node's clock; beyond 60 s, tokens fail",
+            "Median lead of other nodes' clocks over this node's clock; a node that is more than five minutes behind refuses new tokens",
             Unit::Seconds,
             self.skew.clone(),
         );

@@ -152,11 +152,11 @@ impl fmt::Display for Reason {
             Self::RefusedOther { by, address } => write!(f, "{address} refuses connections from {by}, too"),
             Self::Rumour { by } => write!(f, "reported by {by}"),
             Self::RanOut { after, accusers } => {
-                write!(f, "it did not refute the suspicion within {:.1} s", after.as_secs_f64())?;
+                write!(f, "no response for {:.1} s", after.as_secs_f64())?;
                 match accusers {
                     0 => Ok(()),
-                    1 => f.write_str("; it refused 1 member"),
-                    more => write!(f, "; it refused at least {more} members"),
+                    1 => f.write_str("; 1 node got 'connection refused'"),
+                    more => write!(f, "; at least {more} nodes got 'connection refused'"),
                 }
             }
             Self::Refuted { incarnation, by } => {
@@ -285,7 +285,7 @@ mod tests {
             (Reason::Rumour { by: by.clone() }, "reported by w2"),
             (
                 Reason::RanOut { after: Duration::from_millis(3_040), accusers: 2 },
-                "it did not refute the suspicion within 3.0 s; it refused at least 2 members",
+                "no response for 3.0 s; at least 2 nodes got 'connection refused'",
             ),
             (
                 Reason::NewLife { epoch: Epoch(7), generation: 1, by },

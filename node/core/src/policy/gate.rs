@@ -26,6 +26,12 @@ pub struct Requester<'a> {
 }
 
 impl<'a> Requester<'a> {
+    /// The Unix user of a caller that has no credentials, and is no workload.
+    fn bare_uid(&self) -> Option<u32> {
+        let is_bare = matches!(self.principal, Principal::Anonymous) && self.workload.is_none();
+        if is_bare { self.uid } else { None }
+    }
+
     /// `principal` over its own connection, with the method in scope.
     pub fn of(principal: &'a Principal) -> Self {
         Self {
@@ -382,6 +388,9 @@ impl Decision {
     fn policy_reason(&self, requester: &Requester<'_>) -> String {
         let is_token = matches!(requester.principal, Principal::Token(_));
         match self.verdict {
+            Verdict::Unruled if let Some(uid) = requester.bare_uid() => {
+                format!("no policy rule allows Unix user {uid}")
+            }
             Verdict::Unruled => "no policy rule lists the caller".to_owned(),
             Verdict::Allowed(line) => format!("the rule in line {line} of the policy lists the caller"),
             Verdict::Denied(line) if is_token && !requester.subject_vouched => format!(
@@ -417,6 +426,7 @@ impl Decision {
             (OwnRule::None, _) if self.audited && requester.workload.is_some() => {
                 ", and without a policy its user has no credentials".to_owned()
             }
+            (OwnRule::None, _) if requester.bare_uid().is_some() => String::new(),
             (OwnRule::None, _) => ", so the caller needs credentials".to_owned(),
         }
     }

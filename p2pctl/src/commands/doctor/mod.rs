@@ -336,7 +336,13 @@ fn text(findings: &[Finding], examined: &[String], output: &Output) -> String {
     }
     let block = |finding: &Finding| {
         let mut lines = Table::lines("");
-        lines.row(vec![finding.subject.as_str().into(), Cell::new(finding.what.as_str(), Tone::Warn)]);
+        // A finding about a service goes on with those about its instances, each of which gets a line.
+        let what = finding.what.replace("; the instance ", "\nthe instance ");
+        let mut label = finding.subject.as_str();
+        for line in what.split('\n') {
+            lines.row(vec![label.into(), Cell::new(line, Tone::Warn)]);
+            label = "  and";
+        }
         lines.row(vec!["  why".into(), finding.why.as_ref().into()]);
         lines.row(vec!["  fix".into(), finding.fix.as_str().into()]);
         output.render(&lines)
@@ -356,6 +362,24 @@ fn names(nodes: &[String]) -> String {
 mod tests {
     use super::*;
     use crate::output::Format;
+
+    #[test]
+    fn each_instance_in_a_finding_has_a_line() {
+        let finding = Finding {
+            check: "no_provider".into(),
+            subject: "api".to_owned(),
+            what: "it has no provider; the instance a is failing: x; the instance b is failing: y".to_owned(),
+            why: "its calls fail".into(),
+            fix: "start it".to_owned(),
+        };
+        let shown = text(&[finding], &[], &Output::new(Format::Table));
+        let expected = [
+            "api    it has no provider",
+            "  and  the instance a is failing: x",
+            "  and  the instance b is failing: y",
+        ];
+        assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), expected);
+    }
 
     #[test]
     fn a_suspect_node_is_listed_once() {

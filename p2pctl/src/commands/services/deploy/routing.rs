@@ -10,11 +10,14 @@ use crate::{
 };
 use p2p_core::ServiceName;
 use p2p_proto::v1::CheckDrainRequest;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// How long the connected node may take to hear that the host before serves again.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many methods a refusal names.
+/// How many services a refusal names.
 const NAMED_MAX: usize = 3;
 
 /// What becomes of new calls while a host is drained.
@@ -129,14 +132,35 @@ fn request(name: &ServiceName, host: &Host, earlier: &[Host]) -> CheckDrainReque
 }
 
 fn refusal(host: &Host, forecast: &Forecast) -> Failure {
-    let methods = &forecast.failing_methods;
-    let mut named: Vec<String> = methods.iter().take(NAMED_MAX).map(|method| as_glob(method)).collect();
-    if methods.len() > NAMED_MAX {
-        named.push(format!("{} more", methods.len() - NAMED_MAX));
+    let mut named = without_instance(&forecast.failing_methods);
+    if named.len() > NAMED_MAX {
+        let more = named.split_off(NAMED_MAX).len();
+        named.push(format!("{more} more"));
     }
-    let text = format!("without {}, calls of {} would have no healthy instance", host.node, named.join(", "));
-    Failure::other(printable(&text))
-        .hint("Start another instance, give their route a queue_timeout, or accept failing calls with --allow-outage")
+    let text = format!("without {}, {} would have no healthy instance", host.node, named.join(", "));
+    let has_replicas = host.names().any(|name| host.instances_of(name).count() > 1);
+    let remedy =
+        if has_replicas { "Deploy one instance at a time with --instance" } else { "Start another instance" };
+    Failure::other(printable(&text)).hint(&format!(
+        "{remedy}, give the service's route a queue_timeout, or accept failing calls with --allow-outage"
+    ))
+}
+
+/// Names each service of the failing `methods`, or its method if only one fails.
+fn without_instance(methods: &[String]) -> Vec<String> {
+    let mut by_service: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for method in methods {
+        let service = method.split('/').next().unwrap_or(method);
+        by_service.entry(service).or_default().push(method);
+    }
+    let mut named = Vec::new();
+    for (service, methods) in by_service {
+        match methods[..] {
+            [only] => named.push(as_glob(only)),
+            _ => named.push(service.to_owned()),
+        }
+    }
+    named
 }
 
 /// `shop.Stock/*` or `shop.*` for the example that stands for the methods without a schema.
