@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What a policy and the web protocols add to a call through two nodes, and how fast a policy is enforced.
 
-Needs h2load and valgrind. docs/design/requests.md has the method.
+Needs h2load and valgrind. docs/design/benchmarks.md has the method.
 """
 
 import argparse

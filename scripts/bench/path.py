@@ -207,7 +207,7 @@ class Results:
             for rival in RIVALS
         }
         steps = [str(LOADS[load][1] * LOADS[load][2]) for _, load, _ in SMALL_CALLS]
-        title = "CPU time per small gRPC call, as a multiple of a rival's (logarithmic; less is better)"
+        title = "CPU time per small gRPC call, as a multiple of a rival's (less is better)"
         Path(directory, "images").mkdir(exist_ok=True)
         Path(directory, "images", "cpu.svg").write_text(plot.svg(title, "calls in flight", steps, lines))
 

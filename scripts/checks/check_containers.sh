@@ -42,8 +42,8 @@ nspawn_with_containers() {
         --bind-ro="$PWD:/src" --bind-ro="$target:/target" --bind=/proc:/run/host/proc --bind=/sys:/run/host/sys
 }
 
-# block FILE: prints the block of the page that has this file name.
-block() { awk -v name="$1" '/^```/ { is_inside = $2 == name; next } is_inside' docs/containers.md; }
+# block FILE: prints the block of the pages that has this file name.
+block() { awk -v name="$1" '/^```/ { is_inside = $2 == name; next } is_inside' docs/containers.md docs/deploys.md; }
 # project NAME ARGUMENT...: runs Compose on web-1.
 project() {
     folder=$1
@@ -104,7 +104,7 @@ block api/compose.yaml >"$on_web/api/compose.yaml"
 block jobs/compose.yaml >"$on_web/jobs/compose.yaml"
 on web-1 useradd --create-home report
 on web-1 systemd-run --quiet --wait loginctl enable-linger report
-follow docs/containers.md#a-client docs/containers.md#podman
+follow docs/containers.md#connect-a-container-to-a-service docs/containers.md#podman
 project shop up --detach
 # shellcheck disable=SC2016  # the container's variable
 expect "the page's client" "$(project shop exec -T app sh -c 'psql "$DATABASE_URL" -Atc "select 7"')" 7
@@ -114,7 +114,7 @@ echo "==> ten deploys of Redis under load"
 on web-1 docker import --change 'CMD ["redis-server", "--protected-mode", "no", "--enable-debug-command", "yes"]' \
     app.tar redis >/dev/null
 mkdir "$on_web/cache"
-block cache/compose.yaml >"$on_web/cache/compose.yaml"
+block compose.yaml >"$on_web/cache/compose.yaml"
 project cache up --detach --wait
 on web-1 p2pctl services register cache --upstream tcp://127.0.0.1:6379
 on c-1 sh -ec "
@@ -195,13 +195,13 @@ on web-1 docker rm --force tools >/dev/null
 
 echo "==> replicas of a server"
 project api up --detach
-follow docs/containers.md#a-server
+follow docs/containers.md#register-a-server-in-a-container
 on c-1 p2pctl policy allow shop-api --workload local --user root --nodes c-1 >/dev/null 2>&1
 on c-1 p2pctl listeners add shop-api --listen 18080 >/dev/null 2>&1
 await c-1 '^3$' sh -c 'curl --silent "http://127.0.0.1:18080/name?[1-30]" | sort -u | wc -l'
 
 echo "==> a node as a sidecar, twice"
-follow docs/containers.md#a-node-as-a-sidecar
+follow docs/containers.md#run-a-node-as-a-sidecar
 for _ in first second; do
     project jobs up --detach --wait
     expect "the sidecar's client" "$(project jobs exec -T app psql -h 127.0.0.1 -p 15432 -U shop postgres -Atc 'select 7')" 7

@@ -60,8 +60,6 @@ if [ -z "$bin" ]; then
         # Keeps the README's `cargo install` out of the caller's ~/.cargo/bin.
         export CARGO_INSTALL_ROOT="$work/installed"
         XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md deploy/README.md docs/rust.md
-        # The README's steps have changed a file there.
-        git checkout --quiet config
     fi
     cargo build --release --locked -p p2p-node -p p2pctl -p p2p-client --bins --example greeter --example bench --example call
     bin=$(realpath "${CARGO_TARGET_DIR:-target}/release")
@@ -100,7 +98,7 @@ follow() {
     folder=$(mktemp -d "$work/XXXXXX")
     XDG_CONFIG_HOME=$folder TMPDIR=$work python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
-follow docs/by-hand.md docs/certificates.md#recovery-drill --with-files
+follow docs/by-hand.md docs/backup.md#recovery-drill --with-files
 follow docs/tutorial.md
 follow docs/team.md
 [ -z "$tutorial_only" ] || exit 0
@@ -112,7 +110,13 @@ follow docs/limits.md
 follow docs/deploys.md
 follow docs/monitoring.md
 follow docs/operating.md
-follow docs/certificates.md#certificates-the-ca-and-disaster-recovery docs/certificates.md#lifetimes \
-    docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups
+follow docs/certificates.md
+follow docs/backup.md#what-to-back-up docs/backup.md#back-up-the-ca docs/backup.md#back-up-the-policy
+follow docs/joining.md
+follow docs/services.md
+follow docs/policy.md
+follow docs/troubleshooting.md
+follow docs/upgrading.md
+follow docs/production.md
 follow docs/configuration.md
 follow docs/tracing.md

@@ -132,7 +132,7 @@ follow docs/networks.md#nftables docs/networks.md#test-the-port
 can_connect || { echo "the firewall still drops connections to the node" >&2; exit 1; }
 
 echo "==> the audit log"
-follow docs/operating.md#audit-log
+follow docs/monitoring.md#audit-log
 on c-1 p2pctl token issue --subject ci --scope 'shop.*' >/dev/null
 on c-1 grep '"act":"p2p.v1.AuthService/IssueToken"' /var/log/p2p/audit.jsonl
 
@@ -156,7 +156,7 @@ tar --extract --gzip --file "$target"/dist/p2p-core-*.tar.gz --directory "$work/
     --wildcards '*/bin/*'
 rm "$work"/w-2/root/p2p-node_*.deb
 boot w-2
-follow deploy/README.md#without-the-package docs/joining.md#adding-and-removing-nodes
+follow deploy/README.md#install-from-source docs/joining.md#adding-a-host
 await c-1 'w-2 worker alive 10.0.0.3:8001' p2pctl cluster nodes
 
 echo "==> a second coordinator, and a new root"
@@ -173,7 +173,7 @@ archive=$(basename "$target"/dist/p2p-core-*.tar.gz .tar.gz)
 mkdir -p "$work/api-1/root/$archive/certs"
 for file in api-1_key api-1_cert ca_cert; do cp "$work/c-1/etc/p2p/certs/$file.pem" "$work/api-1/root/$archive/certs/"; done
 boot api-1
-follow deploy/README.md#from-the-archive deploy/README.md#by-hand
+follow deploy/README.md#from-the-archive deploy/README.md#set-up-a-host-manually
 await c-1 'api-1 worker alive 10.0.0.5:8001' p2pctl cluster nodes
 
 echo "==> the first coordinator is lost"
@@ -190,7 +190,7 @@ make c-1 1
 cp "$work/shop-ca.backup" "$work/c-1/root/"
 boot c-1
 install_package c-1
-follow docs/certificates.md#the-first-coordinator-is-gone
+follow docs/backup.md#the-first-coordinator-is-gone
 await c-1 'w-1 worker alive' p2pctl cluster nodes
 
 echo "==> a database"
@@ -219,8 +219,19 @@ follow docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest
 await web-1 welcome runuser -u shop -- curl --silent http://127.0.0.1:18080/
 await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/15432'
 
+echo "==> a host that accepts no connections"
+make office-1 8
+boot office-1
+install_package office-1
+follow docs/joining.md#adding-a-host-behind-nat
+await c-1 'office-1 worker alive via' p2pctl cluster nodes
+
+echo "==> an upgrade"
+follow docs/upgrading.md#upgrade-a-node
+
 echo "==> leave"
-for host in w-2 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done
+follow docs/joining.md#removing-a-host docs/joining.md#forgetting-a-lost-host
+for host in office-1 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done
 on w-1 p2pctl leave --purge --yes
 await c-1 'w-1 worker left' p2pctl cluster nodes
 on w-1 sh -c '! systemctl is-enabled --quiet p2p-node && ! [ -e /etc/p2p/node.yaml ] && ! [ -e /var/lib/p2p-node ]'
@@ -236,7 +247,7 @@ on c-1 systemctl stop p2p-node
 on c-1 sh -c 'echo damaged >/var/lib/p2p-node/jwt_blacklist.json'
 on c-1 systemctl start p2p-node
 if list_nodes; then echo "a token is accepted that may be revoked" >&2; exit 1; fi
-follow docs/certificates.md#revocations-on-disk-were-damaged
+follow docs/backup.md#revocations-on-disk-were-damaged
 list_nodes
 
 echo "==> removal of the package"

@@ -67,7 +67,7 @@ for host in c-1 w-1; do cp "$rpm" "$work/requirements.rpm" scripts/lib/echo_load
 for host in w-1 api-1; do systemctl --quiet --root="$work/$host" disable firewalld; done
 for host in c-1 w-1 api-1; do boot $host; done
 for host in c-1 w-1; do on $host rpm --install /root/requirements.rpm; done
-follow deploy/README.md#rhel-and-its-relatives docs/first-cluster.md#create-the-cluster
+follow deploy/README.md#rhel-and-compatible-systems docs/first-cluster.md#create-the-cluster
 on w-1 sh -c 'rpm --install --excludedocs /root/p2p-node-*.rpm'
 on w-1 test -s /usr/share/doc/p2p-node/LICENSE || fail "an installation without documentation lacks the licence"
 on w-1 test ! -e /usr/share/doc/p2p-node/README.md || fail "the documentation is not marked"

@@ -13,6 +13,7 @@ from harness.process import ROOT, wait_for
 
 pytestmark = pytest.mark.namespaces
 MANUAL = Path(ROOT, "docs/certificates.md").read_text()
+RECOVERY = Path(ROOT, "docs/backup.md").read_text()
 
 
 @pytest.fixture
@@ -76,7 +77,7 @@ def test_a_surviving_coordinator_takes_the_root_key(add_host):
     assert "root_key" in checks(second)
     assert second.attempt("p2pctl certs revoke --admin bob").returncode not in (0, 6)
 
-    runbook = re.search(r"### Giving the root key.*?```sh skip\n(.*?)```", MANUAL, re.DOTALL)[1]
+    runbook = re.search(r"### Giving the root key.*?```sh skip\n(.*?)```", RECOVERY, re.DOTALL)[1]
     forget, *steps = runbook.splitlines()
     second.run(forget)
     assert "root_key" in checks(second)

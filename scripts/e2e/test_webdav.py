@@ -32,6 +32,6 @@ def test_litmus_judges_a_webdav_server_as_it_does_directly(pair):
 
     direct = warnings(port)
     through_nodes = warnings(pair.offer("dav", port, "http"))
-    # Apache refuses a target with a fragment, but nodes drop the fragment (docs/http.md, Limits).
+    # Apache refuses a target with a fragment, but nodes drop the fragment (docs/design/http.md).
     through_nodes.pop("delete_fragment", None)
     assert through_nodes == direct

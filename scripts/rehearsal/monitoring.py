@@ -22,8 +22,8 @@ def start_prometheus(host: Host, file: str, replacements: dict[str, str]) -> Non
 
 
 def start_without_secrets(host: Host) -> None:
-    """Follows the recipe of production.md on a host with a node."""
-    recipe = Path(ROOT, "docs/production.md").read_text().partition("## Prometheus")[2].split("```")[1]
+    """Follows the recipe of monitoring.md on a host with a node."""
+    recipe = Path(ROOT, "docs/monitoring.md").read_text().partition("## Set up Prometheus")[2].split("```")[1]
     for line in recipe.splitlines():
         if line.startswith("p2pctl"):
             host.run(line)

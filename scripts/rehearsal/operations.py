@@ -28,7 +28,7 @@ from ledger import STREAMS, Request, Window
 # team.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
-ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (first-cluster.md)"
+ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (deploys.md)"
 PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operating.md)"
 LASTING = (*STREAMS, "poll")
 # databases.md promises that TCP connections survive it.
@@ -241,7 +241,7 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
 
     began = time.monotonic()
     with (
-        company.ledger.tolerating("all providers restart at the same time (upgrading.md)", may_fail),
+        company.ledger.tolerating("all providers restart at the same time (design/restarts.md)", may_fail),
         company.alarms.fault(*company.providers, *company.nodes),
         ThreadPoolExecutor(len(company.nodes)) as pool,
     ):
