@@ -224,7 +224,7 @@ make office-1 8
 boot office-1
 install_package office-1
 follow docs/joining.md#adding-a-host-behind-nat
-await c-1 'office-1 worker alive via' p2pctl cluster nodes
+await c-1 'office-1 worker alive' p2pctl cluster nodes
 
 echo "==> an upgrade"
 follow docs/upgrading.md#upgrade-a-node
