@@ -12,7 +12,7 @@ use crate::{
         state::StoredService,
     },
 };
-use p2p_config::format_duration;
+use p2p_config::{SeedHost, UpstreamAddress, format_duration};
 use p2p_core::{
     Protocol, ServiceName,
     instance::{Check, Health, Rules, State},
@@ -24,6 +24,7 @@ use p2p_proto::{
 };
 use std::{
     collections::BTreeSet,
+    net::{Ipv4Addr, Ipv6Addr},
     num::NonZeroU32,
     sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -345,8 +346,21 @@ impl Hosted {
                     .to_owned()
             }
             None if self.has_declined => self.advise_standby(),
-            None => String::new(),
+            None => self.advise_localhost(),
         }
+    }
+
+    /// The advice for a refused connection to a loopback address: servers that listen on `localhost` may get only one of its two.
+    fn advise_localhost(&self) -> String {
+        let Some(Problem::Dial(error)) = &self.problem else { return String::new() };
+        let DialError::Refused(target) = &**error else { return String::new() };
+        let UpstreamAddress::Tcp(url) = &target.address else { return String::new() };
+        let other = match url.address.host {
+            SeedHost::Ip(ip) if ip == Ipv4Addr::LOCALHOST => "[::1]",
+            SeedHost::Ip(ip) if ip == Ipv6Addr::LOCALHOST => "127.0.0.1",
+            SeedHost::Ip(_) | SeedHost::Name(_) => return String::new(),
+        };
+        format!("if it listens only on {other}, write localhost in that address")
     }
 
     /// The advice for an instance that declines its check, unless its settings say whether it may be a standby.
