@@ -21,7 +21,7 @@ use hyper_util::{
     server::conn::auto,
 };
 use p2p_client::{CallError, Channel, Connection};
-use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
+use p2p_core::{MethodPath, Scope, ServiceName, namespace::Namespace};
 use p2p_node::{
     auth::{EXPECTED_NAMESPACE, NAMESPACE},
     server::{
@@ -30,7 +30,11 @@ use p2p_node::{
         may_come_from_a_page,
     },
 };
-use p2p_transport::tcp::{self, Broken, Socket};
+use p2p_proto::v1::ExplainRequest;
+use p2p_transport::{
+    liveness::beside,
+    tcp::{self, Broken, Socket},
+};
 use std::{
     convert::Infallible,
     fs::File,
@@ -126,7 +130,15 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
         None => OnceLock::new(),
     };
     let port = Port { path, is_http: Arc::new(is_http), namespace: args.namespace.clone(), node };
-    until_interrupted(port.serve(listener, address, args.allow_all_users, output)).await
+    let scope = session.token()?.and_then(|token| token.scope());
+    let checker = port.clone();
+    // The port serves meanwhile, so that a slow node delays no client.
+    let check = async {
+        if let Some(why) = checker.why_refused(scope.as_ref()).await {
+            output.note(&printable(&format!("warning: connections will be refused: {why}")));
+        }
+    };
+    until_interrupted(beside(check, port.serve(listener, address, args.allow_all_users, output))).await
 }
 
 fn users_unknown(error: io::Error) -> Failure {
@@ -263,6 +275,29 @@ impl Port {
             } else {
                 output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell.");
             }
+        }
+    }
+
+    /// Why the named service cannot be reached, if that is known already. `scope` is that of the caller's token.
+    async fn why_refused(&self, scope: Option<&Scope>) -> Option<String> {
+        let path = self.path.as_ref()?;
+        let service = path.service();
+        if scope.is_some_and(|scope| !scope.reaches(service)) {
+            return Some(format!(
+                "the scope of your token does not include {service}; an admin can issue one with --scope '{service}/*'"
+            ));
+        }
+        let request = ExplainRequest { method: path.to_string(), principal: String::new() };
+        match self.node.explain(request).await {
+            // The rules of an HTTP service may admit some verbs only.
+            Ok(explained) if !explained.allowed && self.speaks_http(service).await == Some(false) => {
+                Some(explained.reason)
+            }
+            Err(CallError::Status(status)) if status.code() == Code::Unauthenticated => {
+                Some(status.message().to_owned())
+            }
+            // Most tokens may not ask.
+            Ok(_) | Err(_) => None,
         }
     }
 
