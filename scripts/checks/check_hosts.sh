@@ -219,6 +219,24 @@ follow docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest
 await web-1 welcome runuser -u shop -- curl --silent http://127.0.0.1:18080/
 await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/15432'
 
+echo "==> a new web host has the port, also after a reboot without coordinators"
+make web-9 9
+boot web-9
+install_package web-9
+on web-9 useradd shop
+on c-1 p2pctl cluster join-token create --node web-9 | on web-9 p2pctl join -
+on web-9 runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/15432' | grep welcome
+on web-9 sh -ec 'printf "[Unit]\nAfter=p2p-node.service\n[Service]\nType=oneshot\nRemainAfterExit=yes\nUser=shop
+ExecStart=bash -c \": </dev/tcp/127.0.0.1/15432\"\n[Install]\nWantedBy=multi-user.target\n" >/etc/systemd/system/client.service
+    systemctl enable --quiet client'
+for host in c-1 c-2; do on $host systemctl stop p2p-node; done
+on web-9 systemctl poweroff
+wait "$(cat "$work/web-9.pid")" || true
+boot web-9
+on web-9 systemctl is-active client
+await web-9 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/15432'
+for host in c-1 c-2; do on $host systemctl start p2p-node; done
+
 echo "==> a host that accepts no connections"
 make office-1 8
 boot office-1
@@ -231,7 +249,7 @@ follow docs/upgrading.md#upgrade-a-node
 
 echo "==> leave"
 follow docs/joining.md#removing-a-host docs/joining.md#forgetting-a-lost-host
-for host in office-1 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done
+for host in web-9 office-1 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done
 on w-1 p2pctl leave --purge --yes
 await c-1 'w-1 worker left' p2pctl cluster nodes
 on w-1 sh -c '! systemctl is-enabled --quiet p2p-node && ! [ -e /etc/p2p/node.yaml ] && ! [ -e /var/lib/p2p-node ]'

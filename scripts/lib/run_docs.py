@@ -27,7 +27,7 @@ PATIENCE = 30
 # Maximum seconds for a block: one builds a program with its dependencies, and one in a new clone builds everything.
 BLOCK_TIMEOUT = 1200
 CLONE_TIMEOUT = 3600
-PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "50054", "4318", "6380", "6381", "8080", "8081", "9090")
+PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "50054", "4318", "6380", "8080", "8081", "9090", "16379", "18080")
 ON_HOST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "on_host.sh")
 # A command of a session on hosts, with its output.
 SESSION = re.compile(r"^(\S+)\$ +(.+)\n((?:(?!\S+\$ ).*\n)*)", re.MULTILINE)
@@ -39,7 +39,8 @@ def free_ports(count):
     """Returns the first of `count` consecutive free ports, as `p2pctl dev` needs them."""
     # At random, because another run may have chosen ports on which it does not listen yet.
     # Below the ports of `cargo test`, whose servers would get the dials of these nodes.
-    bases = range(19001, 20981, 20)
+    # Among the ports that a policy may open.
+    bases = range(19001, 19981, 20)
     for base in random.sample(bases, len(bases)):
         sockets = []
         try:

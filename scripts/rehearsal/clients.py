@@ -43,7 +43,7 @@ Connection = Generator[str, None, None]
 
 
 def open_channel() -> grpc.Channel:
-    return grpc.insecure_channel("127.0.0.1:8000", [("grpc.use_local_subchannel_pool", 1)])
+    return grpc.insecure_channel("127.0.0.1:18000", [("grpc.use_local_subchannel_pool", 1)])
 
 
 def unary() -> Connection:
@@ -76,7 +76,7 @@ def cache() -> Connection:
 
 
 def http(verb: str, path: str, size: int = 32, timeout: float = TIMEOUT) -> Connection:
-    with HTTPConnectionPool("127.0.0.1", 8000, timeout=timeout, retries=False) as pool:
+    with HTTPConnectionPool("127.0.0.1", 18000, timeout=timeout, retries=False) as pool:
         while True:
             body = os.urandom(size // 2).hex().encode()
             response = pool.request(verb, path, body=body or None, headers={"host": "shop-api.localhost"})
@@ -86,7 +86,7 @@ def http(verb: str, path: str, size: int = 32, timeout: float = TIMEOUT) -> Conn
 
 
 def websocket() -> Connection:
-    with connect("ws://shop-api.localhost/", sock=socket.create_connection(("127.0.0.1", 8000))) as connection:
+    with connect("ws://shop-api.localhost/", sock=socket.create_connection(("127.0.0.1", 18000))) as connection:
         while True:
             connection.send("host?")
             yield connection.recv(TIMEOUT)

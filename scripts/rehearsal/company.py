@@ -38,7 +38,7 @@ CALL_THREADS_MAX = 8
 HEAL_TIMEOUT = 45
 # A request may still be sent to a killed node until its reset has arrived.
 RESET_DELAY = 1
-LISTENERS = {"shop.Orders": 8000, "db.orders": 15432, "db.cache": 16379}
+LISTENERS = {"shop.Orders": 18000, "db.orders": 15432, "db.cache": 16379}
 SECRET = "Planted4711"
 REGISTRATIONS = {
     "shop.Orders": "--upstream http://127.0.0.1:50051",
@@ -143,13 +143,6 @@ class Company:
             host.configure(call_threads=CALL_THREADS_MAX)
         host.start_node()
         self.nodes[host.name] = host
-        if host not in self.coordinators:
-            self.add_listeners(host)
-
-    def add_listeners(self, host: Host) -> None:
-        for service, port in LISTENERS.items():
-            if self.providers[service]:
-                host.run(f"p2pctl listeners add {service} --listen {port}")
 
     def remove(self, host: Host) -> None:
         del self.nodes[host.name]
@@ -167,7 +160,8 @@ class Company:
 
     def allow(self, coordinator: Host, user: str, options: str) -> None:
         for service in REGISTRATIONS:
-            coordinator.run(f"p2pctl policy allow {service} --workload {user} --user {user} {options}")
+            listen = f"--listen {LISTENERS[service]}" if user == "shop" and service in LISTENERS else ""
+            coordinator.run(f"p2pctl policy allow {service} --workload {user} --user {user} {listen} {options}")
 
     def deny_report(self) -> Window:
         return self.ledger.forbid("the policy denies the report", lambda it: it.user == "report")
@@ -204,8 +198,6 @@ class Company:
         self.standby.start("redis", "redis-server --bind 127.0.0.1 --save ''", "dba", ready="Ready to accept")
         self.standby.run(f"redis-cli set host {self.standby.name}")
         self.register(self.standby, "db.cache")
-        self.add_listeners(self.primary)
-        self.add_listeners(self.standby)
 
     def start_clients(self, host: Host, user: str, clients: list[str]) -> None:
         host.start(user, f"clients.py {' '.join(clients)}", user)
@@ -223,7 +215,7 @@ class Company:
         """Offers shop.Orders and Redis on a host without a node."""
         credentials = f"--endpoint {self.nodes['web-1'].address}:8001 --ca ca_cert.pem --token @{host.name}.token"
         for name, what in (
-            ("connect-grpc", "--listen 127.0.0.1:8000"),
+            ("connect-grpc", "--listen 127.0.0.1:18000"),
             ("connect-tcp", "db.cache --listen 127.0.0.1:16379"),
         ):
             host.start(name, f"p2pctl {credentials} services connect {what}", "shop", ready="127.0.0.1")

@@ -1,6 +1,7 @@
 """The operator's work, as the manual describes it, and the faults of a year. Each leaves the company whole."""
 
 import json
+import re
 import signal
 import sys
 import time
@@ -100,7 +101,7 @@ def read_slowly(company: Company, _random: Random) -> None:
 def mistype_policy(company: Company, random: Random) -> None:
     """It locks all callers out of the databases."""
     host = random.choice(company.coordinators)
-    (host.folder / "policy.yaml").write_text(host.run("p2pctl policy get").replace("db.", "bd."))
+    (host.folder / "policy.yaml").write_text(re.sub(r"db(\.\w+/)", r"bd\1", host.run("p2pctl policy get")))
     with (
         company.ledger.tolerating("the policy has a typo", lambda it: it.kind in (*NEED_DATABASE, "cache")),
         company.alarms.fault("db.orders", "db.cache", "shop-api"),

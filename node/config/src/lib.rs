@@ -18,6 +18,7 @@
 //! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] `listener` [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
 //! | `policy` | the YAML of the cluster's policy |
+//! | `declared` | which of the policy's listeners a node opens |
 //!
 //! ```text
 //! file ┐
@@ -33,6 +34,8 @@ pub mod address;
 pub mod advertise;
 pub mod audit;
 mod check;
+#[doc(hidden)]
+pub mod declared;
 mod drop_in;
 pub mod duration;
 pub mod error;

@@ -6,11 +6,15 @@ use super::{
     service::{known_fields, parsed, show_protocol},
     setting::{Setting, Wrong, list, show_fields, show_list},
 };
-use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace};
+use p2p_core::{
+    NodeId, Protocol, ServiceName,
+    namespace::Namespace,
+    policy::{PolicyListener, listener_target},
+};
 use serde_yaml::Value;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-const MAX_LISTENERS: usize = 256;
+pub(super) const MAX_LISTENERS: usize = 256;
 const MAX_HOSTS: usize = 64;
 /// The longest name in DNS.
 const MAX_HOST_LEN: usize = 253;
@@ -86,6 +90,26 @@ impl Listener {
         self.covers(address) || Self::address_covers(address, self.listen)
     }
 
+    /// The listener that an entry of the policy stands for.
+    #[doc(hidden)]
+    pub fn of_policy(entry: &PolicyListener) -> Self {
+        Self {
+            listen: entry.listen,
+            namespace: entry.namespace.clone(),
+            service: entry.service.clone(),
+            protocol: entry.protocol,
+            hosts: Vec::new(),
+            allowed_origins: Vec::new(),
+            workload: None,
+        }
+    }
+
+    /// The full name of its service; without one, the pattern of all in its namespace.
+    #[doc(hidden)]
+    pub fn target(&self) -> String {
+        listener_target(self.namespace.as_ref(), self.service.as_ref())
+    }
+
     /// Whether it tells containers apart by their bridges.
     #[doc(hidden)]
     pub fn admits_bridges(&self) -> bool {
@@ -93,7 +117,7 @@ impl Listener {
     }
 
     /// The first rule across fields that the listener breaks.
-    fn contradiction(&self) -> Option<&'static str> {
+    pub(super) fn contradiction(&self) -> Option<&'static str> {
         let ip = self.listen.ip().to_canonical();
         if self.listen.port() == 0 {
             return Some("listen needs a port");

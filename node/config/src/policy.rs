@@ -1,10 +1,12 @@
 //! Reads the YAML of the cluster's policy, and runs its tests. docs/policy.md explains the keys.
 
+mod listeners;
 mod warnings;
 
 pub use warnings::{Inventory, Offered};
 
 use super::{error::one_line, parse_duration, sources::no_break_space};
+use listeners::ListenerEntry;
 use p2p_core::{
     MethodPath, NodeId, Scope, ServiceName,
     method::is_reserved,
@@ -56,6 +58,9 @@ struct Keys {
     #[serde(deserialize_with = "not_missing")]
     providers: Option<Option<Vec<ProvidersEntry>>>,
     routes: Option<Vec<RouteEntry>>,
+    // As with `providers`.
+    #[serde(deserialize_with = "not_missing")]
+    listeners: Option<Option<Vec<ListenerEntry>>>,
     tests: Option<Vec<TestEntry>>,
 }
 
@@ -68,6 +73,7 @@ impl Keys {
             || self.access.is_some()
             || matches!(self.providers, Some(Some(_)))
             || self.routes.is_some()
+            || matches!(self.listeners, Some(Some(_)))
             || self.tests.is_some()
     }
 
@@ -200,6 +206,7 @@ fn read(text: &str) -> Result<(Document, Vec<TestEntry>), Mistakes> {
     let mut reader = Reader::default();
     reader.document.has_keys = keys.has_any();
     reader.document.policy.names_providers = keys.names_providers();
+    reader.document.policy.names_listeners = keys.listeners.is_some();
     if let Some(mode) = &keys.mode {
         reader.document.policy.audit = reader.is(mode, "audit", "enforce");
     }
@@ -218,6 +225,9 @@ fn read(text: &str) -> Result<(Document, Vec<TestEntry>), Mistakes> {
     }
     for entry in keys.routes.unwrap_or_default() {
         reader.route(entry);
+    }
+    for entry in keys.listeners.flatten().unwrap_or_default() {
+        reader.listener(&entry);
     }
     Ok((reader.finish()?, keys.tests.unwrap_or_default()))
 }

@@ -2,7 +2,7 @@
 //!
 //! Signals and API requests take the same path: the loop that runs the node (`app/run.rs`) handles them all.
 
-use super::Config;
+use super::{Config, Listener, declared::Declared};
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -69,12 +69,13 @@ pub struct Running {
     in_force: watch::Receiver<Config>,
     source: Option<ReloadSource>,
     unavailable: Option<watch::Receiver<Vec<String>>>,
+    declared: Option<watch::Receiver<Vec<Declared>>>,
 }
 
 impl Running {
     /// The configuration in `in_force`, reloaded from `source` if there is one.
     pub fn new(in_force: watch::Receiver<Config>, source: Option<ReloadSource>) -> Self {
-        Self { in_force, source, unavailable: None }
+        Self { in_force, source, unavailable: None, declared: None }
     }
 
     /// Sets the source of [`Self::unavailable`].
@@ -85,6 +86,26 @@ impl Running {
     /// The error of each listener, log or service that the node could not open yet.
     pub fn unavailable(&self) -> Vec<String> {
         self.unavailable.as_ref().map(|errors| errors.borrow().clone()).unwrap_or_default()
+    }
+
+    /// Sets the source of [`Self::declared`].
+    #[doc(hidden)]
+    pub fn with_declared(self, declared: watch::Receiver<Vec<Declared>>) -> Self {
+        Self { declared: Some(declared), ..self }
+    }
+
+    /// The listeners that the cluster's policy adds to the node's own, open or not.
+    #[doc(hidden)]
+    pub fn declared(&self) -> Vec<Declared> {
+        self.declared.as_ref().map(|declared| declared.borrow().clone()).unwrap_or_default()
+    }
+
+    /// The node's own listeners, and those of the policy that are open.
+    #[doc(hidden)]
+    pub fn listeners(&self) -> Vec<Listener> {
+        let mut all = self.in_force.borrow().listeners.clone();
+        all.extend(self.declared().into_iter().filter(|it| it.problem.is_none()).map(|it| it.listener));
+        all
     }
 
     /// The configuration in force: that of the start, with the changes made by reloads.

@@ -14,6 +14,7 @@
 //! | `upkeep` | renewal of certificates, and reloads when their files change |
 //! | [`preflight`] | whether a configuration will work |
 //! | [`reload`] | applying a configuration, at start and at reloads |
+//! | `listeners` | the node's own listeners together with those of the policy |
 //! | `buffers` `trim` | the budget for buffered data; returning free memory to the kernel |
 //! | `systemd` | notifications to the service manager |
 //! | `run` | a node as a process: configuration, signals, exit codes |
@@ -26,6 +27,7 @@ pub mod builder;
 mod certificate;
 pub mod error;
 mod listen;
+mod listeners;
 mod name;
 pub mod node;
 pub mod preflight;

@@ -144,9 +144,10 @@ impl Node {
 
     /// Starts to serve clients.
     pub(super) fn open(&self, listeners: Bound, parked: Sockets) {
-        let NodeParts { shared, live, metrics, server, .. } = &self.parts;
+        let NodeParts { shared, live, metrics, membership, .. } = &self.parts;
         tokio::spawn(export_findings(shared.clone(), metrics));
-        server.open(listeners, parked);
+        live.open(listeners, parked);
+        tokio::spawn(live.clone().follow_policy(membership.policy.standing()));
         tokio::spawn(live.clone().retry_unavailable(shared.shutdown.clone()));
     }
 
@@ -238,6 +239,7 @@ impl Node {
 
     /// Stops the node gracefully: in about a second if it is idle, and within 2.5 × `shutdown_grace` + 3 s.
     pub async fn shutdown(self) {
+        self.parts.live.begin_stop();
         Stop::new(&self.parts).run(self.server_task, self.background).await;
     }
 }

@@ -41,12 +41,13 @@ const ORPHANED_PAUSE: std::ops::Range<Duration> = Duration::from_secs(1)..Durati
 const SIGNERS_PAUSE: Duration = Duration::from_millis(200);
 
 /// The features that every node of this release announces.
-const FEATURES: [&str; 10] = [
+const FEATURES: [&str; 11] = [
     policy::FEATURE,
     policy::PROVIDERS_FEATURE,
     policy::LISTENERS_FEATURE,
     policy::HYPHENS_FEATURE,
     policy::V0_7_FEATURE,
+    policy::V0_10_FEATURE,
     policy::AWAIT_FEATURE,
     relay::TUNNEL,
     reauth::FEATURE,

@@ -8,6 +8,7 @@
 //! are checked and put into force in one step.
 
 use super::{
+    listeners::AllListeners,
     preflight::{Issue, Part, Prepared, Service, prepare},
     publish::Publisher,
 };
@@ -15,11 +16,12 @@ use crate::{
     config::{Config, ConfigErrors, Key, Report, TakesEffect},
     identity::{IdentityError, Reloaded},
     rpc::Parts,
-    server::{Server, Stack, listener::Bound},
+    server::{Server, Stack, listener::Bound, resume::handover::Sockets},
     shutdown::{Phase, ShutdownWatch},
     telemetry::Metrics,
     upstream::LoadError,
 };
+use p2p_cluster::policy::Standing;
 use p2p_proxy::insight::AccessLog;
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -30,6 +32,7 @@ use tokio::{
     sync::{Mutex, watch},
     task::{JoinError, spawn_blocking},
 };
+use tokio_util::sync::CancellationToken;
 
 /// Timeout for reading a configuration's files: a reload must not keep a node from stopping.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -104,6 +107,7 @@ pub(super) struct LiveParts {
     pub(super) has_joined_as_permanent: bool,
     pub(super) stack: Arc<Stack>,
     pub(super) server: Arc<Server>,
+    pub(super) listeners: Arc<AllListeners>,
     pub(super) publisher: Arc<Publisher>,
 }
 
@@ -138,6 +142,8 @@ pub(super) struct Live {
     /// Locked during a change, so that only one runs at a time.
     applied: Arc<Mutex<Arc<Applied>>>,
     parts: LiveParts,
+    /// Cancelled when a stop begins.
+    stopping: CancellationToken,
     reloads: Family<Labels, Counter>,
     last_refused: Gauge,
 }
@@ -162,7 +168,15 @@ impl Live {
             );
             registry.register("config_reloads", "Reloads of the configuration by result", reloads.clone());
         });
-        Self { config, errors, applied: Arc::default(), parts, reloads, last_refused }
+        Self {
+            config,
+            errors,
+            applied: Arc::default(),
+            parts,
+            stopping: CancellationToken::new(),
+            reloads,
+            last_refused,
+        }
     }
 
     /// The configuration in force: that of the start, with the changes made by reloads.
@@ -174,10 +188,54 @@ impl Live {
     pub(super) async fn start(&self, mut prepared: Prepared) -> Result<Bound, JoinError> {
         let log = self.open_log(&mut prepared).await?;
         let listeners = self.bind(&mut prepared);
-        self.never_dial(&listeners);
+        self.parts.listeners.never_dial(&self.config(), &listeners);
         self.apply(&prepared, log).await;
         *self.applied.lock().await = self.record(prepared);
         Ok(listeners)
+    }
+
+    /// Opens the node's `own` listeners and those of the policy in force, and goes on with the `parked` connections.
+    pub(super) fn open(&self, own: Bound, parked: Sockets) {
+        let LiveParts { listeners, server, .. } = &self.parts;
+        listeners.read_policy();
+        listeners.open_with(&self.config(), own, |all| server.open(all, parked));
+    }
+
+    /// Opens and closes listeners as the policy changes, and retries those that are not open, until [`Self::begin_stop`].
+    pub(super) async fn follow_policy(self, mut standing: watch::Receiver<Standing>) {
+        let listeners = &self.parts.listeners;
+        // A reload may give a listener a problem.
+        let mut reloaded = self.config.subscribe();
+        let follow = async {
+            loop {
+                let applied = self.applied.lock().await;
+                if listeners.read_policy() || listeners.has_problem() {
+                    let config = self.config();
+                    // `retry` reports the node's own listeners that fail.
+                    let (own, _failed) = self.parts.server.listeners().bind(&config.listeners);
+                    listeners.open(&config, own);
+                }
+                drop(applied);
+                let changed = tokio::select! {
+                    changed = standing.changed() => changed,
+                    changed = reloaded.changed() => changed,
+                    () = tokio::time::sleep(RETRY_INTERVAL), if listeners.has_problem() => Ok(()),
+                };
+                if changed.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.stopping.cancelled() => {}
+            () = follow => {}
+        }
+    }
+
+    /// From now on, a new policy opens and closes no listener.
+    pub(super) fn begin_stop(&self) {
+        self.stopping.cancel();
     }
 
     /// Runs until no part is unavailable, or the node stops.
@@ -212,8 +270,7 @@ impl Live {
             return Ok(());
         }
         let listeners = self.bind(&mut prepared);
-        self.never_dial(&listeners);
-        self.parts.server.open_listeners(listeners);
+        self.parts.listeners.open(&self.config(), listeners);
         if prepared.issues.len() < before.unavailable.len() {
             self.apply(&prepared, log).await;
             tracing::info!(
@@ -280,14 +337,16 @@ impl Live {
         let certificates = in_time(self.parts.publisher.reload()).await??;
 
         // 2. From here on nothing can fail.
-        self.never_dial(&listeners);
+        self.parts.listeners.never_dial(&self.config(), &listeners);
         prepared.log_warnings();
         let mut report = report(&self.config().differences(&prepared.config), certificates);
         // The services may differ even if their key does not: a file that they name may have changed.
         if self.apply(&prepared, log).await && !report.applied.contains(&"services") {
             report.applied.push("services");
         }
-        self.parts.server.open_listeners(listeners);
+        // A listener that leaves the file may have entered the policy a moment ago.
+        self.parts.listeners.read_policy();
+        self.parts.listeners.open(&self.config(), listeners);
         *applied = self.record(prepared);
         Ok(report)
     }
@@ -309,14 +368,6 @@ impl Live {
             .issues
             .extend(failed.iter().map(|(address, error)| Issue::listener(&prepared.config, *address, error)));
         bound
-    }
-
-    /// Tells the upstreams which addresses are this node's own, since a call to one of them would loop.
-    fn never_dial(&self, listeners: &Bound) {
-        self.parts
-            .shared
-            .upstreams
-            .set_own_addresses(listeners.addresses(), self.config.borrow().listen_socket.clone());
     }
 
     /// Applies `prepared` to every part, with the access log if it was opened. Returns whether the services have changed.

@@ -74,7 +74,7 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
     let parked = parked
         .inspect_err(|error| tracing::warn!(%error, "the TCP connections of the previous process are reset"))
         .unwrap_or_default();
-    fdstore::retain(&config);
+    fdstore::retain(&config, None);
     let builder = add(NodeBuilder::new(config)).map(|builder| builder.resume(parked));
     let runtime = match runtime(builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime)) {
         Ok(runtime) => runtime,
@@ -206,7 +206,6 @@ async fn reload(node: &Node, file: &ConfigFile, log: &LogFilter, request: Reload
     } else {
         systemd::reloading();
         let outcome = node.reload(move || source.load()).await;
-        fdstore::retain(&node.config());
         log_outcome(node, log, &outcome);
         systemd::ready(node);
         outcome

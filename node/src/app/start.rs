@@ -4,6 +4,7 @@ use super::{
     certificate,
     error::StartError,
     listen::{listen, listen_locally, security},
+    listeners::AllListeners,
     node::{Node, NodeParts},
     preflight::{self, Prepared},
     publish::Publisher,
@@ -114,6 +115,8 @@ pub(super) struct Host {
     in_force: watch::Sender<Config>,
     /// The errors of the parts that the node runs without.
     unavailable: watch::Sender<Vec<String>>,
+    /// The listeners of the cluster's policy.
+    declared: watch::Sender<Vec<crate::config::declared::Declared>>,
     identity: Arc<IdentityStore>,
     anchors: Arc<Anchors>,
     id: SpiffeId,
@@ -190,6 +193,7 @@ impl Host {
             advertised: advertise::addresses(&config, ports.listening).await,
             shutdown: ports.watch.clone(),
             unavailable: watch::Sender::default(),
+            declared: watch::Sender::default(),
             config,
             in_force,
             identity,
@@ -389,7 +393,8 @@ impl Host {
             shutdown: self.shutdown.clone(),
             max_message_bytes: config.rpc_max_message_bytes as usize,
             running: Running::new(self.in_force.subscribe(), reload_source)
-                .with_unavailable(self.unavailable.subscribe()),
+                .with_unavailable(self.unavailable.subscribe())
+                .with_declared(self.declared.subscribe()),
         }
     }
 
@@ -452,6 +457,7 @@ impl Host {
             joined_at: self.joined_at.clone(),
             stack: stack.clone(),
             server: server.clone(),
+            listeners: Arc::new(AllListeners::new(shared.clone(), server.clone(), self.declared.clone())),
             publisher: publisher.clone(),
         };
         let live = Live::new(self.in_force.clone(), self.unavailable.clone(), reloadable, metrics);

@@ -55,7 +55,7 @@ fn a_listener_gets_the_protocol_of_its_service_and_reports_its_clients() {
             format!("services register {name} --upstream {scheme}://{upstream} --protocol {protocol}");
         let port = reserve_port();
         let add = format!("add {name} --listen {port}");
-        expect(&node, &register, 0, &format!("p2pctl listeners add {name} --listen "));
+        expect(&node, &register, 0, &format!("p2pctl policy allow staging.{protocol}.orders --workload "));
         edit(&node, &add, 0, &format!("p2pctl policy allow staging.{protocol}.orders "));
         edit(&node, &add, 0, "unchanged");
         assert!(file(&node).contains("\nlisteners:\n  - {listen: "), "{}", file(&node));

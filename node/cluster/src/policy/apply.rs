@@ -6,7 +6,7 @@ use p2p_config::policy::{NO_RULES, parse, review};
 use p2p_core::{
     NodeId, Role,
     gossip::{HeldPolicy, View},
-    policy::{CONFLICT, HYPHENS_FEATURE, PolicyRefusal, Revision, V0_7_FEATURE},
+    policy::{CONFLICT, HYPHENS_FEATURE, PolicyRefusal, Revision, V0_7_FEATURE, V0_10_FEATURE},
 };
 use p2p_identity::NodeIdentity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
@@ -112,15 +112,15 @@ impl PolicyKeeper {
         let (feature, document) =
             parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
         // A member that cannot read the policy in force either must not keep an admin from taking access away.
-        if feature == V0_7_FEATURE && needs_0_7(held).await? {
+        if is_needed_already(feature, held).await? {
             return Ok(document);
         }
         self.check_members(feature)?;
         Ok(document)
     }
 
-    /// Refuses a policy that needs `feature` while a member lacks it. An absent member may lack `V0_7_FEATURE`, unless it has
-    /// said that it is permanent, which only 0.7.0 and later do.
+    /// Refuses a policy that needs `feature` while a member lacks it. An absent member may lack `V0_10_FEATURE`. It may also
+    /// lack `V0_7_FEATURE`, unless it has said that it is permanent, which only 0.7.0 and later do.
     fn check_members(&self, feature: &str) -> Result<(), Fault> {
         let view = &self.gossip.roll_call().view_without_retired();
         let old: Vec<_> = Self::too_old(view, feature).take(NAMED_MAX).collect();
@@ -131,9 +131,12 @@ impl PolicyKeeper {
                 old.join(", ")
             )));
         }
-        let absent = self.gossip.roll_call().absent().into_iter().filter(|(_, member)| !member.is_permanent);
-        let absent: Vec<_> = absent.take(NAMED_MAX).map(|(node, _)| node.to_string()).collect();
-        if feature == V0_7_FEATURE && !absent.is_empty() {
+        let mut absent = self.gossip.roll_call().absent();
+        absent.retain(|_, member| {
+            feature == V0_10_FEATURE || (feature == V0_7_FEATURE && !member.is_permanent)
+        });
+        let absent: Vec<_> = absent.keys().take(NAMED_MAX).map(NodeId::as_str).collect();
+        if !absent.is_empty() {
             return Err(refused(format!(
                 "these members have not been seen since this node started, and may be too old to enforce this policy; start \
                  them, or `p2pctl cluster forget` them: {}",
@@ -146,7 +149,7 @@ impl PolicyKeeper {
     /// The members whose release lacks `feature`. Those that are down count, since they may return.
     pub fn too_old<'a>(view: &'a View, feature: &str) -> impl Iterator<Item = &'a str> {
         // A stopped node would refuse all calls on its return, only for a name or a key that it cannot parse.
-        let counts_stopped = [HYPHENS_FEATURE, V0_7_FEATURE].contains(&feature);
+        let counts_stopped = [HYPHENS_FEATURE, V0_7_FEATURE, V0_10_FEATURE].contains(&feature);
         let members = view.members.iter().filter(move |(_, member)| {
             !member.evicted && (counts_stopped || member.state != MemberState::Left)
         });
@@ -212,10 +215,15 @@ fn stale_base(base: u64, newest: u64) -> Fault {
     fault
 }
 
-/// Whether the `held` policy has a key of 0.7.0.
-async fn needs_0_7(held: Option<&Revision>) -> Result<bool, Fault> {
+/// Whether `feature` is that of 0.7.0 or 0.10.0, and the `held` policy needs it, too.
+async fn is_needed_already(feature: &str, held: Option<&Revision>) -> Result<bool, Fault> {
+    let implying: &[&str] = match feature {
+        V0_7_FEATURE => &[V0_7_FEATURE, V0_10_FEATURE],
+        V0_10_FEATURE => &[V0_10_FEATURE],
+        _ => return Ok(false),
+    };
     let document = held.map(|held| held.content.document.clone()).unwrap_or_default();
-    let has_key = move || parse(&document).is_ok_and(|it| it.policy.feature() == V0_7_FEATURE);
+    let has_key = move || parse(&document).is_ok_and(|it| implying.contains(&it.policy.feature()));
     tokio::task::spawn_blocking(has_key).await.map_err(Fault::internal)
 }
 
@@ -269,7 +277,7 @@ mod tests {
             member("evicted", MemberState::Down, true, &[]),
         ]);
         assert_eq!(Vec::from_iter(PolicyKeeper::too_old(&view, FEATURE)), ["down", "old"]);
-        for feature in [HYPHENS_FEATURE, V0_7_FEATURE] {
+        for feature in [HYPHENS_FEATURE, V0_7_FEATURE, V0_10_FEATURE] {
             assert!(PolicyKeeper::too_old(&view, feature).any(|node| node == "left"));
         }
     }

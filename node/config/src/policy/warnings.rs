@@ -1,6 +1,7 @@
 //! What is valid in a policy, but probably not what its author meant.
 
 use super::{Document, by_line};
+use crate::declared::DEFAULT_PORTS;
 use p2p_core::{
     NodeId, Protocol, Scope, ServiceName,
     policy::{InterfaceGlob, Labels, NameGlob, Route},
@@ -24,6 +25,10 @@ pub(super) enum Mention {
     User(String),
     Interface(InterfaceGlob),
     Labels(Scope, Labels),
+    /// The port of a listener.
+    Port(u16),
+    /// The service of a listener, and the listener's protocol.
+    Target(String, Protocol),
 }
 
 /// What a cluster has now.
@@ -74,6 +79,8 @@ impl Document {
             Mention::Nodes(glob) => inventory?.unknown_nodes(glob),
             Mention::User(user) => inventory?.unknown_user(user),
             Mention::Labels(methods, labels) => inventory?.unknown_labels(methods, labels),
+            Mention::Port(port) => unusual_port(*port),
+            Mention::Target(service, protocol) => inventory?.unfit_target(service, *protocol),
         }
     }
 
@@ -136,6 +143,15 @@ fn keys_of(route: &Route) -> Vec<&'static str> {
         ("long_poll", long_poll.is_some()),
     ];
     keys.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| key).collect()
+}
+
+fn unusual_port(port: u16) -> Option<String> {
+    if DEFAULT_PORTS.contains(port) {
+        return None;
+    }
+    Some(format!(
+        "by default, the policy may open only the ports {DEFAULT_PORTS}; for {port}, set policy_listener_ports on those nodes"
+    ))
 }
 
 fn did_you_mean(meant: Option<impl std::fmt::Display>) -> String {
@@ -227,6 +243,21 @@ impl Inventory {
         }
         let meant = nearest(method, methods.iter().map(String::as_str));
         Some(format!("{service} has no method {method}{}", did_you_mean(meant)))
+    }
+
+    /// A warning if the `service` of a listener has no provider, or speaks another protocol than the listener's `own`.
+    fn unfit_target(&self, service: &str, own: Protocol) -> Option<String> {
+        let Some(Offered { methods, .. }) = self.services.get(service) else {
+            return unknown_service(service, "", Some(self));
+        };
+        let is_spoken = |it: &Protocol| it.fixed_methods().is_some_and(|fixed| methods.iter().eq(fixed));
+        match [Protocol::Tcp, Protocol::Http].into_iter().find(is_spoken) {
+            Some(spoken) if spoken == own => None,
+            Some(spoken) => Some(format!("{service} speaks {0}; set `protocol: {0}`", spoken.word())),
+            None => {
+                Some(format!("{service} speaks gRPC, so its listener has no `service` and no `protocol`"))
+            }
+        }
     }
 
     fn unknown_nodes(&self, glob: &NameGlob) -> Option<String> {

@@ -12,6 +12,26 @@ pub struct InvalidNameGlob;
 pub struct NameGlob(Box<str>);
 
 impl NameGlob {
+    /// The names that match one of `globs` and none of `without`, in words, such as `web-* (except web-1)`. `None` if `without`
+    /// covers each of `globs`.
+    #[doc(hidden)]
+    pub fn remainder(globs: &[Self], without: &[Self]) -> Option<String> {
+        let mut parts = Vec::new();
+        for glob in globs {
+            if without.iter().any(|other| other.covers(glob)) {
+                continue;
+            }
+            let excepted: Vec<_> =
+                without.iter().filter(|it| it.overlaps(glob)).map(Self::to_string).collect();
+            if excepted.is_empty() {
+                parts.push(glob.to_string());
+            } else {
+                parts.push(format!("{glob} (except {})", excepted.join(", ")));
+            }
+        }
+        if parts.is_empty() { None } else { Some(parts.join(", ")) }
+    }
+
     /// Whether it matches all of `name`.
     pub fn matches(&self, name: &str) -> bool {
         let mut parts = self.0.split('*');

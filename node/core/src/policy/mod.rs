@@ -5,6 +5,7 @@
 //! | `mod` | workloads, rules and providers |
 //! | `gate` | the decision about a call |
 //! | `allow` `glob` `interface` `rules` | callers, names, bridges and methods as rules write them |
+//! | `listener` | the ports that it opens |
 //! | `route` | the choice of endpoints by labels, weights and hashes |
 //! | `signed` | versions, their signatures and their order; `gossip::policy` spreads them |
 //!
@@ -14,6 +15,7 @@ mod allow;
 mod gate;
 mod glob;
 mod interface;
+mod listener;
 mod route;
 mod rules;
 mod signed;
@@ -24,6 +26,8 @@ pub use allow::{Allow, InvalidAllow, SpiffeGlob};
 pub use gate::{ActsAs, ActsAs as Identity, Decision, Gate, Requester, Verdict, as_caller};
 pub use glob::{InvalidNameGlob, NameGlob};
 pub use interface::{InterfaceGlob, InvalidInterface};
+#[doc(hidden)]
+pub use listener::{PolicyListener, listener_target};
 pub use route::{Instance, Labels, Route, Selection, Subset, Subsets};
 pub use rules::{Matches, Rules};
 pub use signed::{MAX_DOCUMENT_BYTES, PolicyRefusal, Revision};
@@ -41,6 +45,9 @@ pub const LISTENERS_FEATURE: &str = "policy-listeners";
 pub const HYPHENS_FEATURE: &str = "policy-hyphens";
 /// The feature for documents with a key of 0.7.0: `interface`, `queue_timeout` or `long_poll`. It implies those above.
 pub const V0_7_FEATURE: &str = "policy-0.7";
+/// The feature for documents with the key `listeners`. It implies those above.
+#[doc(hidden)]
+pub const V0_10_FEATURE: &str = "policy-0.10";
 /// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
 pub const AWAIT_FEATURE: &str = "policy-await";
 
@@ -64,6 +71,12 @@ pub struct Policy {
     pub names_providers: bool,
     /// Where calls go.
     pub routes: Rules<Route>,
+    /// The ports that nodes open.
+    #[doc(hidden)]
+    pub listeners: Vec<PolicyListener>,
+    /// Whether the document has the key `listeners`, even an empty one.
+    #[doc(hidden)]
+    pub names_listeners: bool,
 }
 
 /// The processes of one Unix user, the containers on a bridge, or the callers of a listener, on some nodes.
@@ -148,7 +161,9 @@ impl Policy {
     pub fn feature(&self) -> &'static str {
         let lacks_user = self.workloads.values().any(|workload| workload.user.is_empty());
         let waits = |route: &Route| route.queue_timeout.is_some() || route.long_poll.is_some();
-        if self.workloads.values().any(|workload| workload.interface.is_some())
+        if self.names_listeners {
+            V0_10_FEATURE
+        } else if self.workloads.values().any(|workload| workload.interface.is_some())
             || self.routes.entries().iter().any(waits)
         {
             V0_7_FEATURE

@@ -1,7 +1,7 @@
 //! This node's listeners, each with the providers that it leads to.
 
 use crate::{
-    config::Listener,
+    config::{Listener, declared::Declared},
     rpc::{Parts, services},
 };
 use p2p_core::{Protocol, ServiceName};
@@ -13,13 +13,15 @@ const PROVIDERS_MAX: usize = 16;
 
 pub(super) fn list(parts: &Parts) -> Vec<ListenerInfo> {
     let services = services::list(parts);
-    let info = |listener: &Listener| {
+    let info = |listener: &Listener, problem: Option<String>| {
         let providers: BTreeSet<_> = (services.iter().filter(|service| reaches(listener, service)))
             .flat_map(|service| &service.providers)
             .filter(|provider| provider.state() == ServiceState::Serving)
             .map(super::stats::instance_name)
             .collect();
-        let activity = parts.router.insight().listener(listener.listen);
+        // The address of a listener with a problem may be that of another, which is open.
+        let activity =
+            if problem.is_none() { parts.router.insight().listener(listener.listen) } else { None };
         ListenerInfo {
             listen: listener.listen.to_string(),
             service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -29,10 +31,15 @@ pub(super) fn list(parts: &Parts) -> Vec<ListenerInfo> {
             lacks_address: crate::server::listener::lacks_address(listener),
             provider_count: providers.len() as u64,
             providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
+            problem: problem.unwrap_or_default(),
             ..activity.map(|activity| activity.info()).unwrap_or_default()
         }
     };
-    parts.running.in_force().listeners.iter().map(info).collect()
+    let mut all: Vec<_> = parts.running.in_force().listeners.iter().map(|own| info(own, None)).collect();
+    for Declared { listener, problem } in parts.running.declared() {
+        all.push(ListenerInfo { from_policy: true, ..info(&listener, problem) });
+    }
+    all
 }
 
 /// Whether `listener` leads to `service`, within its namespace: to the one service that it names, or else to every user service

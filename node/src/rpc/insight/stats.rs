@@ -213,16 +213,22 @@ fn own_findings(parts: &Parts) -> Vec<Finding> {
     findings::reported_by(here, &found)
 }
 
-/// The listeners of one service that have dropped data, then those whose service no member is known to have.
+/// The policy's listeners that are not open, then the listeners of one service that have dropped data, then those whose service
+/// no member is known to have.
 fn listener_findings(parts: &Parts, view: &View) -> Vec<Finding> {
     let here = parts.facts.node.as_str();
     let members = view.members.values().filter(|member| !member.evicted);
     let known = members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
     let absent = parts.gossip.roll_call().absent();
     let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
-    let listeners = parts.running.in_force().listeners;
+    let listeners = parts.running.listeners();
 
     let mut found = Vec::new();
+    for declared in parts.running.declared() {
+        let Some(problem) = &declared.problem else { continue };
+        let listener = &declared.listener;
+        found.push(findings::of_unopened_listener(here, listener.listen, &listener.target(), problem));
+    }
     for listener in listeners.iter() {
         if let Some(activity) = parts.router.insight().listener(listener.listen)
             && let Some(dropped) = activity.recently_dropped()

@@ -104,7 +104,7 @@ async fn explain_as(parts: &Parts, who: &Allow, path: &MethodPath) -> Result<Exp
         None => Requester { workload: who.workload(), ..Requester::of(&principal) },
     };
     let has_raw_listener =
-        parts.running.in_force().listeners.iter().any(|listener| is_raw_entry(listener, &requester, path));
+        parts.running.listeners().iter().any(|listener| is_raw_entry(listener, &requester, path));
     if !has_raw_listener {
         return Ok(explain(parts, requester, path, Entry::Other).await);
     }

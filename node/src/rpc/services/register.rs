@@ -99,7 +99,7 @@ fn check_is_not_this_node(parts: &Parts, settings: &Settings) -> Result<(), Faul
     if config.listen_socket.is_some_and(|own| settings.upstream.is_socket(&own)) {
         return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
     }
-    if config.listeners.iter().any(|own| own.is(&settings.upstream)) {
+    if parts.running.listeners().iter().any(|own| own.is(&settings.upstream)) {
         return Err(invalid("that is one of this node's own listeners; name the port of the service"));
     }
     Ok(())

@@ -99,6 +99,10 @@ type Open = (Arc<TcpListener>, Arc<Port>, DropGuard);
 pub(crate) struct Bound(Vec<(Listener, Arc<TcpListener>)>);
 
 impl Bound {
+    pub(crate) fn extend(&mut self, more: Self) {
+        self.0.extend(more.0);
+    }
+
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.0.iter().map(|(config, _)| config.listen).collect()
     }

@@ -1,10 +1,10 @@
 //! systemd's file descriptor store. It keeps the listeners and the local socket open between two processes, so that their clients
 //! wait instead of being refused. The TLS port is not stored: its refusals make peers and clients fail over at once.
 
-use crate::config::Config;
+use crate::config::{Config, declared::is_open_to_policy};
 use listenfd::ListenFd;
 use p2p_transport::{lock, tcp};
-use rustix::net::{Shutdown, shutdown};
+use rustix::net::{Shutdown, getsockname, shutdown};
 use sd_notify::NotifyState;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -79,11 +79,29 @@ fn remove(name: &str) {
     }
 }
 
-/// Closes the stored sockets that `config` does not name.
-pub(crate) fn retain(config: &Config) {
+/// Closes the stored sockets that are neither named by `config`, nor `declared` by the policy. Until the policy is known, those
+/// that it may declare stay.
+pub(crate) fn retain(config: &Config, declared: Option<&[SocketAddr]>) {
+    let Some(stored) = STORED.get() else { return };
     let mut wanted: BTreeSet<_> = config.listeners.iter().map(|listener| tcp_name(listener.listen)).collect();
+    match declared {
+        Some(addresses) => wanted.extend(addresses.iter().copied().map(tcp_name)),
+        None => {
+            let stored = lock(stored);
+            let possible = stored.iter().filter(|(_, socket)| may_be_declared(config, socket));
+            wanted.extend(possible.map(|(name, _)| name.clone()));
+        }
+    }
     wanted.extend(config.listen_socket.as_deref().and_then(unix_name));
     close_except(&wanted);
+}
+
+/// Whether the policy may have a listener at `socket`, which is then not in the way of a port that `config` names.
+fn may_be_declared(config: &Config, socket: &OwnedFd) -> bool {
+    let Ok(address) = getsockname(socket).and_then(SocketAddr::try_from) else { return false };
+    is_open_to_policy(config, address)
+        && address.port() != config.port
+        && !config.listeners.iter().any(|own| own.overlaps(address))
 }
 
 /// Closes all stored sockets.

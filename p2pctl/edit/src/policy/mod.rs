@@ -5,10 +5,12 @@
 //! | `mod` | the text while it is edited |
 //! | `rules` | changes whom the rules for some methods list, and splits those that also decide others |
 //! | `grant` `workload` | `policy allow`: its rules, and the declaration of its workload |
+//! | `listener` | `policy allow --listen` |
 //! | `admitted` | who may call what |
 
 mod admitted;
 mod grant;
+mod listener;
 mod rules;
 #[cfg(test)]
 mod tests;

@@ -271,3 +271,75 @@ fn a_workload_with_rights_gets_another_interface_only_on_request() {
     draft.declare_behind(&given, Some(&interface), &glob).unwrap();
     assert!(draft.text.contains("br-new"), "{}", draft.text);
 }
+
+const SHOP: &str = "default: deny\nworkloads:\n  shop: {nodes: [web-*], user: shop}\n  jobs: {nodes: [job-1, web-1], user: jobs}\n\
+    access:\n  - {methods: [db/*, api/GET], allow: [\"workload:shop\"]}\n";
+
+fn listen(draft: &mut Draft, workload: &str, address: &str, service: &str, protocol: &str) -> Result<()> {
+    let service = service.parse().ok();
+    let address = p2p_config::Listener::parse_address(address).unwrap();
+    draft.listen(&workload.parse().unwrap(), address, service, protocol.parse().unwrap())
+}
+
+fn redeclare(draft: &mut Draft, user: &str, nodes: &str, replace: bool) -> Vec<String> {
+    let Command(declaration, _) = grant("db/*", "shop", user, nodes);
+    draft.warnings.clear();
+    draft.declare(&Declaration { replace, ..declaration }, &"db/*".parse().unwrap()).unwrap();
+    draft.warnings.clone()
+}
+
+#[test]
+fn a_listener_is_declared_once_for_all_nodes_that_need_it() {
+    let mut draft = Draft::new(SHOP).unwrap();
+    for _ in 0..2 {
+        listen(&mut draft, "shop", "15432", "db", "tcp").unwrap();
+        listen(&mut draft, "jobs", "15432", "db", "tcp").unwrap();
+        listen(&mut draft, "shop", "[::1]:18080", "api", "http").unwrap();
+        listen(&mut draft, "jobs", "18000", "", "grpc").unwrap();
+    }
+    let text = draft.finish().unwrap();
+    let expected = "listeners:
+        - {service: db, listen: 15432, nodes: [web-*, job-1]}
+        - {service: api, protocol: http, listen: '[::1]:18080', nodes: [web-*]}
+        - {listen: 18000, nodes: [job-1, web-1]}";
+    assert!(text.starts_with(SHOP), "{text}");
+    assert_eq!(mapping(&text).unwrap()["listeners"], mapping(expected).unwrap()["listeners"]);
+
+    let refusal = listen(&mut draft, "shop", "18000", "db", "tcp").unwrap_err().to_string();
+    assert!(refusal.contains("on job-1, web-1") && refusal.contains("choose another port"), "{refusal}");
+    assert_eq!(draft.finish().unwrap(), text);
+}
+
+#[test]
+fn new_nodes_of_a_workload_are_told_which_listeners_they_lack() {
+    let mut draft = Draft::new(SHOP).unwrap();
+    listen(&mut draft, "shop", "15432", "db", "tcp").unwrap();
+    listen(&mut draft, "shop", "18080", "api", "http").unwrap();
+    listen(&mut draft, "jobs", "16379", "cache", "tcp").unwrap();
+    redeclare(&mut draft, "shop", "app-*", false);
+    draft.warnings.clear();
+    draft.warn_of_missing_listeners(&"shop".parse().unwrap(), &["web-*".parse().unwrap()]);
+    assert_eq!(
+        draft.warnings,
+        [
+            "the listener 127.0.0.1:15432 for db is missing on app-*; to open it: p2pctl policy allow db --workload shop \
+             --listen 127.0.0.1:15432",
+            "the listener 127.0.0.1:18080 for api is missing on app-*; to open it: add the nodes to that entry of \
+             `listeners`, and apply the policy"
+        ]
+    );
+}
+
+#[test]
+fn a_replacement_names_who_loses_which_services() {
+    for (user, nodes, loser) in [
+        ("shop", "web-1", Some("on web-* (except web-1), workload shop")),
+        ("shop", "app-1", Some("on web-*, workload shop")),
+        ("www", "web-*", Some("on web-*, the user shop")),
+        ("shop", "*", None),
+    ] {
+        let mut warnings = redeclare(&mut Draft::new(SHOP).unwrap(), user, nodes, true);
+        warnings.retain(|warning| warning.contains("loses"));
+        assert_eq!(warnings, Vec::from_iter(loser.map(|it| format!("{it} loses access to db, api/GET"))));
+    }
+}

@@ -1,6 +1,6 @@
 //! The declaration of a workload: its Unix user, its bridges and its nodes.
 
-use super::{Draft, listed, strings, workload_entry};
+use super::{Draft, argument, listed, strings, workload_entry};
 use crate::yaml::render::shown;
 use anyhow::{Result, bail, ensure};
 use p2p_core::{
@@ -55,7 +55,7 @@ impl Draft {
         if !given.nodes.is_empty() {
             for node in uncovered(&workload.nodes, &given.nodes) {
                 self.warnings
-                    .push(format!("this also applies to workload {name} on {node}; --replace removes that"));
+                    .push(format!("this also applies to workload {name} on {node}; --replace removes that, with all its other access there"));
             }
         }
         if let Some(known) = &known
@@ -66,6 +66,9 @@ impl Draft {
             return Ok(());
         }
         self.check_distinct(&workload)?;
+        if let Some(known) = &known {
+            self.warn_of_lost_rights(known, &workload);
+        }
         self.warn_of_new_callers(&workload, methods);
         let mut workloads = self.get("workloads")?;
         // YAML reads a name such as 7 as a number.
@@ -159,13 +162,40 @@ impl Draft {
     }
 
     /// The methods whose rules admit the workload `name`, but not everybody.
-    fn granted(&self, name: &NodeId) -> Vec<&MethodGlob> {
+    pub(super) fn granted(&self, name: &NodeId) -> Vec<&MethodGlob> {
         let entries = [workload_entry(name), Allow::Authenticated];
         let rules = self.policy.access.entries().iter().zip(&self.methods);
         rules
             .filter(|(rule, _)| entries.iter().any(|who| rule.allow.contains(who)))
             .flat_map(|(_, globs)| globs)
             .collect()
+    }
+
+    /// Warns of the nodes, the user and the interface that the `known` workload has and `next` lacks, with the services that
+    /// they lose.
+    fn warn_of_lost_rights(&mut self, known: &Workload, next: &Workload) {
+        let mut services: Vec<String> = self.granted(&known.name).into_iter().map(argument).collect();
+        if !self.policy.default_deny {
+            services.push("every service without a rule".to_owned());
+        }
+        if services.is_empty() {
+            return;
+        }
+        let mut losers = Vec::new();
+        if let Some(nodes) = NameGlob::remainder(&known.nodes, &next.nodes) {
+            losers.push(format!("on {nodes}, workload {}", known.name));
+        }
+        if known.user != next.user && !known.user.is_empty() {
+            losers.push(format!("on {}, the user {}", listed(&known.nodes), known.user));
+        }
+        if let Some(interface) = &known.interface
+            && known.interface != next.interface
+        {
+            losers.push(format!("on {}, the interface {interface}", listed(&known.nodes)));
+        }
+        for loser in losers {
+            self.warnings.push(format!("{loser} loses access to {}", listed(&services)));
+        }
     }
 
     /// Warns of what declaring `workload` does besides granting `methods`: the other methods that its callers gain, and the
@@ -200,6 +230,6 @@ impl Draft {
 }
 
 /// The `globs` that no glob of `by` covers.
-fn uncovered<'a>(globs: &'a [NameGlob], by: &[NameGlob]) -> Vec<&'a NameGlob> {
+pub(super) fn uncovered<'a>(globs: &'a [NameGlob], by: &[NameGlob]) -> Vec<&'a NameGlob> {
     globs.iter().filter(|glob| !by.iter().any(|it| it.covers(glob))).collect()
 }

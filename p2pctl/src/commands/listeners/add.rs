@@ -1,6 +1,6 @@
 //! `p2pctl listeners add`
 
-use super::{KEY, address, protocol_of, report, target, target_of};
+use super::{KEY, address, await_protocol, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, services},
     error::{Exit, Failure, Outcome},
@@ -8,23 +8,19 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace, suggest::nearest};
+use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace};
 use p2p_node::config::{Listener, origin::WebOrigin};
-use p2p_proto::v1::ServiceInfo;
 use p2p_transport::interfaces::Interface;
 use serde_yaml::{Mapping, Value};
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
-
-/// The pause between looks for a service that was registered elsewhere a moment ago.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use std::net::SocketAddr;
 
 /// Opens a port on this host that leads to a service
 ///
 /// Use it on the host where your client application runs. The application connects to the port without TLS or
 /// a token. Then grant the application access with `p2pctl policy allow`.
+///
+/// To open a loopback port on many hosts at once, use `p2pctl policy allow --listen` instead. You need
+/// `listeners add` for containers, for --workload, and for ports that the policy may not open.
 ///
 /// A listener for a TCP or HTTP service leads only to that service. If NAME is a gRPC service, or if you omit
 /// NAME, the listener leads to all gRPC and HTTP services.
@@ -94,7 +90,7 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
     let protocol = protocol(args, existing, session).await?;
     let wanted = Wanted::new(args, protocol, existing);
     if let Some(listener) = existing
-        && target_of(listener) != wanted.target
+        && listener.target() != wanted.target
     {
         return Err(port_taken(listener, edit.config.drop_in_of(KEY, index)));
     }
@@ -158,7 +154,7 @@ impl<'a> Wanted<'a> {
 /// The refusal of a port whose `listener` leads elsewhere. `listeners remove` cannot close one that comes from a `drop_in`.
 fn port_taken(listener: &Listener, drop_in: Option<&str>) -> Failure {
     let listen = listener.listen;
-    let taken = format!("{listen} already leads to {}", target_of(listener));
+    let taken = format!("{listen} already leads to {}", listener.target());
     match drop_in {
         Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
         None => Failure::other(taken)
@@ -240,7 +236,7 @@ async fn protocol(
     // A repeat must also succeed while the service is down.
     if fallback.is_none()
         && let Some(listener) = existing
-        && target_of(listener) == name
+        && listener.target() == name
     {
         fallback = Some(listener.protocol);
     }
@@ -251,32 +247,7 @@ async fn protocol(
     }
     let advise = |failure: Failure| failure.hint("With --protocol and --no-reload, no node is needed");
     let connection = session.connect().await.map_err(advise)?;
-    let started = Instant::now();
-    loop {
-        let services = session.answer(connection.list_services()).await?;
-        if let Some(protocol) = protocol_of(&services, &name).or(fallback) {
-            if args.protocol.is_some_and(|given| given != protocol) {
-                return Err(Failure::usage(format!("{name} speaks {}; omit --protocol", protocol.word())));
-            }
-            return Ok(protocol);
-        }
-        if started.elapsed() >= session.global().timeout {
-            return Err(not_provided(&name, &services));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Suggests the same name in a namespace, or else a similar one.
-fn not_provided(name: &str, services: &[ServiceInfo]) -> Failure {
-    let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
-    let in_namespace = names.iter().copied().find(|it| it.ends_with(&format!(".{name}")));
-    let suggestion = match in_namespace.or_else(|| nearest(name, names.iter().copied())) {
-        Some(similar) => format!("Did you mean {similar}? "),
-        None => String::new(),
-    };
-    Failure::not_found(format!("no node provides {name}"))
-        .hint(&format!("{suggestion}To add the listener first, pass --protocol tcp, http or grpc"))
+    await_protocol(&name, args.protocol, fallback, &connection, session).await
 }
 
 /// The fields to write. An existing listener keeps what the command does not mention.

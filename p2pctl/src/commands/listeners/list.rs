@@ -19,6 +19,9 @@ const PROVIDERS_SHOWN: usize = 3;
 ///
 /// Use it when a client cannot connect. A refused TCP client sees only a connection reset, and this command
 /// shows the reason.
+///
+/// The column SOURCE shows whether a listener comes from the cluster's policy or from the node's own
+/// configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -36,8 +39,15 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
             .hint("`p2pctl config get listeners` shows those in its file"));
     }
     output.list("ListenerList", &stats.listeners, |detail| {
-        let mut table =
-            Table::new(&["LISTEN", "SERVICE", "PROTOCOL", "PROVIDERS", "CONNECTIONS", "LAST REFUSAL"]);
+        let mut table = Table::new(&[
+            "LISTEN",
+            "SERVICE",
+            "PROTOCOL",
+            "PROVIDERS",
+            "CONNECTIONS",
+            "SOURCE",
+            "LAST REFUSAL",
+        ]);
         let shown = if matches!(detail, Detail::Wide) { usize::MAX } else { PROVIDERS_SHOWN };
         for listener in &stats.listeners {
             table.row(row(listener, shown).iter().map(|text| printable(text).into()).collect());
@@ -48,13 +58,16 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
         let listen = printable(&listener.listen);
         output.note(&format!("warning: no interface has the address of {listen}, so no client can reach it"));
     }
+    for listener in stats.listeners.iter().filter(|listener| !listener.problem.is_empty()) {
+        output.note(&printable(&format!("warning: {} is not open: {}", listener.listen, listener.problem)));
+    }
     if stats.listeners.is_empty() {
-        output.note("This node has no listeners. Add one: p2pctl listeners add NAME --listen PORT");
+        output.note("This node has no listeners. Add one with `p2pctl policy allow --listen` or `p2pctl listeners add`.");
     }
     Ok(Exit::Success)
 }
 
-fn row(listener: &ListenerInfo, providers_shown: usize) -> [String; 6] {
+fn row(listener: &ListenerInfo, providers_shown: usize) -> [String; 7] {
     let service = if listener.service.is_empty() { "*" } else { &listener.service };
     let dot = if listener.namespace.is_empty() { "" } else { "." };
     let named = &listener.providers[..listener.providers.len().min(providers_shown)];
@@ -73,6 +86,7 @@ fn row(listener: &ListenerInfo, providers_shown: usize) -> [String; 6] {
             (true, true) => "no address".to_owned(),
             (true, false) => listener.connections.to_string(),
         },
+        if listener.from_policy { "policy" } else { "node" }.to_owned(),
         refusal
             .map(|it| format!("{}: {}", relative(it.time.as_ref(), unix_now()), it.reason))
             .unwrap_or_default(),

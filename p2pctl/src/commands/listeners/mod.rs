@@ -2,7 +2,10 @@
 
 mod add;
 mod list;
+mod protocol;
 mod remove;
+
+pub(super) use protocol::await_protocol;
 
 use crate::{
     commands::config::list_edit::{ListChange, ListOptions},
@@ -11,7 +14,7 @@ use crate::{
     session::Session,
 };
 use clap::Subcommand;
-use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use p2p_core::{Protocol, policy::listener_target as target};
 use p2p_node::config::Listener;
 use p2p_proto::v1::ServiceInfo;
 use std::net::SocketAddr;
@@ -35,19 +38,9 @@ pub(crate) async fn run(command: &ListenersCommand, session: &Session<'_>, outpu
     }
 }
 
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
+pub(super) fn address(text: &str) -> Result<SocketAddr, &'static str> {
     let address = Listener::parse_address(text).filter(|address| address.port() != 0);
     address.ok_or("expected a port from 1 to 65535, localhost:PORT or IP:PORT")
-}
-
-/// The full name of a service; without one, the pattern of all in the namespace.
-fn target(namespace: Option<&Namespace>, service: Option<&ServiceName>) -> String {
-    let name = service.map_or("*", ServiceName::as_str);
-    namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}.{name}"))
-}
-
-fn target_of(listener: &Listener) -> String {
-    target(listener.namespace.as_ref(), listener.service.as_ref())
 }
 
 /// What the service or pattern with this full name speaks, if it has a provider.

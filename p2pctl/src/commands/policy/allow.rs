@@ -3,7 +3,7 @@
 use super::{
     check,
     edit::{EditOptions, refused},
-    methods,
+    listen, methods,
 };
 use crate::{
     error::{Failure, Outcome},
@@ -17,21 +17,27 @@ use p2p_core::{
     scope::MethodGlob,
 };
 use p2pctl_edit::policy::{Declaration, Draft, Methods, Others, argument, listed, workload_entry};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 /// The maximum number of other callers that the summary names.
 const NAMED_MAX: usize = 8;
 
 /// Allows a workload or another caller to call a service
 ///
-/// Use it after `listeners add`. The command declares the workload in the policy, and adds the workload to
-/// the service's access rule. The output shows the diff, and the other callers that are allowed.
+/// Use it after `services register`. The command declares the workload in the policy, and adds the workload
+/// to the service's access rule. The output shows the diff, and the other callers that are allowed.
+///
+/// With --listen, every node of the workload also opens a loopback port that leads to the service. That
+/// includes nodes that join later.
 ///
 /// Comments and other rules are preserved. Running the command a second time changes nothing.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy allow db.orders --workload shop --user shop --nodes 'web-*'
+  # Also open port 15432 on those nodes
+  p2pctl policy allow db.orders --workload shop --listen 15432 \\
+      --protocol tcp --dry-run
   p2pctl policy allow shop-api/GET --workload cron --nodes web-1 --dry-run
   p2pctl policy allow db.orders --caller admin --dry-run")]
 pub(crate) struct AllowArgs {
@@ -56,6 +62,10 @@ pub(crate) struct AllowArgs {
     /// Nodes on which the workload runs, where * matches any text. Required for a new workload
     #[arg(long, value_delimiter = ',', num_args = 1.., requires = "workload")]
     nodes: Vec<NameGlob>,
+    /// Port to open on the workload's nodes: PORT, or a loopback address and port. By default, nodes accept
+    /// the ports 10000 to 19999. A port for a gRPC service leads to all gRPC and HTTP services
+    #[arg(long, value_name = "ADDRESS", value_parser = listen::address, requires = "workload")]
+    listen: Option<SocketAddr>,
     /// Replace the workload's previous settings with --user, --interface and --nodes. The change affects
     /// every service that the workload calls
     #[arg(long, requires = "workload")]
@@ -71,10 +81,16 @@ pub(crate) struct AllowArgs {
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
     let edit = async |draft: &mut Draft, outdated: &[String]| {
+        let earlier_nodes = args.nodes_in(draft);
         declare_workload(args, draft)?;
         let is_redeclared = draft.is_changed();
         grant(args, &named, draft, outdated, session).await?;
-        if is_redeclared && let Some(workload) = &args.workload {
+        let Some(workload) = &args.workload else { return Ok(()) };
+        if let Some(address) = args.listen {
+            listen::add(draft, workload, address, &named, args.edit.file.is_some(), session).await?;
+        }
+        draft.warn_of_missing_listeners(workload, &earlier_nodes);
+        if is_redeclared {
             check_user(draft, workload, session, output).await?;
         }
         Ok(())
@@ -84,12 +100,18 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     output.note(&other_callers(&draft, &named, &args.entries()));
     let has_next_step = args.edit.note_next_step(output);
     if !has_next_step && let Some(workload) = &args.workload {
-        output.note(&how_to_add_listener(&draft, workload, &args.service));
+        output.note(&listen::how_to_connect(&draft, workload, &args.service, args.listen));
     }
     Ok(exit)
 }
 
 impl AllowArgs {
+    /// The nodes that the workload has in `draft`.
+    fn nodes_in(&self, draft: &Draft) -> Vec<NameGlob> {
+        let workload = self.workload.as_ref().and_then(|name| draft.policy().workloads.get(name.as_str()));
+        workload.map(|workload| workload.nodes.clone()).unwrap_or_default()
+    }
+
     /// The entries to add to the rule.
     fn entries(&self) -> Vec<Allow> {
         self.workload.iter().map(workload_entry).chain(self.callers.iter().cloned()).collect()
@@ -140,16 +162,6 @@ async fn grant(
 fn prefixed_subject(caller: &Allow) -> Option<String> {
     let subject = quoted(caller.to_string().strip_prefix("token:")?);
     Some(format!("no token can be issued for {caller}; for the subject, write --caller {subject}"))
-}
-
-fn how_to_add_listener(draft: &Draft, workload: &NodeId, methods: &MethodGlob) -> String {
-    let service = methods::service(methods).unwrap_or_else(|| "SERVICE".to_owned());
-    let has_containers =
-        draft.policy().workloads.get(workload.as_str()).is_some_and(|it| it.interface.is_some());
-    let address = if has_containers { "0.0.0.0:PORT" } else { "PORT" };
-    format!(
-        "If the workload's nodes have no listener for it yet, run there: p2pctl listeners add {service} --listen {address}"
-    )
 }
 
 /// Refuses a workload that is not declared, and the subject of tokens where a workload is probably meant.

@@ -142,6 +142,8 @@ pub(super) fn report(
     let nodes = after.nodes;
     let enforced = after.enforced;
     let diff = super::diff::unified(before, &after.document, &format!("version {version}"));
+    let mut warnings = warnings.to_vec();
+    warnings.extend(super::diff::warn_of_closed_listeners(before, &after.document, output));
     let body = Applied {
         version,
         diff: &diff,
@@ -149,7 +151,7 @@ pub(super) fn report(
         enforced,
         missing: &after.missing,
         absent: &after.absent,
-        warnings,
+        warnings: &warnings,
     };
     if version == before.version {
         output.note(&format!("Nothing was changed: this is version {version}."));

@@ -7,6 +7,7 @@ use crate::{
     session::Session,
 };
 use clap::Args;
+use p2p_node::config::policy;
 use p2p_proto::v1::{GetPolicyRequest, PolicyInfo};
 use serde::Serialize;
 use std::{path::PathBuf, time::Duration};
@@ -40,9 +41,10 @@ struct Compared<'a> {
 
 /// Runs the verb.
 pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let Reviewed { document, warnings } = review(&args.file, session, output).await?;
+    let Reviewed { document, mut warnings } = review(&args.file, session, output).await?;
     let connection = session.connect().await?;
     let base = session.answer(connection.policy(GetPolicyRequest::default())).await?;
+    warnings.extend(warn_of_closed_listeners(&base, &document, output));
     let diff = unified(&base, &document, &args.file.display().to_string());
     if diff.is_empty() {
         output.note(&format!("The file is the same as version {}.", base.version));
@@ -53,6 +55,16 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
         |_| printable(&diff),
     )?;
     Ok(Exit::Success)
+}
+
+/// Prints and returns a warning for each listener that closes when `document` replaces `base`.
+pub(super) fn warn_of_closed_listeners(base: &PolicyInfo, document: &str, output: &Output) -> Vec<String> {
+    let (Ok(before), Ok(after)) = (policy::parse(&base.document), policy::parse(document)) else {
+        return Vec::new();
+    };
+    let warnings = before.policy.listeners_closed_by(&after.policy);
+    super::edit::warn(&warnings, output);
+    warnings
 }
 
 /// The unified diff from `base` to `document`; empty if they are the same.

@@ -9,6 +9,7 @@ mod disallow;
 mod edit;
 mod get;
 mod history;
+mod listen;
 pub(super) mod methods;
 mod slips;
 mod who;

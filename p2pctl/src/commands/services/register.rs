@@ -10,7 +10,7 @@ use crate::{
 use anyhow::Context as _;
 use clap::Args;
 use p2p_client::{CallError, Connection};
-use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use p2p_core::{Protocol, ServiceName, namespace::Namespace, policy::listener_target};
 use p2p_node::{
     config::{
         HealthCheck, InstanceName, UpstreamAddress, UpstreamConfig,
@@ -188,7 +188,7 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     let methods = session.answer(connection.list_methods()).await.unwrap_or_default();
     let described = services.iter().find(|service| !service.methods.is_empty());
     output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
-    output.note(&format!("Next, on each client's host: {}", next_command(args)));
+    output.note(&format!("Next, as an admin: {}", next_command(args)));
     Ok(Exit::Success)
 }
 
@@ -251,6 +251,12 @@ fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String>
     let has_timeouts = args.call_timeout.is_some() || args.stream_idle_timeout.is_some();
     if has_timeouts && is_from_older_node(response) {
         notes.push("warning: this node is too old for timeouts per service, and has ignored them".to_owned());
+    }
+    if !args.lease.is_zero() {
+        notes.push(format!(
+            "The registration has a lease, which ends {} after the server last responded. To make it permanent, pass --lease 0.",
+            p2p_node::config::format_duration(args.lease)
+        ));
     }
     if args.upstream.tcp && args.upstream.address.is_local() {
         notes.push(format!(
@@ -340,15 +346,13 @@ async fn confirm_dropped_health_urls(
     )
 }
 
+/// The command that lets clients reach the service, with placeholders for what is not known.
 fn next_command(args: &RegisterArgs) -> String {
-    // A listener for gRPC reaches all services, which a name would hide.
-    let has_own_port = args.upstream.protocol(args.protocol).is_ok_and(|it| !it.is_grpc());
-    let name = match &args.name {
-        Some(name) if has_own_port => format!(" {}", quoted(name.as_str())),
-        Some(_) | None => String::new(),
+    let service = match &args.name {
+        Some(name) => quoted(&listener_target(args.namespace.as_ref(), Some(name))),
+        None => "SERVICE".to_owned(),
     };
-    let namespace = args.namespace.as_ref().map(|it| format!(" --namespace {it}")).unwrap_or_default();
-    format!("p2pctl listeners add{name}{namespace} --listen PORT")
+    format!("p2pctl policy allow {service} --workload NAME --user USER --nodes NODES --listen PORT")
 }
 
 fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
@@ -418,7 +422,11 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
             );
         }
         if !here.problem.is_empty() {
-            return format!("Registered, but not serving until its health check passes: {}", here.problem);
+            let advice = if here.advice.is_empty() { String::new() } else { format!(" ({})", here.advice) };
+            return format!(
+                "Registered, but not serving until its health check passes: {}{advice}",
+                here.problem
+            );
         }
     }
     if service.protocol == Protocol::Http.word() {

@@ -5,7 +5,11 @@
       ansible.builtin.command: "{{ p2p_node_ctl }} listeners list"
       register: p2p_node_listening
       changed_when: false
-      failed_when: p2p_node_listening.rc != 0 or (p2p_node_listening.stdout | from_json)['items'] | rejectattr('open') | list != []
+      # Listeners of the policy do not count, or the role could never get to apply a corrected policy. Up to 0.9.0, p2pctl
+      # does not print `from_policy`.
+      failed_when: >-
+        p2p_node_listening.rc != 0 or false in (p2p_node_listening.stdout | from_json)['items'] | rejectattr('open')
+        | map(attribute='from_policy', default=false) | list
   rescue:
     - name: Ask the node for the cause
       ansible.builtin.command: "{{ p2p_node_ctl }} doctor"

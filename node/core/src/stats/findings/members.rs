@@ -210,9 +210,20 @@ pub fn of_listener<'a>(
         node,
         format!("its listener {listen} names {service}, which does not exist{hint}"),
         "none of its clients is served",
-        "register the service; or correct `listeners` on its host, then `p2pctl config reload`".to_owned(),
+        "register the service; or correct `listeners` in the policy, or on its host and then `p2pctl config reload`".to_owned(),
     );
     Some(Finding { service: service.to_owned(), ..found })
+}
+
+/// The finding that `node` has not opened the policy's listener at `listen` for `target`, because of `problem`.
+pub fn of_unopened_listener(node: &str, listen: SocketAddr, target: &str, problem: &str) -> Finding {
+    Kind::NodeImpaired.finding(
+        node,
+        format!("it has not opened the policy's listener {listen} for {target}: {problem}"),
+        "clients on its host are refused there, or reach something else",
+        "fix the cause on its host, and the node opens the listener by itself; or choose another port in the policy"
+            .to_owned(),
+    )
 }
 
 /// The finding about a listener of `node` that has dropped the data of `count` clients.
@@ -221,7 +232,7 @@ pub fn of_dropped_data(node: &str, listen: SocketAddr, service: &str, count: u64
         node,
         format!("its listener {listen} for {service} has dropped the data of clients that wrote and closed at once ({count} so far)"),
         "a closed socket has no Unix user that the policy could admit, and its client sees no error",
-        "give that listener a `workload`, which then stands for all users of its host (listeners.md), \
+        "in the node's own file, give that listener a `workload`, which then stands for all users of its host (listeners.md), \
          or let the clients half-close and wait, as `nc -N` does"
             .to_owned(),
     );

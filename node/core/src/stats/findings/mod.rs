@@ -15,7 +15,7 @@ mod tests;
 
 pub use calls::{admitted_in, of_calls};
 #[doc(hidden)]
-pub use members::{cut_off, of_members};
+pub use members::{cut_off, of_members, of_unopened_listener};
 pub use members::{has_provider, of_dropped_data, of_listener, of_member};
 
 use crate::ServiceName;

@@ -1,0 +1,189 @@
+//! Which of the listeners that the cluster's policy declares a node may open. The host keeps control of its ports.
+
+use super::{
+    Config, Listener, UpstreamAddress,
+    listener::MAX_LISTENERS,
+    setting::{Setting, Wrong, list, show_list},
+};
+use serde_yaml::Value;
+use std::{fmt, net::SocketAddr, ops::RangeInclusive};
+
+const MAX_RANGES: usize = 64;
+
+/// The default of `policy_listener_ports`, which is below the ports that Linux gives to outgoing connections.
+pub(super) const DEFAULT_PORTS: PortRange = PortRange(10_000..=19_999);
+
+/// A port, or a range of ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortRange(RangeInclusive<u16>);
+
+impl PortRange {
+    pub(super) fn contains(&self, port: u16) -> bool {
+        self.0.contains(&port)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let first: u16 = first.trim().parse().ok()?;
+        let last: u16 = last.trim().parse().ok()?;
+        if first == 0 || first > last {
+            return None;
+        }
+        Some(Self(first..=last))
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (first, last) = (self.0.start(), self.0.end());
+        if first == last { write!(f, "{first}") } else { write!(f, "{first}-{last}") }
+    }
+}
+
+impl Setting for PortRange {
+    const EXPECTED: &'static str = "a port, or a range such as 10000-19999";
+    fn read(value: &Value) -> Result<Self, Wrong> {
+        let port = value.as_u64().map(|port| port.to_string());
+        let range = value.as_str().or(port.as_deref()).and_then(Self::parse);
+        range.ok_or_else(|| {
+            Wrong::because(value, "each entry is a port from 1 to 65535, or a range such as 10000-19999")
+        })
+    }
+    fn show(&self) -> Value {
+        self.to_string().into()
+    }
+}
+
+impl Setting for Vec<PortRange> {
+    const EXPECTED: &'static str = "a list such as [5432, 10000-19999]";
+    fn read(value: &Value) -> Result<Self, Wrong> {
+        list(value, MAX_RANGES)
+    }
+    fn show(&self) -> Value {
+        show_list(self)
+    }
+}
+
+/// A listener that the policy declares for this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Declared {
+    /// Its settings.
+    pub listener: Listener,
+    /// Why it is not open.
+    pub problem: Option<String>,
+}
+
+/// Whether `policy_listener_ports` has the port of `address`, which is on loopback.
+pub fn is_open_to_policy(config: &Config, address: SocketAddr) -> bool {
+    address.ip().is_loopback() && config.policy_listener_ports.iter().any(|it| it.contains(address.port()))
+}
+
+/// Decides which of the `declared` listeners a node with `config` and the `registered` upstreams tries to open. Those for which
+/// it has a listener of its own are left out, and so are all if `policy_listener_ports` is empty.
+pub fn plan(config: &Config, declared: &[Listener], registered: &[UpstreamAddress]) -> Vec<Declared> {
+    let mut planned = Vec::new();
+    if config.policy_listener_ports.is_empty() {
+        return planned;
+    }
+    let mut count = config.listeners.len();
+    for listener in declared {
+        if config.listeners.iter().any(|own| stands_in_for(own, listener)) {
+            continue;
+        }
+        let mut problem = objection(config, listener, registered);
+        if problem.is_none() {
+            count += 1;
+            if count > MAX_LISTENERS {
+                problem = Some(format!("a node has at most {MAX_LISTENERS} listeners"));
+            }
+        }
+        planned.push(Declared { listener: listener.clone(), problem });
+    }
+    planned
+}
+
+fn stands_in_for(own: &Listener, declared: &Listener) -> bool {
+    own.covers(declared.listen) && own.protocol == declared.protocol && own.target() == declared.target()
+}
+
+/// Why the host does not let the policy have the address of `listener`.
+fn objection(config: &Config, listener: &Listener, registered: &[UpstreamAddress]) -> Option<String> {
+    if let Some(own) = config.listeners.iter().find(|own| own.overlaps(listener.listen)) {
+        return Some(format!(
+            "the node's own listener {} leads to {} ({})",
+            own.listen,
+            own.target(),
+            own.protocol.word()
+        ));
+    }
+    if !is_open_to_policy(config, listener.listen) {
+        return Some("the port is not in the node's policy_listener_ports".to_owned());
+    }
+    let configured = config.services.entries().iter().map(|entry| &entry.upstream);
+    if configured.chain(registered).any(|upstream| listener.is(upstream)) {
+        return Some("it is the address of one of the node's upstreams".to_owned());
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(keys: &str) -> Config {
+        Config::from_yaml(&format!("node_id: a\n{keys}"), "test").unwrap()
+    }
+
+    /// `None` if the listener at 15432 is left out, else its problem.
+    fn planned(keys: &str, registered: &[&str]) -> Option<Option<String>> {
+        let declared = config("listeners: [{listen: 15432, service: db}]").listeners;
+        let target = |url: &&str| url.parse::<crate::service::UpstreamTarget>().unwrap().address;
+        let registered: Vec<_> = registered.iter().map(target).collect();
+        plan(&config(keys), &declared, &registered).pop().map(|it| it.problem)
+    }
+
+    #[test]
+    fn the_host_decides_which_ports_the_policy_opens() {
+        assert_eq!(config("").policy_listener_ports, [DEFAULT_PORTS]);
+        for keys in ["", "policy_listener_ports: [15432]", "listeners: [{listen: '[::1]:15432'}]"] {
+            assert_eq!(planned(keys, &["tcp://127.0.0.1:5432"]), Some(None), "{keys}");
+        }
+        for keys in [
+            "policy_listener_ports: []",
+            "listeners: [{listen: 15432, service: db, workload: shop}]",
+            "listeners: [{listen: '0.0.0.0:15432', service: db}]\npolicy_listener_ports: [80]",
+        ] {
+            assert_eq!(planned(keys, &[]), None, "{keys}");
+        }
+        for (keys, registered, why) in [
+            ("policy_listener_ports: [80, 15433-20000]", &[][..], "policy_listener_ports"),
+            ("listeners: [{listen: '0.0.0.0:15432', service: cache}]", &[], "leads to cache"),
+            ("listeners: [{listen: 15432, service: db, protocol: http}]", &[], "leads to db (http)"),
+            ("services: [{name: x, upstream: 'tcp://127.0.0.1:15432'}]", &[], "upstreams"),
+            ("", &["http://localhost:15432"], "upstreams"),
+        ] {
+            let problem = planned(keys, registered).unwrap().unwrap();
+            assert!(problem.contains(why), "{keys}: {problem}");
+        }
+    }
+
+    #[test]
+    fn the_nodes_own_listeners_come_first_within_the_limit() {
+        let own = |count: usize| {
+            let entries: Vec<_> = (0..count).map(|at| format!("{{listen: {}}}", 2000 + at)).collect();
+            format!("listeners: [{}]", entries.join(", "))
+        };
+        assert_eq!(planned(&own(MAX_LISTENERS - 1), &[]), Some(None));
+        assert!(planned(&own(MAX_LISTENERS), &[]).unwrap().unwrap().contains("at most 256"));
+    }
+
+    #[test]
+    fn a_range_is_two_ports_in_order() {
+        let read = |ports| Config::from_yaml(&format!("node_id: a\npolicy_listener_ports: {ports}"), "test");
+        let ports = read("[5432, '6379', 100 - 200]").unwrap().policy_listener_ports;
+        assert_eq!(ports, [PortRange(5432..=5432), PortRange(6379..=6379), PortRange(100..=200)]);
+        for wrong in ["[0]", "[0-5]", "[2-1]", "[70000]", "[-1]", "[1-]", "[1-2-3]", "[any]"] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The entries of `listeners`: ports that the policy opens on the nodes that it names. They grant nothing.
+
+use super::{NameGlob, Policy, any_matches};
+use crate::{NodeId, Protocol, ServiceName, namespace::Namespace};
+use std::net::SocketAddr;
+
+/// One entry.
+#[derive(Clone, Debug)]
+pub struct PolicyListener {
+    /// Its line in the document.
+    pub line: u64,
+    /// The nodes that open it.
+    pub nodes: Vec<NameGlob>,
+    /// Its address, which is on loopback.
+    pub listen: SocketAddr,
+    /// The namespace of the services that it reaches.
+    pub namespace: Option<Namespace>,
+    /// The only service that it reaches; without one, all gRPC and HTTP services.
+    pub service: Option<ServiceName>,
+    /// What `service` speaks: TCP or HTTP. Without one, gRPC.
+    pub protocol: Protocol,
+}
+
+/// The full name of the service that a listener reaches; without a service, the pattern of all in its namespace.
+pub fn listener_target(namespace: Option<&Namespace>, service: Option<&ServiceName>) -> String {
+    let name = service.map_or("*", ServiceName::as_str);
+    match namespace {
+        Some(namespace) => format!("{namespace}.{name}"),
+        None => name.to_owned(),
+    }
+}
+
+impl PolicyListener {
+    /// Whether `node` opens it.
+    pub fn opens_on(&self, node: &NodeId) -> bool {
+        any_matches(&self.nodes, node)
+    }
+
+    /// Whether some node that opens it matches one of `nodes`.
+    pub fn opens_on_any(&self, nodes: &[NameGlob]) -> bool {
+        self.nodes.iter().any(|own| nodes.iter().any(|other| own.overlaps(other)))
+    }
+
+    /// See [`listener_target`].
+    pub fn target(&self) -> String {
+        listener_target(self.namespace.as_ref(), self.service.as_ref())
+    }
+
+    /// Whether `other` has the same address, and leads to the same services. Their nodes may differ.
+    pub fn is_like(&self, other: &Self) -> bool {
+        self.listen == other.listen && self.protocol == other.protocol && self.target() == other.target()
+    }
+
+    /// Its address and what it leads to, for messages.
+    pub fn described(&self) -> String {
+        match self.service {
+            Some(_) => format!("{} for {}", self.listen, self.target()),
+            None => format!("{} for all gRPC and HTTP services ({})", self.listen, self.target()),
+        }
+    }
+}
+
+impl Policy {
+    /// The nodes of all entries that are like `listener`.
+    #[doc(hidden)]
+    pub fn nodes_with(&self, listener: &PolicyListener) -> Vec<NameGlob> {
+        let alike = self.listeners.iter().filter(|other| other.is_like(listener));
+        alike.flat_map(|other| other.nodes.iter().cloned()).collect()
+    }
+
+    /// A warning for each listener that closes on some nodes when `next` replaces this policy.
+    #[doc(hidden)]
+    pub fn listeners_closed_by(&self, next: &Self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for listener in &self.listeners {
+            if let Some(nodes) = NameGlob::remainder(&listener.nodes, &next.nodes_with(listener)) {
+                warnings.push(format!(
+                    "this closes the listener {} on {nodes}, with its connections, unless the node's own file has it, too",
+                    listener.described()
+                ));
+            }
+        }
+        warnings
+    }
+}

@@ -1,0 +1,148 @@
+"""Listeners that the policy declares, at nodes whose service manager keeps their sockets."""
+
+import json
+import socket
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from harness.nodes import program
+from harness.process import free_ports, wait_for
+
+from .support.tcp_site import ACCESS, Site, assert_carries, assert_reset
+
+ALL_PORTS = {"policy_listener_ports": ["1024-65535"]}
+
+
+@pytest.fixture
+def site(new_cluster):
+    with ExitStack() as stack:
+        site = Site(new_cluster, stack)
+        for name in site.nodes:
+            site.configure(name, **ALL_PORTS)
+            site.p2pctl(name, "config", "reload")
+        yield site
+
+
+def declare(site, *entries):
+    listeners = [{"service": "db", "listen": port, "nodes": [node]} for node, port in entries]
+    site.apply(f"{ACCESS}listeners: {json.dumps(listeners)}\n")
+
+
+def listeners(site, node="entry"):
+    return json.loads(site.p2pctl(node, "listeners", "list", "-o", "json"))["items"]
+
+
+def findings(site):
+    doctor = site.cluster.attempt("doctor", "-o", "json", at=site.nodes["hub"].address)
+    return [it for it in json.loads(doctor.stdout)["items"] if it["check"] == "node_impaired"]
+
+
+def is_free(port):
+    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        return True
+    return False
+
+
+def move_into_policy(site):
+    declare(site, ("entry", site.port))
+    assert [it["from_policy"] for it in listeners(site)] == [False]
+    said = site.p2pctl("entry", "listeners", "remove", "db", "--file", "entry.yaml")
+    assert "now comes from the cluster's policy" in said
+    assert [(it["from_policy"], it["open"]) for it in listeners(site)] == [(True, True)]
+
+
+def test_a_connection_outlasts_the_move_a_reload_another_policy_and_a_restart(site):
+    connection = site.connect()
+    move_into_policy(site)
+    assert_carries(*connection)
+    site.p2pctl("entry", "config", "reload")
+    declare(site, ("provider", free_ports(1)[0]), ("entry", site.port))
+    assert_carries(*connection)
+    site.restart("entry")
+    assert_carries(*connection)
+    assert site.complaints() == []
+
+    refusal = site.cluster.attempt("listeners", "remove", "db", "--file", "entry.yaml", at=site.nodes["entry"].address)
+    assert refusal.returncode == 1
+    assert "policy apply" in refusal.stderr
+
+    rollback = site.cluster.attempt("policy", "rollback", "--to", "1")
+    assert f"this closes the listener 127.0.0.1:{site.port} for db on entry" in rollback.stderr
+    assert_reset(connection[0])
+    wait_for(lambda: is_free(site.port), "the port is free")
+
+
+def test_the_port_is_open_at_readiness_without_a_coordinator(site):
+    move_into_policy(site)
+    site.nodes["hub"].stop()
+    with site.away("entry"):
+        site.managers["entry"].close()
+        assert is_free(site.port)
+    site.nodes["entry"].await_ready()
+    wait_for(lambda: "listening" in Path(site.nodes["entry"].log).read_text()[site.nodes["entry"].log_start :], "ready")
+    assert_carries(*site.connect())
+
+
+def test_a_stored_socket_stays_until_the_node_knows_the_policy(site):
+    move_into_policy(site)
+    for name in "hub", "provider":
+        site.nodes[name].stop()
+    with site.away("entry"):
+        next(Path().rglob("entry*/policy.json")).unlink()
+    wait_for(lambda: "policy.json is missing" in Path(site.nodes["entry"].log).read_text(), "the node lacks the policy")
+    site.p2pctl("entry", "config", "reload")
+    site.managers["entry"].read()
+    assert any(name.endswith(f"_{site.port}") for name in site.managers["entry"].stored)
+
+    for name in "hub", "provider":
+        site.managers[name].start_again(site.nodes[name])
+    wait_for(lambda: any(it["open"] and it["providers"] for it in listeners(site)), "the listener is open again")
+    assert_carries(*site.connect())
+
+
+def test_a_port_that_the_host_does_not_give_up_is_a_finding_for_that_host_alone(site):
+    connection = site.connect()
+    busy, other = free_ports(2)
+    upstream = site.server.getsockname()[1]
+    with socket.create_server(("127.0.0.1", busy)):
+        declare(site, ("entry", busy), ("entry", other))
+        (finding,) = wait_for(lambda: findings(site), "the finding")
+        assert finding["subject"] == "entry"
+        assert f"127.0.0.1:{busy}" in finding["what"]
+        assert "in use" in finding["what"]
+        site.p2pctl("entry", "config", "reload")
+        site.restart("entry")
+        assert [it["open"] for it in listeners(site)] == [True, False, True]
+    wait_for(lambda: all(it["open"] for it in listeners(site)), "the node opens the port")
+    assert findings(site) == []
+    assert_carries(*connection)
+
+    site.server.close()
+    declare(site, ("provider", upstream), ("entry", other))
+    wait_for(lambda: "upstreams" in str(listeners(site, "provider")), "the upstream keeps its address")
+    assert is_free(upstream)
+
+    site.configure("entry", policy_listener_ports=[busy])
+    site.p2pctl("entry", "config", "reload")
+    assert "policy_listener_ports" in listeners(site)[1]["problem"]
+    site.configure("entry", **ALL_PORTS)
+    site.p2pctl("entry", "config", "reload")
+    wait_for(lambda: all(it["open"] for it in listeners(site)), "the node opens the port again")
+
+
+def test_a_member_of_the_latest_release_keeps_the_key_out(new_cluster, released_binaries):
+    cluster = new_cluster("hub", "old")
+    hub = cluster.start("hub").await_ready()
+    old = cluster.start("old", program(released_binaries, "p2p-node")).await_ready()
+    wait_for(lambda: hub.states().get("old") == "alive", "the old member")
+    Path("policy.yaml").write_text("listeners: []\n")
+    for _ in "running", "stopped":
+        refusal = cluster.attempt("policy", "apply", "policy.yaml")
+        assert refusal.returncode == 1
+        assert refusal.stderr.count("too old") == 1
+        assert ": old" in refusal.stderr
+        old.stop()
+    cluster.p2pctl("cluster", "forget", "old")
+    cluster.p2pctl("policy", "apply", "policy.yaml")
