@@ -1,6 +1,7 @@
 """Listeners that the policy declares, at nodes whose service manager keeps their sockets."""
 
 import json
+import re
 import socket
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -141,8 +142,8 @@ def test_a_member_of_the_latest_release_keeps_the_key_out(new_cluster, released_
     for _ in "running", "stopped":
         refusal = cluster.attempt("policy", "apply", "policy.yaml")
         assert refusal.returncode == 1
-        assert refusal.stderr.count("too old") == 1
-        assert ": old" in refusal.stderr
+        for said in refusal.stderr, cluster.attempt("policy", "diff", "policy.yaml").stderr:
+            assert re.search("`listeners` needs 0.10.0.*: old$", said, re.MULTILINE), said
         old.stop()
     cluster.p2pctl("cluster", "forget", "old")
     cluster.p2pctl("policy", "apply", "policy.yaml")

@@ -56,9 +56,10 @@ settings! {
     /// {listen: "127.0.0.1:15432", service: db.orders}]. docs/listeners.md has a table of the fields.
     listeners: Vec<super::Listener> = "[]", at reload;
 
-    /// The loopback ports on which the cluster's policy may open listeners on this host. Set it to [] to ignore
-    /// the policy's listeners. Keep your own servers out of these ports: a listener could take the port of a
-    /// server that is restarting, unless that server is one of the node's upstreams.
+    /// The loopback ports on which the cluster's policy may open listeners on this host. Your list replaces
+    /// the default, so write [5432, 10000-19999] to add a port. Set it to [] to ignore the policy's listeners.
+    /// Keep your own servers out of these ports: a listener could take the port of a server that is restarting,
+    /// unless that server is one of the node's upstreams.
     policy_listener_ports: Vec<super::declared::PortRange> = "[10000-19999]", at reload;
 
     /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs

@@ -132,3 +132,48 @@ fn allowed_origins_add_up() {
     let config: Value = serde_yaml::from_str(&file(&node)).unwrap();
     assert_eq!(config["listeners"][0]["allowed_origins"], json!(["https://a.example", "*"]));
 }
+
+#[test]
+fn the_policy_keeps_its_port_and_each_command_says_what_it_has_closed() {
+    let mut node = Node::new(60);
+    node.start(&[("P2PNODE_POLICY_LISTENER_PORTS", "[1024-65535]")]);
+    let [declared, own] = std::array::from_fn(|_| reserve_port());
+    let allow = format!("policy allow db --workload shop --user 7 --nodes c --listen {declared}");
+    expect(&node, &format!("--timeout 1s {allow}"), 3, "pass --protocol");
+    expect(&node, &format!("{allow} --protocol tcp"), 0, &format!("clients connect to 127.0.0.1:{declared}"));
+    expect(&node, &allow, 0, "Nothing was changed");
+    await_listener(&node, |it| it["open"] == true && it["from_policy"] == true);
+    expect(&node, "policy allow db --workload shop --listen 0.0.0.0:15432", 2, "only loopback");
+
+    edit(&node, &format!("add api --protocol http --listen {declared}"), 1, "in the cluster's policy");
+    edit(&node, "remove db", 1, "p2pctl policy apply");
+    edit(&node, &format!("add db --protocol tcp --listen {own}"), 0, "leads to db");
+    edit(&node, "remove db", 0, &format!("127.0.0.1:{own} is closed"));
+
+    fs::write(node.path().join("next.yaml"), "default: deny").expect("written");
+    for verb in ["diff", "apply"] {
+        expect(
+            &node,
+            &format!("policy {verb} next.yaml"),
+            0,
+            &format!("closes the listener 127.0.0.1:{declared}"),
+        );
+    }
+    await_listener(&node, Value::is_null);
+}
+
+#[test]
+fn register_mentions_its_lease_and_the_other_loopback_address() {
+    let mut node = Node::new(60);
+    node.start(&[]);
+    let register = format!("services register db --upstream tcp://127.0.0.1:{}", reserve_port());
+    expect(
+        &node,
+        &register,
+        0,
+        "ends 1d after the server last responded. To make it permanent, pass --lease 0",
+    );
+    expect(&node, &register, 0, "if it listens only on [::1], write localhost");
+    let permanent = node.p2pctl(&format!("{register} --lease 0").split(' ').collect::<Vec<_>>());
+    assert!(permanent.status.success() && !text(&permanent.stderr).contains("has a lease"), "{permanent:?}");
+}

@@ -111,12 +111,22 @@ impl PolicyKeeper {
         let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
         let (feature, document) =
             parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
+        self.check_feature(feature, held).await?;
+        Ok(document)
+    }
+
+    /// Refuses a successor of the `held` policy that needs `feature`, unless the members can read it.
+    ///
+    /// # Errors
+    ///
+    /// Names the members that are, or may be, too old.
+    #[doc(hidden)]
+    pub async fn check_feature(&self, feature: &str, held: Option<&Revision>) -> Result<(), Fault> {
         // A member that cannot read the policy in force either must not keep an admin from taking access away.
         if is_needed_already(feature, held).await? {
-            return Ok(document);
+            return Ok(());
         }
-        self.check_members(feature)?;
-        Ok(document)
+        self.check_members(feature)
     }
 
     /// Refuses a policy that needs `feature` while a member lacks it. An absent member may lack `V0_10_FEATURE`. It may also
@@ -125,8 +135,9 @@ impl PolicyKeeper {
         let view = &self.gossip.roll_call().view_without_retired();
         let old: Vec<_> = Self::too_old(view, feature).take(NAMED_MAX).collect();
         if !old.is_empty() {
+            let cause = if feature == V0_10_FEATURE { ", whose key `listeners` needs 0.10.0" } else { "" };
             return Err(refused(format!(
-                "these members are too old to enforce this policy; upgrade them, `p2pctl cluster forget` those that are \
+                "these members are too old to enforce this policy{cause}; upgrade them, `p2pctl cluster forget` those that are \
                  gone for good, or evict them: {}",
                 old.join(", ")
             )));

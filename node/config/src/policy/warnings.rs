@@ -150,7 +150,8 @@ fn unusual_port(port: u16) -> Option<String> {
         return None;
     }
     Some(format!(
-        "by default, the policy may open only the ports {DEFAULT_PORTS}; for {port}, set policy_listener_ports on those nodes"
+        "by default, the policy may open only the ports {DEFAULT_PORTS}; choose one of those, or run on each of the nodes: \
+         p2pctl config set policy_listener_ports '[{port}, {DEFAULT_PORTS}]' --reload"
     ))
 }
 

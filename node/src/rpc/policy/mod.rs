@@ -98,8 +98,13 @@ impl Policies {
         let document =
             document.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
         let Survey { inventory, same_user, silent } = inventory::of(&self.parts, &document.policy).await;
+        let held = self.parts.gossip.policy().borrow().held.current.clone();
+        let readable = self.keeper.check_feature(document.policy.feature(), held.as_deref()).await;
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
+        if let Err(refusal) = readable {
+            warnings.push(format!("the cluster does not accept this yet: {refusal}"));
+        }
         warnings.extend(same_user.iter().map(|(one, other)| {
             format!(
                 "workloads {one} and {other} have the same Unix user, who counts only as {}",

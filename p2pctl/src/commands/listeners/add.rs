@@ -1,6 +1,6 @@
 //! `p2pctl listeners add`
 
-use super::{KEY, address, await_protocol, report, target};
+use super::{KEY, address, await_protocol, of_policy, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, services},
     error::{Exit, Failure, Outcome},
@@ -95,6 +95,10 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
         return Err(port_taken(listener, edit.config.drop_in_of(KEY, index)));
     }
 
+    if existing.is_none_or(|it| !it.covers(args.listen)) {
+        check_policy(&wanted, &args.edit, session).await?;
+    }
+
     if existing.is_none() {
         edit.items.push(Value::Mapping(Mapping::new()));
     }
@@ -159,6 +163,23 @@ fn port_taken(listener: &Listener, drop_in: Option<&str>) -> Failure {
         Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
         None => Failure::other(taken)
             .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
+    }
+}
+
+/// Refuses to take the port of a listener of the policy that leads elsewhere, whose clients would be cut off.
+async fn check_policy(
+    wanted: &Wanted<'_>,
+    options: &ListOptions,
+    session: &Session<'_>,
+) -> Result<(), Failure> {
+    let declared = of_policy(options, session).await;
+    match declared.iter().find(|it| it.overlaps(wanted.listen) && it.target() != wanted.target) {
+        Some(other) => {
+            let taken =
+                format!("{} already leads to {}, in the cluster's policy", other.listen, other.target());
+            Err(Failure::other(taken).hint("Choose another port"))
+        }
+        None => Ok(()),
     }
 }
 

@@ -14,9 +14,12 @@ use crate::{
     session::Session,
 };
 use clap::Subcommand;
-use p2p_core::{Protocol, policy::listener_target as target};
+use p2p_core::{
+    Protocol,
+    policy::{PolicyListener, listener_target as target},
+};
 use p2p_node::config::Listener;
-use p2p_proto::v1::ServiceInfo;
+use p2p_proto::v1::{ListenerInfo, ServiceInfo};
 use std::net::SocketAddr;
 
 /// The configuration key that these verbs edit.
@@ -41,6 +44,29 @@ pub(crate) async fn run(command: &ListenersCommand, session: &Session<'_>, outpu
 pub(super) fn address(text: &str) -> Result<SocketAddr, &'static str> {
     let address = Listener::parse_address(text).filter(|address| address.port() != 0);
     address.ok_or("expected a port from 1 to 65535, localhost:PORT or IP:PORT")
+}
+
+/// The listeners that the running node has from the policy. There are none if the command leaves the node alone, or the node
+/// does not say: the file can be edited all the same.
+async fn of_policy(options: &ListOptions, session: &Session<'_>) -> Vec<Listener> {
+    if !options.reloads() {
+        return Vec::new();
+    }
+    let Ok(connection) = session.connect().await else { return Vec::new() };
+    let stats = session.answer(connection.node_stats()).await.unwrap_or_default();
+    stats.listeners.iter().filter(|it| it.from_policy).filter_map(listener_of).collect()
+}
+
+fn listener_of(info: &ListenerInfo) -> Option<Listener> {
+    Some(Listener::of_policy(&PolicyListener {
+        line: 0,
+        nodes: Vec::new(),
+        listen: info.listen.parse().ok()?,
+        // An empty name does not parse.
+        namespace: info.namespace.parse().ok(),
+        service: info.service.parse().ok(),
+        protocol: info.protocol.parse().ok()?,
+    }))
 }
 
 /// What the service or pattern with this full name speaks, if it has a provider.

@@ -1,6 +1,6 @@
 //! `p2pctl listeners remove`
 
-use super::{KEY, address, protocol_of, report, target};
+use super::{KEY, address, of_policy, protocol_of, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, services},
     error::{Exit, Failure, Outcome},
@@ -9,9 +9,10 @@ use crate::{
 };
 use clap::Args;
 use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use p2p_node::config::Listener;
 use std::net::SocketAddr;
 
-const HOW_IN_POLICY: &str = "To close it, save the policy with `p2pctl policy get`, remove the entry or this node from \
+const HOW_IN_POLICY: &str = "To close a listener of the policy, save the policy with `p2pctl policy get`, remove the entry or this node from \
     `listeners`, and run `p2pctl policy apply`";
 
 /// Closes the listeners of a service, or the listener at an address
@@ -41,30 +42,45 @@ pub(crate) struct RemoveArgs {
     edit: ListOptions,
 }
 
+impl RemoveArgs {
+    /// Whether `listener` leads to the named service, or none is named.
+    fn names(&self, listener: &Listener) -> bool {
+        self.name.is_none() || target(self.namespace.as_ref(), self.name.as_ref()) == listener.target()
+    }
+
+    /// Whether `listener` leads to all services of the namespace.
+    fn shares(&self, listener: &Listener) -> bool {
+        listener.service.is_none() && listener.namespace == self.namespace
+    }
+
+    /// Whether the command is to remove `listener`.
+    fn means(&self, listener: &Listener) -> bool {
+        match self.listen {
+            Some(listen) => listen == listener.listen && (self.names(listener) || self.shares(listener)),
+            None => self.names(listener),
+        }
+    }
+}
+
 /// Runs the verb.
 pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let mut edit = args.edit.open(KEY, session).await?;
     let name = args.name.as_ref().map(|name| target(args.namespace.as_ref(), Some(name)));
     let listeners = edit.config.listeners.clone();
-    let count = edit.items.len();
+    let mut removed = Vec::new();
     // The address of a listener for all services, which --listen would have to name.
     let mut shared = None;
     // The loop goes backwards, so that a removal leaves the remaining indices valid.
     for (index, listener) in listeners.iter().enumerate().rev() {
-        let is_shared = listener.service.is_none() && listener.namespace == args.namespace;
-        let has_name = name.as_ref().is_none_or(|name| *name == listener.target());
-        let is_meant = match args.listen {
-            Some(listen) => listen == listener.listen && (has_name || is_shared),
-            None => has_name,
-        };
-        if is_meant {
+        if args.means(listener) {
             // This fails for a listener of a drop-in.
             edit.item_mut(index)?;
             edit.check_unshared(listener.listen)?;
             edit.items.remove(index);
-        } else if is_shared && args.listen.is_none() {
+            removed.push(listener.listen);
+        } else if args.shares(listener) && args.listen.is_none() {
             shared = Some(listener.listen);
-        } else if has_name
+        } else if args.names(listener)
             && let Some(listen) = args.listen
             && listener.covers(listen)
         {
@@ -79,17 +95,18 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     {
         refuse_grpc_service(name, shared, session).await?;
     }
-    let is_in_file = edit.items.len() < count;
-    if !is_in_file && let Some(listen) = in_policy(args, name.as_deref(), session).await? {
-        return Err(Failure::other(format!("the listener {listen} comes from the cluster's policy"))
-            .hint(HOW_IN_POLICY));
+    if removed.is_empty()
+        && let Some(listener) = of_policy(&args.edit, session).await.iter().find(|it| args.means(it))
+    {
+        let refusal = format!("the listener {} comes from the cluster's policy", listener.listen);
+        return Err(Failure::other(refusal).hint(HOW_IN_POLICY));
     }
     let change = edit.commit(session, output).await?;
-    if is_in_file && let Some(listen) = in_policy(args, name.as_deref(), session).await? {
-        let state = format!(
-            "the listener {listen} now comes from the cluster's policy, and not from this node's file"
-        );
-        report(&change, &state, &args.edit, output)?;
+    // A listener of the policy shows only once the node's own has made way.
+    let mut remaining = if removed.is_empty() { Vec::new() } else { of_policy(&args.edit, session).await };
+    remaining.retain(|listener| args.means(listener));
+    if !remaining.is_empty() {
+        report(&change, &state_with_policy(&removed, &remaining), &args.edit, output)?;
         output.note(HOW_IN_POLICY);
         return Ok(Exit::Success);
     }
@@ -99,33 +116,20 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     Ok(Exit::Success)
 }
 
-/// The address of a listener that the command means, and that the running node has from the policy.
-async fn in_policy(
-    args: &RemoveArgs,
-    name: Option<&str>,
-    session: &Session<'_>,
-) -> Result<Option<String>, Failure> {
-    if !args.edit.reloads() {
-        return Ok(None);
-    }
-    let connection = session.connect().await?;
-    let stats = session.answer(connection.node_stats()).await?;
-    for listener in stats.listeners.into_iter().filter(|it| it.from_policy) {
-        let is_shared = listener.service.is_empty();
-        let full_name = match listener.namespace.as_str() {
-            "" => listener.service,
-            namespace => format!("{namespace}.{}", listener.service),
-        };
-        let has_name = name.is_none_or(|name| name == full_name);
-        let is_meant = match args.listen {
-            Some(listen) => listen.to_string() == listener.listen && (has_name || is_shared),
-            None => has_name,
-        };
-        if is_meant {
-            return Ok(Some(listener.listen));
+/// What has become of each of the `removed` listeners, and which others are `remaining` in the policy.
+fn state_with_policy(removed: &[SocketAddr], remaining: &[Listener]) -> String {
+    let mut parts = Vec::new();
+    for listen in removed {
+        if remaining.iter().any(|it| it.listen == *listen) {
+            parts.push(format!("{listen} now comes from the cluster's policy"));
+        } else {
+            parts.push(format!("{listen} is closed, with its connections"));
         }
     }
-    Ok(None)
+    for listener in remaining.iter().filter(|it| !removed.contains(&it.listen)) {
+        parts.push(format!("the policy has the listener {}", listener.listen));
+    }
+    parts.join("; ")
 }
 
 /// Fails if `name` is a gRPC service, which has no listener of its own, and would stay reachable through the `shared` one.
