@@ -30,6 +30,7 @@ const EXTENSIBLE: &[&str] = &[
     "CloseConnectionsRequest",
     "ControlServiceRequest",
     "EndStreamsRequest",
+    "ExchangeTokenRequest",
     "ExplainForwardedRequest",
     "FindUnexpectedRequest",
     "FindUsersRequest",

@@ -264,9 +264,9 @@ fn build() -> &'static str {
 }
 
 impl Command {
-    /// Whether --token authenticates the caller, rather than naming the token to act on.
+    /// Whether --token authenticates the caller. `token revoke` acts on it instead, and `token exchange` ignores it.
     pub(crate) fn shows_token(&self) -> bool {
-        !matches!(self, Self::Token(token::TokenCommand::Revoke(_)))
+        !matches!(self, Self::Token(token::TokenCommand::Revoke(_) | token::TokenCommand::Exchange(_)))
     }
 
     /// Whether it may connect to a node.
@@ -330,7 +330,7 @@ pub(crate) enum Command {
         after_help = "Examples:\n  p2pctl policy check config/policy.yaml"
     )]
     Policy(policy::PolicyCommand),
-    /// Issues, inspects and revokes access tokens
+    /// Issues, exchanges, inspects and revokes access tokens
     #[command(alias = "tokens", subcommand)]
     #[command(after_help = "Examples:\n  p2pctl token issue --subject ci --scope 'shop.*'")]
     Token(token::TokenCommand),
@@ -338,7 +338,7 @@ pub(crate) enum Command {
     #[command(alias = "configs", subcommand)]
     #[command(after_help = "Examples:\n  p2pctl config set port 9001 --file config/worker.yaml --dry-run")]
     Config(config::ConfigCommand),
-    /// Lists, selects and removes contexts: saved settings for connecting to a cluster
+    /// Adds, lists, selects and removes contexts: saved settings for connecting to a cluster
     #[command(alias = "contexts", subcommand, after_help = "Examples:\n  p2pctl context list")]
     Context(context::ContextCommand),
     Top(top::TopArgs),

@@ -22,7 +22,7 @@ pub(crate) mod stall;
 mod token;
 
 pub(crate) use lasting::{Lasting, endpoints_of, may_pass};
-pub(crate) use token::TokenSource;
+pub(crate) use token::{TokenSource, is_long_lived};
 
 /// Advice for callers that the node does not accept.
 const ADMIN_ADVICE: &str = "Pass --cert FILE --key FILE of an admin (or set P2PCTL_CERT and P2PCTL_KEY); \
@@ -93,19 +93,33 @@ impl<'a> Session<'a> {
         self.connect_as(&guarded(self.options_without_token()?, token)?).await
     }
 
-    /// Connects with `options`. If they require a coordinator for the token's sake, a TLS failure is explained by
-    /// [`Self::withheld`].
+    /// Connects without a token, to a node that shows a coordinator's certificate. The caller is about to send it an
+    /// ID token, which a stolen worker could exchange.
+    pub(crate) async fn connect_to_show_id_token(&self) -> Result<Connection, Failure> {
+        let options = coordinators_only(self.options_without_token()?);
+        if options.endpoint.is_plain() {
+            return Err(id_token_not_sent(&options));
+        }
+        self.connect_or(&options, id_token_not_sent).await
+    }
+
+    /// Connects with `options`, which may require a coordinator for the access token's sake.
     async fn connect_as(&self, options: &ConnectOptions) -> Result<Connection, Failure> {
+        self.connect_or(options, not_sent).await
+    }
+
+    /// Connects with `options`. If they require a coordinator, a TLS failure is explained by [`Self::withheld`].
+    async fn connect_or(&self, options: &ConnectOptions, not_sent: NotSent) -> Result<Connection, Failure> {
         match self.dial(options).await {
             Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
-                Err(self.withheld(options).await)
+                Err(self.withheld(options, not_sent).await)
             }
             result => result.map_err(|error| self.connect_failure(&error)),
         }
     }
 
     /// Why a token that may write was not sent: the node is no coordinator, unless it cannot be trusted at all.
-    async fn withheld(&self, options: &ConnectOptions) -> Failure {
+    async fn withheld(&self, options: &ConnectOptions, not_sent: NotSent) -> Failure {
         match self.dial(&ConnectOptions { role: None, token: None, ..options.clone() }).await {
             Ok(_) => not_sent(options),
             Err(error) => self.connect_failure(&error),
@@ -214,7 +228,7 @@ impl<'a> Session<'a> {
             Err(ConnectError::Tls { refused_by_node: false, .. })
                 if options.token.as_ref().is_some_and(Token::may_write) =>
             {
-                return Err(self.withheld(&options).await);
+                return Err(self.withheld(&options, not_sent).await);
             }
             Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
                 self.refusal(&options).await?
@@ -524,6 +538,17 @@ pub(crate) fn is_refused_for_age(token: Option<&Token>, refusal: &str) -> bool {
     let rest = ["scope does not include ", " may not use "].into_iter().find_map(|it| refusal.split_once(it));
     let path = rest.and_then(|(_, rest)| rest.split([' ', ';']).next()).unwrap_or_default();
     scope.rights().any(|right| p2p_node::auth::rights::includes(right, path))
+}
+
+/// Makes the failure for a token that was kept from a node which is no coordinator.
+type NotSent = fn(&ConnectOptions) -> Failure;
+
+fn id_token_not_sent(options: &ConnectOptions) -> Failure {
+    Failure::denied(format!(
+        "your ID token was not sent to {}, which has not shown a coordinator's certificate",
+        options.endpoint
+    ))
+    .hint("Pass the first coordinator's --endpoint HOST:PORT, and --ca FILE")
 }
 
 fn not_sent(options: &ConnectOptions) -> Failure {

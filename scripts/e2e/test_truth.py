@@ -88,11 +88,13 @@ def test_status_says_that_a_deployer_sees_no_services(site):
 
 def test_doctor_reports_its_own_token_only_on_request(site):
     cluster, _ = site
-    token = issue(cluster, "--view", "--ttl=5m")
+    token = issue(cluster, "--view", "--ttl=8d")
     ending = ("your token", "token_expiry")
-    assert ending in checks(with_token(cluster, token, "doctor -ojson --expires-within=1h"))
-    assert ending not in checks(with_token(cluster, token, "doctor -ojson --expires-within=1m"))
+    assert ending in checks(with_token(cluster, token, "doctor -ojson --expires-within=9d"))
+    assert ending not in checks(with_token(cluster, token, "doctor -ojson --expires-within=7d"))
     assert ending not in checks(with_token(cluster, token, "doctor -ojson"))
+    daily = issue(cluster, "--view", "--ttl=1d")
+    assert ending not in checks(with_token(cluster, daily, "doctor -ojson --expires-within=7d"))
 
 
 def test_apply_warns_when_it_replaces_the_version_of_somebody_else(site):

@@ -4,10 +4,13 @@
 //! |---|---|
 //! | [`auth`] | turns a request's credentials into a caller, and checks its access to a method |
 //! | [`token`] | signing and verification of access tokens |
+//! | `exchange` | verification of the ID tokens that CI jobs exchange for access tokens |
 //! | [`revocation`] | revocation lists, and the open connections that they end |
 //! | [`audit`] | the log of administrative acts |
 
 pub mod audit;
 pub mod auth;
+#[doc(hidden)]
+pub mod exchange;
 pub mod revocation;
 pub mod token;

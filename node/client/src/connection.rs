@@ -18,7 +18,7 @@ use http::HeaderValue;
 use p2p_core::Role;
 use p2p_proto::v1::{
     BroadcastRequest, BroadcastResponse, CallRequest, CallResponse, ClusterStatus, EventsRequest,
-    EventsResponse, EvictRequest, EvictResponse, ForgetNodeRequest, ForgetNodeResponse,
+    EventsResponse, EvictRequest, EvictResponse, ExchangeTokenRequest, ForgetNodeRequest, ForgetNodeResponse,
     GetDescriptorsRequest, GetStatusRequest, IssueTokenRequest, IssueTokenResponse, KeepBansRequest,
     KeepBansResponse, ListMethodsRequest, ListNodesRequest, ListRevocationsRequest, ListRevocationsResponse,
     MethodInfo, NodeInfo, ReadmitRequest, ReadmitResponse, RevocationInfo, RevokeAdminRequest,
@@ -26,7 +26,8 @@ use p2p_proto::v1::{
     VerifyTokenResponse, WhyRequest, WhyResponse, auth_service_client::AuthServiceClient,
     call_request::Payload, cluster_service_client::ClusterServiceClient,
     enrollment_service_client::EnrollmentServiceClient, registry_service_client::RegistryServiceClient,
-    rpc_service_client::RpcServiceClient, trust_service_client::TrustServiceClient,
+    rpc_service_client::RpcServiceClient, token_exchange_service_client::TokenExchangeServiceClient,
+    trust_service_client::TrustServiceClient,
 };
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -360,6 +361,19 @@ impl Connection {
         let mut client = AuthServiceClient::new(self.channel());
         let answer = client.issue_token(self.request(token)).await;
         self.answer(answer).await
+    }
+
+    /// Exchanges an ID token for an access token. Verify first that the connected node is a coordinator.
+    #[doc(hidden)]
+    pub async fn exchange_token(
+        &self,
+        request: ExchangeTokenRequest,
+    ) -> Result<IssueTokenResponse, CallError> {
+        // The coordinator may first make two requests to the token's issuer, of up to 5 s each.
+        let patient = self.patient(Duration::from_secs(25));
+        let mut client = TokenExchangeServiceClient::new(patient.channel());
+        let response = client.exchange_token(patient.request(request)).await;
+        patient.answer(response).await
     }
 
     /// Whether the connected node accepts an access token, and if not, why.

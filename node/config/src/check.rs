@@ -50,6 +50,7 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     check.sizes(parsed);
     check.minimum_durations(parsed);
     check.only_workers_are_ephemeral(parsed);
+    check.only_coordinators_exchange_tokens(parsed);
     check.issuer_lifetimes(parsed);
     check.loops(parsed);
     check.outbound_only(parsed);
@@ -104,6 +105,17 @@ impl Check<'_> {
     fn only_workers_are_ephemeral(&mut self, parsed: &Parsed) {
         if parsed.ephemeral == Some(Some(true)) && parsed.coordinator_mode == Some(true) {
             self.refuse(&["ephemeral"], "only a worker can be ephemeral".to_owned());
+        }
+    }
+
+    fn only_coordinators_exchange_tokens(&mut self, parsed: &Parsed) {
+        let has_rules = parsed.token_exchange.as_ref().is_some_and(|rules| !rules.is_empty());
+        if has_rules && parsed.coordinator_mode == Some(false) {
+            self.errors.push(ConfigError {
+                origin: self.sources.item_origin("token_exchange", 0),
+                key: Some("token_exchange".to_owned()),
+                problem: Problem::Rule("only a coordinator issues tokens; move the rules there".to_owned()),
+            });
         }
     }
 

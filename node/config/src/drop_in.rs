@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The lists that a drop-in may add to.
-pub(super) const KEYS: [&str; 2] = ["services", "listeners"];
+pub(super) const KEYS: [&str; 3] = ["services", "listeners", "token_exchange"];
 /// Room for one file per service and listener.
 const MAX_FILES: usize = 512;
 const MAX_TOTAL_MIB: usize = 4;

@@ -379,6 +379,11 @@ settings! {
     /// rules; give every node the same ones.
     access: AccessRules = "[]", at reload;
 
+    /// Rules by which this coordinator gives an access token to a CI job that shows its OpenID Connect ID
+    /// token. The first rule that matches decides, and without rules every job is refused. docs/team.md has a
+    /// table of the fields. At most 256.
+    token_exchange: Vec<super::exchange::ExchangeRule> = "[]", at reload;
+
     /// Processes, in any language, that provide services through this node: a list of mappings such as {name:
     /// shop.Orders, upstream: "http://127.0.0.1:50051"}. docs/services.md has a table of the fields. At most 128;
     /// `p2pctl services register` adds others while the node runs.

@@ -6,7 +6,7 @@
 //! | `table` | the macro that turns that table into [`Config`], the list of [`Key`]s and their reader |
 //! | [`file`](mod@file) | the source of a configuration, which can be read repeatedly |
 //! | `sources` | file, environment and `--set`, read as YAML values with their origins |
-//! | `drop_in` | the files of `node.d/`, which add services and listeners |
+//! | `drop_in` | the files of `node.d/`, which add services, listeners and rules of `token_exchange` |
 //! | `lines` | the lines of items and fields, for errors |
 //! | `setting` | conversion of YAML values to typed settings |
 //! | `check` | rules that span several keys |
@@ -15,7 +15,7 @@
 //! | [`advertise`] | the address to advertise if none is configured |
 //! | [`hardening`] | what the systemd unit denies, and how to allow it |
 //! | `resolve` | name resolution of seeds |
-//! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] `listener` [`name`] [`service`] | the types of settings |
+//! | [`access`] [`address`] [`audit`] [`duration`] `exchange` [`limit`] `listener` [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
 //! | `policy` | the YAML of the cluster's policy |
 //! | `declared` | which of the policy's listeners a node opens |
@@ -39,6 +39,8 @@ pub mod declared;
 mod drop_in;
 pub mod duration;
 pub mod error;
+#[doc(hidden)]
+pub mod exchange;
 pub mod file;
 pub mod hardening;
 mod keys;
@@ -164,7 +166,7 @@ pub fn keys() -> &'static [Key] {
 impl Config {
     /// Reads `file`, overridden by `env` (variables without [`ENV_PREFIX`] are ignored) and then by `sets`
     /// (`KEY=VALUE`). Values are YAML; an empty one resets the key to its default. The YAML files in the
-    /// directory beside `file` that has its stem plus `.d` add services and listeners.
+    /// directory beside `file` that has its stem plus `.d` add to `services`, `listeners` and `token_exchange`.
     ///
     /// # Errors
     ///

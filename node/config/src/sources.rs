@@ -264,7 +264,7 @@ impl Sources {
             let problem = match nearest(&key, drop_in::KEYS) {
                 Some(name) => Problem::UnknownKey { nearest: Some(name.to_owned()) },
                 None => Problem::Rule(
-                    "a drop-in takes only services and listeners; set other keys in the main file".to_owned(),
+                    "a drop-in takes only services, listeners and token_exchange; set other keys in the main file".to_owned(),
                 ),
             };
             return self.refuse(origin, shorten(&key), problem);

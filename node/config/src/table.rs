@@ -55,7 +55,7 @@ macro_rules! settings {
                 this.drop_ins = other.drop_ins;
             }
 
-            /// The drop-in file that item `index` of `services` or `listeners` was read from, if any.
+            /// The drop-in file that item `index` of the list `key` was read from, if any.
             pub fn drop_in_of(&self, key: &'static str, index: usize) -> Option<&str> {
                 self.drop_ins.get(&(key, index)).map(|name| &**name)
             }

@@ -57,10 +57,16 @@ fn user_info(text: &str) -> Option<std::ops::Range<usize>> {
         Some((scheme, _)) => scheme.len() + "://".len(),
         // Without a scheme, only `user:password@host:port` or `…@host/path` counts: an instance, a mail address and the path of
         // a socket may have an `@`, too.
-        None if before.contains(':') && host.contains([':', '/']) && !before.contains("unix:") => 0,
+        None if before.contains(':') && has_port_or_path(host) && !before.contains("unix:") => 0,
         None => return None,
     };
     Some(start..before.len())
+}
+
+/// Whether `text` is a host followed by a port or a path. A plain number is no host: it is an id, as in GitHub's
+/// subject `repo:acme@12/shop@34:ref:refs/heads/main`.
+fn has_port_or_path(text: &str) -> bool {
+    text.split_once([':', '/']).is_some_and(|(host, _)| host.parse::<u64>().is_err())
 }
 
 /// The offset from which everything may be secret.
@@ -123,6 +129,8 @@ mod tests {
     fn a_message_keeps_all_but_its_secrets() {
         let plain = "write http://HOST:PORT; is it a.B@blue, token:ada@example.com or unix:/run/user@1/s?\n";
         assert_eq!(message(plain), plain);
+        let subject = "sub \"repo:acme@12/shop@34:ref:refs/heads/main\"";
+        assert_eq!(message(subject), subject);
         let redacted = message("no response (http://ada:pw@db:1/up?k=v), retrying");
         assert_eq!(redacted, "no response (http://<redacted>@db:1/up?<redacted>), retrying");
         assert_eq!(message(&redacted), redacted);

@@ -42,6 +42,50 @@ impl<'a> Right<'a> {
     }
 }
 
+/// What a token is to allow, in the terms of `token issue` and of a rule of `token_exchange`.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Permissions {
+    /// Method globs. One entry may hold several, and a bare service stands for all its methods.
+    pub scope: Vec<String>,
+    /// Whether the token has [`Right::View`].
+    pub view: bool,
+    /// The services for which the token has [`Right::Deploy`].
+    pub deploy: Vec<ServiceName>,
+    /// Whether the token has [`Right::Policy`].
+    pub policy: bool,
+}
+
+impl Permissions {
+    /// The globs of the token's scope, not yet validated.
+    pub fn globs(&self) -> Vec<String> {
+        let mut globs = Vec::new();
+        for word in self.scope.iter().flat_map(|text| text.split_whitespace()) {
+            match word.parse::<ServiceName>() {
+                Ok(service) => globs.push(format!("{service}/*")),
+                Err(_) => globs.push(word.to_owned()),
+            }
+        }
+        if self.view {
+            globs.push(Right::View.glob());
+        }
+        globs.extend(self.deploy.iter().map(|name| Right::Deploy(name.as_str()).glob()));
+        if self.policy {
+            globs.push(Right::Policy.glob());
+        }
+        globs
+    }
+}
+
+/// Parses the name of a service that a token may deploy.
+#[doc(hidden)]
+pub fn parse_deployable(text: &str) -> Result<ServiceName, &'static str> {
+    let name = text.parse().ok().filter(|name: &ServiceName| !name.is_reserved());
+    name.ok_or(
+        "expected one of your services, as in shop-api or staging.shop-api, without a pattern or an instance",
+    )
+}
+
 /// A scope that may write, but whose other globs would take its token to workers.
 #[derive(Debug, thiserror::Error)]
 #[error(

@@ -22,7 +22,7 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 17] = [
+pub(crate) const TARGETS: [Target; 18] = [
     Target { name: "frame", run: frame },
     Target { name: "frames", run: frames },
     Target { name: "message", run: message },
@@ -36,6 +36,7 @@ pub(crate) const TARGETS: [Target; 17] = [
     Target { name: "proxy", run: proxy },
     Target { name: "portable", run: portable_globs },
     Target { name: "names", run: names },
+    Target { name: "id_token", run: p2p_auth::exchange::fuzz },
     Target { name: "connection", run: server::fuzz::connection },
     Target { name: "head", run: server::fuzz::head },
     Target { name: "body", run: server::fuzz::body },

@@ -57,7 +57,8 @@ pub enum NotCertificates {
 }
 
 /// Reads a file of at most [`MAX_FILE_LEN`] bytes.
-pub(super) fn read(path: &Path) -> Result<Vec<u8>, FileError> {
+#[doc(hidden)]
+pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let failed = |source| FileError::Read { path: path.to_owned(), source };
     let mut bytes = Vec::new();
     File::open(path).and_then(|file| file.take(MAX_FILE_LEN + 1).read_to_end(&mut bytes)).map_err(failed)?;

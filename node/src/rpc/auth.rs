@@ -6,7 +6,7 @@ use crate::{
     error::{Fault, Reason},
     identity::UnixTime,
     token::{
-        AccessToken, IssueError, MAX_MINTERS, NewAccessToken,
+        AccessToken, Delegation, IssueError, MAX_MINTERS, NewAccessToken,
         issuer::{DEFAULT_TTL, Issued},
     },
 };
@@ -95,9 +95,19 @@ impl AccessTokens {
         }
         let may_issue = message.may_issue.iter().map(|glob| glob.parse()).collect::<Result<_, _>>();
         let may_issue = may_issue.map_err(|error| invalid("may_issue", error))?;
-        let delegation =
-            crate::token::Delegation::new(caller.token().map(AsRef::as_ref), &new.subject, may_issue);
+        let delegation = Delegation::new(caller.token().map(AsRef::as_ref), &new.subject, may_issue);
         let delegation = delegation.map_err(|why| Fault::new(Reason::Denied, why))?;
+        self.sign(&new, delegation, &caller.proven().to_string(), now).await
+    }
+
+    /// Signs the token `new`, and logs that it was issued at the request of `by`.
+    pub(super) async fn sign(
+        &self,
+        new: &NewAccessToken,
+        delegation: Delegation,
+        by: &str,
+        now: UnixTime,
+    ) -> Result<IssueTokenResponse, Fault> {
         let may_issue = delegation.may_issue.iter().map(ToString::to_string).collect();
         let (issuer, asked) = (self.0.issuer.clone(), new.clone());
         let made =
@@ -105,10 +115,10 @@ impl AccessTokens {
         let made = made.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
         let (token, issued) = made.map_err(|error| self.fault(error))?;
         tracing::info!(
-            token.id = issued.jti, subject = %new.subject, scope = %new.scope, by = %caller.proven(),
+            token.id = issued.jti, subject = %new.subject, scope = %new.scope, %by,
             expires_at = issued.expires_at, "access token issued"
         );
-        Ok(IssueTokenResponse { token, info: Some(issued_info(&new, issued, may_issue)) })
+        Ok(IssueTokenResponse { token, info: Some(issued_info(new, issued, may_issue)) })
     }
 
     fn fault(&self, error: IssueError) -> Fault {

@@ -19,6 +19,7 @@
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
+//! | `p2p.v1.TokenExchangeService` | the bearer of an ID token | `exchange` |
 //! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy, CheckPolicy; nodes: AwaitPolicy, ExplainForwarded, FindUsers | `policy` |
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
 //! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens and workloads: what they may call | `reflection` |
@@ -40,6 +41,7 @@ mod broadcast;
 mod call;
 mod enrollment;
 mod evict;
+mod exchange;
 mod gossip;
 mod health;
 pub(crate) mod insight;
@@ -87,7 +89,8 @@ use p2p_proto::{
         enrollment_service_server::EnrollmentServiceServer, gossip_service_server::GossipServiceServer,
         peer_service_server::PeerServiceServer, registry_service_server::RegistryServiceServer,
         rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
-        system_service_server::SystemServiceServer, trust_service_server::TrustServiceServer,
+        system_service_server::SystemServiceServer,
+        token_exchange_service_server::TokenExchangeServiceServer, trust_service_server::TrustServiceServer,
         upstream_service_server::UpstreamServiceServer,
     },
 };
@@ -103,7 +106,7 @@ const BROADCAST: &str = "p2p.v1.RpcService/Broadcast";
 /// Maximum size of a request to EnrollmentService, in bytes: a signing request or a grant, with names.
 const MAX_ENROLMENT_BYTES: usize = 64 * 1024;
 
-/// Maximum size of a request to AuthService, in bytes: a token or a scope.
+/// Maximum size of a request to AuthService or TokenExchangeService, in bytes: a token or a scope.
 const MAX_AUTH_BYTES: usize = 32 * 1024;
 
 /// Maximum size of a request to Health, in bytes. Anybody may send one, and a small one could inflate to megabytes.
@@ -186,6 +189,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     .max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let auth =
         AuthServiceServer::new(auth::AccessTokens(parts.clone())).max_decoding_message_size(MAX_AUTH_BYTES);
+    let exchange = TokenExchangeServiceServer::new(exchange::TokenExchange::new(parts.clone()))
+        .max_decoding_message_size(MAX_AUTH_BYTES);
     let insight =
         p2p_proto::v1::insight_service_server::InsightServiceServer::new(insight::Insights(parts.clone()));
     let reflection = reflection::Reflection(parts.router.clone());
@@ -204,6 +209,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(decompressing!(call), ours.clone())?,
         LocalService::new(decompressing!(insight), ours.clone())?,
         LocalService::new(decompressing!(auth), ours.clone())?,
+        LocalService::new(decompressing!(exchange), ours.clone())?,
         LocalService::new(decompressing!(enrollment), ours.clone())?,
         LocalService::new(decompressing!(join_tokens), ours.clone())?,
         LocalService::new(decompressing!(system), ours.clone())?,
@@ -337,6 +343,7 @@ mod tests {
             "Registry",
             "Rpc",
             "System",
+            "TokenExchange",
         ] {
             let name = format!("p2p.v1.{service}Service").parse().expect("a name");
             for method in ours.methods(&name).expect("its methods") {

@@ -1,7 +1,11 @@
 //! The file of a user's contexts: reading, searching and changing it.
 
 use super::{Context, DEV};
-use crate::{error::Failure, files, output::Output};
+use crate::{
+    error::Failure,
+    files,
+    output::{Output, quoted},
+};
 use p2p_core::suggest::nearest;
 use p2p_node::config::raw;
 use serde::{Deserialize, Serialize};
@@ -165,6 +169,32 @@ impl Contexts {
             contexts.save()?;
         }
         Ok(context)
+    }
+
+    /// Saves `new`, and returns a note on that; `None` if it is there already. Never replaces another context.
+    pub(crate) fn add_new(new: Context) -> Result<Option<String>, Failure> {
+        let Some(path) = path() else {
+            return Err(Failure::usage("there is no place for contexts; set HOME or XDG_CONFIG_HOME"));
+        };
+        if is_anothers(&path, rustix::process::geteuid().is_root()) {
+            let text = format!("{} belongs to another user; run the command without sudo", path.display());
+            return Err(Failure::usage(text));
+        }
+        // Saving reports it if this fails.
+        let _lock = create_directory(&path).and_then(|()| files::lock(&path));
+        let mut contexts = Self::read(path)?;
+        let name = new.name.clone();
+        match contexts.find(&name) {
+            Ok(known) if *known == new => Ok(None),
+            Ok(_) => Err(Failure::usage(format!("the context {name:?} exists, with other settings")).hint(
+                &format!("Choose another name, or first run `p2pctl context remove {}`", quoted(&name)),
+            )),
+            Err(_) => {
+                let is_current = contexts.add(new);
+                contexts.save()?;
+                Ok(Some(contexts.saved_note(&name, is_current)))
+            }
+        }
     }
 
     /// Removes the contexts whose certificates were in `directory`, which has been deleted.

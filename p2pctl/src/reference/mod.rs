@@ -53,7 +53,7 @@ const SECTIONS: &[(&str, &str)] = &[
         "State",
         "state_directory jwt_blacklist_file gossip_state_file service_state_file state_autosave_interval",
     ),
-    ("Access", "metrics_require_auth metrics_users cors_allowed_origins access"),
+    ("Access", "metrics_require_auth metrics_users cors_allowed_origins access token_exchange"),
     ("Observability", "audit_log access_log access_log_errors_only log_level log_format"),
 ];
 

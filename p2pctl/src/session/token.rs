@@ -11,7 +11,7 @@ const MAX_BYTES: u64 = 64 * 1024;
 
 /// In seconds.
 const DAY: i64 = 86_400;
-/// A token that was issued for longer than this is one that somebody must remember to renew.
+/// A token that was issued for longer than this is long-lived.
 const LONG_LIFE_SECONDS: i64 = 7 * DAY;
 /// For how long before its end such a token causes a warning; it covers a weekend.
 const NOTICE_SECONDS: i64 = 3 * DAY;
@@ -75,11 +75,15 @@ impl TokenSource {
     }
 }
 
+/// Whether a token with this `lifetime`, in Unix seconds, is one that somebody must remember to renew.
+pub(crate) fn is_long_lived(lifetime: &Range<i64>) -> bool {
+    lifetime.end.saturating_sub(lifetime.start) > LONG_LIFE_SECONDS
+}
+
 /// The warning for a token with this `lifetime`, if it ends soon. All times are Unix seconds.
 pub(super) fn expiry_warning(lifetime: &Range<i64>, now: i64) -> Option<String> {
-    let is_long_lived = lifetime.end.saturating_sub(lifetime.start) > LONG_LIFE_SECONDS;
     let left = lifetime.end.saturating_sub(now);
-    if !is_long_lived || !(1..=NOTICE_SECONDS).contains(&left) {
+    if !is_long_lived(lifetime) || !(1..=NOTICE_SECONDS).contains(&left) {
         return None;
     }
     let left = short(left.unsigned_abs());

@@ -57,6 +57,36 @@ fn contexts_are_written_chosen_and_never_replaced_in_silence() {
 }
 
 #[test]
+fn add_saves_the_given_files_and_no_token() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("dana.token"), "a.b.c\n").expect("written");
+    let add = "context add dana --endpoint 10.0.0.1:8001 --ca shop/ca_cert.pem";
+    session(dir.path(), &["certs generate --out shop --cluster-id shop"]);
+    let shown = session(
+        dir.path(),
+        &[
+            "context add dana --ca shop/ca_cert.pem",
+            "context add dana --endpoint 10.0.0.1:8001",
+            &format!("{add} --token a.b.c"),
+            &format!("{add} --token -"),
+            &format!("{add} --token @missing.token"),
+            &format!("{add} --token @/dev/null"),
+            &format!("{add} --cert shop/admin_cert.pem"),
+            &format!("{add} --token @dana.token"),
+            &format!("{add} --token @./dana.token"),
+            add,
+            "context use dana",
+            "context current -o yaml",
+            "context add local --endpoint unix:/run/p2p/node.sock -o json",
+        ],
+    );
+    assert_golden("contexts_add", &shown);
+    assert!(
+        !fs::read_to_string(dir.path().join(".config/p2pctl/config.yaml")).expect("saved").contains("a.b.c")
+    );
+}
+
+#[test]
 fn a_new_cluster_does_not_take_the_context_of_another_with_its_name() {
     let dir = tempfile::tempdir().expect("a directory");
     let generate = |more: &[&str]| {

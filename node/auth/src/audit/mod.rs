@@ -12,6 +12,7 @@ use p2p_runtime::telemetry::{
 };
 use serde::Serialize;
 use std::{
+    collections::BTreeMap,
     io,
     path::PathBuf,
     sync::{Arc, OnceLock},
@@ -79,6 +80,8 @@ struct NoteParts {
     subject: OnceLock<String>,
     /// What the act has made.
     made: OnceLock<String>,
+    /// The verified claims of the ID token that the caller has shown.
+    claims: OnceLock<BTreeMap<&'static str, String>>,
 }
 
 /// Redacts `text`, and cuts it to `NOTE_MAX` bytes.
@@ -100,6 +103,12 @@ impl Note {
         self.0.made.get_or_init(|| printable(text));
     }
 
+    /// Records who the caller is to the issuer of its ID token.
+    #[doc(hidden)]
+    pub fn set_claims(&self, claims: BTreeMap<&'static str, String>) {
+        self.0.claims.get_or_init(|| claims);
+    }
+
     fn get(&self) -> Option<&str> {
         self.0.subject.get().map(String::as_str)
     }
@@ -115,6 +124,8 @@ struct Line<'a> {
     note: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     made: Option<&'a String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claims: Option<&'a BTreeMap<&'static str, String>>,
 }
 
 /// The audit log of a node; without a target, it records nothing.
@@ -146,7 +157,14 @@ impl Audit {
         let Some(writer) = &self.writer else { return };
         let now = time::OffsetDateTime::from(SystemTime::now());
         let time = now.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
-        let line = Line { time, entry, result, note: note.get(), made: note.0.made.get() };
+        let line = Line {
+            time,
+            entry,
+            result,
+            note: note.get(),
+            made: note.0.made.get(),
+            claims: note.0.claims.get(),
+        };
         writer.write(&(serde_json::to_string(&line).expect("texts and numbers are JSON") + "\n"));
     }
 

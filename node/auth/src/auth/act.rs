@@ -16,6 +16,7 @@ pub fn is_audited(path: &str) -> bool {
             path.starts_with("p2p.v1.EnrollmentService/")
                 || path == "p2p.v1.RegistryService/ControlNodeService"
                 || path == "p2p.v1.PolicyService/ForwardPolicy"
+                || path == crate::exchange::METHOD
         }
     }
 }

@@ -148,6 +148,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.SystemService/GetInfo", Access::Member),
     ("p2p.v1.SystemService/GetMetrics", Access::Member),
     ("p2p.v1.SystemService/Reload", Access::Admin),
+    ("p2p.v1.TokenExchangeService/ExchangeToken", Access::Public),
     ("p2p.v1.TrustService/ForgetNode", Access::Admin),
     ("p2p.v1.TrustService/GetNewestCertificate", Access::Node),
     ("p2p.v1.TrustService/KeepBans", Access::Admin),

@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
 /// The three parts of a compact JWS, and the text that the signature covers.
-pub(super) struct Parts<'a> {
-    pub(super) header: Vec<u8>,
-    pub(super) claims: Vec<u8>,
-    pub(super) signature: &'a str,
+pub(crate) struct Parts<'a> {
+    pub(crate) header: Vec<u8>,
+    pub(crate) claims: Vec<u8>,
+    pub(crate) signature: &'a str,
     /// Header and claims, encoded as in the token.
-    pub(super) signed: &'a str,
+    pub(crate) signed: &'a str,
 }
 
 impl<'a> Parts<'a> {
-    pub(super) fn split(compact: &'a str) -> Result<Self, TokenRefusal> {
+    pub(crate) fn split(compact: &'a str) -> Result<Self, TokenRefusal> {
         let malformed = || TokenRefusal::Malformed("it is not three base64url parts with dots between");
         let (signed, signature) = compact.rsplit_once('.').ok_or_else(malformed)?;
         let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;

@@ -33,7 +33,7 @@ pub mod verifier;
 
 #[doc(hidden)]
 pub use claims::claimed_id;
-pub(crate) use claims::claimed_subject;
+pub(crate) use claims::{Parts, claimed_subject};
 #[doc(hidden)]
 pub use delegation::Delegation;
 pub use issuer::{IssueError, Issuer, KeepSigners, NewAccessToken, StoredSigner};

@@ -46,7 +46,7 @@ fn drop_ins_add_in_the_order_of_their_names_and_leftovers_do_not() {
 #[test]
 fn errors_and_clashes_name_their_files() {
     for (text, cause) in [
-        ("port: 1", "only services and listeners"),
+        ("port: 1", "only services, listeners and token_exchange"),
         ("service: []", "did you mean services?"),
         ("listeners: [", "not valid YAML"),
         ("listeners: {listen: 2}", "expected a list"),

@@ -91,6 +91,18 @@ fn a_refusal_names_the_exact_pause_and_the_key() {
 }
 
 #[test]
+fn token_exchanges_have_a_budget_of_their_own() {
+    let exchange = p2p_auth::exchange::METHOD;
+    let runner = stranger("192.0.2.7");
+    let gate = Gate::new("");
+    assert_eq!(gate.pass(RateClass::Default, exchange, &runner, 500), 120);
+    assert_eq!(gate.pass(RateClass::Default, "", &runner, 500), 30);
+    assert_eq!(gate.sample("p2p_rate_limited_requests_total{class=\"token_exchange\"}"), Some(380.0));
+    gate.reload(&format!("rate_limit_overrides: [{{methods: [{exchange}], requests: 600, burst: 200}}]"));
+    assert_eq!(gate.pass(RateClass::Default, exchange, &runner, 500), 200);
+}
+
+#[test]
 fn a_client_is_a_principal_or_a_network_of_64_bits() {
     let gate = Gate::new("");
     assert_eq!(gate.pass(RateClass::Rpc, "", &stranger("2001:db8:1:2::1"), 20), 20);

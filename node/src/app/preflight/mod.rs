@@ -255,6 +255,7 @@ impl<'a> Preflight<'a> {
         self.check_log("access_log", "the access log", config.access_log.as_ref());
         self.check_writable("state_directory", "the directory", &config.state_directory, probe::directory);
         self.check_room_for_state();
+        self.check_issuer_cas();
         if let Some(path) = &config.listen_socket {
             self.check_writable("listen_socket", "the socket", path, probe::socket);
         }
@@ -369,6 +370,25 @@ impl<'a> Preflight<'a> {
                 needed.div_ceil(1024)
             );
             self.issues.push(Issue::new("state_directory", why, Cause::Host));
+        }
+    }
+
+    /// Reads each `ca_file` of `token_exchange`. A failure is an issue only if the rules are new, so it prevents no
+    /// start.
+    fn check_issuer_cas(&mut self) {
+        const KEY: &str = "token_exchange";
+        let config = self.config;
+        for (index, rule) in config.token_exchange.iter().enumerate() {
+            let Some(path) = &rule.ca_file else { continue };
+            let result = p2p_auth::exchange::read_cas(path);
+            self.hint(KEY, path, result.is_err(), hardening::read_hint);
+            let Err(why) = result else { continue };
+            if self.changed(&[KEY]) {
+                let issue = Issue::new(KEY, why, cause_in(std::iter::once(path)));
+                self.issues.push(issue.in_item(config, KEY, Some(index)));
+            } else {
+                self.warnings.push(format!("{KEY}: {why}"));
+            }
         }
     }
 

@@ -1,14 +1,17 @@
 //! Certificates and tokens that expire soon.
 
 use super::Finding;
-use crate::{error::Failure, output::time::relative, session::Session};
-use p2p_client::Token;
+use crate::{
+    error::Failure,
+    output::time::relative,
+    session::{Session, is_long_lived},
+};
 use p2p_node::identity::{self, CertificateInfo, UnixTime};
 use p2p_proto::{
     Timestamp,
     v1::{MemberState, NodeInfo},
 };
-use std::{path::Path, time::Duration};
+use std::{ops::Range, path::Path, time::Duration};
 
 const CHECK: &str = "certificate_expiry";
 
@@ -16,13 +19,13 @@ const CHECK: &str = "certificate_expiry";
 const FILES_WITHIN: Duration = Duration::from_secs(30 * 86_400);
 
 /// Whether `end` is at most `within` after `now`.
-fn soon(end: &Timestamp, within: Duration, now: i64) -> bool {
+pub(super) fn soon(end: &Timestamp, within: Duration, now: i64) -> bool {
     let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
     end.seconds <= now.saturating_add(within)
 }
 
 /// Says when `whose` expires, or has expired.
-fn ends(whose: &str, end: &Timestamp, now: i64) -> String {
+pub(super) fn ends(whose: &str, end: &Timestamp, now: i64) -> String {
     let word = if end.seconds > now { "expires" } else { "expired" };
     format!("{whose} {word} {} ({end})", relative(Some(end), now))
 }
@@ -92,9 +95,12 @@ pub(super) fn of_files(
     Ok(findings)
 }
 
-/// Reports the caller's `token` if it expires within the given time.
-pub(super) fn of_token(token: &Token, within: Duration, now: i64) -> Option<Finding> {
-    let end = Timestamp { seconds: token.lifetime()?.end, nanos: 0 };
+/// Reports the caller's token, which has this `lifetime`, if it expires within the given time. A short-lived token is
+/// renewed by a job, which is late only in the last third of the token's life.
+pub(super) fn of_token(lifetime: &Range<i64>, within: Duration, now: i64) -> Option<Finding> {
+    let start = Timestamp { seconds: lifetime.start, nanos: 0 };
+    let end = Timestamp { seconds: lifetime.end, nanos: 0 };
+    let within = if is_long_lived(lifetime) { within } else { within.min(default_notice(&start, &end)) };
     if !soon(&end, within, now) {
         return None;
     }
@@ -200,6 +206,24 @@ mod tests {
         );
         assert_eq!(of_nodes(&nodes, Duration::from_secs(31 * 86_400), NOW).len(), 3);
         assert_eq!(of_nodes(&nodes, Duration::ZERO, NOW).len(), 1);
+    }
+
+    #[test]
+    fn a_token_for_a_week_or_less_is_found_only_in_its_last_third() {
+        const HOUR: i64 = 3_600;
+        let week = Duration::from_hours(7 * 24);
+        for (life, left, found) in [
+            (DAY, DAY, false),
+            (DAY, 9 * HOUR, false),
+            (DAY, 8 * HOUR, true),
+            (7 * DAY, 3 * DAY, false),
+            (8 * DAY, 7 * DAY, true),
+            (30 * DAY, 8 * DAY, false),
+        ] {
+            let lifetime = NOW + left - life..NOW + left;
+            assert_eq!(of_token(&lifetime, week, NOW).is_some(), found, "{left} of {life} s left");
+        }
+        assert_eq!(of_token(&(NOW - DAY..NOW + 2 * HOUR), Duration::from_hours(1), NOW), None);
     }
 
     /// A certificate with a lifetime of `life` days, which expires in `days` days.

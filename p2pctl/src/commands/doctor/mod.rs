@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `expiry` | what expires soon: the certificates of the nodes, the given local files, and the caller's token |
+//! | `join_tokens` | join tokens for groups of hosts that end without a successor |
 //! | `leases` | registrations that will end because their process does not respond |
 //! | `local` | files of the caller |
 //! | `rules` | rules of the policy that are wider than they look |
@@ -15,6 +16,7 @@
 
 mod clocks;
 mod expiry;
+mod join_tokens;
 mod leases;
 mod legs;
 mod local;
@@ -71,8 +73,10 @@ Examples:
 pub(crate) struct DoctorArgs {
     /// Report the certificates and your access token if they expire within this time, such as 14d or 12h. By
     /// default, a certificate file is reported in the last third of its lifetime, at most 30d before expiry.
-    /// A node's certificate is reported by default only if the renewal is late. The token is reported only
-    /// with this option
+    /// A node's certificate is reported by default only if the renewal is late. Tokens are reported only
+    /// with this option, and an access token that was issued for a week or less only in the last third of its
+    /// lifetime. An admin who is connected to a coordinator also sees that coordinator's join tokens, if they
+    /// were issued for more than a week, have uses left, and have no successor
     #[arg(long, value_name = "TIME", value_parser = within)]
     expires_within: Option<Duration>,
 }
@@ -152,9 +156,9 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
     let now = unix_now();
     let mut findings = expiry::of_files(session, args.expires_within, now)?;
     if let Some(within) = args.expires_within
-        && let Some(token) = session.token()?
+        && let Some(lifetime) = session.token()?.and_then(|token| token.lifetime())
     {
-        findings.extend(expiry::of_token(&token, within, now));
+        findings.extend(expiry::of_token(&lifetime, within, now));
     }
     findings.extend(session.global().key.as_deref().and_then(local::readable_key));
     let cluster = match of_cluster(args, session, output, now).await {
@@ -175,7 +179,8 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
     print(&Examination { findings, ..cluster }, output)
 }
 
-/// The findings for which only the `entry` node is asked: on calls, leases, certificates, versions and the policy.
+/// The findings for which only the `entry` node is asked: on calls, leases, certificates, join tokens,
+/// versions and the policy.
 async fn known_at_entry(
     args: &DoctorArgs,
     entry: &Connection,
@@ -197,6 +202,15 @@ async fn known_at_entry(
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
     findings.extend(expiry::of_nodes(nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
+    // No access token may list join tokens, and each attempt would be a denial in the audit log.
+    if let Some(within) = args.expires_within
+        && session.global().token.is_none()
+    {
+        match waiting("asking for join tokens", join_tokens::ending(entry, within, now)).await {
+            Ok(ending) => findings.extend(ending),
+            Err(error) => output.note(&format!("Join tokens were not examined: {error}")),
+        }
+    }
     findings.extend(versions::mixed(nodes));
     match waiting("asking for the policy", rules::too_wide(entry)).await {
         Ok(wide) => findings.extend(wide),

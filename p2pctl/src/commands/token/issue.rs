@@ -14,7 +14,7 @@ use p2p_core::{
     Scope, ServiceName, Subject,
     method::is_reserved,
     policy::NameGlob,
-    rights::{ISSUE_TOKEN, Right},
+    rights::{ISSUE_TOKEN, Permissions, Right, parse_deployable},
     scope::MethodGlob,
     suggest::nearest,
 };
@@ -59,7 +59,7 @@ pub(crate) struct IssueArgs {
     #[arg(long, group = "grants")]
     view: bool,
     /// Allow the holder to drain and enable this service; may be repeated
-    #[arg(long, value_name = "NAME", group = "grants", value_parser = deployed)]
+    #[arg(long, value_name = "NAME", group = "grants", value_parser = parse_deployable)]
     deploy: Vec<ServiceName>,
     /// Allow the holder to use every `p2pctl policy` command
     #[arg(long, group = "grants")]
@@ -90,27 +90,15 @@ fn ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-fn deployed(text: &str) -> Result<ServiceName, &'static str> {
-    let name = text.parse().ok().filter(|name: &ServiceName| !name.is_reserved());
-    name.ok_or(
-        "expected one of your services, as in shop-api or staging.shop-api, without a pattern or an instance",
-    )
-}
-
-/// The scope that the flags ask for. A bare service stands for all its methods.
+/// The scope that the flags ask for.
 fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
-    // One --scope may hold several globs, like the scope in the token.
-    let words = args.scope.iter().flat_map(|text| text.split_whitespace());
-    let expand =
-        |word: &str| word.parse().map_or_else(|_| word.to_owned(), |name: ServiceName| format!("{name}/*"));
-    let mut globs: Vec<String> = words.map(expand).collect();
-    if args.view {
-        globs.push(Right::View.glob());
-    }
-    globs.extend(args.deploy.iter().map(|name| Right::Deploy(name.as_str()).glob()));
-    if args.policy {
-        globs.push(Right::Policy.glob());
-    }
+    let permissions = Permissions {
+        scope: args.scope.clone(),
+        view: args.view,
+        deploy: args.deploy.clone(),
+        policy: args.policy,
+    };
+    let mut globs = permissions.globs();
     if !args.may_issue.is_empty() && !globs.iter().any(|glob| glob == ISSUE_TOKEN) {
         globs.push(ISSUE_TOKEN.to_owned());
     }
@@ -145,13 +133,17 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
     if signed.is_some_and(|signed| !signed.rights().eq(scope.rights())) {
         return Err(Failure::other("the coordinator is too old for --deploy; upgrade it"));
     }
-    for warning in scope.globs().iter().filter_map(why_unusable) {
+    print(&issued.token, &info, output)
+}
+
+/// Prints a new token to stdout, and what it allows to stderr.
+pub(super) fn print(token: &str, info: &AccessTokenInfo, output: &Output) -> Outcome {
+    for warning in info.scope.iter().filter_map(|glob| why_unusable(&glob.parse().ok()?)) {
         output.note(&format!("warning: {warning}"));
     }
-    output.note(&hint(&info, unix_now()));
-    let body = Issued { token: &issued.token, info: &info };
+    output.note(&hint(info, unix_now()));
     // The response may come from any node and hold control characters.
-    output.object("AccessToken", &body, |_| printable(&issued.token) + "\n")?;
+    output.object("AccessToken", &Issued { token, info }, |_| printable(token) + "\n")?;
     Ok(Exit::Success)
 }
 

@@ -1,5 +1,7 @@
 //! `p2pctl token`: access tokens, which let their bearer call the methods in their scope.
 
+mod exchange;
+mod github;
 pub(crate) mod inspect;
 pub(crate) mod issue;
 pub(crate) mod revocations;
@@ -11,6 +13,7 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
     Issue(issue::IssueArgs),
+    Exchange(exchange::ExchangeArgs),
     Inspect(inspect::InspectArgs),
     Revoke(revoke::RevokeArgs),
     #[command(alias = "revocation")]
@@ -21,6 +24,7 @@ pub(crate) enum TokenCommand {
 pub(crate) async fn run(command: &TokenCommand, session: &Session<'_>, output: &Output) -> Outcome {
     match command {
         TokenCommand::Issue(args) => issue::run(args, session, output).await,
+        TokenCommand::Exchange(args) => exchange::run(args, session, output).await,
         TokenCommand::Inspect(args) => inspect::run(args, session, output).await,
         TokenCommand::Revoke(args) => revoke::run(args, session, output).await,
         TokenCommand::Revocations(_) => revocations::run(session, output).await,

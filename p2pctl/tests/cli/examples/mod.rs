@@ -9,7 +9,7 @@
 mod process;
 mod sessions;
 
-use crate::support::{Dev, p2pctl, text, upstream::descriptors};
+use crate::support::{Dev, issuer, p2pctl, text, upstream::descriptors};
 use p2p_core::Role;
 use p2p_node::identity::{Expected, GenerateRequest, IdentityFiles, NodeIdentity, UnixTime, generate};
 use sessions::{CLUSTER, FILES, HOSTS, Step, on_hosts, play};
@@ -83,7 +83,11 @@ fn furnish(dir: &Path, dev: &Dev) {
             .expect("copied");
     }
     let token = works(dev, dir, &["token", "issue", "--subject", "ci", "--scope", "shop.*"]);
-    fs::write(dir.join("leaked.token"), token).expect("written");
+    fs::write(dir.join("leaked.token"), &token).expect("written");
+    fs::write(dir.join("dana.token"), token).expect("written");
+    let id_token = issuer::start(&dir.join(".p2p-dev/coordinator-1/config.yaml"), "shop-prod-deploy");
+    fs::write(dir.join("id.token"), id_token).expect("written");
+    works(dev, dir, &["config", "reload"]);
     fs::write(dir.join("shop.bin"), descriptors("Orders")).expect("written");
 }
 
@@ -111,7 +115,7 @@ fn script(example: &str) -> String {
 fn every_example_runs_as_it_is_printed() {
     let dir = tempfile::tempdir().expect("a directory");
     // This test makes more calls per second than the limits allow a user.
-    let dev = Dev::with(3, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
+    let dev = Dev::with(3, &[("P2PNODE_RATE_LIMIT_ENABLED", "false"), ("NO_PROXY", "127.0.0.1")]);
     furnish(dir.path(), &dev);
     let mut all = Vec::new();
     examples(dir.path(), &[], &mut all);
@@ -155,6 +159,7 @@ fn every_example_runs_as_it_is_printed() {
         }
         let mut shell = dev.environment("sh", dir.path());
         shell.env("PATH", &path).env("HOME", dir.path());
+        shell.env("P2PCTL_ID_TOKEN", "@id.token");
         let output = shell.args(["-c", &script(example)]).output().expect("a shell");
         let code = output.status.code();
         if code != Some(0) && !(code == Some(6) && FINDS.contains(&example.as_str())) {

@@ -4,6 +4,7 @@
 
 pub mod golden;
 pub mod host;
+pub mod issuer;
 pub mod node;
 pub mod screen;
 pub mod upstream;
@@ -24,12 +25,13 @@ pub struct Dev {
 }
 
 /// The environment variables that `p2pctl` reads.
-const ENVIRONMENT: [&str; 9] = [
+const ENVIRONMENT: [&str; 10] = [
     "P2PCTL_ENDPOINT",
     "P2PCTL_CA",
     "P2PCTL_CERT",
     "P2PCTL_KEY",
     "P2PCTL_TOKEN",
+    "P2PCTL_ID_TOKEN",
     "P2PCTL_CONTEXT",
     "P2P_CONFIG",
     "NO_COLOR",

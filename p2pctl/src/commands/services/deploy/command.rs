@@ -39,7 +39,7 @@ pub(super) async fn run(words: &[String], stop: &mut Stop, output: &Output) -> R
     let (program, arguments) = words.split_first().expect("the command line requires a command");
     let mut command = Command::new(program);
     // ssh and sudo can pass the environment on to a worker, which must never see a token that may write.
-    command.args(arguments).env_remove("P2PCTL_TOKEN");
+    command.args(arguments).env_remove("P2PCTL_TOKEN").env_remove("P2PCTL_ID_TOKEN");
     if output.format().is_structured() {
         command.stdout(io::stderr());
     }

@@ -1,0 +1,71 @@
+//! Matches the verified claims of an ID token against the rules of `token_exchange`.
+
+use super::id_token::{Claims, shortened};
+use p2p_config::exchange::ExchangeRule;
+use std::fmt;
+
+/// Why no rule matches. It reveals a rule, so it is for the coordinator's log, and never for the caller.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    /// No rule of the token's issuer has its audience.
+    Audience,
+    /// Rules have its issuer and audience, but other claims differ.
+    Claims {
+        /// The number of the rule with the fewest differences, from 1.
+        rule: usize,
+        /// A description of each difference.
+        differences: Vec<String>,
+    },
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Audience => f.write_str("claim aud: no rule of this issuer has that audience"),
+            Self::Claims { rule, differences } => write!(f, "rule {rule}: {}", differences.join("; ")),
+        }
+    }
+}
+
+/// The first of `rules` that `claims` satisfy. With an `audience`, only the rules for it count.
+pub fn find_rule<'a>(
+    rules: &'a [ExchangeRule],
+    claims: &Claims,
+    audience: Option<&str>,
+) -> Result<&'a ExchangeRule, Mismatch> {
+    let mut audiences = claims.audiences();
+    if let Some(chosen) = audience {
+        audiences.retain(|audience| *audience == chosen);
+    }
+    let mut closest = Mismatch::Audience;
+    let mut fewest = usize::MAX;
+    for (index, rule) in rules.iter().enumerate() {
+        if rule.issuer != claims.issuer() || !audiences.contains(&rule.audience.as_str()) {
+            continue;
+        }
+        let differences = differences(rule, claims);
+        if differences.is_empty() {
+            return Ok(rule);
+        }
+        if differences.len() < fewest {
+            fewest = differences.len();
+            closest = Mismatch::Claims { rule: index + 1, differences };
+        }
+    }
+    Err(closest)
+}
+
+/// Describes each claim of `rule` that has another value in `claims`.
+fn differences(rule: &ExchangeRule, claims: &Claims) -> Vec<String> {
+    let mut differences = Vec::new();
+    for (name, expected) in &rule.claims {
+        match claims.text(name) {
+            Some(found) if found == *expected => {}
+            Some(found) => {
+                differences.push(format!("claim {name} is {:?}, not {expected:?}", shortened(&found)))
+            }
+            None => differences.push(format!("claim {name} is missing, or is a list or an object")),
+        }
+    }
+    differences
+}

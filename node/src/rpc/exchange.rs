@@ -1,0 +1,113 @@
+//! `p2p.v1.TokenExchangeService`: issues access tokens to the holders of ID tokens.
+
+use super::{Parts, auth::AccessTokens, caller, coordinator_only, note_made};
+use p2p_auth::{
+    audit::Note,
+    exchange::{Claims, IdTokenVerifier, VerifyError, find_rule},
+    token::{Delegation, NewAccessToken},
+};
+use p2p_identity::UnixTime;
+use p2p_proto::v1::{
+    AccessTokenInfo, ExchangeTokenRequest, IssueTokenResponse,
+    token_exchange_service_server::TokenExchangeService,
+};
+use p2p_runtime::error::{Fault, Reason};
+use std::net::IpAddr;
+use tonic::{Extensions, Request, Response, Status};
+
+#[derive(Debug)]
+pub(super) struct TokenExchange {
+    parts: Parts,
+    verifier: IdTokenVerifier,
+}
+
+#[tonic::async_trait]
+#[p2p_macros::without_self_bound]
+impl TokenExchangeService for TokenExchange {
+    async fn exchange_token(
+        &self,
+        request: Request<ExchangeTokenRequest>,
+    ) -> Result<Response<IssueTokenResponse>, Status> {
+        let (_, extensions, message) = request.into_parts();
+        let caller = caller(&extensions)?;
+        // The response would carry the access token back through that node.
+        if caller.forwarded_by.is_some() {
+            let why = "send the ID token to a coordinator directly, not through another node";
+            return Err(Fault::new(Reason::Denied, why).to_status());
+        }
+        let issued = self.exchange(&message, caller.address, &extensions).await;
+        issued.map(Response::new).map_err(|fault| fault.to_status())
+    }
+}
+
+impl TokenExchange {
+    pub(super) fn new(parts: Parts) -> Self {
+        Self { parts, verifier: IdTokenVerifier::default() }
+    }
+
+    async fn exchange(
+        &self,
+        request: &ExchangeTokenRequest,
+        address: IpAddr,
+        extensions: &Extensions,
+    ) -> Result<IssueTokenResponse, Fault> {
+        coordinator_only(&self.parts)?;
+        let claims = self.verify(&request.id_token, address).await?;
+        if let Some(note) = extensions.get::<Note>() {
+            note.set_claims(claims.for_audit());
+        }
+        let new = self.token_for(&claims, &request.audience, address)?;
+        super::note(extensions, || format!("subject {}, scope {}", new.subject, new.scope));
+        let issued = AccessTokens(self.parts.clone())
+            .sign(&new, Delegation::default(), &claims.to_string(), UnixTime::now())
+            .await?;
+        if let Some(AccessTokenInfo { jti, expires_at: Some(end), .. }) = &issued.info {
+            note_made(extensions, &format!("token {jti}, expires {end}"));
+        }
+        Ok(issued)
+    }
+
+    async fn verify(&self, id_token: &str, address: IpAddr) -> Result<Claims, Fault> {
+        let rules = self.parts.running.in_force().token_exchange;
+        let error = match self.verifier.verify(id_token, &rules).await {
+            Ok(claims) => return Ok(claims),
+            Err(error) => error,
+        };
+        let (reason, claimed_issuer) = match &error {
+            VerifyError::Invalid(_) => (Reason::Unauthenticated, None),
+            VerifyError::UnknownIssuer(issuer) => (Reason::Unauthenticated, Some(issuer)),
+            VerifyError::KeysUnavailable(_) => (Reason::ProviderUnreachable, None),
+        };
+        tracing::warn!(%address, %error, claimed_issuer, "token exchange refused");
+        Err(refusal(reason, error.to_string()))
+    }
+
+    /// The access token that the rules give to the holder of `claims`. Reads the rules again, because a reload may
+    /// have removed one while the issuer's keys were fetched.
+    fn token_for(&self, claims: &Claims, audience: &str, address: IpAddr) -> Result<NewAccessToken, Fault> {
+        let rules = self.parts.running.in_force().token_exchange;
+        let audience = if audience.is_empty() { None } else { Some(audience) };
+        match find_rule(&rules, claims, audience) {
+            Ok(rule) => Ok(NewAccessToken {
+                subject: rule.subject.clone(),
+                scope: rule.scope.clone(),
+                ttl: rule.ttl,
+                minters: Vec::new(),
+            }),
+            Err(mismatch) => {
+                tracing::warn!(%address, %claims, error = %mismatch, "token exchange refused");
+                Err(refusal(
+                    Reason::Denied,
+                    format!("no token_exchange rule matches the ID token ({claims})"),
+                ))
+            }
+        }
+    }
+}
+
+/// A refusal that concerns the ID token. The detail tells it from a refusal of the caller's own credentials.
+fn refusal(reason: Reason, message: String) -> Fault {
+    let mut fault = Fault::new(reason, message);
+    fault.metadata = Some(Box::new(("credential", "id_token".to_owned())));
+    fault
+}

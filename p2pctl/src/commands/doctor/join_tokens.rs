@@ -1,0 +1,143 @@
+//! Join tokens that a group of hosts depends on, and that end without a successor.
+
+use super::{
+    Finding,
+    expiry::{ends, soon},
+};
+use crate::{output::quoted, session::is_long_lived};
+use p2p_client::{CallError, Connection, ErrorKind};
+use p2p_core::policy::NameGlob;
+use p2p_proto::v1::{JoinTokenInfo, JoinTokenState};
+use std::time::Duration;
+
+/// Reports the join tokens of `entry` that expire within the given time. Finds nothing unless `entry` is a
+/// coordinator and the caller an admin.
+pub(super) async fn ending(
+    entry: &Connection,
+    within: Duration,
+    now: i64,
+) -> Result<Vec<Finding>, CallError> {
+    match entry.list_join_tokens().await {
+        Ok(tokens) => Ok(findings(&tokens, within, now)),
+        Err(error) if error.kind() == ErrorKind::Denied || error.detail("coordinators").is_some() => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn findings(tokens: &[JoinTokenInfo], within: Duration, now: i64) -> Vec<Finding> {
+    let standing: Vec<&JoinTokenInfo> = tokens.iter().filter(|token| is_standing(token)).collect();
+    let mut findings = Vec::new();
+    for token in &standing {
+        let Some(end) = &token.expires_at else { continue };
+        if !soon(end, within, now) || standing.iter().any(|other| succeeds(other, token)) {
+            continue;
+        }
+        let hosts = if token.node_id.is_empty() { "any host" } else { &token.node_id };
+        findings.push(Finding {
+            check: "join_token_expiry".into(),
+            subject: format!("join token {}", token.id),
+            what: ends(&format!("this token for {hosts}, with {} of {} uses left,", token.uses_left, token.uses), end, now),
+            why: "new hosts cannot join with an expired token, so a group that scales with it stops growing".into(),
+            fix: format!(
+                "run `{}`, and give the new token to those hosts. If no more hosts need it, run `p2pctl cluster \
+                 join-token revoke {}`",
+                successor_command(token),
+                token.id
+            ),
+        });
+    }
+    findings
+}
+
+/// Whether `token` was made for hosts to come: it has a long life and uses left, and nobody has revoked it.
+fn is_standing(token: &JoinTokenInfo) -> bool {
+    let (Some(start), Some(end)) = (&token.created_at, &token.expires_at) else { return false };
+    token.state() != JoinTokenState::Revoked
+        && token.uses_left > 0
+        && is_long_lived(&(start.seconds..end.seconds))
+}
+
+/// Whether `later` outlasts `token`, and admits all its hosts in the same role.
+fn succeeds(later: &JoinTokenInfo, token: &JoinTokenInfo) -> bool {
+    let end = |token: &JoinTokenInfo| token.expires_at.as_ref().map(|end| end.seconds);
+    let (Some(later_names), Some(names)) = (names_of(later), names_of(token)) else { return false };
+    end(later) > end(token) && later.role == token.role && later_names.covers(&names)
+}
+
+fn names_of(token: &JoinTokenInfo) -> Option<NameGlob> {
+    let pattern = if token.node_id.is_empty() { "*" } else { &token.node_id };
+    pattern.parse().ok()
+}
+
+/// The command that creates a token like `token`.
+fn successor_command(token: &JoinTokenInfo) -> String {
+    let mut command = format!(
+        "p2pctl cluster join-token create --role {} --uses {} --ttl 30d",
+        quoted(&token.role),
+        token.uses
+    );
+    if !token.node_id.is_empty() {
+        command += &format!(" --node {}", quoted(&token.node_id));
+    }
+    for service in &token.allow_services {
+        command += &format!(" --allow-service {}", quoted(service));
+    }
+    if token.replace {
+        command += " --replace";
+    }
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_proto::Timestamp;
+
+    const DAY: i64 = 86_400;
+
+    /// A token for `names` that was issued for `life` days, of which `left` remain at the time 0.
+    fn token(names: &str, life: i64, left: i64) -> JoinTokenInfo {
+        let day = |day: i64| Some(Timestamp { seconds: day * DAY, nanos: 0 });
+        JoinTokenInfo {
+            role: "worker".into(),
+            node_id: names.into(),
+            uses: 100,
+            uses_left: 90,
+            created_at: day(left - life),
+            expires_at: day(left),
+            ..JoinTokenInfo::default()
+        }
+    }
+
+    fn count(tokens: &[JoinTokenInfo]) -> usize {
+        findings(tokens, Duration::from_hours(14 * 24), 0).len()
+    }
+
+    #[test]
+    fn a_long_lived_token_with_uses_is_found_before_and_after_its_end() {
+        assert_eq!(count(&[token("web-*", 30, 14), token("job-*", 30, -1)]), 2);
+        let used = JoinTokenInfo { uses_left: 0, ..token("a-*", 30, 1) };
+        let revoked = JoinTokenInfo { state: JoinTokenState::Revoked.into(), ..token("b-*", 30, 1) };
+        assert_eq!(count(&[token("web-*", 30, 15), token("job-*", 7, 1), used, revoked]), 0);
+    }
+
+    #[test]
+    fn only_a_usable_later_token_for_all_its_names_is_a_successor() {
+        let old = token("web-*", 30, 2);
+        for names in ["web-*", "w*", ""] {
+            assert_eq!(count(&[old.clone(), token(names, 30, 30)]), 0, "{names}");
+        }
+        let new = token("web-*", 30, 30);
+        for other in [
+            token("web-1", 30, 30),
+            token("web-*", 3, 3),
+            JoinTokenInfo { uses_left: 0, ..new.clone() },
+            JoinTokenInfo { state: JoinTokenState::Revoked.into(), ..new.clone() },
+            JoinTokenInfo { role: "coordinator".into(), ..new },
+        ] {
+            assert_eq!(count(&[old.clone(), other.clone()]), 1, "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,260 @@
+"""CI jobs exchange ID tokens for access tokens: the manual's jobs, the refusals, and the issuer's troubles."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from harness.process import ROOT, free_ports, is_open, wait_for
+from harness.servers import TOOLS, install_from_npm
+
+from .support.issuers import CA, GITHUB, GITLAB, SHA, Mock, Provider
+
+BLOCKS = re.findall(r"^```yaml\n(.*?)^```", Path(ROOT, "docs/deploys.md").read_text(), re.MULTILINE | re.DOTALL)
+DOCUMENTS = [yaml.safe_load(block) for block in BLOCKS]
+METHOD = "p2p.v1.TokenExchangeService/ExchangeToken"
+
+
+def documented(key):
+    return [document[key] for document in DOCUMENTS if key in document]
+
+
+def rule_for(issuer, **changes):
+    claims = {"sub": GITHUB["sub"]}
+    trust = {"issuer": issuer.url, "ca_file": os.path.abspath(CA), "audience": "shop-prod-deploy", "claims": claims}
+    return trust | {"subject": "ci-shop", "deploy": ["shop-api"]} | changes
+
+
+class Site:
+    """A coordinator, and two workers that provide shop-api. Jobs have no context and no admin's files."""
+
+    def __init__(self, new_cluster):
+        self.cluster = new_cluster("c1", "w1", "w2")
+
+    def start(self, *rules, binary=None, before=()):
+        if rules:
+            self.write_rules(rules)
+        settings = {"audit_log": "c1.audit", "ssl_ca_key_file": self.cluster.key("ca")}
+        self.c1 = self.cluster.start("c1", binary, settings=settings, before=before).await_ready()
+
+    def start_workers(self):
+        [port] = free_ports(1)
+        self.cluster.run("web", [sys.executable, "-m", "http.server", "--bind=127.0.0.1", str(port)])
+        service = {"name": "shop-api", "upstream": f"http://127.0.0.1:{port}", "protocol": "http"}
+        self.w1, _ = (self.cluster.start(name, settings={"services": [service]}) for name in ("w1", "w2"))
+        wait_for(lambda: self.cluster.p2pctl("services", "list", "-ojson").count('"serving"') >= 3, "two providers")
+
+    def write_rules(self, rules):
+        Path("c1.d").mkdir(exist_ok=True)
+        Path("c1.d/ci.yaml").write_text(yaml.safe_dump({"token_exchange": list(rules)}))
+
+    def reload(self, *rules):
+        self.write_rules(rules)
+        return self.cluster.attempt("config", "reload")
+
+    def job(self, script, **variables):
+        environment = os.environ | {"XDG_CONFIG_HOME": os.path.abspath("runner")} | variables
+        return subprocess.run(["sh", "-ec", script], env=environment, capture_output=True, text=True, timeout=90)
+
+    def exchange(self, id_token, at=None):
+        command = f"p2pctl --endpoint={at or self.c1.address} --ca=certs/ca_cert.pem token exchange"
+        return self.job(command, P2PCTL_ID_TOKEN=id_token)
+
+    def refusal(self, id_token, code=4, at=None):
+        done = self.exchange(id_token, at)
+        assert (done.returncode, done.stdout) == (code, ""), done.stderr
+        return done.stderr
+
+    def audited(self, act):
+        lines = wait_for(lambda: [it for it in Path("c1.audit").read_text().splitlines() if act in it], act)
+        return [json.loads(line) for line in lines]
+
+
+@pytest.fixture
+def site(new_cluster):
+    return Site(new_cluster)
+
+
+def github_job(site, issuer):
+    [jobs] = documented("jobs")
+    job = jobs["deploy"]
+    assert job["permissions"]["id-token"] == "write"
+    stored = {"vars.P2P_CA": Path("certs/ca_cert.pem").read_text(), "vars.P2P_ENDPOINT": site.c1.address}
+    variables = {name: stored[value.strip("${} ")] for name, value in job["env"].items()}
+    script = "".join(step.get("run", "") for step in job["steps"])
+    return site.job(script, RUNNER_TEMP=os.getcwd(), **variables, **issuer.runner_environment())
+
+
+def gitlab_job(site, issuer):
+    [job] = documented("deploy")
+    variables = {name: issuer.sign(**token) for name, token in job["id_tokens"].items()}
+    stored = {"P2PCTL_CA": "certs/ca_cert.pem", "P2PCTL_ENDPOINT": site.c1.address}
+    return site.job("\n".join(job["script"]), **variables, **stored)
+
+
+@pytest.mark.parametrize(
+    ("index", "claims", "run_job", "run"),
+    [(0, GITHUB, github_job, {"run_id": "9001"}), (1, GITLAB, gitlab_job, {"job_id": "302"})],
+    ids=["github", "gitlab"],
+)
+def test_the_manuals_job_deploys_and_other_jobs_are_refused(site, stack, index, claims, run_job, run):
+    issuer = Mock(stack, claims)
+    [rule] = documented("token_exchange")[index]
+    site.start(rule | {"issuer": issuer.url, "ca_file": os.path.abspath(CA)})
+    assert issuer.paths == [], "a start asks no issuer"
+    site.start_workers()
+    Path("ssh").write_text('#!/bin/sh\necho "$1" >>restarted; env >>environment\n')
+    Path("ssh").chmod(0o755)
+    os.environ["PATH"] = f"{os.getcwd()}:{os.environ['PATH']}"
+    Path("policy.yaml").write_text("default: deny\n")
+
+    for other in (claims["sub"].replace("main", "fix"), claims["sub"].replace("shop", "fork")):
+        issuer.claims["sub"] = other
+        refused = run_job(site, issuer)
+        assert refused.returncode == 4 and other in refused.stderr, refused.stderr
+        assert "ci-shop" not in refused.stderr and claims["sub"] not in refused.stderr
+        wait_for(lambda other=other: f'claim sub is "{other}"' in Path("c1.log").read_text(), "the log says why")
+    assert not Path("restarted").exists()
+
+    issuer.claims["sub"] = claims["sub"]
+    issuer.failures = 1
+    done = run_job(site, issuer)
+    assert done.returncode == 0, done.stderr
+    assert Path("restarted").read_text().split() == ["w1", "w2"]
+    assert "default: deny" in site.cluster.p2pctl("policy", "get")
+
+    [applied] = site.audited("ApplyPolicy")
+    *denied, exchanged = site.audited(METHOD)
+    assert [line["result"] for line in denied] == ["PERMISSION_DENIED"] * 2
+    assert exchanged["claims"].items() >= (run | {"iss": issuer.url, "sub": claims["sub"], "sha": SHA}).items()
+    for act in (applied, *site.audited("ControlService")):
+        assert act["by"] == "ci-shop" and f"token {act['token_id']}," in exchanged["made"]
+    unmasked = re.sub(r"::add-mask::\S+", "", done.stdout) + done.stderr
+    for text in (unmasked, *(Path(name).read_text() for name in ("c1.log", "c1.audit", "environment"))):
+        assert not re.search(r"eyJ[\w-]+\.eyJ", text), "no token is shown, logged or passed to the command"
+
+
+def test_tokens_that_no_rule_vouches_for_are_refused(site, stack):
+    github, other, unknown = (Mock(stack, GITHUB) for _ in range(3))
+    site.start()
+    assert "no token_exchange rule" in site.refusal(github.sign())
+    pinned = {"sub": GITHUB["sub"], "repository_id": "34"}
+    assert site.reload(rule_for(github, claims=pinned), rule_for(other, audience="other")).returncode == 0
+    token = site.exchange(github.sign()).stdout.strip()
+    info = json.loads(site.cluster.p2pctl("token", "inspect", token, "-ojson"))
+    assert "p2p.deploy.shop-api/*" in json.dumps(info) and "ci-shop" in json.dumps(info)
+
+    for id_token, why in [
+        (unknown.sign(), "names the issuer"),
+        (other.sign(iss=github.url), "signature is wrong"),
+        (other.sign(), "no token_exchange rule matches"),
+        (github.sign(aud="other"), "no token_exchange rule matches"),
+        (github.sign(repository_id="35"), "no token_exchange rule matches"),
+        (github.sign(exp=1), "expired"),
+        (github.sign(padding="x" * 13_000), "larger than"),
+        (token, "an access token"),
+    ]:
+        assert why in site.refusal(id_token)
+    assert "too large" in site.refusal(github.sign(padding="x" * 40_000), code=1)
+    assert unknown.paths == []
+    assert github.paths.count("/.well-known/jwks") == 1
+
+    broken = site.reload(rule_for(github, ca_file="missing.pem"))
+    assert broken.returncode != 0 and "missing.pem" in broken.stdout
+    assert site.exchange(github.sign()).returncode == 0
+    site.reload()
+    site.refusal(github.sign())
+
+
+def test_a_worker_gets_no_id_token_and_exchanges_none(site, stack):
+    github = Mock(stack, GITHUB)
+    site.start(rule_for(github))
+    site.start_workers()
+    assert "was not sent" in site.refusal(github.sign(), at=site.w1.address)
+    assert "was not sent" in site.refusal(github.sign(), at=f"http://{site.c1.address}")
+    request = json.dumps({"id_token": github.sign()})
+    for target, why in [([], "not a coordinator"), (["--node=c1"], "directly")]:
+        done = site.cluster.attempt("rpc", "call", METHOD, request, *target, at=site.w1.address)
+        assert done.returncode != 0 and why in done.stderr, done.stderr
+    assert github.paths == []
+
+
+@pytest.mark.parametrize(
+    ("discovery", "keys", "why"),
+    [
+        ({"issuer": "https://other.example"}, [], "names another issuer"),
+        ({"jwks_uri": "http://127.0.0.1:1/keys"}, [], "not an https:// URL"),
+        ({}, [{}] * 100, "more than 100 keys"),
+        ({}, [{"x5c": ["A" * 300_000]}], "larger than"),
+    ],
+    ids=["issuer", "plain", "many", "large"],
+)
+def test_keys_from_a_bad_document_are_not_used(site, stack, discovery, keys, why):
+    github = Mock(stack, GITHUB)
+    github.discovery |= discovery
+    github.keys += keys
+    site.start(rule_for(github))
+    assert why in site.refusal(github.sign(), code=5)
+
+
+def test_keys_come_through_the_proxy_and_are_verified_by_the_systems_cas(site, stack):
+    github = Mock(stack, GITHUB)
+    [port] = free_ports(1)
+    proxy = [sys.executable, f"{ROOT}/scripts/samples/connect_proxy.py", str(port), "ci:secret"]
+    variables = [f"https_proxy=http://ci:secret@127.0.0.1:{port}", f"SSL_CERT_FILE={CA}"]
+    unset = [f"--unset={name}" for name in ("no_proxy", "NO_PROXY", "HTTPS_PROXY", "SSL_CERT_DIR")]
+    site.start(rule_for(github, ca_file=None), before=["env", *unset, *variables])
+    assert "secret" not in site.refusal(github.sign(), code=5)
+    site.cluster.run("proxy", proxy)
+    wait_for(lambda: is_open(port), "the proxy listens")
+    wait_for(lambda: site.exchange(github.sign()).returncode == 0, "the next fetch", pause=1)
+
+
+def test_a_real_provider_rotates_its_key_and_goes_down(site):
+    install_from_npm(TOOLS / "oidc", ["oidc-provider@8.8.1"])
+    provider = Provider(site.cluster)
+    provider.start()
+    site.start(rule_for(provider, claims={"sub": "pipeline"}))
+    first = provider.id_token("pipeline")
+    assert site.exchange(first).returncode == 0
+    assert 'sub "intern"' in site.refusal(provider.id_token("intern"))
+
+    provider.stop()
+    assert site.exchange(first).returncode == 0, "cached keys serve"
+    provider.start()
+    second = provider.id_token("pipeline")
+    assert site.exchange(second).returncode == 0, "a new key is fetched at once"
+    assert "does not publish the key" in site.refusal(first)
+
+    provider.stop()
+    site.c1.child.terminate()
+    site.c1.child.wait()
+    site.cluster.seed = ""
+    site.start()
+    assert "Connection refused" in site.refusal(second, code=5)
+
+
+def test_an_older_coordinator_is_named_as_such(site, stack, released_binaries):
+    github = Mock(stack, GITHUB)
+    site.start(binary=released_binaries / "p2p-node")
+    assert "too old" in site.refusal(github.sign(), code=1)
+
+
+def test_doctor_reports_a_join_token_until_its_advice_is_followed(site):
+    site.start()
+    site.cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=100", "--ttl=10d")
+
+    def found(*flags):
+        items = json.loads(site.cluster.attempt("doctor", "-ojson", *flags).stdout)["items"]
+        return [item for item in items if item["check"] == "join_token_expiry"]
+
+    assert found() == found("--expires-within=9d") == []
+    [finding] = found("--expires-within=14d")
+    command = finding["fix"].split("`")[1].replace("p2pctl", " ".join(site.cluster.as_admin()))
+    assert site.job(command).returncode == 0
+    assert found("--expires-within=14d") == []
