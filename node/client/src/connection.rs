@@ -133,7 +133,10 @@ impl Token {
     /// The scope that it claims, without any verification.
     #[doc(hidden)]
     pub fn scope(&self) -> Option<p2p_core::Scope> {
-        self.claims()?["scope"].as_str()?.parse().ok()
+        let claims = self.claims()?;
+        let globs: Vec<String> =
+            claims["scope"].as_str()?.split(' ').map(p2p_core::portable::unescape).collect();
+        p2p_core::Scope::parse(&globs).ok()
     }
 
     /// From when until when it claims to be valid, in Unix seconds, without any verification.
@@ -505,6 +508,15 @@ mod tests {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use std::{convert::Infallible, future};
     use tokio::net::TcpListener;
+
+    #[test]
+    fn the_scope_of_a_token_has_its_hyphens_back() {
+        use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+        let claims = serde_json::json!({"scope": p2p_core::portable::escape("shop-api/*")});
+        let token: Token =
+            format!("a.{}.c", URL_SAFE_NO_PAD.encode(claims.to_string())).parse().expect("a token");
+        assert!(token.scope().expect("a scope").reaches("shop-api"));
+    }
 
     /// A node that begins every answer, but sends no message.
     async fn stuck_node() -> Endpoint {
