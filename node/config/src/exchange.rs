@@ -132,10 +132,13 @@ fn read_issuer(value: &Value) -> Result<String, Wrong> {
 
 /// Reads the value that a claim must have.
 fn read_exact(value: &Value) -> Result<String, Wrong> {
-    let expected = text(value)?;
-    if expected.is_empty() {
+    if value.is_sequence() || value.is_mapping() {
+        return Err(Wrong::because(value, "write a single value; add a rule for each value"));
+    }
+    if value.is_null() || value == "" {
         return Err(Wrong::because(value, "it must not be empty"));
     }
+    let expected = text(value)?;
     // Other products match patterns here, so a star would be a rule that silently never matches.
     if expected.contains('*') {
         return Err(Wrong::because(
@@ -265,6 +268,7 @@ mod tests {
             ("prod", "''", "must not be empty"),
             ("sub: main", "ref: main", "includes sub"),
             ("sub: main", "sub: 'repo:acme/*'", "without wildcards"),
+            ("sub: main", "sub: [main, fix]", "a rule for each value"),
             ("sub: main", "sub: main, project_id: 20", "put it in quotes"),
             ("subject: ci", "subject: admin", "another kind of caller"),
             ("deploy: [api]", "view: false", "allows nothing"),

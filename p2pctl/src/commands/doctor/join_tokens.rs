@@ -61,6 +61,10 @@ fn is_standing(token: &JoinTokenInfo) -> bool {
 
 /// Whether `later` outlasts `token`, and admits all its hosts in the same role.
 fn succeeds(later: &JoinTokenInfo, token: &JoinTokenInfo) -> bool {
+    // A token for one host does not replace that of a group.
+    if later.uses == 1 && token.uses > 1 {
+        return false;
+    }
     let end = |token: &JoinTokenInfo| token.expires_at.as_ref().map(|end| end.seconds);
     let (Some(later_names), Some(names)) = (names_of(later), names_of(token)) else { return false };
     end(later) > end(token) && later.role == token.role && later_names.covers(&names)
@@ -133,6 +137,7 @@ mod tests {
         for other in [
             token("web-1", 30, 30),
             token("web-*", 3, 3),
+            JoinTokenInfo { uses: 1, uses_left: 1, ..new.clone() },
             JoinTokenInfo { uses_left: 0, ..new.clone() },
             JoinTokenInfo { state: JoinTokenState::Revoked.into(), ..new.clone() },
             JoinTokenInfo { role: "coordinator".into(), ..new },

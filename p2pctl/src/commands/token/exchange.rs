@@ -78,7 +78,7 @@ fn failure(error: &CallError, session: &Session<'_>) -> Failure {
         ErrorKind::Unauthenticated if is_about_id_token => Failure::unauthenticated(message),
         ErrorKind::Unreachable if is_about_id_token => Failure::unreachable(message).hint(
             "The coordinator must reach the issuer over HTTPS. Check the issuer's status, the coordinator's \
-             https_proxy and the rule's ca_file",
+             https_proxy and the rule's ca_file. After a failure, the coordinator waits 10 s before it asks again",
         ),
         ErrorKind::NotFound => Failure::other(
             "the coordinator is too old for token exchange, which came with 0.10.0; upgrade it",

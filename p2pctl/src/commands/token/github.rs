@@ -4,14 +4,15 @@ use crate::{
     error::Failure,
     output::{Output, progress::waiting},
 };
+use p2p_core::redact;
 use p2p_transport::error_chain;
-use reqwest::{Client, StatusCode, Url};
+use reqwest::{Client, Url};
 use serde::Deserialize;
 use std::{env, time::Duration};
 
 /// The time limit of one request.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The pauses between attempts. GitHub's own toolkit also retries, because the service fails now and then.
+/// The pauses between attempts. The service fails now and then, also with 403 for a job that has just started.
 const PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -21,21 +22,13 @@ pub(super) struct TokenService {
     bearer: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Response {
+    /// The ID token.
     value: String,
-}
-
-enum RequestError {
-    /// Another attempt may succeed.
-    Transient(String),
-    Permanent(String),
-}
-
-impl From<reqwest::Error> for RequestError {
-    fn from(error: reqwest::Error) -> Self {
-        Self::Transient(error_chain(&error.without_url()))
-    }
+    /// Why there is none.
+    message: String,
 }
 
 impl TokenService {
@@ -53,40 +46,33 @@ impl TokenService {
         let mut url = Url::parse(&self.url)
             .map_err(|error| Failure::usage(format!("ACTIONS_ID_TOKEN_REQUEST_URL: {error}")))?;
         url.query_pairs_mut().append_pair("audience", audience);
-        let failed = |why: &str| format!("GitHub Actions gave no ID token: {why}");
         let mut pauses = PAUSES.into_iter();
         loop {
-            let why = match waiting("requesting an ID token", self.attempt(url.clone())).await {
+            let failure = match waiting("requesting an ID token", self.attempt(url.clone())).await {
                 Ok(token) => return Ok(token),
-                Err(RequestError::Permanent(why)) => return Err(Failure::other(failed(&why))),
-                Err(RequestError::Transient(why)) => why,
+                Err(why) => format!("GitHub Actions gave no ID token: {why}"),
             };
-            let Some(pause) = pauses.next() else { return Err(Failure::unreachable(failed(&why))) };
-            output.note(&format!("{}; trying again in {pause:?}", failed(&why)));
+            let Some(pause) = pauses.next() else { return Err(Failure::unreachable(failure)) };
+            output.note(&format!("{}; trying again in {pause:?}", redact::message(&failure)));
             tokio::time::sleep(pause).await;
         }
     }
 
-    async fn attempt(&self, url: Url) -> Result<String, RequestError> {
-        let client = Client::builder().timeout(TIMEOUT).user_agent("p2pctl").build()?;
-        let mut response = client.get(url).bearer_auth(&self.bearer).send().await?;
-        let status = response.status();
-        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(RequestError::Transient(format!("status {status}")));
-        }
-        if !status.is_success() {
-            return Err(RequestError::Permanent(format!("status {status}")));
-        }
+    async fn attempt(&self, url: Url) -> Result<String, String> {
+        let cause = |error: reqwest::Error| error_chain(&error.without_url());
+        let client = Client::builder().timeout(TIMEOUT).user_agent("p2pctl").build().map_err(cause)?;
+        let mut response = client.get(url).bearer_auth(&self.bearer).send().await.map_err(cause)?;
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await? {
+        while let Some(chunk) = response.chunk().await.map_err(cause)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_RESPONSE_BYTES {
-                return Err(RequestError::Permanent("its response is too large".to_owned()));
+                return Err("its response is too large".to_owned());
             }
         }
-        match serde_json::from_slice(&body) {
-            Ok(Response { value }) => Ok(value),
-            Err(_) => Err(RequestError::Permanent("its response holds no token".to_owned())),
+        let Response { value, message } = serde_json::from_slice(&body).unwrap_or_default();
+        if response.status().is_success() && !value.is_empty() {
+            return Ok(value);
         }
+        Err(format!("status {} {}", response.status(), message.escape_debug()).trim_end().to_owned())
     }
 }
