@@ -179,6 +179,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.UpstreamInfo.advice", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.health_timeout_ms", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.may_stand_by", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.calls", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.missed_check", "#[serde(skip)]")
         .field_attribute(
             "p2p.v1.UpstreamInfo.since",
             "#[serde(with = \"crate::json::timestamp\", skip_serializing_if = \"Option::is_none\")]",

@@ -134,6 +134,13 @@ impl Failure {
         self
     }
 
+    /// Appends a line to the message.
+    pub(crate) fn line(mut self, text: &str) -> Self {
+        self.message.push('\n');
+        self.message.push_str(text);
+        self
+    }
+
     /// [`Self::hint`], for a failure that then says that nothing was changed.
     pub(crate) fn hint_unchanged(self, advice: &str) -> Self {
         Self { says_unchanged: true, ..self.hint(advice) }

@@ -303,6 +303,16 @@ impl<'a> Session<'a> {
         Ok(self.token.get_or_init(|| token).clone())
     }
 
+    /// The token that authenticates the caller now. Connections follow a token's file, which a job may have renewed.
+    pub(crate) fn latest_token(&self) -> Result<Option<Token>, Failure> {
+        if let Some(source @ TokenSource::File(_)) = &self.global.token
+            && let Ok(token) = source.token()
+        {
+            return Ok(Some(token));
+        }
+        self.token()
+    }
+
     /// The connection options, with all files read.
     pub(crate) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
         let token = self.token()?;

@@ -109,6 +109,15 @@ def test_a_server_that_checks_host_passes_with_the_name_that_its_finding_suggest
     pair.awaits("web", "serving")
 
 
+def test_a_redirected_check_is_named_and_not_taken_for_a_standby(pair, stack):
+    web = Web(stack)
+    web.status = 301
+    register(pair, "web", web.port, "--health-url=/up")
+    await_finding(pair, "exempt the health path")
+    report = pair.cluster.attempt("doctor", "-ojson").stdout
+    assert "HTTP 301 (a redirect)" in report and "standby" not in report
+
+
 @pytest.mark.release
 def test_a_node_of_0_8_refuses_the_settings_but_starts_a_registration_that_has_them(pair, stack, node_0_8):
     web = Web(stack)

@@ -78,12 +78,16 @@ class Fleet:
 
     def deploy(self, code, *flags, command=None, at="c"):
         self.restarted.clear()
-        arguments = ["services", "deploy", *(flags or ["api", "--all"]), "--", *(command or self.restart)]
-        done = subprocess.run(
-            [*self.cluster.as_admin(self.nodes[at].address), *arguments], capture_output=True, text=True, timeout=90
-        )
+        done = subprocess.run(self.line(*flags, command=command, at=at), capture_output=True, text=True, timeout=90)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
+
+    def line(self, *flags, command=None, at="c"):
+        flags = list(flags or ["api", "--all"])
+        if not any(flag.startswith("--min-healthy") for flag in flags):
+            flags.append("--min-healthy=100ms")
+        arguments = ["services", "deploy", *flags, "--", *(command or self.restart)]
+        return [*map(str, self.cluster.as_admin(self.nodes[at].address)), *arguments]
 
     def load(self):
         """Starts calling. The result stops that, and raises the first failure."""
@@ -115,7 +119,7 @@ def test_no_call_fails_with_a_good_release_a_leftover_drain_or_a_broken_release(
     assert fleet.restarted == ["b", "a", "d"]
     fleet.is_broken = True
     said = fleet.deploy(8, "api", "--all", "--wait=2s")
-    assert "HTTP 503" in said and "Restarted: a. Not restarted: b, d" in said
+    assert "HTTP 503" in said and "Deployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in said
     finish()
 
 
@@ -191,19 +195,104 @@ def test_a_release_that_crashes_after_its_first_check_stops_the_deploy(new_clust
     crash_at_b = f"test {{node}} != b || {{ {crash}; until {listing} | grep not_serving; do sleep 0.2; done; }}"
     fleet.is_broken = True
     said = fleet.deploy(1, command=["sh", "-c", crash_at_b])
-    assert "a was healthy after its restart, but serves no longer" in said and "Not restarted: d" in said
+    assert "a was healthy after its restart, but serves no longer" in said
+    assert "Deployed: b\nFailed or interrupted: a\nUntouched: d" in said
 
 
 def test_a_restart_that_outlasts_the_queue_timeout_gets_a_warning(new_cluster, stack):
     fleet = Fleet(new_cluster, stack, "a")
     fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 1s}]')
-    assert "may have failed at their queue_timeout of 1s" in fleet.deploy(0, command=["sleep", "1"])
+    assert "the queue_timeout of 1s has passed" in fleet.deploy(0, command=["sleep", "1"])
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 4s}]')
+    assert "warning" not in fleet.deploy(0, "api", "--all", "--min-healthy=4s", command=["true"])
 
 
-@pytest.mark.parametrize("command", ["false", "no-such-program"])
-def test_a_command_that_fails_leaves_its_host_enabled(fleet, command):
-    assert "a is enabled again" in fleet.deploy(1, command=[command, "{node}"])
+@pytest.mark.parametrize(("command", "untouched"), [("false", "b"), ("no-such-program", "a, b")])
+def test_a_command_that_fails_leaves_its_host_enabled_for_a_rollback(fleet, command, untouched):
+    said = fleet.deploy(1, command=[command, "{node}"])
+    assert "a is enabled again" in said and f"\nUntouched: {untouched}\n" in said
+    assert "restarted a, b" in fleet.deploy(0)
+
+
+def test_a_command_that_hangs_is_reported_and_stopped(fleet):
+    said = fleet.deploy(8, "api", "--all", "--command-timeout=11s", command=["env", "N={node}", "sleep", "600"])
+    assert "a: still running the command" in said and "stopped after 11s (--command-timeout)" in said
+    assert "Failed or interrupted: a\n" in said
     fleet.awaits("a,b")
+
+
+def test_under_nohup_a_deploy_and_its_command_ignore_sighup(fleet):
+    line = fleet.line("api", "--node=a", command=["sh", "-c", "kill -HUP $PPID $$; sleep 0.5"])
+    assert subprocess.check_output(["nohup", *line], text=True, timeout=PATIENCE) == "restarted a\n"
+
+
+def test_a_dry_run_prints_the_plan_and_changes_nothing(fleet):
+    fleet.services("b", "register", "api", f"--upstream=http://127.0.0.1:{fleet.ports['b']}", "--protocol=http")
+    fleet.services("b", "drain", "api", "--wait=0")
+    said = fleet.deploy(0, "api", "--all", "--dry-run")
+    assert "Plan:\n  1. b: api (not serving, or its calls fail)\n  2. a: api\n" in said
+    assert "on b, an open port is the only health check" in said and "would restart b, a" in said
+    assert "without a," in fleet.deploy(1, "api", "--node=a", "--dry-run")
+    assert not fleet.restarted and "a,b(draining)" in fleet.services("c", "list")
+
+
+def test_every_host_gets_the_same_input(fleet):
+    line = fleet.line(command=["sh", "-c", "head -c 300000 >{node}.in"])
+    data = os.urandom(300_000)
+    Path("input").write_bytes(b"read before" + data)
+    with open("input", "rb", buffering=0) as file:
+        file.seek(len("read before"))
+        subprocess.run(line, stdin=file, check=True, timeout=PATIENCE)
+    assert [Path(f"{host}.in").read_bytes() for host in "ab"] == [data] * 2
+
+    # Neither of these ends while the deploy runs.
+    for reader, writer in os.pipe(), [end.detach() for end in socket.socketpair()]:
+        data = os.urandom(300_000)
+        with open(reader, "rb") as source, open(writer, "wb") as sink:
+            deploy = subprocess.Popen(line, stdin=source)
+            sink.write(data)
+            sink.flush()
+            assert deploy.wait(PATIENCE) == 0
+        assert [Path(f"{host}.in").read_bytes() for host in "ab"] == [data] * 2
+
+
+def test_a_pipe_is_left_alone_unless_the_command_reads_it_and_is_kept_within_a_limit(fleet):
+    def piped(source, command):
+        script = f"{source} | {{ {shlex.join(fleet.line(command=['sh', '-c', command]))}; cat; }} 2>&1"
+        return subprocess.check_output(script, shell=True, text=True, timeout=90)
+
+    assert piped("echo the rest of a script", ": {node}").endswith("restarted a, b\nthe rest of a script\n")
+    said = piped("head -c 65M /dev/zero", "wc -c # {node}")
+    assert str(65 << 20) in said and "more than 64 MiB" in said
+    assert "Deployed: a\nFailed or interrupted: none\nUntouched: b" in said
+
+
+def test_no_host_is_drained_with_a_token_that_is_about_to_expire(fleet):
+    def deploy(ttl, *flags):
+        token = fleet.cluster.p2pctl("token", "issue", "--subject=ci", "--deploy=api", f"--ttl={ttl}")
+        line = ["p2pctl", f"--endpoint={fleet.nodes['c'].address}", "--ca=certs/ca_cert.pem", f"--token={token}"]
+        line += ["services", "deploy", "api", "--all", "--min-healthy=0", *flags, "--", "env", "N={node}", "sleep", "5"]
+        done = subprocess.run(line, capture_output=True, text=True, timeout=90)
+        assert done.returncode == 4 and "your token expires" in done.stderr, done.stderr
+        return done.stderr
+
+    assert "Nothing was changed" in deploy("1m")
+    assert "Deployed: a\nFailed or interrupted: none\nUntouched: b" in deploy("17s", "--wait=5s")
+
+
+def test_a_deploy_of_many_services_stays_within_the_default_rate_limits(new_cluster, stack):
+    cluster = new_cluster("c", "a", rate_limit_default_requests=200)
+    names = [f"api{number}" for number in range(16)]
+    upstream = f"tcp://127.0.0.1:{stack.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname()[1]}"
+    coordinator = cluster.start("c").await_ready()
+    host = cluster.start("a", settings={"services": [{"name": name, "upstream": upstream} for name in names]})
+    cluster.await_serving(len(names))
+    token = cluster.p2pctl("token", "issue", "--subject=ci", *(f"--deploy={name}" for name in names))
+    flags = ["--allow-outage", "--min-healthy=1s", "--", "true"]
+    cluster.p2pctl("--token", token, "services", "deploy", *names, "--all", *flags)
+    cluster.p2pctl("services", "deploy", *names, *flags, at=host.address)
+    for node in coordinator, host:
+        assert not any(count for name, count in node.metrics().items() if "rate_limited_requests" in name)
 
 
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -220,7 +309,7 @@ def test_a_signal_ends_the_command_and_enables_its_host(fleet, how):
 def test_a_deploy_says_what_it_could_not_enable(fleet):
     deregister = [*fleet.cluster.as_admin(fleet.nodes["a"].address), "services", "deregister", "api", "--yes"]
     said = fleet.deploy(1, command=["env", "HOST={node}", *deregister])
-    assert "api on a could not be enabled" in said and "Restarted: a. Not restarted: b" in said
+    assert "api on a could not be enabled" in said and "Failed or interrupted: a\nUntouched: b" in said
 
 
 def test_a_deployer_needs_only_its_token_which_its_command_never_sees(new_cluster, stack):
@@ -244,7 +333,8 @@ def test_a_slow_download_is_named_and_does_not_stop_a_deploy(new_cluster, stack)
 
 def test_a_deploy_works_with_nodes_of_the_latest_release(new_cluster, stack, released_binaries):
     fleet = Fleet(new_cluster, stack, binary=released_binaries / "p2p-node")
-    assert "restarted a, b" in fleet.deploy(0, "api", "--all")
+    said = fleet.deploy(0)
+    assert "on a, b, failing calls will go unnoticed" in said and "restarted a, b" in said
 
 
 @pytest.mark.release

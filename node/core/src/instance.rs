@@ -72,6 +72,12 @@ impl Health {
         self.allowance > 0
     }
 
+    /// Whether the latest check had no result.
+    #[doc(hidden)]
+    pub fn has_missed_check(&self) -> bool {
+        self.misses > 0
+    }
+
     /// Records a check that ended `elapsed` after the previous one.
     pub fn record(&mut self, check: Check, elapsed: Duration, rules: Rules) {
         self.allowance = match check {

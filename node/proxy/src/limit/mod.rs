@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `layer` | the tower layer |
 //! | `budgets` | the budgets that the configuration sets for classes and rules |
+//! | `fixed` | the budgets of token exchanges and deploys |
 //! | `budget` | a token bucket (GCRA, by `governor`) for each client |
 //! | `keys` | the state kept for clients, and its bound |
 //! | `calls` | limits on concurrent calls, and on streams that watch health |
@@ -27,6 +28,7 @@ mod budgets;
 mod calls;
 mod count;
 mod failures;
+mod fixed;
 mod keys;
 mod layer;
 mod refusals;
@@ -39,9 +41,10 @@ pub use layer::{Metered, RateLimit, RateLimitLayer};
 pub use refusals::{LATE_PER_SECOND, Refusals};
 
 use arc_swap::ArcSwap;
-use budget::{Budget, Ledger};
+use budget::Ledger;
 use budgets::{Budgets, Rule, Shown};
 use calls::Calls;
+use fixed::{FixedBudget, FixedBudgets};
 use governor::clock::{Clock, MonotonicClock};
 use http::Request;
 use keys::Keys;
@@ -182,18 +185,12 @@ const SHARED: &str = "shared";
 /// The method that each channel with `healthCheckConfig` calls before any other. A program may open all its channels at once.
 const HEALTH_WATCH: &str = "grpc.health.v1.Health/Watch";
 
-/// The metric label of refused token exchanges.
-const EXCHANGE: &str = "token_exchange";
-/// Token exchanges per minute and client, and at once: enough for a large build matrix behind one address. Each
-/// exchange checks a signature and writes to the logs, so this limit holds whatever the class allows.
-const EXCHANGES_PER_MINUTE: u32 = 120;
-
 /// The request limits of a node.
 pub struct Limits<C: Clock = MonotonicClock> {
     budgets: ArcSwap<Budgets<C>>,
     /// What clients have used of all budgets. It outlasts a reload.
     ledger: Ledger<C>,
-    exchanges: Budget<C>,
+    fixed: FixedBudgets<C>,
     calls: Arc<Calls>,
     refusals: Refusals<C>,
     failures: Failures<C>,
@@ -220,7 +217,9 @@ impl<C: Clock + Clone> Limits<C> {
     fn with_clock(config: &Config, metrics: &Metrics, clock: C) -> Self {
         let refused = Family::<Labels, Counter>::default();
         // Each counter is reported from the start, as 0.
-        for class in RateClass::ALL.map(RateClass::word).into_iter().chain([OVERRIDE, SHARED, EXCHANGE]) {
+        for class in
+            RateClass::ALL.map(RateClass::word).into_iter().chain([OVERRIDE, SHARED]).chain(fixed::LABELS)
+        {
             drop(refused.get_or_create(&Labels { class }));
         }
         let keys = metrics.register(|registry| {
@@ -231,8 +230,7 @@ impl<C: Clock + Clone> Limits<C> {
         let refusals = metrics.register(|registry| Refusals::register(registry, &ledger));
         let limits = Self {
             budgets: ArcSwap::from_pointee(Budgets::default()),
-            exchanges: Budget::new(EXCHANGES_PER_MINUTE, EXCHANGES_PER_MINUTE, &ledger)
-                .expect("the rate is not zero"),
+            fixed: FixedBudgets::new(&ledger),
             ledger,
             calls: metrics.register(Calls::register),
             refusals,
@@ -410,8 +408,10 @@ impl<C: Clock + Clone> Limits<C> {
         }
         if let Some(rule) = budgets.own(path, caller) {
             self.charge_own_rule(rule, client)?;
-        } else if path == p2p_auth::exchange::METHOD {
-            self.charge_exchange(client)?;
+        } else if class == RateClass::Default
+            && let Some(fixed) = self.fixed.find(path, caller)
+        {
+            self.charge_fixed(fixed, client)?;
         } else if !is_identified_health_watch(class, path, caller) {
             self.charge_class(&budgets, class, caller, client)?;
         }
@@ -439,10 +439,14 @@ impl<C: Clock + Clone> Limits<C> {
         Ok(())
     }
 
-    fn charge_exchange(&self, client: &Client) -> Result<(), Fault> {
-        if let Err(pause) = self.exchanges.take(client, &self.ledger) {
-            self.count_refusal(EXCHANGE);
-            return Err(limited("rate limit of token exchanges reached", "rate_limit_overrides", pause));
+    fn charge_fixed(&self, fixed: &FixedBudget<C>, client: &Client) -> Result<(), Fault> {
+        if let Err(pause) = fixed.budget.take(client, &self.ledger) {
+            self.count_refusal(fixed.label);
+            return Err(limited(
+                &format!("rate limit of class {} reached", fixed.label),
+                "rate_limit_overrides",
+                pause,
+            ));
         }
         Ok(())
     }

@@ -103,6 +103,18 @@ fn token_exchanges_have_a_budget_of_their_own() {
 }
 
 #[test]
+fn only_a_deployer_gets_the_budget_of_deploys() {
+    let control = "p2p.v1.RegistryService/ControlService";
+    let admin = certificate("spiffe://c/admin/a");
+    let gate = Gate::new("");
+    assert_eq!(gate.pass(RateClass::Default, control, &admin, 3000), 2000);
+    assert_eq!(gate.pass(RateClass::Default, "p2p.v1.RegistryService/ListServices", &admin, 500), 30);
+    for other in [stranger("192.0.2.7"), subject("app")] {
+        assert_eq!(gate.pass(RateClass::Default, control, &other, 500), 30);
+    }
+}
+
+#[test]
 fn a_client_is_a_principal_or_a_network_of_64_bits() {
     let gate = Gate::new("");
     assert_eq!(gate.pass(RateClass::Rpc, "", &stranger("2001:db8:1:2::1"), 20), 20);

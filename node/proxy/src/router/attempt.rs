@@ -285,6 +285,11 @@ impl Attempt {
         if self.settled && outcome != CallOutcome::Reset {
             return;
         }
+        if !self.settled
+            && let Some(upstream) = self.provider.upstream()
+        {
+            upstream.record_outcome(self.began, outcome);
+        }
         self.settled = true;
         let now = now();
         let counted = self.counted_outcome(outcome, now);

@@ -1,6 +1,9 @@
 //! `p2pctl services enable`, `disable` and `drain`
 
 pub(super) mod serving;
+mod watched;
+
+pub(super) use watched::Watched;
 
 use super::{Target, with_instance};
 use crate::{
@@ -9,11 +12,12 @@ use crate::{
     session::{RATE_LIMIT_WAIT, Session},
 };
 use clap::Args;
+use futures_util::future::try_join_all;
 use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_core::NodeId;
 use p2p_node::config::format_duration;
 use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, ServiceState, UpstreamInfo};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The polling interval while a service drains or starts.
 pub(super) const LOOK: Duration = Duration::from_millis(500);
@@ -151,22 +155,36 @@ impl<'a> Controlled<'a> {
 
     /// Its current state. The caller bounds the wait for a rate limit.
     pub(super) async fn look(&self) -> Result<ServiceInfo, CallError> {
-        let found = match self.node {
+        match self.node {
             Some(node) => {
                 let end_streams = false;
-                self.control(node, ServiceState::Unspecified, end_streams).await?.service
+                self.find_in(
+                    self.control(node, ServiceState::Unspecified, end_streams).await?.service.as_slice(),
+                )
             }
-            None => self
-                .connection
-                .list_services()
-                .await?
-                .into_iter()
-                .find(|it| it.name == self.target.name.as_str()),
-        };
-        let found = found.filter(|it| self.target.upstreams(it).next().is_some());
-        found.ok_or_else(|| {
-            tonic::Status::not_found(format!("{} was deregistered in the meantime", self.target)).into()
-        })
+            None => self.find_in(&self.connection.list_services().await?),
+        }
+    }
+
+    /// The current state of each of `all`, which are at one node. The connected node lists them in one response.
+    pub(super) async fn look_at_all(all: &[Self]) -> Result<Vec<ServiceInfo>, CallError> {
+        match all.first() {
+            Some(first) if first.node.is_none() => {
+                let services = first.connection.list_services().await?;
+                all.iter().map(|controlled| controlled.find_in(&services)).collect()
+            }
+            Some(_) | None => try_join_all(all.iter().map(Self::look)).await,
+        }
+    }
+
+    fn find_in(&self, services: &[ServiceInfo]) -> Result<ServiceInfo, CallError> {
+        match services.iter().find(|service| service.name == self.target.name.as_str()) {
+            Some(service) if self.target.upstreams(service).next().is_some() => Ok(service.clone()),
+            Some(_) | None => {
+                Err(tonic::Status::not_found(format!("{} was deregistered in the meantime", self.target))
+                    .into())
+            }
+        }
     }
 }
 
@@ -248,14 +266,16 @@ pub(crate) struct DrainArgs {
 /// Runs `enable`.
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let wait = args.wait.unwrap_or(ENABLE_WAIT);
-    let (enabled, mut service) =
+    let (enabled, service) =
         Controlled::set(&args.target, &args.at, ServiceState::Serving, wait, session, output).await?;
+    let changed = enabled.changed;
+    let mut enabled = Watched::new(vec![enabled], vec![service]);
     let mut result = Ok(());
     if !wait.is_zero() {
-        let serving = serving::until_serving(&enabled, &mut service, wait, session, output);
+        let serving = serving::until_serving(&mut enabled, wait, session, output);
         result = waiting("waiting until it serves", serving).await;
     }
-    print_states(&service, &args.target, &args.at, &output.changed(enabled.changed))?;
+    print_states(&enabled.services[0], &args.target, &args.at, &output.changed(changed))?;
     match result {
         Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
         result => result?,
@@ -283,7 +303,7 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
 pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let target = &args.target;
     let name = args.target.to_string();
-    let (drained, mut service) =
+    let (drained, service) =
         Controlled::set(target, &args.at, ServiceState::Draining, args.wait, session, output).await?;
     if was_last(&service, target) {
         output.note(&format!(
@@ -291,57 +311,25 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
             target.name
         ));
     }
-    let mut settled = waiting(WAITING, settles(args.wait, &drained, session, &mut service)).await?;
+    let changed = drained.changed;
+    let mut drained = Watched::new(vec![drained], vec![service]);
+    let mut settled = waiting(WAITING, drained.settles(args.wait, session)).await?;
     if args.end_streams && (!settled || args.wait.is_zero()) {
-        let ended = session.answer(drained.end_streams()).await?;
+        let ended = session.answer(drained.controlled[0].end_streams()).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
         let wait = args.wait.min(2 * QUIET);
-        settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;
+        settled = waiting(WAITING, drained.settles(wait, session)).await?;
     }
-    print_states(&service, target, &args.at, &output.changed(drained.changed))?;
+    print_states(&drained.services[0], target, &args.at, &output.changed(changed))?;
     if settled {
         return Ok(Exit::Success);
     }
     let advice = if args.end_streams { "" } else { ". For streams and long polls, add --end-streams" };
     Err(Failure::timed_out(format!(
         "{} calls to {name} were still in flight after {}; it keeps draining, and `p2pctl services list` shows them{advice}",
-        in_flight(&service, target),
+        drained.in_flight(),
         format_duration(args.wait)
     )))
-}
-
-/// Waits until the service has had no calls in flight for [`QUIET`], for at most `wait`. Returns whether all calls have
-/// finished, and leaves the latest state in `service`.
-pub(super) async fn settles(
-    wait: Duration,
-    drained: &Controlled<'_>,
-    session: &Session<'_>,
-    service: &mut ServiceInfo,
-) -> Result<bool, Failure> {
-    let target = drained.target;
-    let began = Instant::now();
-    let mut quiet = Instant::now();
-    while !wait.is_zero() && quiet.elapsed() < QUIET {
-        if began.elapsed() >= wait {
-            return Ok(in_flight(service, target) == 0);
-        }
-        tokio::time::sleep(LOOK).await;
-        let left = wait.saturating_sub(began.elapsed()).max(session.global().timeout);
-        let found = tokio::time::timeout(left, drained.look()).await.map_err(|_elapsed| {
-            Failure::timed_out(format!(
-                "the node did not report the calls to {target} in time; it keeps draining"
-            ))
-        })?;
-        *service = found.map_err(|error| session.call_failure(&error))?;
-        if in_flight(service, target) > 0 {
-            quiet = Instant::now();
-        }
-    }
-    Ok(true)
-}
-
-pub(super) fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
-    target.upstreams(service).map(|upstream| upstream.in_flight).sum()
 }
 
 /// Whether `target` is healthy, and no healthy instance is left to take its calls.

@@ -6,8 +6,9 @@
 //! | `mod` `status` | a gRPC call; its status if the process sent none |
 //! | `http1` `exchange` `expect` `upload` | an HTTP request; its end; `Expect: 100-continue`; its body |
 //! | `tcp` `hang_up` | a TCP connection; one that the server ends at once |
-//! | `traffic` | the open calls of an instance, which outlive its definitions |
+//! | `traffic` `counts` | the open calls of an instance, which outlive its definitions; how its calls have ended |
 
+mod counts;
 mod exchange;
 mod expect;
 pub(crate) mod hang_up;
@@ -36,7 +37,7 @@ use futures_util::{
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri, header};
 use http_body::{Body as HttpBody, Frame};
 use p2p_config::{SeedHost, UpstreamAddress};
-use p2p_core::{Protocol, balancer::RetryReason};
+use p2p_core::{Moment, Protocol, balancer::RetryReason, outcome::CallOutcome};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
     log::Throttle,
@@ -112,6 +113,11 @@ impl Upstream {
     /// Counts an attempt that has ended.
     pub(crate) fn count(&self, code: Code) {
         self.metrics.ended(code);
+    }
+
+    /// Records the `outcome` of an attempt that `began` then, for a deploy that watches this process.
+    pub(crate) fn record_outcome(&self, began: Moment, outcome: CallOutcome) {
+        self.traffic.calls.record(began, outcome);
     }
 
     /// The number of calls that the process has not answered completely.

@@ -1,5 +1,6 @@
 //! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
 
+use super::counts::CallCounter;
 use crate::{endpoint::moment, upstream::UpstreamId};
 use p2p_core::{Moment, stats::hang::Unanswered};
 use p2p_transport::{count::GuardCount, lock};
@@ -24,6 +25,7 @@ pub(crate) struct Traffic {
     /// The TCP connections on which it has sent bytes, and which it has not closed.
     pub(crate) responding: GuardCount,
     pub(crate) responses: Responses,
+    pub(crate) calls: CallCounter,
     /// Whether its health check has fenced it off, so that no stream may stay open.
     fenced: AtomicBool,
     /// Signals a drain or a fence. Each open stream holds a receiver, and so does each request that awaits its response.
@@ -31,6 +33,12 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
+    /// Forgets how the previous process has responded.
+    pub(crate) fn expect_new_process(&self) {
+        self.responses.reset();
+        self.calls.reset(now());
+    }
+
     /// Ends the open streams, and returns how many there are.
     pub(crate) fn end_streams(&self) -> usize {
         let open = self.end_streams.receiver_count();

@@ -44,11 +44,12 @@ pub(crate) struct Failure {
     pub(crate) remedy: Option<Remedy>,
 }
 
-/// A setting that may cure a failed check.
+/// What may cure a failed check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Remedy {
     HealthTimeout,
     HealthHost,
+    ExemptFromRedirect,
 }
 
 impl From<Problem> for Failure {
@@ -222,12 +223,15 @@ async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<
 }
 
 fn failure_of_status(status: StatusCode, url: &HealthUrl) -> Failure {
-    let mut failure =
-        Failure::from(Problem::Unhealthy(format!("HTTP {} at {}", status.as_u16(), url.redacted())));
+    let redirect = if status.is_redirection() { " (a redirect)" } else { "" };
+    let response = format!("HTTP {}{redirect} at {}", status.as_u16(), url.redacted());
+    let mut failure = Failure::from(Problem::Unhealthy(response));
     failure.has_declined = !matches!(status, StatusCode::NOT_FOUND | StatusCode::INTERNAL_SERVER_ERROR);
     // Django refuses an unknown `Host` with 400, and Rails with 403.
     if matches!(status, StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN) {
         failure.remedy = Some(Remedy::HealthHost);
+    } else if status.is_redirection() {
+        failure.remedy = Some(Remedy::ExemptFromRedirect);
     }
     failure
 }

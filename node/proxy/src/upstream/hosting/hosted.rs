@@ -281,7 +281,7 @@ impl Hosted {
         self.failing_since = None;
         self.remedy = None;
         self.has_declined = false;
-        self.upstream.traffic.responses.reset();
+        self.upstream.traffic.expect_new_process();
         // The old process may still respond on these connections. Calls in flight finish.
         channel::reconnect(&self.upstream.channel);
     }
@@ -343,6 +343,11 @@ impl Hosted {
             ),
             Some(Remedy::HealthHost) => {
                 "a server that checks Host needs its name as `health_host` in `services`, or --health-host"
+                    .to_owned()
+            }
+            Some(Remedy::ExemptFromRedirect) => {
+                "a health check follows no redirect; exempt the health path from it, as with SECURE_REDIRECT_EXEMPT \
+                 in Django or ssl_options in Rails"
                     .to_owned()
             }
             None if self.has_declined => self.advise_standby(),
@@ -423,6 +428,8 @@ impl Hosted {
             since: self.withdrawn_at.or(self.failing_since).map(timestamp),
             advice: self.advice(),
             health_timeout_ms: u64::try_from(settings.health_timeout.as_millis()).unwrap_or(u64::MAX),
+            calls: Some(self.upstream.traffic.calls.counts()),
+            missed_check: self.problem.is_none() && self.health.has_missed_check(),
             may_stand_by: settings.standby || (may_be_standby(settings) && settings.health_url.is_some()),
         }
     }

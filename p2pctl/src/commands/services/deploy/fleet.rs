@@ -1,8 +1,8 @@
 //! The hosts and instances to deploy, and those that are left out.
 
-use super::DeployArgs;
+use super::{DeployArgs, command, probation};
 use crate::{
-    commands::services::{Target, state::Controlled},
+    commands::services::{Target, state::Controlled, with_instance},
     error::Failure,
     output::Output,
     session::{RATE_LIMIT_WAIT, Session},
@@ -11,10 +11,11 @@ use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_core::{NodeId, ServiceName};
 use p2p_node::config::InstanceName;
 use p2p_proto::v1::{
-    CheckDrainRequest, InstanceId, MemberState, NodeInfo, ServiceInfo, ServiceState, UpstreamInfo,
+    CheckDrainRequest, InstanceId, MemberState, NodeInfo, ServiceInfo, ServiceProvider, ServiceState,
+    UpstreamInfo,
 };
-use serde::Serialize;
-use std::collections::BTreeMap;
+use serde::{Serialize, Serializer};
+use std::{collections::BTreeMap, fmt};
 use tonic::Status;
 
 /// What a deploy acts on.
@@ -27,13 +28,39 @@ pub(super) struct Fleet {
     /// Whether the connected node can say what a drain does to calls.
     pub(super) can_check: bool,
     /// In the order of their restarts.
-    pub(super) hosts: Vec<Host>,
+    pub(super) steps: Vec<Step>,
     pub(super) left_out: Vec<LeftOut>,
 }
 
-/// A host, as its node has reported it.
-pub(super) struct Host {
-    pub(super) node: NodeId,
+/// What one run of the command restarts: a host, or one instance of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct StepId {
+    pub(super) node_id: NodeId,
+    /// `None` for all instances of the host.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "instance_as_text")]
+    pub(super) instance: Option<InstanceName>,
+}
+
+fn instance_as_text<S: Serializer>(
+    instance: &Option<InstanceName>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    instance.as_ref().map(ToString::to_string).serialize(serializer)
+}
+
+/// `NODE`, or `NODE/INSTANCE` as in `services list`.
+impl fmt::Display for StepId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.instance {
+            Some(instance) => write!(f, "{}/{instance}", self.node_id),
+            None => write!(f, "{}", self.node_id),
+        }
+    }
+}
+
+/// A step, with its instances as their node has reported them.
+pub(super) struct Step {
+    pub(super) id: StepId,
     /// Those of the deploy's names that it provides.
     names: Vec<ServiceName>,
     /// Its instances of those, except the disabled ones.
@@ -44,6 +71,9 @@ pub(super) struct Host {
 pub(super) struct Instance {
     pub(super) target: Target,
     pub(super) info: UpstreamInfo,
+    pub(super) is_grpc: bool,
+    /// Whether the connected node had ejected it when the plan was made.
+    was_ejected: bool,
 }
 
 /// A host that `--all` does not restart.
@@ -95,7 +125,7 @@ impl Fleet {
             is_forwarded: args.all || args.node.is_some(),
             instance: args.instance.clone(),
             can_check: true,
-            hosts: Vec::new(),
+            steps: Vec::new(),
             left_out: Vec::new(),
         };
         let only_host = match &args.node {
@@ -135,15 +165,19 @@ impl Fleet {
         fleet.left_out.retain(|host| !names_by_host.contains_key(&host.node_id));
 
         for (node, names) in names_by_host {
-            let host = fleet.look(node, names).await?;
+            let mut host =
+                fleet.look(StepId { node_id: node, instance: args.instance.clone() }, names).await?;
+            host.note_ejections(&services);
             if host.instances.is_empty() {
-                fleet.leave_out(host.node, Reason::Disabled);
+                fleet.leave_out(host.id.node_id, Reason::Disabled);
+            } else if command::names_its_instance(&args.command) {
+                fleet.steps.extend(host.split_by_instance());
             } else {
-                fleet.hosts.push(host);
+                fleet.steps.push(host);
             }
         }
-        // Hosts that serve nothing come first: their restart costs no call, and may bring back an instance.
-        fleet.hosts.sort_by_key(|host| host.instances.iter().any(Instance::serves));
+        // Steps that serve nothing come first: their restart costs no call, and may bring back an instance.
+        fleet.steps.sort_by_key(Step::serves);
         Ok(fleet)
     }
 
@@ -197,30 +231,34 @@ impl Fleet {
         Status::not_found(text).into()
     }
 
-    /// The present state of a `host` of the plan.
-    pub(super) async fn look_again(&self, host: &Host) -> Result<Host, CallError> {
-        self.look(host.node.clone(), host.names.clone()).await
+    /// The present state of a `step` of the plan.
+    pub(super) async fn look_again(&self, step: &Step) -> Result<Step, CallError> {
+        self.look(step.id.clone(), step.names.clone()).await
     }
 
-    /// Asks `node` for its instances of `names`, except the disabled ones. Fails if it provides a name only as part of a pattern.
-    async fn look(&self, node: NodeId, names: Vec<ServiceName>) -> Result<Host, CallError> {
+    /// Asks the node of `id` for its instances of `names`, except the disabled ones. Fails if it provides a name only
+    /// as part of a pattern.
+    async fn look(&self, id: StepId, names: Vec<ServiceName>) -> Result<Step, CallError> {
+        let node = &id.node_id;
+        let targets: Vec<Target> =
+            names.iter().map(|name| Target { name: name.clone(), instance: id.instance.clone() }).collect();
+        let controlled: Vec<_> = targets.iter().map(|target| self.controlled(node, target)).collect();
+        let services = Controlled::look_at_all(&controlled).await.map_err(|error| about(node, error))?;
         let mut instances = Vec::new();
-        for name in &names {
-            let wanted = Target { name: name.clone(), instance: self.instance.clone() };
-            let service =
-                self.controlled(&node, &wanted).look().await.map_err(|error| about(&node, error))?;
-            for info in wanted.upstreams(&service) {
+        for (target, service) in targets.iter().zip(&services) {
+            let name = &target.name;
+            for info in target.upstreams(service) {
                 if info.name != name.as_str() {
                     let text =
                         format!("{node} provides {name} as part of '{}'; deploy that instead", info.name);
                     return Err(Status::invalid_argument(text).into());
                 }
                 if info.state() != ServiceState::Disabled {
-                    instances.push(Instance::of(name, info)?);
+                    instances.push(Instance::of(name, info, service)?);
                 }
             }
         }
-        Ok(Host { node, names, instances })
+        Ok(Step { id, names, instances })
     }
 
     /// The means to change `target` at `node`.
@@ -238,7 +276,7 @@ impl Fleet {
     }
 }
 
-impl Host {
+impl Step {
     /// The names of which it has an instance to deploy.
     pub(super) fn names(&self) -> impl Iterator<Item = &ServiceName> {
         self.names.iter().filter(|name| self.instances_of(name).next().is_some())
@@ -248,40 +286,85 @@ impl Host {
         self.instances.iter().filter(move |instance| instance.target.name == *name)
     }
 
-    /// Whether `services` list all its instances as serving, except those that may stand by.
-    pub(super) fn serves_in(&self, services: &[ServiceInfo]) -> bool {
-        for instance in self.instances.iter().filter(|instance| !instance.may_stand_by()) {
-            let Some(service) = services.iter().find(|service| service.name == instance.info.name) else {
-                return false;
-            };
-            let serves = service.providers.iter().any(|provider| {
-                provider.node_id == self.node.as_str()
-                    && provider.instance == instance.info.instance
-                    && provider.state() == ServiceState::Serving
-            });
-            if !serves {
-                return false;
+    pub(super) fn node(&self) -> &NodeId {
+        &self.id.node_id
+    }
+
+    /// Its instances, for a message.
+    pub(super) fn instance_names(&self) -> String {
+        self.instances.iter().map(Instance::name).collect::<Vec<_>>().join(", ")
+    }
+
+    pub(super) fn serves(&self) -> bool {
+        self.instances.iter().any(Instance::serves)
+    }
+
+    /// One step for each instance name. Instances of several services that share a name are one process.
+    fn split_by_instance(self) -> Vec<Self> {
+        let mut steps: Vec<Self> = Vec::new();
+        for instance in self.instances {
+            let id = StepId { node_id: self.id.node_id.clone(), instance: instance.target.instance.clone() };
+            let name = instance.target.name.clone();
+            match steps.iter_mut().find(|step| step.id == id) {
+                Some(step) => {
+                    step.names.push(name);
+                    step.instances.push(instance);
+                }
+                None => steps.push(Self { id, names: vec![name], instances: vec![instance] }),
             }
         }
-        true
+        steps
+    }
+
+    fn note_ejections(&mut self, services: &[ServiceInfo]) {
+        for instance in &mut self.instances {
+            let provider = instance.provider_in(services, &self.id.node_id);
+            instance.was_ejected = provider.is_some_and(|provider| !provider.ejection.is_empty());
+        }
+    }
+
+    /// Whether `services` list all its instances as serving, except those that may stand by.
+    pub(super) fn serves_in(&self, services: &[ServiceInfo]) -> bool {
+        self.instances.iter().filter(|instance| !instance.may_stand_by()).all(|instance| {
+            let provider = instance.provider_in(services, self.node());
+            provider.is_some_and(|provider| provider.state() == ServiceState::Serving)
+        })
     }
 
     pub(super) fn id_of(&self, instance: &Instance) -> InstanceId {
-        InstanceId { node_id: self.node.to_string(), instance: instance.info.instance.clone() }
+        InstanceId { node_id: self.node().to_string(), instance: instance.info.instance.clone() }
     }
 }
 
 impl Instance {
-    fn of(name: &ServiceName, info: &UpstreamInfo) -> Result<Self, CallError> {
+    fn of(name: &ServiceName, info: &UpstreamInfo, service: &ServiceInfo) -> Result<Self, CallError> {
         let instance = match info.instance.as_str() {
             "" => InstanceName::default(),
             text => text.parse().map_err(|_| Status::internal("a node has named an invalid instance"))?,
         };
-        Ok(Self { target: Target { name: name.clone(), instance: Some(instance) }, info: info.clone() })
+        Ok(Self {
+            target: Target { name: name.clone(), instance: Some(instance) },
+            info: info.clone(),
+            is_grpc: service.protocol.is_empty(),
+            was_ejected: false,
+        })
     }
 
+    /// `NAME`, or `NAME@INSTANCE` unless it is the default instance.
+    pub(super) fn name(&self) -> String {
+        with_instance(self.target.name.as_str(), &self.info.instance)
+    }
+
+    /// Whether it gets calls, and they succeed.
     pub(super) fn serves(&self) -> bool {
-        self.info.state() == ServiceState::Serving && self.info.healthy
+        let gets_calls = self.info.state() == ServiceState::Serving && self.info.healthy && !self.was_ejected;
+        gets_calls && !probation::latest_calls_fail(&self.info)
+    }
+
+    /// Its entry in `services`, as the provider at `node`.
+    fn provider_in<'a>(&self, services: &'a [ServiceInfo], node: &NodeId) -> Option<&'a ServiceProvider> {
+        let service = services.iter().find(|service| service.name == self.info.name)?;
+        service.providers.iter().find(|it| it.node_id == node.as_str() && it.instance == self.info.instance)
     }
 
     /// Whether it will get calls again after its restart. A standby will not.

@@ -2,52 +2,65 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `mod` | the flags, the order of the steps, and the report |
-//! | [`fleet`] | the hosts and instances to deploy, and those that are left out |
-//! | [`routing`] | whether calls have somewhere to go without a host, and whether the hosts before it still serve |
-//! | [`restart`] | the steps at one host, which end by enabling what they have drained |
-//! | [`command`] | the user's command |
+//! | `mod` | the flags, and the checks before anything changes |
+//! | [`fleet`] | the steps: the hosts and instances to deploy, and those that are left out |
+//! | [`routing`] | whether calls have somewhere to go without a step, and whether the steps before it still serve |
+//! | [`rollout`] | the order of a step's checks and phases; every drain ends with an enable |
+//! | [`restart`] | the phases of one step |
+//! | [`probation`] | the period of `--min-healthy` |
+//! | [`command`] [`input`] | the user's command, and its standard input |
+//! | [`plan`] [`progress`] [`report`] | the output before, during and after the steps |
 
 mod command;
 mod fleet;
+mod input;
+mod plan;
+mod probation;
+mod progress;
+mod report;
 mod restart;
+mod rollout;
 mod routing;
 
 use crate::{
-    error::{Exit, Failure, Outcome},
-    output::{Output, printable},
+    error::{Failure, Outcome},
+    output::Output,
     session::Session,
-    signals::Stop,
 };
 use clap::Args;
-use fleet::{Fleet, LeftOut};
+use fleet::Fleet;
 use p2p_core::{NodeId, ServiceName};
 use p2p_node::config::{InstanceName, parse_duration};
-use restart::Restart;
+use report::Report;
+use rollout::Rollout;
 use routing::Routing;
-use serde::Serialize;
 use std::time::Duration;
 
 /// Runs a rolling deploy: drains each host, runs your command, and waits until the instances are healthy
 ///
 /// Use it to deploy a new release without downtime. Before it starts, p2pctl checks that the restart will not
 /// fail any calls. That needs another healthy instance, or a route with queue_timeout. Hosts that get no
-/// traffic are deployed first.
+/// traffic or whose calls fail are deployed first.
 ///
 /// Your command runs on this machine, without a shell. p2pctl replaces {node} in the command with the node id
-/// of each host.
+/// of each host. If the command contains {instance}, p2pctl deploys one instance at a time, and replaces
+/// {instance} with its name. Every run of the command gets the same standard input.
+///
+/// After the restart, an instance must stay healthy for --min-healthy, and most of its calls must succeed.
 ///
 /// The deploy stops at the first failure. Whether the deploy succeeds or fails, p2pctl enables every instance
 /// that it drained.
 ///
 /// Exit code 6 means that a host was down and still has the old release. Exit code 8 means that an instance
-/// was not healthy after --wait.
+/// was not healthy after --wait, or that the command ran longer than --command-timeout.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl services deploy shop.Orders -- systemctl restart orders
   p2pctl services deploy shop.Orders --all -- \\
-      ssh {node} systemctl restart orders")]
+      ssh {node} systemctl restart orders
+  p2pctl services deploy shop.Orders --all --dry-run -- \\
+      ssh {node} systemctl restart orders@{instance}")]
 pub(crate) struct DeployArgs {
     /// Names of the services, or the patterns that you registered. Services on the same host are drained
     /// together
@@ -66,6 +79,14 @@ pub(crate) struct DeployArgs {
     /// How long a restarted instance may take to become healthy
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = positive)]
     wait: Duration,
+    /// How long a restarted instance must stay healthy before the deploy goes on. Choose more than a bad
+    /// release takes to crash. 0 turns this off, and also ignores failing calls
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
+    min_healthy: Duration,
+    /// Stop the command and fail the deploy if the command runs longer than this. By default, there is no
+    /// limit
+    #[arg(long, value_name = "TIME", value_parser = time_limit)]
+    command_timeout: Option<Duration>,
     /// How long to wait for calls in flight before open streams are closed. By default 30s, or 5s if new
     /// calls are queued in the meantime
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
@@ -73,6 +94,9 @@ pub(crate) struct DeployArgs {
     /// Deploy even if calls will fail during the restart
     #[arg(long)]
     allow_outage: bool,
+    /// Print the plan and run the checks, but change nothing
+    #[arg(long)]
+    dry_run: bool,
     /// Command that restarts your server, after `--`. For example: ssh {node} systemctl restart shop-api
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -86,82 +110,52 @@ fn positive(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
-/// What a deploy has done.
-#[derive(Debug, Serialize)]
-struct Report {
-    /// The hosts whose command has succeeded, in order.
-    restarted: Vec<NodeId>,
-    left_out: Vec<LeftOut>,
+fn time_limit(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text).map_err(|why| why.to_string())?;
+    if duration.is_zero() {
+        return Err("for no limit, leave out the option".to_owned());
+    }
+    Ok(duration)
 }
 
 /// Runs the verb.
 pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let unchanged = |failure: Failure| failure.hint_unchanged("Nothing was changed");
+    let unchanged =
+        |failure: Failure| Failure { says_unchanged: true, ..failure.line("Nothing was changed.") };
     let fleet = Fleet::find(args, session, output).await.map_err(unchanged)?;
-    for LeftOut { node_id, reason } in &fleet.left_out {
-        output.note(&printable(&format!("{node_id} is left out: {}", reason.text())));
-    }
-    if fleet.hosts.is_empty() {
-        return Err(Failure::other("no host is left to deploy"));
-    }
-    if fleet.hosts.len() > 1 && !command::names_its_host(&args.command) {
-        let text = "the command has no {node}, so it would do the same for every host";
-        return Err(Failure::usage(text).hint("Write it as in `-- ssh {node} systemctl restart shop-api`"));
-    }
-    let routing = Routing { fleet: &fleet, allows_outage: args.allow_outage, session, output };
+    plan::print_left_out(&fleet.left_out, output);
+    check_command(&args.command, &fleet)?;
+    plan::print(&fleet, args, output);
+    let routing = Routing {
+        fleet: &fleet,
+        allows_outage: args.allow_outage,
+        judges_calls: !args.min_healthy.is_zero(),
+        session,
+        output,
+    };
     routing.check_all().await.map_err(unchanged)?;
+    rollout::check_token(args.wait, session).map_err(unchanged)?;
 
-    let mut report = Report { restarted: Vec::new(), left_out: fleet.left_out.clone() };
-    let deployed = deploy_each(args, &routing, &mut report).await;
-    if let Err(failure) = deployed {
-        return Err(failure.hint(&report.progress(&fleet)));
-    }
-    output
-        .changed(!report.restarted.is_empty())
-        .object("Deployment", &report, |_| format!("restarted {}\n", listed(&report.restarted)))?;
-    let misses_a_host = report.left_out.iter().any(|host| host.reason == fleet::Reason::Down);
-    Ok(if misses_a_host { Exit::Degraded } else { Exit::Success })
+    let mut report = Report::new(&fleet);
+    let result = if args.dry_run { Ok(()) } else { Rollout::run(args, routing, &mut report).await };
+    output.changed(args.dry_run || report.has_changed()).object("Deployment", &report, |_| match result {
+        Ok(()) => report.summary(args.dry_run),
+        Err(_) => String::new(),
+    })?;
+    result.map_err(|failure| report.explain(failure))?;
+    Ok(report.exit())
 }
 
-/// Deploys the hosts in turn, and records each in `report`. After each host, checks that the earlier ones still serve.
-async fn deploy_each(args: &DeployArgs, routing: &Routing<'_>, report: &mut Report) -> Result<(), Failure> {
-    let Routing { fleet, session, output, .. } = *routing;
-    let mut stop = Stop::listen()?;
-    let mut deployed = Vec::new();
-    for planned in &fleet.hosts {
-        // An admin may have disabled an instance since the plan was made.
-        let look = session.answer(fleet.look_again(planned));
-        let host = restart::unless_stopped(&mut stop, look).await?;
-        if host.instances.is_empty() {
-            output.note(&format!("{} is left out: {}", host.node, fleet::Reason::Disabled.text()));
-            report.left_out.push(LeftOut { node_id: host.node.clone(), reason: fleet::Reason::Disabled });
-            continue;
-        }
-        let calls = restart::unless_stopped(&mut stop, routing.check_now(&host)).await?;
-        let restart = Restart { args, fleet, host: &host, session, output };
-        restart.run(calls, &mut stop, &mut report.restarted).await?;
-        restart::unless_stopped(&mut stop, routing.check_restarted(&deployed)).await?;
-        deployed.push(host);
+/// Checks that there are steps, and that `command` can tell them apart.
+fn check_command(command: &[String], fleet: &Fleet) -> Result<(), Failure> {
+    let Some(first) = fleet.steps.first() else { return Err(Failure::other("no host is left to deploy")) };
+    let has_several_hosts = fleet.steps.iter().any(|step| step.node() != first.node());
+    if has_several_hosts && !command::names_its_host(command) {
+        let text = "the command has no {node}, so it would do the same for every host";
+        return Err(Failure::usage(text).hint("Write it as in `-- ssh {node} systemctl restart shop-api`."));
+    }
+    for step in &fleet.steps {
+        command::words_for(command, &step.id)?;
     }
     Ok(())
-}
-
-impl Report {
-    /// How far a deploy that has failed has come.
-    fn progress(&self, fleet: &Fleet) -> String {
-        let others = fleet.hosts.iter().map(|host| host.node.clone());
-        let others: Vec<NodeId> = others.filter(|node| !self.restarted.contains(node)).collect();
-        format!(
-            "The deploy has stopped. Restarted: {}. Not restarted: {}",
-            listed(&self.restarted),
-            listed(&others)
-        )
-    }
-}
-
-fn listed(nodes: &[NodeId]) -> String {
-    if nodes.is_empty() {
-        return "none".to_owned();
-    }
-    nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
 }

@@ -1,20 +1,25 @@
-//! The steps at one host: drain, run the command, enable, and wait until it is healthy.
+//! One step: drain, run the command, enable, wait until it is healthy, and watch it.
 
 use super::{
     DeployArgs, command,
-    fleet::{Fleet, Host, Instance},
+    fleet::{Fleet, Instance, Step},
+    input::Input,
+    probation,
+    progress::{Phase, Progress},
     routing::NewCalls,
 };
 use crate::{
-    commands::services::state::{Controlled, LOOK, QUIET, in_flight, serving::until_serving, settles},
+    commands::services::{
+        state::{Controlled, LOOK, QUIET, Watched, serving::until_serving},
+        with_instance,
+    },
     error::Failure,
     output::{Output, printable},
     session::{Session, may_pass},
     signals::Stop,
 };
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use p2p_client::CallError;
-use p2p_core::NodeId;
 use p2p_node::config::format_duration;
 use p2p_proto::v1::{ServiceInfo, ServiceState};
 use std::time::{Duration, Instant};
@@ -29,7 +34,8 @@ const ENABLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Restart<'a> {
     pub(super) args: &'a DeployArgs,
     pub(super) fleet: &'a Fleet,
-    pub(super) host: &'a Host,
+    pub(super) step: &'a Step,
+    pub(super) progress: &'a Progress<'a>,
     pub(super) session: &'a Session<'a>,
     pub(super) output: &'a Output,
 }
@@ -47,107 +53,109 @@ pub(super) async fn unless_stopped<T>(
 }
 
 impl Restart<'_> {
-    /// Deploys the host. Adds it to `restarted` once its command has succeeded.
-    pub(super) async fn run(
-        &self,
-        new_calls: NewCalls,
-        stop: &mut Stop,
-        restarted: &mut Vec<NodeId>,
-    ) -> Result<(), Failure> {
-        let began = Instant::now();
-        if let Err(failure) = self.drain_and_run_command(new_calls, stop).await {
-            return Err(self.undo_drain(failure).await);
-        }
-        restarted.push(self.host.node.clone());
-
-        // No signal interrupts this, or the instances would stay drained.
-        let instances: Vec<&Instance> = self.host.instances.iter().collect();
-        let services = self.enable(&instances).await.map_err(Failure::other)?;
-        self.note("waiting until it is healthy");
-        let waits =
-            instances.iter().zip(services).map(|(instance, service)| self.await_serving(instance, service));
-        unless_stopped(stop, try_join_all(waits)).await?;
-        self.note("ready");
-        if let NewCalls::Wait(queue_timeout) = new_calls
-            && began.elapsed() > queue_timeout
-        {
-            self.note(&format!(
-                "warning: that took {:.1?}, so calls may have failed at their queue_timeout of {}",
-                began.elapsed(),
-                format_duration(queue_timeout)
-            ));
-        }
-        Ok(())
-    }
-
-    async fn drain_and_run_command(&self, new_calls: NewCalls, stop: &mut Stop) -> Result<(), Failure> {
-        let names: Vec<String> = self.host.instances.iter().map(name_of).collect();
-        self.note(&format!("draining {}", names.join(", ")));
+    /// Drains the step's instances, and gives their calls time to end. After a failure, call [`Self::undo_drain`].
+    pub(super) async fn drain(&self, new_calls: NewCalls, stop: &mut Stop) -> Result<(), Failure> {
+        self.progress.begin(Phase::Drain, &format!("draining {}", self.step.instance_names()));
         // No signal interrupts these requests, or one could arrive after the request that takes it back.
         let mut services = Vec::new();
-        for instance in &self.host.instances {
+        for instance in &self.step.instances {
             services.push(
                 self.session.answer(self.controlled(instance).set_state(ServiceState::Draining)).await?,
             );
         }
         let wait = self.args.drain_wait.unwrap_or(match new_calls {
-            NewCalls::DoNotWait => DRAIN_WAIT,
+            NewCalls::GoElsewhere | NewCalls::Fail => DRAIN_WAIT,
             NewCalls::Wait(_) => DRAIN_WAIT_WITH_QUEUE,
         });
-        let drains =
-            self.host.instances.iter().zip(services).map(|(it, service)| self.end_calls(it, service, wait));
-        unless_stopped(stop, try_join_all(drains)).await?;
-
-        let words = command::words_for(&self.args.command, &self.host.node);
-        self.note(&format!("running {}", command::shown(&words)));
-        command::run(&words, stop, self.output).await
+        unless_stopped(stop, self.end_calls(self.watched(services), wait)).await
     }
 
-    /// Gives the calls of a drained instance `wait` to finish, and then ends its streams.
-    async fn end_calls(
-        &self,
-        instance: &Instance,
-        mut service: ServiceInfo,
-        wait: Duration,
-    ) -> Result<(), Failure> {
-        let drained = self.controlled(instance);
-        if !wait.is_zero() && settles(wait, &drained, self.session, &mut service).await? {
+    /// Gives the calls of the `drained` instances `wait` to finish, and then ends their streams.
+    async fn end_calls(&self, mut drained: Watched<'_>, wait: Duration) -> Result<(), Failure> {
+        if !wait.is_zero() && drained.settles(wait, self.session).await? {
             return Ok(());
         }
-        let name = name_of(instance);
-        let ended = drained.end_streams().await.map_err(|error| self.session.call_failure(&error))?;
-        if ended > 0 {
-            let wait = format_duration(wait);
-            self.note(&format!(
-                "ended {ended} of the streams and slow calls of {name} after {wait} (--drain-wait)"
-            ));
+        for instance in &self.step.instances {
+            let ended = self.session.answer(self.controlled(instance).end_streams()).await?;
+            if ended > 0 {
+                self.progress.note(&format!(
+                    "ended {ended} of the streams and slow calls of {} after {} (--drain-wait)",
+                    instance.name(),
+                    format_duration(wait)
+                ));
+            }
         }
-        if !settles(2 * QUIET, &drained, self.session, &mut service).await? {
-            let calls = count_of_calls(in_flight(&service, &instance.target));
-            self.note(&format!("{name} still has {calls} in flight, which the restart may cut off"));
+        drained.settles(2 * QUIET, self.session).await?;
+        for (upstream, service) in drained.upstreams() {
+            if upstream.in_flight > 0 {
+                let name = with_instance(&service.name, &upstream.instance);
+                let calls = count_of_calls(upstream.in_flight);
+                self.progress
+                    .note(&format!("{name} still has {calls} in flight, which the restart may cut off"));
+            }
         }
         Ok(())
     }
 
+    pub(super) fn start_command(&self, input: &Input) -> Result<command::Running, Failure> {
+        let words = command::words_for(&self.args.command, &self.step.id)?;
+        self.progress.begin(Phase::Command, &format!("running {}", command::shown(&words)));
+        command::start(&words, input, self.output)
+    }
+
+    /// Enables the instances after their restart, and waits until they have proved healthy.
+    pub(super) async fn enable_and_watch(&self, stop: &mut Stop) -> Result<(), Failure> {
+        self.progress.begin(Phase::Start, "waiting until it is healthy");
+        // No signal interrupts this, or the instances would stay drained.
+        let instances: Vec<&Instance> = self.step.instances.iter().collect();
+        let mut enabled = self.watched(self.enable(&instances).await.map_err(Failure::other)?);
+        unless_stopped(stop, until_serving(&mut enabled, self.args.wait, self.session, self.output)).await?;
+        self.note_surprises(&enabled);
+
+        let period = self.args.min_healthy;
+        if period.is_zero() {
+            return Ok(());
+        }
+        self.progress
+            .begin(Phase::MinHealthy, &format!("healthy; watching it for {}", format_duration(period)));
+        unless_stopped(stop, probation::watch(&mut enabled, period, self.session)).await
+    }
+
+    /// Says which of the `enabled` instances stand by, and which were drained before the deploy.
+    fn note_surprises(&self, enabled: &Watched<'_>) {
+        // A broken server can look like a standby, so the user gets to see its response.
+        for (upstream, service) in enabled.upstreams() {
+            if !upstream.healthy {
+                let name = with_instance(&service.name, &upstream.instance);
+                self.progress.note(&format!("{name} stands by, and gets no calls: {}", upstream.problem));
+            }
+        }
+        for instance in &self.step.instances {
+            if instance.info.state() == ServiceState::Draining {
+                self.progress.note(&format!("{} was drained before, and is enabled now", instance.name()));
+            }
+        }
+    }
+
     /// After `failure`, enables the instances that were not drained before. Returns it with what became of them.
-    async fn undo_drain(&self, failure: Failure) -> Failure {
+    pub(super) async fn undo_drain(&self, failure: Failure) -> Failure {
         let (ours, others): (Vec<&Instance>, Vec<&Instance>) =
-            self.host.instances.iter().partition(|instance| instance.info.state() == ServiceState::Serving);
+            self.step.instances.iter().partition(|instance| instance.info.state() == ServiceState::Serving);
         for instance in others {
-            self.note(&format!("{} was drained before, and stays so", name_of(instance)));
+            self.progress.note(&format!("{} was drained before, and stays so", instance.name()));
         }
         match self.enable(&ours).await {
             Ok(_) if ours.is_empty() => failure,
             Ok(_) => failure
-                .hint(&format!("{} is enabled again, and gets calls if its server runs", self.host.node)),
-            Err(text) => failure.hint(&text),
+                .line(&format!("{} is enabled again, and gets calls if its server runs.", self.step.id)),
+            Err(text) => failure.line(&text),
         }
     }
 
     /// Enables all `instances` that it can, and returns the service of each. The error names those that may still be drained.
     async fn enable(&self, instances: &[&Instance]) -> Result<Vec<ServiceInfo>, String> {
         let results = join_all(instances.iter().map(|instance| self.enable_one(instance))).await;
-        let node = &self.host.node;
+        let node = self.step.node();
         let mut services = Vec::new();
         let mut problems = Vec::new();
         for (instance, result) in instances.iter().zip(results) {
@@ -155,12 +163,12 @@ impl Restart<'_> {
                 Ok(service) => services.push(service),
                 Err(error) => problems.push(format!(
                     "{} on {node} could not be enabled, and may still be drained ({error}); run `{}`",
-                    name_of(instance),
+                    instance.name(),
                     self.fleet.enable_command(node, instance)
                 )),
             }
         }
-        if problems.is_empty() { Ok(services) } else { Err(printable(&problems.join(". "))) }
+        if problems.is_empty() { Ok(services) } else { Err(printable(&problems.join("\n"))) }
     }
 
     /// Enables `instance`. The command may have restarted its node, too, which is then waited for.
@@ -176,37 +184,14 @@ impl Restart<'_> {
         }
     }
 
-    /// Waits for at most `--wait` until the enabled `instance` is ready, and says if it stands by or was drained before.
-    async fn await_serving(&self, instance: &Instance, mut service: ServiceInfo) -> Result<(), Failure> {
-        let enabled = self.controlled(instance);
-        let result = until_serving(&enabled, &mut service, self.args.wait, self.session, self.output).await;
-        if let Err(failure) = result {
-            return Err(Failure {
-                message: format!("on {}, {}", self.host.node, failure.message),
-                ..failure
-            });
-        }
-        // A broken server can look like a standby, so the user gets to see its response.
-        for standby in instance.target.upstreams(&service).filter(|upstream| !upstream.healthy) {
-            self.note(&format!("{} stands by, and gets no calls: {}", name_of(instance), standby.problem));
-        }
-        if instance.info.state() == ServiceState::Draining {
-            self.note(&format!("{} was drained before, and is enabled now", name_of(instance)));
-        }
-        Ok(())
+    /// The step's instances, with the state of each in `services`.
+    fn watched(&self, services: Vec<ServiceInfo>) -> Watched<'_> {
+        Watched::new(self.step.instances.iter().map(|instance| self.controlled(instance)).collect(), services)
     }
 
     fn controlled<'i>(&'i self, instance: &'i Instance) -> Controlled<'i> {
-        self.fleet.controlled(&self.host.node, &instance.target)
+        self.fleet.controlled(self.step.node(), &instance.target)
     }
-
-    fn note(&self, text: &str) {
-        self.output.note(&printable(&format!("{}: {text}", self.host.node)));
-    }
-}
-
-fn name_of(instance: &Instance) -> String {
-    crate::commands::services::with_instance(instance.target.name.as_str(), &instance.info.instance)
 }
 
 fn count_of_calls(count: u32) -> String {

@@ -1,7 +1,10 @@
 //! Whether calls have somewhere to go without a host. The connected node answers, because splits, `providers` and patterns
 //! count, and a deployer may not read the policy.
 
-use super::fleet::{Fleet, Host};
+use super::{
+    fleet::{Fleet, Step},
+    probation,
+};
 use crate::{
     commands::services::state::LOOK,
     error::Failure,
@@ -15,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long the connected node may take to hear that the host before serves again.
+/// How long the connected node may take to hear that a host serves again.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many services a refusal names.
 const NAMED_MAX: usize = 3;
@@ -23,8 +26,10 @@ const NAMED_MAX: usize = 3;
 /// What becomes of new calls while a host is drained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewCalls {
-    /// New calls go elsewhere, or fail because the user has passed `--allow-outage`.
-    DoNotWait,
+    /// New calls go elsewhere, or the connected node is too old to say.
+    GoElsewhere,
+    /// Some fail, which the user has accepted with `--allow-outage`.
+    Fail,
     /// Some wait. This is the shortest `queue_timeout` among them.
     Wait(Duration),
 }
@@ -32,13 +37,23 @@ pub(super) enum NewCalls {
 /// The node's answer for all services of one host.
 struct Forecast {
     failing_methods: Vec<String>,
-    new_calls: NewCalls,
+    /// The shortest `queue_timeout` among the methods whose calls would wait.
+    queue_timeout: Option<Duration>,
+}
+
+/// A step that was healthy after its restart, and is no longer.
+pub(super) struct Relapse {
+    /// Its position among the restarted steps.
+    pub(super) index: usize,
+    pub(super) symptom: &'static str,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Routing<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) allows_outage: bool,
+    /// Whether failing calls stop the deploy.
+    pub(super) judges_calls: bool,
     pub(super) session: &'a Session<'a>,
     pub(super) output: &'a Output,
 }
@@ -56,71 +71,93 @@ impl Routing<'_> {
             let text = "this node is too old to say whether calls have somewhere to go; that came with 0.9.0";
             return Err(Failure::other(text).hint("Upgrade it, or accept failing calls with --allow-outage"));
         }
-        for (index, host) in self.fleet.hosts.iter().enumerate() {
-            let forecast = self.forecast(host, &self.fleet.hosts[..index]).await?;
-            if !forecast.failing_methods.is_empty() {
-                return Err(refusal(host, &forecast));
-            }
+        for (index, step) in self.fleet.steps.iter().enumerate() {
+            self.check(step, &self.fleet.steps[..index]).await?;
         }
         Ok(())
     }
 
-    /// Checks `host` just before its drain. A refusal counts only after [`SPREAD_TIMEOUT`], since the connected node may not have
-    /// heard yet that the host before serves again.
-    pub(super) async fn check_now(&self, host: &Host) -> Result<NewCalls, Failure> {
+    /// Checks `step` just before its drain.
+    pub(super) async fn check_now(&self, step: &Step) -> Result<NewCalls, Failure> {
         if !self.fleet.can_check {
-            return Ok(NewCalls::DoNotWait);
+            return Ok(NewCalls::GoElsewhere);
         }
+        let forecast = self.check(step, &[]).await?;
+        Ok(match forecast.queue_timeout {
+            Some(timeout) => NewCalls::Wait(timeout),
+            None if forecast.failing_methods.is_empty() => NewCalls::GoElsewhere,
+            None => NewCalls::Fail,
+        })
+    }
+
+    /// Fails if calls would fail without `step`. A refusal counts only after [`SPREAD_TIMEOUT`], since the connected
+    /// node may not have heard yet that this deploy, or the one before it, has enabled another host.
+    async fn check(&self, step: &Step, earlier: &[Step]) -> Result<Forecast, Failure> {
         let began = Instant::now();
         loop {
-            let forecast = self.forecast(host, &[]).await?;
+            let forecast = self.forecast(step, earlier).await?;
             if forecast.failing_methods.is_empty() || self.allows_outage {
-                return Ok(forecast.new_calls);
+                return Ok(forecast);
             }
             if began.elapsed() >= SPREAD_TIMEOUT {
-                return Err(refusal(host, &forecast));
+                return Err(refusal(step, &forecast));
             }
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// Fails if one of the `restarted` hosts has stopped serving: its release may crash soon after it starts.
-    pub(super) async fn check_restarted(&self, restarted: &[Host]) -> Result<(), Failure> {
+    /// Finds one of the `restarted` steps that has stopped serving: its release may crash soon after it starts.
+    pub(super) async fn check_restarted(&self, restarted: &[Step]) -> Result<Option<Relapse>, Failure> {
         let began = Instant::now();
         loop {
-            let services = self.session.answer(self.fleet.connection.list_services()).await?;
-            let Some(host) = restarted.iter().find(|host| !host.serves_in(&services)) else { return Ok(()) };
-            if began.elapsed() >= SPREAD_TIMEOUT {
-                let text = format!("{} was healthy after its restart, but serves no longer", host.node);
-                return Err(Failure::other(text).hint("`p2pctl doctor` says why"));
+            let relapse = self.find_relapse(restarted).await?;
+            if relapse.is_none() || began.elapsed() >= SPREAD_TIMEOUT {
+                return Ok(relapse);
             }
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// What a drain of `host` would do once the `earlier` hosts have been deployed.
-    async fn forecast(&self, host: &Host, earlier: &[Host]) -> Result<Forecast, Failure> {
+    /// The connected node knows the health of all steps. Only a step's own node knows its calls, so only the latest
+    /// step is asked for them, which keeps the requests of a deploy linear.
+    async fn find_relapse(&self, restarted: &[Step]) -> Result<Option<Relapse>, Failure> {
+        let Some(latest) = restarted.last() else { return Ok(None) };
+        let services = self.session.answer(self.fleet.connection.list_services()).await?;
+        if let Some(index) = restarted.iter().position(|step| !step.serves_in(&services)) {
+            return Ok(Some(Relapse { index, symptom: "serves no longer" }));
+        }
+        if !self.judges_calls {
+            return Ok(None);
+        }
+        let latest = self.session.answer(self.fleet.look_again(latest)).await?;
+        if latest.instances.iter().any(|instance| probation::latest_calls_fail(&instance.info)) {
+            return Ok(Some(Relapse { index: restarted.len() - 1, symptom: "its calls fail now" }));
+        }
+        Ok(None)
+    }
+
+    /// What a drain of `step` would do once the `earlier` steps are done.
+    async fn forecast(&self, step: &Step, earlier: &[Step]) -> Result<Forecast, Failure> {
         let mut failing_methods = Vec::new();
         let mut queue_timeouts = Vec::new();
-        for name in host.names() {
-            let request = request(name, host, earlier);
+        for name in step.names() {
+            let request = request(name, step, earlier);
             let response = self.session.answer(self.fleet.connection.check_drain(request)).await?;
             failing_methods.extend(response.failing_methods);
             if response.queue_timeout_ms > 0 {
                 queue_timeouts.push(Duration::from_millis(response.queue_timeout_ms));
             }
         }
-        let new_calls = queue_timeouts.into_iter().min().map_or(NewCalls::DoNotWait, NewCalls::Wait);
-        Ok(Forecast { failing_methods, new_calls })
+        Ok(Forecast { failing_methods, queue_timeout: queue_timeouts.into_iter().min() })
     }
 }
 
-/// The request that checks a drain of `name` at `host`. Instances at `earlier` hosts that do not serve now, but will
+/// The request that checks a drain of `name` at `step`. Instances of `earlier` steps that do not serve now, but will
 /// after their restart, count as serving.
-fn request(name: &ServiceName, host: &Host, earlier: &[Host]) -> CheckDrainRequest {
+fn request(name: &ServiceName, step: &Step, earlier: &[Step]) -> CheckDrainRequest {
     let mut request = CheckDrainRequest::default();
     request.name = name.to_string();
-    request.drained = host.instances_of(name).map(|instance| host.id_of(instance)).collect();
+    request.drained = step.instances_of(name).map(|instance| step.id_of(instance)).collect();
     for other in earlier {
         for instance in other.instances_of(name) {
             if !instance.serves() && instance.will_serve() {
@@ -131,19 +168,22 @@ fn request(name: &ServiceName, host: &Host, earlier: &[Host]) -> CheckDrainReque
     request
 }
 
-fn refusal(host: &Host, forecast: &Forecast) -> Failure {
+fn refusal(step: &Step, forecast: &Forecast) -> Failure {
     let mut named = without_instance(&forecast.failing_methods);
     if named.len() > NAMED_MAX {
         let more = named.split_off(NAMED_MAX).len();
         named.push(format!("{more} more"));
     }
-    let text = format!("without {}, {} would have no healthy instance", host.node, named.join(", "));
-    let has_replicas = host.names().any(|name| host.instances_of(name).count() > 1);
-    let remedy =
-        if has_replicas { "Deploy one instance at a time with --instance" } else { "Start another instance" };
-    Failure::other(printable(&text)).hint(&format!(
-        "{remedy}, give the service's route a queue_timeout, or accept failing calls with --allow-outage"
-    ))
+    let text = format!("without {}, {} would have no healthy instance", step.id, named.join(", "));
+    let has_replicas = step.names().any(|name| step.instances_of(name).count() > 1);
+    let remedy = if has_replicas {
+        "To deploy one instance at a time, put {instance} in the command, or pass --instance."
+    } else {
+        "Start another instance first."
+    };
+    Failure::other(printable(&text))
+        .line(remedy)
+        .line("Or give the service's route a queue_timeout, or accept failing calls with --allow-outage.")
 }
 
 /// Names each service of the failing `methods`, or its method if only one fails.

@@ -1,7 +1,8 @@
 //! What `enable` waits for: a health check that passes, and other nodes that know of it.
 
-use super::{Controlled, LOOK, is_served};
+use super::{Controlled, LOOK, Watched, is_served};
 use crate::{
+    commands::services::with_instance,
     error::Failure,
     output::{Output, printable},
     session::{Session, may_pass},
@@ -22,15 +23,14 @@ const SPREAD_POLL: Duration = Duration::from_millis(200);
 /// For how long an older node may report the previous process's health. It does not tell its interval, so this assumes the default.
 const STALE_HEALTH: Duration = HEALTH_INTERVAL.saturating_add(Duration::from_secs(1));
 
-/// Waits at most `wait` until the enabled instances get calls, and leaves their latest state in `service`.
+/// Waits at most `wait` until the `enabled` instances get calls.
 pub(in crate::commands::services) async fn until_serving(
-    enabled: &Controlled<'_>,
-    service: &mut ServiceInfo,
+    enabled: &mut Watched<'_>,
     wait: Duration,
     session: &Session<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut progress = Progress { enabled, service, obstacle: String::new() };
+    let mut progress = Progress { subject: enabled.names(), enabled, obstacle: String::new() };
     let steps = async {
         loop {
             let attempt = async {
@@ -48,7 +48,7 @@ pub(in crate::commands::services) async fn until_serving(
     result.unwrap_or_else(|_elapsed| {
         Err(Failure::timed_out(printable(&format!(
             "{} is enabled, but not ready after {}: {}",
-            enabled.target,
+            progress.subject,
             format_duration(wait),
             progress.obstacle
         ))))
@@ -56,7 +56,11 @@ pub(in crate::commands::services) async fn until_serving(
 }
 
 /// Why `upstream` is not ready, once it has `waited` this long since it was enabled; `None` if it is.
-fn obstacle(upstream: &UpstreamInfo, service: &ServiceInfo, waited: Duration) -> Option<String> {
+pub(in crate::commands::services) fn obstacle(
+    upstream: &UpstreamInfo,
+    service: &ServiceInfo,
+    waited: Duration,
+) -> Option<String> {
     let problem = &upstream.problem;
     if upstream.state() != ServiceState::Serving {
         return Some(format!("it is {} again", upstream.state().word()));
@@ -72,11 +76,16 @@ fn obstacle(upstream: &UpstreamInfo, service: &ServiceInfo, waited: Duration) ->
             format!("{problem} ({})", upstream.advice)
         });
     }
-    let check_time = STALE_HEALTH.saturating_add(Duration::from_millis(upstream.health_timeout_ms));
-    if !upstream.checked && waited < check_time {
+    if awaits_check(upstream, waited) {
         return Some("its node has not checked it again yet".to_owned());
     }
     None
+}
+
+/// Whether the check that enabling `upstream` has begun may still be running, after it has `waited` this long.
+pub(in crate::commands::services) fn awaits_check(upstream: &UpstreamInfo, waited: Duration) -> bool {
+    let check_time = STALE_HEALTH.saturating_add(Duration::from_millis(upstream.health_timeout_ms));
+    !upstream.checked && waited < check_time
 }
 
 /// Why a standby that declines its check is not ready, if it is not.
@@ -87,34 +96,43 @@ fn standby_obstacle(standby: &UpstreamInfo, service: &ServiceInfo) -> Option<&'s
     if is_served(service) { None } else { Some("no other instance serves") }
 }
 
-struct Progress<'a> {
-    enabled: &'a Controlled<'a>,
-    service: &'a mut ServiceInfo,
+struct Progress<'a, 'c> {
+    enabled: &'a mut Watched<'c>,
+    /// The instances that are not ready.
+    subject: String,
     /// What is being waited for.
     obstacle: String,
 }
 
-impl Progress<'_> {
-    /// Polls the node until every instance of the target is ready.
+impl Progress<'_, '_> {
+    /// Polls the node until every instance is ready.
     async fn until_healthy(&mut self) -> Result<(), CallError> {
         let started = Instant::now();
-        loop {
-            let mut upstreams = self.enabled.target.upstreams(self.service);
-            let obstacle = upstreams.find_map(|upstream| obstacle(upstream, self.service, started.elapsed()));
-            drop(upstreams);
-            let Some(obstacle) = obstacle else { return Ok(()) };
+        while let Some((subject, obstacle)) = self.first_obstacle(started.elapsed()) {
+            self.subject = subject;
             self.obstacle = obstacle;
             sleep(LOOK).await;
-            *self.service = self.enabled.look().await?;
+            self.enabled.refresh().await?;
         }
+        Ok(())
+    }
+
+    /// The first instance that is not ready, and why.
+    fn first_obstacle(&self, waited: Duration) -> Option<(String, String)> {
+        for (upstream, service) in self.enabled.upstreams() {
+            if let Some(obstacle) = obstacle(upstream, service, waited) {
+                return Some((with_instance(&service.name, &upstream.instance), obstacle));
+            }
+        }
+        None
     }
 
     /// Polls up to [`NODES_MAX`] other nodes until each knows that the instances serve. The requests go through the connected
     /// node, and so reach nodes behind NAT.
     async fn until_known(&mut self, output: &Output) -> Result<(), CallError> {
         "other nodes have not been asked yet".clone_into(&mut self.obstacle);
-        let connection = &self.enabled.connection;
-        let provider = match self.enabled.node {
+        let Controlled { connection, node, .. } = &self.enabled.controlled[0];
+        let provider = match node {
             Some(node) => node.to_string(),
             None => connection.cluster_status().await?.node_id,
         };
@@ -122,7 +140,8 @@ impl Progress<'_> {
         let alive = members.iter().filter(|member| member.state() == MemberState::Alive);
         let mut nodes: Vec<_> = alive.map(|it| it.node_id.as_str()).filter(|it| *it != provider).collect();
         // The other providers first: they are drained next.
-        nodes.sort_by_key(|node| !self.service.providers.iter().any(|it| it.node_id == *node));
+        let providers: Vec<_> = self.enabled.services.iter().flat_map(|service| &service.providers).collect();
+        nodes.sort_by_key(|node| !providers.iter().any(|it| it.node_id == *node));
         nodes.truncate(NODES_MAX);
         while !nodes.is_empty() {
             self.obstacle = format!("it is not yet known to serve at {}", nodes.join(", "));
@@ -140,18 +159,19 @@ impl Progress<'_> {
         Ok(())
     }
 
-    /// Whether `node` knows that each healthy instance of the target serves at `provider`.
+    /// Whether `node` knows that each healthy instance serves at `provider`.
     async fn is_known_at(&self, node: &str, provider: &str) -> Result<bool, CallError> {
-        let services = self.enabled.connection.with_timeout(NODE_TIMEOUT).list_services_at(node).await?;
+        let connection = self.enabled.controlled[0].connection.with_timeout(NODE_TIMEOUT);
+        let services = connection.list_services_at(node).await?;
         let mut serving = Vec::new();
-        for service in services.iter().filter(|it| it.name == self.service.name) {
+        for service in &services {
             for known in &service.providers {
                 if known.node_id == provider && known.state() == ServiceState::Serving {
-                    serving.push(&known.instance);
+                    serving.push((&service.name, &known.instance));
                 }
             }
         }
-        let mut healthy = self.enabled.target.upstreams(self.service).filter(|upstream| upstream.healthy);
-        Ok(healthy.all(|upstream| serving.contains(&&upstream.instance)))
+        let mut healthy = self.enabled.upstreams().into_iter().filter(|(upstream, _)| upstream.healthy);
+        Ok(healthy.all(|(upstream, service)| serving.contains(&(&service.name, &upstream.instance))))
     }
 }

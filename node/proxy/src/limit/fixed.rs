@@ -1,0 +1,59 @@
+//! Budgets for the methods that a class would not fit. They are no settings; `rate_limit_overrides` replaces them.
+
+use super::budget::{Budget, Ledger};
+use governor::clock::Clock;
+use p2p_auth::{
+    auth::{
+        Caller,
+        rights::{Concern, DEPLOY},
+    },
+    exchange,
+};
+
+/// Token exchanges per minute and client, and at once: enough for a large build matrix behind one address. Each
+/// exchange checks a signature and writes to the logs, so this limit holds whatever the class allows.
+const EXCHANGES_PER_MINUTE: u32 = 120;
+/// A deploy's requests about single services. It polls each service twice a second, so this fits 50 services.
+const DEPLOY_REQUESTS_PER_MINUTE: u32 = 6000;
+const DEPLOY_BURST: u32 = 2000;
+
+/// The metric labels of their refusals.
+pub(super) const LABELS: [&str; 2] = [EXCHANGE, DEPLOYS];
+const EXCHANGE: &str = "token_exchange";
+const DEPLOYS: &str = "deploy";
+
+pub(super) struct FixedBudget<C: Clock> {
+    pub(super) label: &'static str,
+    pub(super) budget: Budget<C>,
+}
+
+pub(super) struct FixedBudgets<C: Clock> {
+    exchanges: FixedBudget<C>,
+    deploys: FixedBudget<C>,
+}
+
+impl<C: Clock + Clone> FixedBudgets<C> {
+    pub(super) fn new(ledger: &Ledger<C>) -> Self {
+        let fixed = |label, per_minute, burst| FixedBudget {
+            label,
+            budget: Budget::new(per_minute, burst, ledger).expect("the rate is not zero"),
+        };
+        Self {
+            exchanges: fixed(EXCHANGE, EXCHANGES_PER_MINUTE, EXCHANGES_PER_MINUTE),
+            deploys: fixed(DEPLOYS, DEPLOY_REQUESTS_PER_MINUTE, DEPLOY_BURST),
+        }
+    }
+
+    /// The budget that takes the place of the default class for a call of the method `path` by `caller`.
+    pub(super) fn find(&self, path: &str, caller: &Caller) -> Option<&FixedBudget<C>> {
+        if path == exchange::METHOD {
+            return Some(&self.exchanges);
+        }
+        // Other callers would only be denied, and each denial is a line in the audit log.
+        let may_deploy = caller.has_writing_token() || caller.is_in_charge() || caller.user().is_some();
+        if may_deploy && DEPLOY.contains(&(path, Concern::OneService)) {
+            return Some(&self.deploys);
+        }
+        None
+    }
+}

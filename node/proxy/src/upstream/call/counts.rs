@@ -1,0 +1,92 @@
+//! How the calls of an instance have ended since it was last enabled. A deploy judges a new release by that.
+
+use p2p_core::{Moment, outcome::CallOutcome};
+use p2p_proto::v1::CallCounts;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+#[derive(Debug, Default)]
+pub(crate) struct CallCounter {
+    /// When the counts began, in nanoseconds. A call that began earlier went to the previous process.
+    since: AtomicU64,
+    succeeded: AtomicU64,
+    failed: AtomicU64,
+    failed_in_a_row: AtomicU64,
+}
+
+fn nanoseconds(moment: Moment) -> u64 {
+    u64::try_from(moment.since(Moment::default()).as_nanos()).unwrap_or(u64::MAX)
+}
+
+impl CallCounter {
+    /// Counts a call that `began` then, unless its `outcome` says nothing about the process.
+    pub(crate) fn record(&self, began: Moment, outcome: CallOutcome) {
+        let is_neutral = matches!(
+            outcome,
+            CallOutcome::Cancelled | CallOutcome::Refused | CallOutcome::Denied | CallOutcome::Planned
+        );
+        if is_neutral || nanoseconds(began) < self.since.load(Relaxed) {
+            return;
+        }
+        if outcome.class().failed {
+            self.failed.fetch_add(1, Relaxed);
+            self.failed_in_a_row.fetch_add(1, Relaxed);
+        } else {
+            self.succeeded.fetch_add(1, Relaxed);
+            self.failed_in_a_row.store(0, Relaxed);
+        }
+    }
+
+    /// Begins to count for a new process.
+    pub(crate) fn reset(&self, now: Moment) {
+        self.since.store(nanoseconds(now), Relaxed);
+        for count in [&self.succeeded, &self.failed, &self.failed_in_a_row] {
+            count.store(0, Relaxed);
+        }
+    }
+
+    pub(crate) fn counts(&self) -> CallCounts {
+        let failed = self.failed.load(Relaxed);
+        CallCounts {
+            ended: self.succeeded.load(Relaxed) + failed,
+            failed,
+            failed_in_a_row: self.failed_in_a_row.load(Relaxed),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    fn at(seconds: u64) -> Moment {
+        Moment::at(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn only_outcomes_of_the_process_count() {
+        let counter = CallCounter::default();
+        for outcome in [
+            CallOutcome::of_http(500),
+            CallOutcome::of_http(404),
+            CallOutcome::Reset,
+            CallOutcome::Refused,
+            CallOutcome::Cancelled,
+            CallOutcome::Planned,
+            CallOutcome::ConnectFailure,
+        ] {
+            counter.record(at(1), outcome);
+        }
+        assert_eq!(counter.counts(), CallCounts { ended: 4, failed: 3, failed_in_a_row: 2 });
+    }
+
+    #[test]
+    fn a_call_to_the_previous_process_does_not_count() {
+        let counter = CallCounter::default();
+        counter.record(at(1), CallOutcome::Reset);
+        counter.reset(at(5));
+        counter.record(at(4), CallOutcome::Reset);
+        counter.record(at(5), CallOutcome::Success);
+        assert_eq!(counter.counts(), CallCounts { ended: 1, failed: 0, failed_in_a_row: 0 });
+    }
+}

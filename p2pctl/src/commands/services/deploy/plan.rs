@@ -1,0 +1,58 @@
+//! The plan that a deploy prints before it changes anything, with what the deploy will not be able to notice.
+
+use super::{
+    DeployArgs,
+    fleet::{Fleet, Instance, LeftOut},
+};
+use crate::output::{Output, printable};
+
+/// How many steps a warning names.
+const NAMED_MAX: usize = 3;
+
+pub(super) fn print(fleet: &Fleet, args: &DeployArgs, output: &Output) {
+    let mut lines = vec!["Plan:".to_owned()];
+    for (index, step) in fleet.steps.iter().enumerate() {
+        let remark = if step.serves() { "" } else { " (not serving, or its calls fail)" };
+        lines.push(format!("  {}. {}: {}{remark}", index + 1, step.id, step.instance_names()));
+    }
+    output.note(&printable(&lines.join("\n")));
+
+    if let Some(steps) = steps_with(fleet, has_weak_check) {
+        output.note(&format!(
+            "warning: on {steps}, an open port is the only health check, so a broken release may pass; set a health URL"
+        ));
+    }
+    if !args.min_healthy.is_zero()
+        && let Some(steps) = steps_with(fleet, |instance| instance.info.calls.is_none())
+    {
+        output.note(&format!(
+            "warning: on {steps}, failing calls will go unnoticed; that takes 0.10.0 there and on the first coordinator"
+        ));
+    }
+}
+
+pub(super) fn print_left_out(left_out: &[LeftOut], output: &Output) {
+    for LeftOut { node_id, reason } in left_out {
+        output.note(&printable(&format!("{node_id} is left out: {}", reason.text())));
+    }
+}
+
+/// Whether the health check of `instance` sends no request.
+fn has_weak_check(instance: &Instance) -> bool {
+    match instance.info.health.as_str() {
+        "tcp" | "none" => true,
+        "auto" => !instance.is_grpc,
+        _ => false,
+    }
+}
+
+/// Names the steps that have an instance with the property, if there are any.
+fn steps_with(fleet: &Fleet, has_property: fn(&Instance) -> bool) -> Option<String> {
+    let steps = fleet.steps.iter().filter(|step| step.instances.iter().any(has_property));
+    let mut names: Vec<String> = steps.map(|step| step.id.to_string()).collect();
+    if names.len() > NAMED_MAX {
+        let more = names.split_off(NAMED_MAX).len();
+        names.push(format!("{more} more"));
+    }
+    if names.is_empty() { None } else { Some(names.join(", ")) }
+}

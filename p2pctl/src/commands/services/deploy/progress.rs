@@ -1,0 +1,116 @@
+//! What a step prints while it runs: its phases, how long they take, and whether calls fail meanwhile.
+
+use super::{fleet::StepId, routing::NewCalls};
+use crate::output::{Output, printable};
+use p2p_node::config::format_duration;
+use std::{
+    cell::RefCell,
+    convert::Infallible,
+    time::{Duration, Instant},
+};
+use tokio::time::sleep;
+
+/// The pause between the lines of a long phase.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Drain,
+    Command,
+    Start,
+    MinHealthy,
+}
+
+impl Phase {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Drain => "drain",
+            Self::Command => "command",
+            Self::Start => "start",
+            Self::MinHealthy => "watch",
+        }
+    }
+
+    fn activity(self) -> &'static str {
+        match self {
+            Self::Drain => "waiting for calls in flight",
+            Self::Command => "running the command",
+            Self::Start => "waiting until it is healthy",
+            Self::MinHealthy => "watching it",
+        }
+    }
+}
+
+pub(super) struct Progress<'a> {
+    step: &'a StepId,
+    output: &'a Output,
+    /// The phases so far, each with its beginning.
+    phases: RefCell<Vec<(Phase, Instant)>>,
+}
+
+impl<'a> Progress<'a> {
+    pub(super) fn new(step: &'a StepId, output: &'a Output) -> Self {
+        Self { step, output, phases: RefCell::default() }
+    }
+
+    pub(super) fn note(&self, text: &str) {
+        self.output.note(&printable(&format!("{}: {text}", self.step)));
+    }
+
+    /// Begins `phase`, and prints `text`.
+    pub(super) fn begin(&self, phase: Phase, text: &str) {
+        self.phases.borrow_mut().push((phase, Instant::now()));
+        self.note(text);
+    }
+
+    /// Prints the `result` of the step, with its duration and that of each phase.
+    pub(super) fn end(&self, result: &str) {
+        let mut end = Instant::now();
+        let mut total = Duration::ZERO;
+        let mut parts = Vec::new();
+        for (phase, began) in self.phases.borrow().iter().rev() {
+            parts.insert(0, format!("{} {:.1}s", phase.label(), (end - *began).as_secs_f64()));
+            total += end - *began;
+            end = *began;
+        }
+        self.note(&format!("{result} after {:.1}s ({})", total.as_secs_f64(), parts.join(", ")));
+    }
+
+    fn current(&self) -> Option<(Phase, Instant)> {
+        self.phases.borrow().last().copied()
+    }
+
+    /// Runs beside the step, so that it is never silent for long.
+    pub(super) async fn report(&self, new_calls: NewCalls) -> Infallible {
+        let (never, ()) = tokio::join!(self.report_long_phases(), self.report_failing_calls(new_calls));
+        never
+    }
+
+    async fn report_long_phases(&self) -> Infallible {
+        loop {
+            sleep(INTERVAL).await;
+            if let Some((phase, began)) = self.current()
+                && began.elapsed() >= INTERVAL / 2
+            {
+                self.note(&format!("still {} ({}s)", phase.activity(), began.elapsed().as_secs()));
+            }
+        }
+    }
+
+    async fn report_failing_calls(&self, new_calls: NewCalls) {
+        match new_calls {
+            NewCalls::GoElsewhere => {}
+            NewCalls::Fail => self.note("warning: new calls fail until it serves again (--allow-outage)"),
+            NewCalls::Wait(queue_timeout) => {
+                sleep(queue_timeout).await;
+                let serves_again = self.current().is_some_and(|(phase, _)| phase == Phase::MinHealthy);
+                if !serves_again {
+                    self.note(&format!(
+                        "warning: the queue_timeout of {} has passed, so waiting calls fail until it serves again",
+                        format_duration(queue_timeout)
+                    ));
+                }
+            }
+        }
+    }
+}

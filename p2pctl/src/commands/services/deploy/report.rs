@@ -1,0 +1,95 @@
+//! What a deploy has done to each step.
+
+use super::fleet::{Fleet, LeftOut, Reason, StepId};
+use crate::error::{Exit, Failure};
+use p2p_core::NodeId;
+use serde::Serialize;
+use std::fmt::Display;
+
+/// Each step of the plan is in one of `deployed`, `failed` and `untouched`, unless it was disabled meanwhile.
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    /// The hosts whose command has succeeded, in order.
+    restarted: Vec<NodeId>,
+    /// The steps that run the new release, and have passed all checks.
+    deployed: Vec<StepId>,
+    /// The steps whose command has started, but which have failed or were interrupted. They may run either release.
+    failed: Vec<StepId>,
+    /// The steps whose command has not started.
+    untouched: Vec<StepId>,
+    left_out: Vec<LeftOut>,
+}
+
+impl Report {
+    pub(super) fn new(fleet: &Fleet) -> Self {
+        Self {
+            restarted: Vec::new(),
+            deployed: Vec::new(),
+            failed: Vec::new(),
+            untouched: fleet.steps.iter().map(|step| step.id.clone()).collect(),
+            left_out: fleet.left_out.clone(),
+        }
+    }
+
+    /// Counts `step` as failed, which it is from the start of its command until it has passed all checks.
+    pub(super) fn mark_failed(&mut self, step: &StepId) {
+        self.remove(step);
+        self.failed.push(step.clone());
+    }
+
+    pub(super) fn mark_restarted(&mut self, step: &StepId) {
+        if !self.restarted.contains(&step.node_id) {
+            self.restarted.push(step.node_id.clone());
+        }
+    }
+
+    pub(super) fn mark_deployed(&mut self, step: &StepId) {
+        self.remove(step);
+        self.deployed.push(step.clone());
+    }
+
+    pub(super) fn mark_disabled(&mut self, step: &StepId) {
+        self.remove(step);
+        self.left_out.push(LeftOut { node_id: step.node_id.clone(), reason: Reason::Disabled });
+    }
+
+    fn remove(&mut self, step: &StepId) {
+        for group in [&mut self.deployed, &mut self.failed, &mut self.untouched] {
+            group.retain(|other| other != step);
+        }
+    }
+
+    pub(super) fn has_changed(&self) -> bool {
+        !self.deployed.is_empty() || !self.failed.is_empty()
+    }
+
+    /// The exit code, if no step has failed.
+    pub(super) fn exit(&self) -> Exit {
+        let misses_a_host = self.left_out.iter().any(|host| host.reason == Reason::Down);
+        if misses_a_host { Exit::Degraded } else { Exit::Success }
+    }
+
+    /// The result of a deploy in which no step has failed.
+    pub(super) fn summary(&self, is_dry_run: bool) -> String {
+        if is_dry_run {
+            return format!("would restart {}\n", listed(&self.untouched));
+        }
+        format!("restarted {}\n", listed(&self.deployed))
+    }
+
+    /// `failure`, with how far the deploy has come.
+    pub(super) fn explain(&self, failure: Failure) -> Failure {
+        failure
+            .line("The deploy has stopped.")
+            .line(&format!("Deployed: {}", listed(&self.deployed)))
+            .line(&format!("Failed or interrupted: {}", listed(&self.failed)))
+            .line(&format!("Untouched: {}", listed(&self.untouched)))
+    }
+}
+
+fn listed(items: &[impl Display]) -> String {
+    if items.is_empty() {
+        return "none".to_owned();
+    }
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

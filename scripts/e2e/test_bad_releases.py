@@ -1,0 +1,189 @@
+"""`services deploy` of real gunicorn servers: a bad release reaches one host, and a good one raises no alarm."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from harness.process import PATIENCE, free_ports, wait_for
+
+APP = """
+import itertools, os, signal, threading, time
+release, numbers = os.environ["RELEASE"], itertools.count(1)
+if release == "cannot-load":
+    time.sleep(3)
+    import no_such_module
+if release == "crashes":
+    threading.Timer(3, os.killpg, [0, signal.SIGKILL]).start()
+
+def app(request, respond):
+    path = request["PATH_INFO"]
+    if release == "hangs" and os.path.exists("hang"):
+        time.sleep(600)
+    is_bad = release == "returns-500" or (release == "flaky" and next(numbers) % 20 == 0) or os.path.exists(release)
+    respond("500 Error" if is_bad and path != "/up" else "200 OK", [])
+    return []
+"""
+# Returns once the port is open, which is before the application has loaded.
+RESTART = """
+import os, signal, socket, subprocess, sys, time
+server, release = sys.argv[1:]
+port = int(open(f"{server}.port").read())
+def is_open():
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+if is_open():
+    os.killpg(int(open(f"{server}.pid").read()), signal.SIGKILL)
+while is_open():
+    time.sleep(0.02)
+print(server, file=open("restarted", "a"))
+command = [sys.executable, "-m", "gunicorn", f"--bind=127.0.0.1:{port}", "--no-control-socket", "app:app"]
+log = open(f"{server}.log", "a")
+child = subprocess.Popen(command, env=os.environ | {"RELEASE": release}, stdout=log, stderr=log, start_new_session=True)
+print(child.pid, file=open(f"{server}.pid", "w"))
+while not is_open():
+    time.sleep(0.02)
+"""
+
+
+class Site:
+    """The coordinator c with a listener for `api`, and a gunicorn for each `HOST-INSTANCE` of `servers`."""
+
+    def __init__(self, new_cluster, stack, *servers, check=("--health-url=/up",), release="good"):
+        hosts = sorted({server[0] for server in servers} - {"c"})
+        self.cluster, self.stack = new_cluster("c", *hosts), stack
+        Path("app.py").write_text(APP)
+        Path("restart.py").write_text(RESTART)
+        self.port, *ports = free_ports(1 + len(servers))
+        listeners = [{"listen": self.port, "service": "api", "protocol": "http"}]
+        nodes = {"c": self.cluster.start("c", settings={"listeners": listeners}).await_ready()}
+        nodes |= {host: self.cluster.start(host) for host in hosts}
+        for server, port in zip(servers, ports, strict=True):
+            Path(f"{server}.port").write_text(str(port))
+            stack.callback(self.kill, Path(f"{server}.pid").resolve())
+            self.restart(server, release)
+            host, instance = server.split("-")
+            flags = [f"--upstream=http://127.0.0.1:{port}", "--protocol=http", f"--instance={instance}", *check]
+            self.cluster.p2pctl("services", "register", "api", *flags, at=nodes[host].await_ready().address)
+        self.cluster.p2pctl("policy", "allow", "api", "--workload=app", f"--user={os.geteuid()}", "--nodes=c")
+        wait_for(lambda: [it["state"] for it in self.providers()] == ["serving"] * len(servers), "all serve")
+
+    def providers(self):
+        items = json.loads(self.cluster.p2pctl("services", "list", "-ojson"))["items"]
+        return items[0]["providers"] if items else []
+
+    def restart(self, server, release):
+        subprocess.run([sys.executable, "restart.py", server, release], check=True)
+
+    def kill(self, pid_file):
+        with suppress(ProcessLookupError):
+            os.killpg(int(pid_file.read_text()), 9)
+
+    def deploy(self, code, release, *flags, server="{node}-default"):
+        """Returns what the deploy has printed, and the servers that it has restarted."""
+        Path("restarted").write_text("")
+        line = ["services", "deploy", "api", "--all", *flags, "--", sys.executable, "restart.py", server, release]
+        done = subprocess.run([*self.cluster.as_admin(), *line], capture_output=True, text=True, timeout=3 * PATIENCE)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr, Path("restarted").read_text().split()
+
+    def load(self):
+        """Calls until the test ends. Returns a list that gains an entry for each failed call."""
+        done, failures = threading.Event(), []
+
+        def call():
+            while not done.wait(0.03):
+                try:
+                    urlopen(f"http://127.0.0.1:{self.port}/", timeout=5).close()
+                except (OSError, HTTPException) as error:
+                    failures.append(error)
+
+        self.stack.enter_context(ThreadPoolExecutor()).submit(call)
+        self.stack.callback(done.set)
+        return failures
+
+
+HOSTS = ["a-default", "b-default", "d-default"]
+
+
+@pytest.mark.parametrize(
+    ("release", "check", "why"),
+    [
+        ("crashes", ["--health-url=/up"], "was healthy, but failed within"),
+        ("cannot-load", [], "an open port is the only health check"),
+        ("returns-500", ["--health-url=/up"], "passes its health check, but"),
+    ],
+    ids=["crashes", "cannot-load", "returns-500"],
+)
+def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, stack, release, check, why):
+    site = Site(new_cluster, stack, *HOSTS, check=check)
+    site.load()
+    said, restarted = site.deploy(1, release)
+    assert restarted == HOSTS[:1] and why in said
+    assert "\nDeployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in said
+    assert site.deploy(0, "good", "--min-healthy=1s")[1] == HOSTS
+
+
+def test_without_traffic_the_last_check_finds_a_crash_or_a_hang(new_cluster, stack):
+    site = Site(new_cluster, stack, *HOSTS[:2], check=["--health-url=/up", "--health-interval=1h"])
+    said, restarted = site.deploy(1, "crashes", "-ojson")
+    report = json.loads(said.partition("\n}")[0] + "}")
+    assert restarted == HOSTS[:1] and (report["deployed"], report["failed"]) == ([], [{"node_id": "a"}])
+    assert (report["untouched"], report["restarted"]) == ([{"node_id": "b"}], ["a"])
+
+    command = ["services", "deploy", "api", "--node=a", "--", sys.executable, "restart.py", "a-default", "hangs"]
+    with subprocess.Popen([*site.cluster.as_admin(), *command], stderr=subprocess.PIPE, text=True) as deploy:
+        assert any("watching it" in line for line in deploy.stderr)
+        Path("hang").touch()
+        assert "was healthy, but failed" in deploy.stderr.read() and deploy.wait() == 1
+
+
+@pytest.mark.parametrize("servers", [HOSTS[:2], ["c-blue", "c-green"]], ids=["hosts", "replicas"])
+def test_a_fix_goes_first_to_the_instance_whose_calls_fail(new_cluster, stack, servers):
+    site = Site(new_cluster, stack, *servers)
+    site.restart(servers[1], "returns-500")
+    failures = site.load()
+    wait_for(lambda: "calls fail with" in site.providers()[1].get("ejection", ""), "the ejection", pause=0.3)
+    assert site.deploy(0, "good", "--min-healthy=1s", server="{node}-{instance}")[1] == servers[::-1]
+    assert len(failures) < 20
+
+
+def test_replicas_on_one_host_are_deployed_one_at_a_time(new_cluster, stack):
+    site = Site(new_cluster, stack, "a-blue", "a-default")
+    assert "put {instance} in the command" in site.deploy(1, "good")[0]
+    failures = site.load()
+    said, restarted = site.deploy(0, "good", "--min-healthy=1s", server="a-{instance}")
+    assert sorted(restarted) == ["a-blue", "a-default"] and "a/blue: ready after" in said and not failures
+
+
+def test_the_last_good_server_is_kept_if_the_host_before_fails_during_its_drain(new_cluster, stack):
+    site = Site(new_cluster, stack, *HOSTS[:2])
+    site.load()
+    Path("restarted").write_text("")
+    command = ["services", "deploy", "api", "--all", "--min-healthy=1s", "--"]
+    command += [sys.executable, "restart.py", "{node}-default", "breaks-later"]
+    with subprocess.Popen([*site.cluster.as_admin(), *command], stderr=subprocess.PIPE, text=True) as deploy:
+        assert any("b: draining" in line for line in deploy.stderr)
+        Path("breaks-later").touch()
+        said = deploy.stderr.read()
+    assert "a was healthy after its restart, but its calls fail now" in said and "b is enabled again" in said
+    assert "Failed or interrupted: a\nUntouched: b" in said and Path("restarted").read_text() == "a-default\n"
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.release)])
+@pytest.mark.parametrize("release", ["flaky", "idle"])
+def test_good_releases_raise_no_alarm(new_cluster, stack, release, count):
+    site = Site(new_cluster, stack, *HOSTS, release=release)
+    if release == "flaky":
+        site.load()
+    for _ in range(count):
+        said, restarted = site.deploy(0, release, *(["--min-healthy=1s"] if count == 1 else []))
+        assert sorted(restarted) == HOSTS and "warning" not in said
