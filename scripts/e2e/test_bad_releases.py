@@ -28,6 +28,8 @@ def app(request, respond):
     path = request["PATH_INFO"]
     if release == "hangs" and os.path.exists("hang"):
         time.sleep(600)
+    if release == "calls-hang" and path != "/up":
+        time.sleep(600)
     is_bad = release == "returns-500" or (release == "flaky" and next(numbers) % 20 == 0) or os.path.exists(release)
     respond("500 Error" if is_bad and path != "/up" else "200 OK", [])
     return []
@@ -46,6 +48,7 @@ while is_open():
     time.sleep(0.02)
 print(server, file=open("restarted", "a"))
 command = [sys.executable, "-m", "gunicorn", f"--bind=127.0.0.1:{port}", "--no-control-socket", "app:app"]
+command += ["--threads=50"] if release == "calls-hang" else []
 log = open(f"{server}.log", "a")
 child = subprocess.Popen(command, env=os.environ | {"RELEASE": release}, stdout=log, stderr=log, start_new_session=True)
 print(child.pid, file=open(f"{server}.pid", "w"))
@@ -95,14 +98,14 @@ class Site:
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr, Path("restarted").read_text().split()
 
-    def load(self):
+    def load(self, pause=0.03, timeout=5):
         """Calls until the test ends. Returns a list that gains an entry for each failed call."""
         done, failures = threading.Event(), []
 
         def call():
-            while not done.wait(0.03):
+            while not done.wait(pause):
                 try:
-                    urlopen(f"http://127.0.0.1:{self.port}/", timeout=5).close()
+                    urlopen(f"http://127.0.0.1:{self.port}/", timeout=timeout).close()
                 except (OSError, HTTPException) as error:
                     failures.append(error)
 
@@ -130,6 +133,14 @@ def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, 
     assert restarted == HOSTS[:1] and why in said
     assert "\nDeployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in said
     assert site.deploy(0, "good", "--min-healthy=1s")[1] == HOSTS
+
+
+@pytest.mark.parametrize(("release", "pause"), [("returns-500", 0.4), ("calls-hang", 0.03)])
+def test_a_bad_release_reaches_one_host_even_if_few_of_its_calls_end(new_cluster, stack, release, pause):
+    site = Site(new_cluster, stack, *HOSTS)
+    site.load(pause, timeout=1)
+    said, restarted = site.deploy(1, release)
+    assert restarted == HOSTS[:1] and "calls have failed" in said
 
 
 def test_without_traffic_the_last_check_finds_a_crash_or_a_hang(new_cluster, stack):

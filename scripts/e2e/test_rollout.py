@@ -262,6 +262,10 @@ def test_a_pipe_is_left_alone_unless_the_command_reads_it_and_is_kept_within_a_l
         return subprocess.check_output(script, shell=True, text=True, timeout=90)
 
     assert piped("echo the rest of a script", ": {node}").endswith("restarted a, b\nthe rest of a script\n")
+    # This command may have ended before p2pctl offers it the input.
+    line = shlex.join(fleet.line(command=["true", "{node}"]))
+    loop = f"seq 5 | while read number; do {line} >/dev/null; echo $number; done"
+    assert subprocess.check_output(loop, shell=True, text=True, timeout=90).split() == list("12345")
     said = piped("head -c 65M /dev/zero", "wc -c # {node}")
     assert str(65 << 20) in said and "more than 64 MiB" in said
     assert "Deployed: a\nFailed or interrupted: none\nUntouched: b" in said

@@ -285,14 +285,14 @@ impl Attempt {
         if self.settled && outcome != CallOutcome::Reset {
             return;
         }
+        let now = now();
+        let counted = self.counted_outcome(outcome, now);
         if !self.settled
             && let Some(upstream) = self.provider.upstream()
         {
-            upstream.record_outcome(self.began, outcome);
+            upstream.record_outcome(self.began, self.outcome_for_deploy(outcome, now));
         }
         self.settled = true;
-        let now = now();
-        let counted = self.counted_outcome(outcome, now);
         let latency = self.latency(now);
         self.provider.end(now, &self.method, &mut self.ticket, counted, latency);
     }
@@ -315,6 +315,15 @@ impl Attempt {
             return CallOutcome::ServerError("a closed connection");
         }
         outcome
+    }
+
+    /// What `outcome` says about a new release. One that hangs shows only in callers that give up on an overdue response.
+    fn outcome_for_deploy(&self, outcome: CallOutcome, now: Moment) -> CallOutcome {
+        if self.is_given_up_early(outcome, now) {
+            return CallOutcome::Cancelled;
+        }
+        let is_unanswered = self.answered.is_none() && self.workload != CallKind::Stream;
+        if outcome == CallOutcome::Cancelled && is_unanswered { CallOutcome::Timeout } else { outcome }
     }
 
     /// Whether the caller gave up before a response was due. The response to a long poll is never due.

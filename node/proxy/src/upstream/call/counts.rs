@@ -27,7 +27,8 @@ impl CallCounter {
         if is_neutral || nanoseconds(began) < self.since.load(Relaxed) {
             return;
         }
-        if outcome.class().failed {
+        // A release that has lost a method is as bad for its callers as one that fails.
+        if outcome.class().failed || outcome == CallOutcome::Unimplemented {
             self.failed.fetch_add(1, Relaxed);
             self.failed_in_a_row.fetch_add(1, Relaxed);
         } else {
@@ -74,10 +75,11 @@ mod tests {
             CallOutcome::Cancelled,
             CallOutcome::Planned,
             CallOutcome::ConnectFailure,
+            CallOutcome::Unimplemented,
         ] {
             counter.record(at(1), outcome);
         }
-        assert_eq!(counter.counts(), CallCounts { ended: 4, failed: 3, failed_in_a_row: 2 });
+        assert_eq!(counter.counts(), CallCounts { ended: 5, failed: 4, failed_in_a_row: 3 });
     }
 
     #[test]

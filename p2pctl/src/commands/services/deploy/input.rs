@@ -120,7 +120,7 @@ impl Replay {
         let mut byte = [0];
         if recv(io::stdin(), &mut byte, RecvFlags::PEEK).is_ok() {
             pipe.write_all(&byte).await?;
-        } else if !copy_first_byte(pipe) {
+        } else if !copy_first_byte(pipe)? {
             return Ok(0);
         }
         while ioctl_fionread(&*pipe)? > 0 {
@@ -158,12 +158,19 @@ impl Replay {
 
 /// Copies the first byte of the pipe on stdin to `pipe`, without consuming it. Returns whether the system could.
 #[cfg(target_os = "linux")]
-fn copy_first_byte(pipe: &ChildStdin) -> bool {
-    use nix::fcntl::{SpliceFFlags, tee};
-    tee(io::stdin(), pipe, 1, SpliceFFlags::SPLICE_F_NONBLOCK) == Ok(1)
+fn copy_first_byte(pipe: &ChildStdin) -> io::Result<bool> {
+    use nix::{
+        errno::Errno,
+        fcntl::{SpliceFFlags, tee},
+    };
+    match tee(io::stdin(), pipe, 1, SpliceFFlags::SPLICE_F_NONBLOCK) {
+        // The command has ended already.
+        Err(Errno::EPIPE) => Err(Errno::EPIPE.into()),
+        copied => Ok(copied == Ok(1)),
+    }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn copy_first_byte(_: &ChildStdin) -> bool {
-    false
+fn copy_first_byte(_: &ChildStdin) -> io::Result<bool> {
+    Ok(false)
 }

@@ -49,7 +49,7 @@ use std::time::Duration;
 /// After the restart, an instance must stay healthy for --min-healthy, and most of its calls must succeed.
 ///
 /// The deploy stops at the first failure. Whether the deploy succeeds or fails, p2pctl enables every instance
-/// that it drained.
+/// that it drained, and tells you if it cannot.
 ///
 /// Exit code 6 means that a host was down and still has the old release. Exit code 8 means that an instance
 /// was not healthy after --wait, or that the command ran longer than --command-timeout.
@@ -138,7 +138,7 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
 
     let mut report = Report::new(&fleet);
     let result = if args.dry_run { Ok(()) } else { Rollout::run(args, routing, &mut report).await };
-    output.changed(args.dry_run || report.has_changed()).object("Deployment", &report, |_| match result {
+    output.changed(report.has_changed()).object("Deployment", &report, |_| match result {
         Ok(()) => report.summary(args.dry_run),
         Err(_) => String::new(),
     })?;

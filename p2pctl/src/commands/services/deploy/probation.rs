@@ -21,6 +21,8 @@ use tokio::time::sleep;
 const FEW_CALLS: u64 = 3;
 /// From so many calls on, a release fails if more than half of them do.
 const MANY_CALLS: u64 = 10;
+/// How much longer an instance is watched while its few calls have all failed. The balancer avoids it from its first error.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may be out of reach before its instances count as failed.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node tolerates one check without a response, so the second one decides.
@@ -37,6 +39,11 @@ fn are_mostly_failures(calls: CallCounts) -> bool {
     have_all_failed || (calls.ended >= MANY_CALLS && calls.failed > calls.ended / 2)
 }
 
+/// Whether the `calls` have all failed, but are too few to judge the release.
+fn are_in_doubt(calls: CallCounts) -> bool {
+    (1..FEW_CALLS).contains(&calls.ended) && calls.failed == calls.ended
+}
+
 /// Watches instances that have just become healthy for `period`, and then has them checked once more. Calls are
 /// judged only at the end, so that a few errors while a server warms up do not decide.
 pub(super) async fn watch(
@@ -47,6 +54,14 @@ pub(super) async fn watch(
     let began = Instant::now();
     while began.elapsed() < period {
         sleep(LOOK.min(period.saturating_sub(began.elapsed()))).await;
+        refresh(enabled, session).await?;
+        require_health(enabled, began)?;
+    }
+    let is_in_doubt = |enabled: &Watched<'_>| {
+        enabled.upstreams().iter().any(|(upstream, _)| upstream.calls.is_some_and(are_in_doubt))
+    };
+    while is_in_doubt(enabled) && began.elapsed() < period + DOUBT_TIMEOUT {
+        sleep(LOOK).await;
         refresh(enabled, session).await?;
         require_health(enabled, began)?;
     }

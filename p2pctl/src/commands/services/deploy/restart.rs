@@ -89,7 +89,7 @@ impl Restart<'_> {
         for (upstream, service) in drained.upstreams() {
             if upstream.in_flight > 0 {
                 let name = with_instance(&service.name, &upstream.instance);
-                let calls = count_of_calls(upstream.in_flight);
+                let calls = count_of_calls(upstream.in_flight.into());
                 self.progress
                     .note(&format!("{name} still has {calls} in flight, which the restart may cut off"));
             }
@@ -118,7 +118,19 @@ impl Restart<'_> {
         }
         self.progress
             .begin(Phase::MinHealthy, &format!("healthy; watching it for {}", format_duration(period)));
-        unless_stopped(stop, probation::watch(&mut enabled, period, self.session)).await
+        unless_stopped(stop, probation::watch(&mut enabled, period, self.session)).await?;
+        self.note_calls(&enabled);
+        Ok(())
+    }
+
+    /// Says on how many calls the verdict about each of the `watched` instances rests.
+    fn note_calls(&self, watched: &Watched<'_>) {
+        for (upstream, service) in watched.upstreams() {
+            let Some(calls) = upstream.calls else { continue };
+            let name = with_instance(&service.name, &upstream.instance);
+            let ended = count_of_calls(calls.ended);
+            self.progress.note(&format!("{name} has had {ended}, of which {} failed", calls.failed));
+        }
     }
 
     /// Says which of the `enabled` instances stand by, and which were drained before the deploy.
@@ -194,6 +206,6 @@ impl Restart<'_> {
     }
 }
 
-fn count_of_calls(count: u32) -> String {
+fn count_of_calls(count: u64) -> String {
     if count == 1 { "1 call".to_owned() } else { format!("{count} calls") }
 }

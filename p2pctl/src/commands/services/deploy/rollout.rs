@@ -128,5 +128,5 @@ pub(super) fn check_token(needed: Duration, session: &Session<'_>) -> Result<(),
         short(left),
         short(needed.as_secs())
     );
-    Err(Failure::denied(text).hint("Use a token with a longer lifetime, or a shorter --wait."))
+    Err(Failure::denied(text).hint("Use a token with a longer lifetime."))
 }
