@@ -27,6 +27,7 @@ const EXTENSIBLE: &[&str] = &[
     "CheckPolicyRequest",
     "AwaitCallsRequest",
     "AwaitRelayedCallsRequest",
+    "AwaitSlotRequest",
     "CloseConnectionsRequest",
     "ControlServiceRequest",
     "EndStreamsRequest",

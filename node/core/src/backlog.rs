@@ -1,17 +1,24 @@
-//! The pace at which calls that wait for busy instances are released.
+//! The calls of an entry node that wait for busy instances: which of them present a ticket, and to which provider.
 //!
-//! Each call that ends releases the next. A timer finds the places that other nodes free: it releases one call, and twice as
-//! many each time that none was refused. A line that no refusal has opened, as after a restart, first releases all at once.
+//! The order in which calls are served is up to the providers, which reserve each free slot for their oldest ticket.
 
-use crate::Moment;
+use crate::{Moment, NodeId};
+use rand::{Rng, RngExt as _, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The timer pauses for this part of the time that the first call has waited, so it adds at most as much to any wait.
+/// How many calls of a line, the oldest, may present a ticket.
+pub const TICKETS_MAX: usize = 64;
+/// How long a ticket waits. Its call then chooses again, so that it does not stay behind a long stream.
+pub const TICKET_LIFETIME: Duration = Duration::from_secs(1);
+/// How long a reserved slot waits for its call, which includes a round trip.
+pub const RESERVATION_LIFETIME: Duration = Duration::from_secs(2);
+/// A line that has waited for busy instances this long, without emptying, shows that they are overloaded.
+pub const OVERLOADED_AFTER: Duration = Duration::from_secs(60);
+
+/// A call without a ticket pauses for about this part of its age.
 const PAUSE_DIVISOR: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// A line that has waited for busy instances this long, without emptying, shows that they are overloaded.
-pub const OVERLOADED_AFTER: Duration = Duration::from_secs(60);
 
 /// The place of a call in its line, which it takes again if it is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,97 +29,115 @@ pub struct Position {
     pub number: u64,
 }
 
-/// The calls that wait for the same instances. While a line exists, new calls join it, so that none overtakes a released
-/// call whose refusal is on its way.
-#[derive(Debug)]
-pub struct Line<C> {
-    waiting: BTreeMap<Position, C>,
-    /// How many calls the next tick releases.
-    burst: usize,
-    last_tick: Moment,
-    /// Whether the line has had a tick, and no call was refused since.
-    is_calm: bool,
-    /// The first refusal since the line was last emptied.
-    busy_since: Option<Moment>,
+/// What a provider has said to a call or a ticket. Of two reports, the smaller is the better chance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Report {
+    /// This many tickets wait there.
+    Tickets(u32),
+    /// It is busy, but offers no ticket: it runs an older release, or its connections to the server are full.
+    Busy,
+    /// It cannot serve the call.
+    Away,
 }
 
-/// What a tick of the timer has decided.
+/// The calls that wait for the same instances. Dropping the `C` of a call lets it present a ticket.
 #[derive(Debug)]
-pub struct Tick<C> {
-    /// The calls to send, in order.
-    pub released: Vec<C>,
-    /// Whether the line has served its purpose, so that new calls can go straight to the instances again.
-    pub is_over: bool,
+pub struct Line<C> {
+    calls: BTreeMap<Position, Option<C>>,
+    reports: BTreeMap<NodeId, (Report, Moment)>,
+    busy_since: Moment,
 }
 
 impl<C> Line<C> {
     /// An empty line that is opened `now`.
     pub fn new(now: Moment) -> Self {
-        Self { waiting: BTreeMap::new(), burst: usize::MAX, last_tick: now, is_calm: false, busy_since: None }
+        Self { calls: BTreeMap::new(), reports: BTreeMap::new(), busy_since: now }
     }
 
-    /// Adds a call.
-    pub fn join(&mut self, position: Position, call: C) {
-        self.waiting.insert(position, call);
+    /// Adds a call, and returns since when the line has not been empty. A call that was only away for another try brings that
+    /// back as `busy_since`, so that its absence is no break.
+    pub fn join(&mut self, position: Position, call: C, busy_since: Option<Moment>) -> Moment {
+        if let Some(earlier) = busy_since {
+            self.busy_since = self.busy_since.min(earlier);
+        }
+        self.calls.insert(position, Some(call));
+        self.admit_oldest();
+        self.busy_since
     }
 
-    /// Slows the line down, because an instance has refused a call as busy.
-    pub fn note_refusal(&mut self, now: Moment) {
-        self.burst = 1;
-        self.is_calm = false;
-        self.busy_since.get_or_insert(now);
-    }
-
-    /// Removes a call that has given up.
+    /// Removes a call, which lets the next one move up.
     pub fn leave(&mut self, position: Position) {
-        if self.waiting.remove(&position).is_some() && self.waiting.is_empty() {
-            self.busy_since = None;
+        self.calls.remove(&position);
+        self.admit_oldest();
+    }
+
+    fn admit_oldest(&mut self) {
+        for call in self.calls.values_mut().take(TICKETS_MAX) {
+            *call = None;
         }
     }
 
-    /// Takes the call that gets the place of one that has ended.
-    pub fn release_next(&mut self) -> Option<C> {
-        let (_, call) = self.waiting.pop_first()?;
-        if self.waiting.is_empty() {
-            self.busy_since = None;
+    /// Whether no call waits.
+    pub fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Records what `provider` has said `now`.
+    pub fn note(&mut self, provider: &NodeId, report: Report, now: Moment) {
+        self.reports.insert(provider.clone(), (report, now));
+    }
+
+    /// Chooses among `providers` the one with the fewest tickets, and counts one more there. `None` if none offers tickets.
+    pub fn choose<'a>(
+        &mut self,
+        providers: impl Iterator<Item = &'a NodeId>,
+        now: Moment,
+        rng: &mut impl Rng,
+    ) -> Option<&'a NodeId> {
+        let mut fewest = u32::MAX;
+        let mut best = Vec::new();
+        for provider in providers {
+            let Report::Tickets(tickets) = self.report_of(provider, now) else { continue };
+            if tickets < fewest {
+                fewest = tickets;
+                best.clear();
+            }
+            if tickets == fewest {
+                best.push(provider);
+            }
         }
-        Some(call)
+        let chosen = *best.choose(rng)?;
+        self.note(chosen, Report::Tickets(fewest.saturating_add(1)), now);
+        Some(chosen)
     }
 
-    /// When [`Self::tick`] is due.
-    pub fn next_tick(&self) -> Moment {
-        let waited = match self.waiting.first_key_value() {
-            Some((first, _)) => self.last_tick.since(first.arrived),
-            None => Duration::ZERO,
-        };
-        self.last_tick + (waited / PAUSE_DIVISOR).clamp(PAUSE_MIN, PAUSE_MAX)
-    }
-
-    /// Releases calls to look for free places.
-    pub fn tick(&mut self, now: Moment) -> Tick<C> {
-        let mut released = Vec::new();
-        while released.len() < self.burst
-            && let Some((_, call)) = self.waiting.pop_first()
-        {
-            released.push(call);
+    /// A provider without a recent report may be new or back, so it counts as having no tickets.
+    fn report_of(&self, provider: &NodeId, now: Moment) -> Report {
+        match self.reports.get(provider) {
+            Some((report, at)) if now.since(*at) < TICKET_LIFETIME => *report,
+            Some(_) | None => Report::Tickets(0),
         }
-        let is_over = self.is_calm && self.waiting.is_empty();
-        self.burst = self.burst.saturating_mul(2);
-        self.last_tick = now;
-        self.is_calm = true;
-        Tick { released, is_over }
     }
 
-    /// Whether calls have waited for busy instances for [`OVERLOADED_AFTER`] without a break.
-    pub fn is_overloaded(&self, now: Moment) -> bool {
-        self.busy_since.is_some_and(|since| now.since(since) >= OVERLOADED_AFTER)
+    /// Whether calls have waited for [`OVERLOADED_AFTER`] without a break, and `provider` is among those that are busy.
+    pub fn is_overloaded(&self, provider: &NodeId, now: Moment) -> bool {
+        let is_busy = self.reports.get(provider).is_some_and(|(report, _)| *report != Report::Away);
+        is_busy && now.since(self.busy_since) >= OVERLOADED_AFTER
     }
+}
+
+/// How long a call of this `age` waits before its next try, if no provider offers a ticket. Pauses differ, or calls that were
+/// refused together would miss the same free slots.
+pub fn pause_without_ticket(age: Duration, rng: &mut impl Rng) -> Duration {
+    (age / PAUSE_DIVISOR).clamp(PAUSE_MIN, PAUSE_MAX).mul_f64(rng.random_range(0.5..1.5))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::{prelude::*, test_runner::RngSeed};
+    use rand::{SeedableRng as _, rngs::StdRng};
+    use std::{collections::BTreeSet, rc::Rc};
 
     fn at(millis: u64) -> Moment {
         Moment::at(Duration::from_millis(millis))
@@ -122,57 +147,88 @@ mod tests {
         Position { arrived: at(0), number: call }
     }
 
+    fn nodes<const N: usize>() -> [NodeId; N] {
+        std::array::from_fn(|index| format!("w{index}").parse().unwrap())
+    }
+
     #[test]
-    fn the_timer_adds_at_most_a_quarter_to_a_wait() {
-        for (waited, pause) in [(0, 2), (40, 10), (400, 100), (60_000, 100)] {
-            let mut line = Line::new(at(waited));
-            line.join(position(0), ());
-            assert_eq!(line.next_tick(), at(waited + pause));
+    fn a_provider_that_offers_no_ticket_is_passed_over_until_its_report_is_old() {
+        let providers = nodes::<2>();
+        let mut rng = StdRng::seed_from_u64(1);
+        for report in [Report::Busy, Report::Away] {
+            let mut line = Line::<()>::new(at(0));
+            line.note(&providers[0], report, at(0));
+            assert_eq!(line.choose(providers[..1].iter(), at(0), &mut rng), None);
+            line.note(&providers[1], Report::Tickets(9), at(500));
+            assert_eq!(line.choose(providers.iter(), at(999), &mut rng), Some(&providers[1]));
+            assert_eq!(line.choose(providers.iter(), at(1000), &mut rng), Some(&providers[0]));
         }
     }
 
     #[test]
-    fn a_line_outlasts_the_release_of_its_last_call_by_a_tick() {
-        let mut line = Line::new(at(0));
-        line.join(position(0), ());
-        assert!(!line.tick(at(2)).is_over);
-        line.note_refusal(at(3));
-        line.join(position(0), ());
-        assert!(!line.tick(at(4)).is_over);
-        assert!(line.tick(at(6)).is_over);
+    fn a_call_that_tries_again_is_no_break_in_an_overload() {
+        let [busy, away, other] = nodes();
+        let since = Line::new(at(0)).join(position(0), (), None);
+        let mut line = Line::new(at(59_000));
+        line.note(&busy, Report::Tickets(0), at(59_000));
+        line.note(&away, Report::Away, at(59_000));
+        assert!(!line.is_overloaded(&busy, at(60_000)));
+        line.join(position(0), (), Some(since));
+        assert!(!line.is_overloaded(&busy, at(59_999)));
+        assert!(line.is_overloaded(&busy, at(60_000)));
+        assert!(!line.is_overloaded(&away, at(60_000)));
+        assert!(!line.is_overloaded(&other, at(60_000)));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-        /// For the first `foreign` ticks, another node's calls take all places.
+        /// Each step lets a call join, or leave if it is in the line.
         #[test]
-        fn a_backlog_drains_in_order_at_the_pace_of_its_server(
-            calls in 1..500_u64, places in 1..64_u64, duration in 1..20_u64, foreign in 0..30_u64,
-        ) {
+        fn a_call_is_admitted_when_it_is_among_the_oldest(steps in prop::collection::vec(0..200_u64, 1..600)) {
             let mut line = Line::new(at(0));
-            (0..calls).rev().for_each(|call| line.join(position(call), call));
-            let mut ends = Vec::new();
-            let mut served = Vec::new();
-            let mut refusals = 0;
-            let ticks = foreign + calls.div_ceil(places) * duration + 7;
-            for now in 0..ticks {
-                let ended = ends.extract_if(.., |end| *end == now).count();
-                let mut released: Vec<_> = (0..ended).filter_map(|_| line.release_next()).collect();
-                released.extend(line.tick(at(now)).released);
-                for call in released {
-                    if now >= foreign && (ends.len() as u64) < places {
-                        ends.push(now + duration);
-                        served.push(call);
-                    } else {
-                        refusals += 1;
-                        line.note_refusal(at(now));
-                        line.join(position(call), call);
-                    }
+            let mut holds = BTreeMap::new();
+            let mut admitted = BTreeSet::<u64>::new();
+            for call in steps {
+                if holds.remove(&call).is_some() {
+                    admitted.remove(&call);
+                    line.leave(position(call));
+                } else {
+                    let hold = Rc::new(());
+                    holds.insert(call, Rc::downgrade(&hold));
+                    line.join(position(call), hold, None);
                 }
+                admitted.extend(holds.keys().take(TICKETS_MAX));
+                for (call, hold) in &holds {
+                    prop_assert_eq!(hold.strong_count() == 0, admitted.contains(call));
+                }
+                prop_assert_eq!(line.is_empty(), holds.is_empty());
             }
-            prop_assert_eq!(served, Vec::from_iter(0..calls));
-            prop_assert!(refusals <= calls + places + ticks);
+        }
+
+        #[test]
+        fn a_burst_of_tickets_levels_the_providers(mut waiting: [u8; 3], burst in 0..200_u32, seed: u64) {
+            let providers = nodes::<3>();
+            let mut line = Line::<()>::new(at(0));
+            let mut rng = StdRng::seed_from_u64(seed);
+            waiting = waiting.map(|tickets| tickets % 50);
+            for (provider, tickets) in providers.iter().zip(waiting) {
+                line.note(provider, Report::Tickets(tickets.into()), at(0));
+            }
+            for _ in 0..burst {
+                let chosen = line.choose(providers.iter(), at(0), &mut rng);
+                let index = providers.iter().position(|provider| Some(provider) == chosen).unwrap();
+                prop_assert_eq!(Some(&waiting[index]), waiting.iter().min());
+                waiting[index] += 1;
+            }
+        }
+
+        #[test]
+        fn a_pause_is_short_beside_the_age_of_its_call(millis in 0..100_000_u64, seed: u64) {
+            let age = Duration::from_millis(millis);
+            let pause = pause_without_ticket(age, &mut StdRng::seed_from_u64(seed));
+            prop_assert!(pause >= PAUSE_MIN / 2 && pause <= PAUSE_MAX * 3 / 2);
+            prop_assert!(pause <= (age / 2).max(2 * PAUSE_MIN));
         }
     }
 }

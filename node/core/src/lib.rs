@@ -19,7 +19,7 @@
 //! | [`gossip`] | the engine: membership, records and revocations of one node as one state machine |
 //! | [`wire`] | the frame around a gossip message, and its compression |
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
-//! | `backlog` | the pace at which waiting calls are released |
+//! | `backlog` | which waiting calls present a ticket, and where |
 //! | [`outcome`] | how a call ended, and what that counts as |
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
 //! | [`pump`] | one end of a call that carries a TCP connection, and how it detaches for a restart |

@@ -109,11 +109,6 @@ impl Endpoint {
         self.service.as_ref().map_or("", ServiceName::as_str)
     }
 
-    /// [`Self::service`] as a name; `None` for built-in services.
-    pub(crate) fn published_as(&self) -> Option<&ServiceName> {
-        self.service.as_ref()
-    }
-
     /// Whether its process is serving calls that have waited in a queue.
     #[doc(hidden)]
     pub fn has_backlog(&self) -> bool {

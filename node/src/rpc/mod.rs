@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | `p2p.v1.GossipService` | nodes | `gossip` |
 //! | `p2p.v1.PeerService` | nodes | `peer` |
+//! | `p2p.v1.QueueService` | nodes | `queue` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.SessionService` | nodes | `session` |
 //! | `p2p.v1.TrustService` | admins; nodes: GetNewestCertificate | `trust` |
@@ -50,6 +51,7 @@ mod members;
 mod peer;
 mod permit;
 pub(crate) mod policy;
+mod queue;
 mod reflection;
 mod registry;
 mod relay;
@@ -87,9 +89,9 @@ use p2p_proto::{
     v1::{
         auth_service_server::AuthServiceServer, cluster_service_server::ClusterServiceServer,
         enrollment_service_server::EnrollmentServiceServer, gossip_service_server::GossipServiceServer,
-        peer_service_server::PeerServiceServer, registry_service_server::RegistryServiceServer,
-        rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
-        system_service_server::SystemServiceServer,
+        peer_service_server::PeerServiceServer, queue_service_server::QueueServiceServer,
+        registry_service_server::RegistryServiceServer, rpc_service_server::RpcServiceServer,
+        session_service_server::SessionServiceServer, system_service_server::SystemServiceServer,
         token_exchange_service_server::TokenExchangeServiceServer, trust_service_server::TrustServiceServer,
         upstream_service_server::UpstreamServiceServer,
     },
@@ -172,6 +174,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         .max_decoding_message_size(crate::peer::reauth::PROOF_MAX);
     let upstreams = UpstreamServiceServer::new(upstream::ServerConnections(parts.upstreams.clone()))
         .max_decoding_message_size(upstream::REQUEST_MAX);
+    let queue = QueueServiceServer::new(queue::Tickets(parts.router.clone()))
+        .max_decoding_message_size(queue::REQUEST_MAX);
     let trust = TrustServiceServer::new(trust::Trust(parts.clone()));
     let cluster = ClusterServiceServer::new(cluster::Cluster(parts.clone()));
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
@@ -203,6 +207,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(relay, ours.clone())?,
         LocalService::new(sessions, ours.clone())?,
         LocalService::new(upstreams, ours.clone())?,
+        LocalService::new(queue, ours.clone())?,
         LocalService::new(decompressing!(trust), ours.clone())?,
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,

@@ -123,6 +123,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/ForwardPolicy", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),
+    ("p2p.v1.QueueService/AwaitSlot", Access::Node),
     ("p2p.v1.RegistryService/CheckDrain", Access::Admin),
     // The handler takes coordinators only.
     ("p2p.v1.RegistryService/ControlNodeService", Access::Node),

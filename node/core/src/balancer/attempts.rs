@@ -89,6 +89,8 @@ pub struct Attempts {
     repetitions_max: u32,
     /// The endpoint that may serve the call over a new connection, if no other is left.
     second_chance: Option<usize>,
+    /// Whether a retry may go to an endpoint that is not healthy, if no other is left.
+    takes_last_resort: bool,
 }
 
 impl Attempts {
@@ -104,6 +106,7 @@ impl Attempts {
             lent: [0; ATTEMPTS_MAX],
             repetitions_max: PROCESSED_MAX - 1,
             second_chance: None,
+            takes_last_resort: true,
         }
     }
 
@@ -158,6 +161,12 @@ impl Attempts {
         self.cuts = self.cuts.saturating_add(1);
     }
 
+    /// Keeps further retries to healthy endpoints, because the call can wait for one that is busy.
+    #[doc(hidden)]
+    pub fn keep_to_healthy(&mut self) {
+        self.takes_last_resort = false;
+    }
+
     /// The endpoint to try after an attempt at `failed` has ended for `reason`: one that was not tried yet, or else one that
     /// gets a second chance. An endpoint earns that if its only attempt has reached it, and was not refused.
     pub fn retry(
@@ -174,7 +183,11 @@ impl Attempts {
         if tried_once && !matches!(reason, RetryReason::NotSent | RetryReason::Refused) {
             self.second_chance = Some(failed);
         }
-        let untried = self.tiers.choose(self.tried(), without_trials(look), rng);
+        let untried = if self.takes_last_resort {
+            self.tiers.choose(self.tried(), without_trials(look), rng)
+        } else {
+            self.tiers.choose_healthy(self.tried(), without_trials(look), rng)
+        };
         let chosen = untried.or_else(|| self.second_chance.take())?;
         Some(self.begin(chosen, reason))
     }

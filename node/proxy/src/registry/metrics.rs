@@ -204,11 +204,7 @@ impl MethodMetrics {
         if begun.part == Part::Entry && outcome.class().failed {
             self.0.failed.fetch_add(1, Ordering::Relaxed);
         }
-        let UnderWay { unary, streams } = &*self.0.under_way;
-        match begun.place {
-            Some(place) => unary.end(place),
-            None => drop(streams.fetch_sub(1, Ordering::Relaxed)),
-        }
+        self.withdraw(begun);
         let of = &self.0.of[begun.part as usize];
         of.codes[code as usize].fetch_add(1, Ordering::Relaxed);
         if !begun.is_stream {
@@ -217,6 +213,16 @@ impl MethodMetrics {
         } else if let Some(traffic) = &self.0.traffic {
             // Any kind of stream keeps the duration out of the traffic.
             traffic.ended(StreamingKind::Server, code, duration);
+        }
+    }
+
+    /// Ends a request without counting it, because it will arrive again.
+    #[doc(hidden)]
+    pub fn withdraw(&self, begun: &Begun) {
+        let UnderWay { unary, streams } = &*self.0.under_way;
+        match begun.place {
+            Some(place) => unary.end(place),
+            None => drop(streams.fetch_sub(1, Ordering::Relaxed)),
         }
     }
 

@@ -3,7 +3,7 @@
 use super::{
     forwarded::Forwarded,
     outcome::{self, AttemptError, CUT},
-    queue::{Lines, blame_backlog},
+    queue::blame_backlog,
 };
 use crate::{
     endpoint::moment,
@@ -68,12 +68,13 @@ pub(super) struct Attempt {
     is_cut_by_server: bool,
     /// Whether the call has waited in a queue, and so counts in the backlog of its provider.
     is_backlog: bool,
-    /// The lines of calls that may wait for its place at the instance; `None` if it is known to have taken none.
-    pub(super) lines: Option<Arc<Lines>>,
+    /// Whether its call may wait for a busy instance, whose refusal is then no failure.
+    pub(super) queues: bool,
     /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
     tries_closed_port: bool,
-    /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
-    code: Code,
+    /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure. `None` if
+    /// the attempt does not count there.
+    code: Option<Code>,
     connection: Option<Box<PeerConnection>>,
     outage_guard: Option<OutageGuard>,
     /// The bytes so far, of an HTTP response other than an upgraded connection.
@@ -108,9 +109,9 @@ impl Attempt {
             is_long_poll: false,
             is_cut_by_server: false,
             is_backlog: false,
-            lines: None,
+            queues: false,
             tries_closed_port: method.tries_closed_ports,
-            code: Code::Cancelled,
+            code: Some(Code::Cancelled),
             connection: None,
             outage_guard: None,
             response_bytes: None,
@@ -166,13 +167,14 @@ impl Attempt {
 
     /// Ends the attempt with the `error` of its transport, and returns that.
     pub(super) fn fail(mut self, mut error: Box<AttemptError>) -> outcome::Outcome {
-        // The attempt counts as having taken no place at the instance, so its end releases no waiting call.
-        self.lines = None;
         if let Err(fault) = &mut error.result {
             if self.provider.has_backlog() {
                 blame_backlog(fault);
             }
-            self.code = fault.reason.row().code;
+            self.code = Some(fault.reason.row().code);
+        }
+        if error.is_busy() {
+            self.note_busy();
         }
         let outcome = match error.reason {
             RetryReason::NotSent if self.tries_closed_port => CallOutcome::Planned,
@@ -184,14 +186,20 @@ impl Attempt {
         Err(error)
     }
 
+    /// Counts the refusal of a busy process as a failure, unless the call may wait. If it fails in the end, its entry node counts it.
+    fn note_busy(&mut self) {
+        if self.queues {
+            self.code = None;
+        } else if let Some(upstream) = self.provider.upstream() {
+            upstream.count_busy();
+        }
+    }
+
     /// Records the arrival of the response's headers.
     fn head<B>(&mut self, response: &Response<B>) {
         self.answered = Some(now());
         self.note_code(response.headers());
         if let Some(outcome) = attempt_outcome(response.headers()) {
-            if outcome == CallOutcome::Refused {
-                self.lines = None;
-            }
             self.settle_by(outcome, response.headers());
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
@@ -212,7 +220,7 @@ impl Attempt {
         }
         let outcome = CallOutcome::of_http(status.as_u16());
         if outcome != CallOutcome::Success || is_upgrade {
-            self.code = counted_code(Code::Ok, outcome);
+            self.code = Some(counted_code(Code::Ok, outcome));
             self.settle(outcome);
         }
     }
@@ -248,7 +256,7 @@ impl Attempt {
         if self.rules.carries_connections {
             hang_up::judge(trailers, &self.method);
             if hang_up::has_failed(trailers) {
-                self.code = Code::Unavailable;
+                self.code = Some(Code::Unavailable);
                 return self.settle(CallOutcome::Reset);
             }
         }
@@ -270,13 +278,13 @@ impl Attempt {
         let Some(status) = p2p_transport::status::code(headers) else { return };
         let Some(outcome) = attempt_outcome(headers) else { return };
         if outcome == CallOutcome::Success || outcome.class().failed {
-            self.code = counted_code(Code::from_bytes(status.as_bytes()), outcome);
+            self.code = Some(counted_code(Code::from_bytes(status.as_bytes()), outcome));
         }
     }
 
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
     pub(super) fn broke(&mut self, error: &(dyn Error + 'static)) {
-        self.code = Code::Unavailable;
+        self.code = Some(Code::Unavailable);
         self.settle(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
@@ -359,13 +367,10 @@ impl Drop for Attempt {
         if self.is_backlog {
             self.provider.backlog.fetch_sub(1, Relaxed);
         }
-        if let Some(upstream) = self.provider.upstream() {
-            upstream.count(self.code);
-        }
-        if let Some(lines) = &self.lines
-            && let Some(name) = self.provider.published_as()
+        if let Some(upstream) = self.provider.upstream()
+            && let Some(code) = self.code
         {
-            lines.note_end(name);
+            upstream.count(code);
         }
     }
 }

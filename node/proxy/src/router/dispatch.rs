@@ -4,14 +4,14 @@ use super::{
     RouteSettings, Router,
     endpoints::{Endpoints, Side},
     late,
-    queue::QUEUED,
+    queue::{Pass, QUEUED},
     retry::{Call, UNBALANCED_KEY},
-    steer::{Drawn, Plan},
+    steer::{ANY_SUBSET, Drawn, Plan, SUBSET},
     timed_out,
 };
 use crate::{
     insight::Trail,
-    registry::{Handler, LocalHandler, Method},
+    registry::{Endpoint, Handler, LocalHandler, Method},
 };
 use futures_util::{
     FutureExt as _,
@@ -35,6 +35,8 @@ pub(super) struct Dispatch<'a> {
     pub(super) method: &'a Method,
     pub(super) caller: &'a Arc<Caller>,
     pub(super) deadline: Option<Instant>,
+    /// Set if the call comes from the queue.
+    pub(super) pass: Option<&'a Pass>,
 }
 
 impl<'a> Dispatch<'a> {
@@ -62,6 +64,7 @@ impl<'a> Dispatch<'a> {
             idempotent: route.is_idempotent(self.method),
             is_long_poll: route.is_long_poll,
             queues: route.queues,
+            pass: self.pass,
             key,
         };
         // The future owns the plan, from which the call borrows its endpoints.
@@ -72,6 +75,17 @@ impl<'a> Dispatch<'a> {
             }
         };
         Ok(Either::Right(retry_loop))
+    }
+
+    /// The endpoints for whose slots the call may wait, in any subset that has a weight.
+    pub(super) fn candidates(self, route: &RouteSettings, target: Option<&NodeId>) -> Vec<Arc<Endpoint>> {
+        let mut headers = HeaderMap::from_iter([(SUBSET, ANY_SUBSET)]);
+        let Ok(plan) = self.plan(route, target, &mut headers) else { return Vec::new() };
+        let endpoints = match &plan {
+            Some(plan) => plan.endpoints(),
+            None => self.endpoints(target).unwrap_or_default(),
+        };
+        endpoints.healthy_or_all(self.method)
     }
 
     /// Narrows the endpoints by the `split` and `hash_on` of the call's route; `None` if no route has a say.

@@ -195,6 +195,19 @@ impl<'a> Endpoints<'a> {
         self.preferred.map_or(EndpointIndex(nth), |preferred| preferred[nth])
     }
 
+    /// The endpoints that are neither ejected nor due for a trial, or all if there is no such endpoint.
+    pub(super) fn healthy_or_all(self, method: &Method) -> Vec<Arc<Endpoint>> {
+        let now = moment(Instant::now());
+        let is_free = |endpoint: &Arc<Endpoint>| {
+            endpoint.state.candidate(now, method.balancer(), endpoint.is_relayed()).gate == Gate::Free
+        };
+        let mut endpoints = [self.local, self.remote].concat();
+        if endpoints.iter().any(is_free) {
+            endpoints.retain(is_free);
+        }
+        endpoints
+    }
+
     /// The state of the endpoint at each position, for further attempts. Those stay in their subset while it has a healthy
     /// endpoint that was not `tried`.
     pub(super) fn next_candidates(

@@ -101,6 +101,8 @@ pub(crate) use steer::Layouts;
 
 pub use client_connection::ClientConnection;
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
+#[doc(hidden)]
+pub use queue::TICKETS;
 pub use resume::ViaRelay;
 #[doc(hidden)]
 pub use route::RouteSettings;
@@ -213,7 +215,7 @@ impl Router {
         deadline: Option<Instant>,
         mut request: Box<Request<Body>>,
     ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + use<'a>, Fault> {
-        let call = Dispatch { router: self, method, caller, deadline };
+        let call = Dispatch { router: self, method, caller, deadline, pass: None };
         let target = take_target(request.headers_mut())?;
         if route.queues && caller.forwarded_by.is_none() {
             return Ok(Either::Right(self.queue.send(call, *route, target, request).boxed()));

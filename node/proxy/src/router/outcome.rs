@@ -1,8 +1,10 @@
 //! How an attempt ends: with a final response, or with an error that says whether the service may have processed it.
 
-use http::{HeaderMap, HeaderName, Response};
-use p2p_core::{balancer::RetryReason, outcome::CallOutcome};
-use p2p_runtime::error::{Fault, attempt_outcome};
+use super::queue::TICKETS;
+use crate::insight::reason_in;
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
+use p2p_core::{backlog::Report, balancer::RetryReason, outcome::CallOutcome};
+use p2p_runtime::error::{Fault, Reason, attempt_outcome};
 use std::time::Duration;
 use tonic::{Code, body::Body};
 
@@ -21,11 +23,33 @@ pub(crate) struct AttemptError {
     pub(crate) reason: RetryReason,
     /// What the caller gets otherwise: the endpoint's trailers-only response, or this node's fault.
     pub(crate) result: Result<Response<Body>, Fault>,
+    /// Whether the call could wait for this endpoint.
+    pub(super) report: Report,
 }
 
 impl AttemptError {
     pub(crate) fn new(reason: RetryReason, fault: Fault) -> Box<Self> {
-        Box::new(Self { reason, result: Err(fault) })
+        Box::new(Self { reason, result: Err(fault), report: Report::Away })
+    }
+
+    /// The refusal of an instance that has no room for the call.
+    pub(crate) fn busy(report: Report, fault: Fault) -> Box<Self> {
+        Box::new(Self { reason: RetryReason::Refused, result: Err(fault), report })
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.report != Report::Away
+    }
+
+    /// The response that tells an entry node of this refusal, and whether its call can present a ticket.
+    pub(super) fn into_offer(self) -> Response<Body> {
+        let tickets = match self.report {
+            Report::Tickets(tickets) => tickets.into(),
+            Report::Busy | Report::Away => HeaderValue::from_static("none"),
+        };
+        let mut response = self.result.unwrap_or_else(Fault::into_grpc);
+        response.headers_mut().insert(TICKETS, tickets);
+        response
     }
 
     pub(super) fn is_cut_by_server(&self) -> bool {
@@ -33,18 +57,36 @@ impl AttemptError {
     }
 
     /// Whether the caller should get this error rather than an `earlier` one. The later error wins, except that the caller must
-    /// learn of a call that may have been processed, and that the first lost call stays.
+    /// learn of a call that may have been processed, that the first lost call stays, and that a busy endpoint says more than
+    /// one that is away.
     pub(super) fn supersedes(&self, earlier: &Self) -> bool {
-        earlier.reason != RetryReason::Lost
-            && (self.reason.is_possibly_processed() || !earlier.reason.is_possibly_processed())
+        if earlier.reason == RetryReason::Lost {
+            return false;
+        }
+        if self.reason.is_possibly_processed() {
+            return true;
+        }
+        !earlier.reason.is_possibly_processed() && (self.is_busy() || !earlier.is_busy())
     }
 }
 
 /// Turns a response that allows a retry into an error, and drops its body. Any other response is final.
-pub(super) fn classify(response: Response<Body>) -> Outcome {
-    match retry_reason(response.headers()) {
-        None => Ok(response),
-        Some(reason) => Err(Box::new(AttemptError { reason, result: Ok(response.map(|_| Body::empty())) })),
+pub(super) fn classify(mut response: Response<Body>) -> Outcome {
+    let Some(reason) = retry_reason(response.headers()) else { return Ok(response) };
+    let report =
+        if reason == RetryReason::Refused { take_report(response.headers_mut()) } else { Report::Away };
+    Err(Box::new(AttemptError { reason, result: Ok(response.map(|_| Body::empty())), report }))
+}
+
+/// Reads the `headers` of another node's refusal, and removes what is only meant for this node.
+fn take_report(headers: &mut HeaderMap) -> Report {
+    let offer = headers.remove(TICKETS);
+    if reason_in(headers) != Some(Reason::ProviderBusy) {
+        return Report::Away;
+    }
+    match offer.and_then(|tickets| tickets.to_str().ok()?.parse().ok()) {
+        Some(tickets) => Report::Tickets(tickets),
+        None => Report::Busy,
     }
 }
 

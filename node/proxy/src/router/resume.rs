@@ -88,6 +88,7 @@ pub(super) async fn at(
         idempotent: false,
         is_long_poll: false,
         queues: false,
+        pass: None,
         key: Some(UNBALANCED_KEY),
     };
     Ok(call.run(request).await?.0)

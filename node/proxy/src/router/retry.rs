@@ -17,11 +17,12 @@ use super::{
     late,
     observer::Observer,
     outcome::Outcome,
+    queue::Pass,
     resend::Resendable,
     running::{Event, Failed, HEDGE_INTERVAL, Movable, Responded, Running},
     timed_out,
 };
-use crate::registry::Method;
+use crate::{registry::Method, upstream::UpstreamCall};
 use http::{HeaderMap, Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
@@ -58,8 +59,10 @@ pub(super) struct Call<'a> {
     pub(super) idempotent: bool,
     /// Whether the server holds the call on purpose.
     pub(super) is_long_poll: bool,
-    /// Whether its route has a `queue_timeout`, so that other calls may wait for its end.
+    /// Whether its route has a `queue_timeout`, so that it may wait for a busy instance.
     pub(super) queues: bool,
+    /// Set at the entry node if the call comes from the queue.
+    pub(super) pass: Option<&'a Pass>,
     /// What ties the call to one endpoint, if it is not balanced: the hash of its `hash_on` header, or [`UNBALANCED_KEY`].
     pub(super) key: Option<u64>,
 }
@@ -77,6 +80,7 @@ impl Call<'_> {
         let mut now = Instant::now();
         let observer = Observer::take_from(self, &mut request, now.into_std());
         self.read_close_notices(request.headers());
+        let mut reserved = self.redeem_reservation(request.headers());
         let mut request =
             Resendable::new(timed(&mut now, pin!(Outgoing::of(request, self.read_ahead()))).await);
         if self.is_entry() {
@@ -87,14 +91,18 @@ impl Call<'_> {
         let mut attempts = Attempts::new(self.endpoints.tiers(), self.idempotent);
         let mut running = Running::new();
         let mut failures = Failures { call_began: now, reported: None };
-        let mut next = self.choose_first(&mut attempts, now);
+        let mut next = self.choose_first(&mut attempts, &mut reserved, now);
         let responded = loop {
             if let Some(endpoint) = next.take() {
                 observer.attempt(self.endpoints.get(endpoint));
                 let copy = self.request_for(endpoint, &mut request, &mut attempts);
                 let number = attempts.tried().len() - 1;
-                running.start(number, endpoint, |sent| self.attempt(endpoint, copy, sent, now));
+                running
+                    .start(number, endpoint, |sent| self.attempt(endpoint, copy, reserved.take(), sent, now));
             } else if running.is_empty() {
+                if let Some(offer) = self.offer_ticket(&mut failures.reported) {
+                    return Ok(offer);
+                }
                 break self.give_up(failures.reported)?;
             }
             match running.next(self.movable(&request)).await {
@@ -112,6 +120,7 @@ impl Call<'_> {
                 Event::Failed(failed) => {
                     let failed_at = failed.endpoint;
                     let reason = failed.error.reason;
+                    self.note_for_queue(&failed, &mut attempts);
                     failures.record(failed, &mut attempts);
                     if !request.rewind() {
                         continue;
@@ -167,8 +176,19 @@ impl Call<'_> {
         if self.idempotent && request.is_complete() { Movable::Always } else { Movable::UntilSent }
     }
 
-    /// Asks the balancer for the endpoint of the first attempt, and enters that in `attempts`.
-    fn choose_first(&self, attempts: &mut Attempts, now: Instant) -> Option<EndpointIndex> {
+    /// Asks the balancer for the endpoint of the first attempt, unless a slot is reserved, and enters that in `attempts`.
+    fn choose_first(
+        &self,
+        attempts: &mut Attempts,
+        reserved: &mut Option<UpstreamCall>,
+        now: Instant,
+    ) -> Option<EndpointIndex> {
+        if let Some(first) = self.reserved_endpoint(reserved.as_ref()) {
+            attempts.first_at(first.position());
+            return Some(first);
+        }
+        // If a slot was reserved, its instance no longer takes calls.
+        *reserved = None;
         let deadline = self.deadline.map(Instant::into_std);
         let has_zone = || self.router.registry.has_zone();
         let first = self.endpoints.pick(self.method, self.workload(), now.into_std(), deadline, has_zone)?;
@@ -260,6 +280,52 @@ impl Call<'_> {
 
     fn no_provider(&self) -> Fault {
         self.router.registry.no_provider(&self.method.info.path)
+    }
+}
+
+/// What a `queue_timeout` adds to the retry loop.
+impl Call<'_> {
+    /// Takes the slot of this node that the `headers` of the call name.
+    fn redeem_reservation(&self, headers: &HeaderMap) -> Option<UpstreamCall> {
+        if !self.queues {
+            return None;
+        }
+        self.router.queue.redeem(headers, self.caller)
+    }
+
+    /// The provider at which the queue of this node has reserved a slot for the call.
+    pub(super) fn reserved_at(&self) -> Option<&NodeId> {
+        self.pass?.reserved_at.as_ref()
+    }
+
+    /// The endpoint that keeps a slot for the call: the instance of `slot`, or else another node.
+    fn reserved_endpoint(&self, slot: Option<&UpstreamCall>) -> Option<EndpointIndex> {
+        let endpoints = self.endpoints;
+        if let Some(slot) = slot {
+            let has_slot = |index: &_| endpoints.get(*index).upstream().is_some_and(|it| slot.is_at(it));
+            return endpoints.indices().find(has_slot);
+        }
+        let node = self.reserved_at()?;
+        endpoints.indices().find(|index| !endpoints.is_local(*index) && endpoints.get(*index).node == *node)
+    }
+
+    /// Tells the queue about the `failed` attempt. A call that can wait for a busy endpoint is not given to an ejected one.
+    fn note_for_queue(&self, failed: &Failed, attempts: &mut Attempts) {
+        if self.queues && failed.error.is_busy() {
+            attempts.keep_to_healthy();
+        }
+        if let Some(pass) = self.pass {
+            pass.note(&self.endpoints.get(failed.endpoint).node, failed.error.report);
+        }
+    }
+
+    /// The response of a provider whose `reported` failure is a busy instance, for which the call may wait.
+    fn offer_ticket(&self, reported: &mut Option<Failed>) -> Option<(Response<Body>, NodeId)> {
+        if !self.queues || self.is_entry() {
+            return None;
+        }
+        let busy = reported.take_if(|failed| failed.error.is_busy())?;
+        Some((busy.error.into_offer(), self.router.registry.node().clone()))
     }
 }
 

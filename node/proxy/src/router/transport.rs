@@ -23,7 +23,7 @@ use crate::{
     endpoint::{Endpoint, Transport},
     insight::INSTANCE,
     registry::Handler,
-    upstream::Upstream,
+    upstream::{Upstream, UpstreamCall},
 };
 use http::{HeaderMap, HeaderValue, Response, header};
 use p2p_auth::auth::SERVED_BY;
@@ -74,11 +74,13 @@ fn unprobed_connection() -> Arc<Liveness> {
 
 /// The steps that all transports share.
 impl Call<'_> {
-    /// Sends `request` to the endpoint at `index`, and waits for as much of the response as decides about a retry.
+    /// Sends `request` to the endpoint at `index`, and waits for as much of the response as decides about a retry. `reserved` is
+    /// a slot that this node has kept for the call there.
     pub(super) async fn attempt(
         &self,
         index: EndpointIndex,
         mut request: OutboundRequest,
+        reserved: Option<UpstreamCall>,
         sent: Arc<SentOver>,
         now: Instant,
     ) -> Outcome {
@@ -89,15 +91,15 @@ impl Call<'_> {
         let outcome = match &endpoint.transport {
             Transport::Peer => self.send_to_peer(endpoint, request, attempt, &sent, now).await,
             Transport::Upstream(server) if server.protocol() == Protocol::Tcp => {
-                let response = self.send_to_tcp_server(server, request, &sent).await;
+                let response = self.send_to_tcp_server(server, reserved, request, &sent).await;
                 self.track_local(attempt, response)
             }
             Transport::Upstream(server) if server.protocol() == Protocol::Http => {
-                let response = self.send_to_http_server(server, request, &attempt, &sent).await;
+                let response = self.send_to_http_server(server, reserved, request, &attempt, &sent).await;
                 self.track_local(attempt, response)
             }
             Transport::Upstream(server) => {
-                let response = self.send_to_grpc_server(server, request, &sent, now).await;
+                let response = self.send_to_grpc_server(server, reserved, request, &sent, now).await;
                 self.track_local(attempt, response)
             }
             Transport::Handler(handler) => {
@@ -134,9 +136,7 @@ impl Call<'_> {
         let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key, now.into_std());
         attempt.is_repetition = self.idempotent && resend::is_repetition(headers);
         attempt.is_long_poll = self.is_long_poll;
-        if self.queues {
-            attempt.lines = Some(self.router.queue.lines().clone());
-        }
+        attempt.queues = self.queues;
         // The mark of a call that has waited in a queue travels to the last node, which counts the backlog of its processes.
         if !endpoint.is_peer() && headers.remove(QUEUED).is_some() {
             attempt.count_as_backlog();
@@ -152,8 +152,10 @@ impl Call<'_> {
         if !self.endpoints.get(index).is_peer() {
             // Only nodes read the header.
             headers.remove(SUBSET);
-        } else if self.endpoints.rank(index) == Rank::Eligible {
-            // That node has no instance in the subset, and would refuse a call for it.
+        } else if self.endpoints.rank(index) == Rank::Eligible
+            || self.reserved_at() == Some(&self.endpoints.get(index).node)
+        {
+            // That node has no instance in the subset, and would refuse a call for it. Or it has reserved a slot in any subset.
             headers.insert(SUBSET, ANY_SUBSET);
         }
     }
@@ -186,10 +188,12 @@ impl Call<'_> {
     async fn send_to_tcp_server(
         &self,
         server: &Arc<Upstream>,
+        reserved: Option<UpstreamCall>,
         mut request: OutboundRequest,
         sent: &SentOver,
     ) -> Outcome {
-        let join_socket = Box::pin(server.connect_tcp(self.method.info.path.method())).await?;
+        let slot = server.take_slot(reserved)?;
+        let join_socket = Box::pin(server.connect_tcp(slot, self.method.info.path.method())).await?;
         self.commit(request.headers_mut(), &unprobed_connection(), sent, Instant::now());
         Ok(join_socket(request.into_streaming().into_body()))
     }
@@ -199,28 +203,37 @@ impl Call<'_> {
     async fn send_to_http_server(
         &self,
         server: &Arc<Upstream>,
+        reserved: Option<UpstreamCall>,
         mut request: OutboundRequest,
         attempt: &Attempt,
         sent: &SentOver,
     ) -> Outcome {
         self.caller.identify(request.headers_mut(), &self.router.entry_node);
+        let slot = server.take_slot(reserved)?;
         // The pool dials and sends in one step, so the request may be on its way from here on.
         sent.set(&unprobed_connection());
-        Box::pin(server.send_http(request.into_streaming(), attempt.is_repetition, attempt.is_long_poll))
-            .await
+        Box::pin(server.send_http(
+            slot,
+            request.into_streaming(),
+            attempt.is_repetition,
+            attempt.is_long_poll,
+        ))
+        .await
     }
 
     /// Waits for a free HTTP/2 stream to a gRPC server, and sends the call over it.
     async fn send_to_grpc_server(
         &self,
         server: &Arc<Upstream>,
+        reserved: Option<UpstreamCall>,
         mut request: OutboundRequest,
         sent: &SentOver,
         mut now: Instant,
     ) -> Result<Response<impl ResponseBody + use<>>, Box<AttemptError>> {
         self.caller.identify(request.headers_mut(), &self.router.entry_node);
         let is_upload = matches!(request, OutboundRequest::Streaming(_));
-        let permit = timed(&mut now, pin!(server.connect(is_upload))).await?;
+        let slot = server.take_slot(reserved)?;
+        let permit = timed(&mut now, pin!(server.connect(slot, is_upload))).await?;
         self.commit(request.headers_mut(), permit.liveness(), sent, now);
         if self.method.info.streaming != StreamingKind::Unary {
             return Box::pin(permit.send_stream(request)).await;

@@ -290,6 +290,7 @@ impl UnaryCall<'_> {
                     idempotent: route.is_idempotent(method),
                     is_long_poll: route.is_long_poll,
                     queues: false,
+                    pass: None,
                     key: Some(UNBALANCED_KEY),
                 };
                 within(deadline, Box::pin(call.run(request))).await??

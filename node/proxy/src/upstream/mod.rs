@@ -33,8 +33,8 @@ mod state;
 
 #[doc(hidden)]
 pub use call::StreamEnd;
+pub(crate) use call::{QueueTicket, Upstream, UpstreamCall, hang_up};
 pub use call::{Seat, TcpInstance};
-pub(crate) use call::{Upstream, hang_up};
 #[doc(hidden)]
 pub use change::orders::{Registered, Selector};
 #[doc(hidden)]

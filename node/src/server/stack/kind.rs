@@ -10,6 +10,8 @@ use http::{HeaderMap, Method, Request, Version, header};
 use p2p_core::method::StreamingKind;
 use tonic::body::Body;
 
+const TICKET_METHOD: &str = "p2p.v1.QueueService/AwaitSlot";
+
 /// gRPC is POST over HTTP/2 with its own media type; the gateway handles everything else.
 pub(in crate::server) fn is_grpc(request: &Request<Body>) -> bool {
     request.version() == Version::HTTP_2
@@ -39,7 +41,10 @@ impl<'a> Asked<'a> {
 
     pub(in crate::server) fn of_call(method: Option<&'a RegisteredMethod>) -> Self {
         method.map_or(Self::UNKNOWN, |method| {
-            let weight = if method.access == Access::Node {
+            let weight = if method.info.path.as_str() == TICKET_METHOD {
+                // A ticket stands for a user's call, so no number of them may keep out gossip.
+                Weight::Forwarded
+            } else if method.access == Access::Node {
                 Weight::Vital
             } else if !is_observation(method.class) {
                 Weight::Client

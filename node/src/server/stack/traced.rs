@@ -45,9 +45,9 @@ impl Stack {
         let grpc = is_grpc(request);
         let known = self.registry().table().methods.get(path).cloned().filter(|_| grpc);
         let endpoint = if grpc { None } else { Endpoint::resolve(path).ok() };
-        // Monitoring and gossip would begin a trace every second.
+        // Monitoring, gossip and queue tickets would begin a trace every second.
         let asked = if grpc { Asked::of_call(known.as_deref()) } else { Asked::of_endpoint(endpoint) };
-        if trace.begins() && matches!(asked.weight, Weight::Vital | Weight::Watch) {
+        if trace.begins() && matches!(asked.weight, Weight::Vital | Weight::Watch | Weight::Forwarded) {
             return None;
         }
         let span = trace.record(request.headers())?;

@@ -4,10 +4,15 @@
 //! |---|---|---|
 //! | before its first attempt, if no instance is known to serve | [`Queue::await_instance`] | one serves |
 //! | after attempts that provably reached no server, since news of a stopped one takes a moment | [`Queue::send`] | the same |
-//! | for capacity, if every instance is busy, or others wait ahead of it | [`Queue::send`] | `lines` releases it |
+//! | for capacity, if every instance is busy | [`Queue::send`] | a provider reserves a slot, or its ticket ends |
 //!
 //! `obstacle` tells these cases apart. Each wait runs in [`Queue::hold`], and ends with a new authorization. A call
 //! keeps its [`Place`] among the waiting calls from its first wait until a server responds.
+//!
+//! | file | its part in a wait for capacity |
+//! |---|---|
+//! | `lines` `ticket` | at the entry node: which calls present a ticket, and where; presenting it |
+//! | `provider` `reservations` | at the provider: the ticket's wait for a slot; the slot's wait for its call |
 //!
 //! | term | meaning |
 //! |---|---|
@@ -17,15 +22,19 @@
 //! | place | a call's share of this node's room for waiting calls |
 //! | line | the calls that wait for the same busy instances |
 //! | position | a call's rank in its line, by its arrival at this node |
-//! | turn | the moment at which a call may make its next pass: its line releases it, or a pause has ended |
+//! | ticket | a call's claim to the next free slot at one provider, which serves the oldest first |
+//! | turn | the moment at which a call may make its next pass: its ticket or a pause has ended |
 
 mod lines;
 mod obstacle;
+mod provider;
+mod reservations;
 #[cfg(test)]
 mod tests;
+mod ticket;
 
-pub(super) use lines::Lines;
-pub(super) use obstacle::{QUEUED, blame_backlog};
+pub use obstacle::TICKETS;
+pub(super) use obstacle::{Pass, QUEUED, blame_backlog};
 
 use super::{
     RouteSettings,
@@ -36,18 +45,21 @@ use crate::{
     insight::Trail,
     limit::{Limits, Slot},
     registry::{Method, Registry},
+    upstream::UpstreamCall,
 };
-use http::{Extensions, HeaderValue, Request};
-use lines::LineId;
+use http::{Extensions, HeaderMap, Request};
+use lines::{LineId, Lines};
 use obstacle::Obstacle;
 use p2p_auth::auth::{Auth, Caller, access_of};
-use p2p_core::{MethodPath, NodeId, Protocol, ServiceName, backlog::Position};
+use p2p_core::{MethodPath, Moment, NodeId, Protocol, ServiceName, backlog::Position};
 use p2p_runtime::error::{Fault, Reason};
 use p2p_transport::replay::Replay;
+use reservations::Reservations;
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
+use ticket::ReservedSlot;
 use tokio::{
     sync::SetOnce,
     time::{Instant, sleep, timeout_at},
@@ -67,10 +79,11 @@ pub(super) struct Queue {
     registry: Arc<Registry>,
     auth: Arc<Auth>,
     steering: Steering,
-    lines: Arc<Lines>,
+    lines: Lines,
+    reservations: Arc<Reservations>,
     /// Without limits, no call waits for its `queue_timeout`.
     limits: OnceLock<Arc<Limits>>,
-    /// Set when this node stops, which ends all waits for a `queue_timeout`.
+    /// Set when this node stops, which ends all waits for a `queue_timeout`, and all tickets.
     closed: SetOnce<()>,
 }
 
@@ -111,6 +124,8 @@ struct QueuedCall<'a> {
     call: Dispatch<'a>,
     line: LineId,
     position: Position,
+    /// Since when its line has not been empty, while it waits for capacity.
+    busy_since: Option<Moment>,
     /// `None` before its first wait.
     place: Option<Place>,
     /// The source of the request for each pass.
@@ -126,6 +141,7 @@ impl Queue {
             auth,
             steering,
             lines: Lines::new(),
+            reservations: Arc::default(),
             limits: OnceLock::new(),
             closed: SetOnce::new(),
         }
@@ -139,9 +155,9 @@ impl Queue {
         self.closed.set(()).ok();
     }
 
-    /// The lines, which must hear of each call that ends under a route with `queue_timeout`.
-    pub(super) fn lines(&self) -> &Arc<Lines> {
-        &self.lines
+    /// Takes the slot that this node has reserved for the call of `caller` with these `headers`, if it has.
+    pub(super) fn redeem(&self, headers: &HeaderMap, caller: &Caller) -> Option<UpstreamCall> {
+        self.reservations.redeem(headers, caller.forwarded_by.as_ref().unwrap_or(self.registry.node()))
     }
 
     /// Whether calls of the service or pattern `name` have waited too long for capacity at `node`.
@@ -183,15 +199,16 @@ impl Queue {
         let extensions = request.extensions().clone();
         let line = || self.line_of(call.method, target.as_ref());
         let mut refusal = None;
-        // A call is sent at once if it has not waited yet (it has no place), and no others wait ahead of it (it finds no line).
-        // Calls that have waited for an instance all wake together, so they must first find their order in a line.
+        // Behind others, a call is likely to be refused. It counts as waiting from the start, so that more of its request is kept.
         if place.is_none() && !self.lines.exists(line) {
-            let result = async { call.send(&route, target.as_ref(), request)?.await }.await;
-            let Some(obstacle) = Obstacle::of(&result, self.registry.node()) else { return result };
+            let pass = Pass::default();
+            let first = Dispatch { pass: Some(&pass), ..call };
+            let result = async { first.send(&route, target.as_ref(), request)?.await }.await;
+            let Some(obstacle) = Obstacle::of(&result, &pass) else { return result };
             refusal = Some(Refusal { obstacle, result });
         }
         let position = self.lines.position(Instant::from_std(call.caller.arrived));
-        let queued = QueuedCall { call, line: line(), position, place, replay, extensions };
+        let queued = QueuedCall { call, line: line(), position, busy_since: None, place, replay, extensions };
         // Boxed, so that the future of a call that need not wait stays small.
         Box::pin(self.send_in_turn(queued, refusal)).await
     }
@@ -203,21 +220,27 @@ impl Queue {
                 return refusal.expect("a request is whole until it is sent").result;
             };
             let obstacle = refusal.as_ref().map(|refusal| refusal.obstacle.clone());
-            let found = self.await_next_pass(&mut queued, obstacle).await?;
+            let mut reserved = None;
+            let found = self.await_next_pass(&mut queued, obstacle, &mut reserved).await?;
             // A call that waits no longer ends with its last refusal. If it has had no pass yet, it still gets one.
             if found.is_none()
                 && let Some(refusal) = refusal
             {
                 return refusal.result;
             }
-            let result = self.pass(&queued, found, request).await;
-            let Some(obstacle) = Obstacle::of(&result, self.registry.node()) else { return result };
+            let (result, obstacle) = self.pass(&queued, found, reserved, request).await;
+            let Some(obstacle) = obstacle else { return result };
             refusal = Some(Refusal { obstacle, result });
         }
     }
 
-    /// Waits until a call that has met `obstacle`, or has had no pass yet, may be sent.
-    async fn await_next_pass(&self, queued: &mut QueuedCall<'_>, obstacle: Option<Obstacle>) -> Waited {
+    /// Waits until a call that has met `obstacle`, or has had no pass yet, may be sent. Sets `reserved` if it gets a slot.
+    async fn await_next_pass(
+        &self,
+        queued: &mut QueuedCall<'_>,
+        obstacle: Option<Obstacle>,
+        reserved: &mut Option<ReservedSlot>,
+    ) -> Waited {
         // A caller that names a node must learn that it is away.
         if obstacle == Some(Obstacle::Away) && queued.line.target.is_some() {
             return Ok(None);
@@ -225,13 +248,19 @@ impl Queue {
         let wanted = Wanted::of(queued.call.method, queued.call.caller);
         let Some(permit) = self.permit(wanted, queued.place.take())? else { return Ok(None) };
         queued.place = Some(permit.place.clone());
+        let busy_since = queued.busy_since.take();
         let turn = async {
-            match &obstacle {
+            match obstacle {
                 Some(Obstacle::Away) => sleep(RETRY_PAUSE).await,
-                Some(Obstacle::Busy(node)) => {
-                    self.lines.await_turn(&queued.line, queued.position, Some(node)).await
+                Some(Obstacle::Busy(reports)) => {
+                    let in_line = self.lines.join(&queued.line, queued.position, busy_since);
+                    queued.busy_since = Some(in_line.busy_since);
+                    for (provider, report) in reports {
+                        in_line.note(&provider, report);
+                    }
+                    *reserved = self.await_capacity(queued.call, queued.line.target.as_ref(), in_line).await;
                 }
-                None => self.lines.await_turn(&queued.line, queued.position, None).await,
+                None => {}
             }
         };
         self.hold(wanted, &permit, &queued.replay, &queued.extensions, turn).await
@@ -242,19 +271,27 @@ impl Queue {
         &self,
         queued: &QueuedCall<'_>,
         found: Option<Arc<Method>>,
+        reserved: Option<ReservedSlot>,
         mut request: Box<Request<Body>>,
-    ) -> Routed {
+    ) -> (Routed, Option<Obstacle>) {
         let call = queued.call;
         request.extensions_mut().clone_from(&queued.extensions);
-        request.headers_mut().insert(QUEUED, HeaderValue::from_static("1"));
-        let current = found.or_else(|| self.registry.find(call.method.info.path.as_wire()));
-        let method = match &current {
-            // The call was admitted under its protocol, and must not reach a server of another.
-            Some(current) if current.protocol() == call.method.protocol() => current,
-            Some(_) | None => call.method,
-        };
+        let mark = reserved.as_ref().map_or(1, |reserved| reserved.id.get());
+        request.headers_mut().insert(QUEUED, mark.into());
+        let current = found.or_else(|| self.current_method(call.method));
+        let method = current.as_deref().unwrap_or(call.method);
         let route = RouteSettings::of(call.router, method);
-        Dispatch { method, ..call }.send(&route, queued.line.target.as_ref(), request)?.await
+        let pass = Pass::new(reserved.as_ref().map(|reserved| reserved.provider.clone()));
+        let call = Dispatch { method, pass: Some(&pass), ..call };
+        let result = async { call.send(&route, queued.line.target.as_ref(), request)?.await }.await;
+        let obstacle = Obstacle::of(&result, &pass);
+        (result, obstacle)
+    }
+
+    /// `method` with the instances that it has now. A call was admitted under its protocol, and must not reach a server of another.
+    fn current_method(&self, method: &Method) -> Option<Arc<Method>> {
+        let current = self.registry.find(method.info.path.as_wire())?;
+        if current.protocol() == method.protocol() { Some(current) } else { None }
     }
 
     fn line_of(&self, method: &Method, target: Option<&NodeId>) -> LineId {

@@ -1,38 +1,67 @@
-//! Why a call has reached no server, and how a provider tells that a backlog keeps it busy.
+//! Why a pass has reached no server, and what nodes tell each other about that.
 
 use crate::{insight::reason_in, router::dispatch::Routed};
 use http::HeaderName;
-use p2p_core::NodeId;
+use p2p_core::{NodeId, backlog::Report};
 use p2p_runtime::error::{Fault, Reason, UNPROCESSED};
+use p2p_transport::lock;
+use std::sync::Mutex;
 
-/// Request header between nodes: the call has waited in a queue.
+/// Request header between nodes: the call has waited in a queue. Its value is the id of its reservation, or else 1.
 pub(in crate::router) const QUEUED: HeaderName = HeaderName::from_static("p2p-queued");
+/// Response header between nodes: the provider is busy, and the call may wait. Its value is the number of tickets that wait
+/// there, or `none` if the provider offers no ticket.
+#[doc(hidden)]
+pub const TICKETS: HeaderName = HeaderName::from_static("p2p-tickets");
 /// The key in a fault's metadata which says that calls that have waited in a queue, at any entry node, use capacity of the busy
 /// instance.
 const BACKLOG: &str = "backlog";
+
+/// What the queue and the retry loop tell each other during one pass.
+#[derive(Debug, Default)]
+pub(in crate::router) struct Pass {
+    /// The provider that keeps a slot for the call, and so gets its first attempt.
+    pub(in crate::router) reserved_at: Option<NodeId>,
+    reports: Mutex<Vec<(NodeId, Report)>>,
+}
+
+impl Pass {
+    pub(super) fn new(reserved_at: Option<NodeId>) -> Self {
+        Self { reserved_at, reports: Mutex::default() }
+    }
+
+    /// Records how an attempt at `provider` has failed. Of the instances of this node, the most promising one counts.
+    pub(in crate::router) fn note(&self, provider: &NodeId, report: Report) {
+        let mut reports = lock(&self.reports);
+        match reports.iter_mut().find(|(node, _)| node == provider) {
+            Some((_, earlier)) => *earlier = report.min(*earlier),
+            None => reports.push((provider.clone(), report)),
+        }
+    }
+}
 
 /// Why a pass has reached no server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     /// Every instance was unreachable, unhealthy or gone.
     Away,
-    /// This provider, the last that was tried, had no capacity left.
-    Busy(NodeId),
+    /// Some instance had no capacity left. Holds what each provider has said.
+    Busy(Vec<(NodeId, Report)>),
 }
 
 impl Obstacle {
-    /// The obstacle of a pass at the node `here`. After an attempt that a server may have begun, the retry loop reports that
+    /// The obstacle of a `pass` with this `result`. After an attempt that a server may have begun, the retry loop reports that
     /// one, and there is no obstacle.
-    pub(super) fn of(result: &Routed, here: &NodeId) -> Option<Self> {
-        let (reason, node) = match result {
-            Err(fault) => (fault.reason, here),
-            Ok((response, node)) if response.headers().contains_key(UNPROCESSED) => {
-                (reason_in(response.headers())?, node)
+    pub(super) fn of(result: &Routed, pass: &Pass) -> Option<Self> {
+        let reason = match result {
+            Err(fault) => fault.reason,
+            Ok((response, _)) if response.headers().contains_key(UNPROCESSED) => {
+                reason_in(response.headers())?
             }
             Ok(_) => return None,
         };
         if reason == Reason::ProviderBusy {
-            return Some(Self::Busy(node.clone()));
+            return Some(Self::Busy(std::mem::take(&mut lock(&pass.reports))));
         }
         let away =
             [Reason::NoProvider, Reason::NotProvided, Reason::ProviderUnreachable, Reason::ShuttingDown];

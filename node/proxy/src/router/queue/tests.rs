@@ -10,14 +10,13 @@ use p2p_auth::{
 use p2p_config::Config;
 use p2p_core::{
     Principal,
-    backlog::OVERLOADED_AFTER,
+    backlog::{OVERLOADED_AFTER, Report, TICKET_LIFETIME, TICKETS_MAX},
     policy::{Policy, Route},
 };
 use p2p_runtime::telemetry::Metrics;
 use std::pin::{Pin, pin};
-use tokio::{task::JoinHandle, time::advance};
+use tokio::time::advance;
 
-const MILLISECOND: Duration = Duration::from_millis(1);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn line() -> LineId {
@@ -32,93 +31,35 @@ fn node(name: &str) -> NodeId {
     name.parse().unwrap()
 }
 
-/// Lets a call at `position` wait for its turn, after the provider `w` has been too busy for it.
-async fn refused(lines: &Arc<Lines>, position: Position) -> JoinHandle<()> {
-    let lines = lines.clone();
-    let call = tokio::spawn(async move { lines.await_turn(&line(), position, Some(&node("w"))).await });
-    tokio::task::yield_now().await;
-    call
-}
-
-/// Positions in the order of their arrival, which was long enough ago for the longest pause of the timer.
-async fn arrivals<const N: usize>(lines: &Lines) -> [Position; N] {
-    let positions = std::array::from_fn(|_| lines.position(Instant::now()));
-    advance(Duration::from_secs(1)).await;
-    positions
-}
-
-/// Which of the `calls` have been released, without any time passing.
-async fn released(calls: &[JoinHandle<()>]) -> Vec<bool> {
-    tokio::task::yield_now().await;
-    calls.iter().map(JoinHandle::is_finished).collect()
-}
-
 #[tokio::test(start_paused = true)]
-async fn each_call_that_ends_releases_the_next_in_the_order_of_arrival() {
-    let lines = Lines::new();
-    let [first, second, third] = arrivals(&lines).await;
-    let calls = [refused(&lines, second).await, refused(&lines, third).await, refused(&lines, first).await];
-    lines.note_end(&name("shop.Stock"));
-    assert_eq!(released(&calls).await, [false, false, false]);
-    lines.note_end(&name("shop.Orders"));
-    assert_eq!(released(&calls).await, [false, false, true]);
-    lines.note_end(&name("shop.*"));
-    assert_eq!(released(&calls).await, [true, false, true]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_newcomer_stays_behind_a_call_that_is_refused_again() {
-    let lines = Lines::new();
-    let [first, newcomer] = arrivals(&lines).await;
-    let call = refused(&lines, first).await;
-    lines.note_end(&name("shop.Orders"));
-    call.await.unwrap();
+async fn a_call_beyond_the_oldest_moves_up_when_one_leaves() {
+    let (lines, id) = (Lines::new(), line());
+    let join = || lines.join(&id, lines.position(Instant::now()), None);
+    let mut oldest: Vec<_> = (0..TICKETS_MAX).map(|_| join()).collect();
+    let mut next = join();
+    assert!(oldest.iter_mut().all(|call| call.await_admission().now_or_never().is_some()));
+    assert!(next.await_admission().now_or_never().is_none());
+    oldest.pop();
+    assert!(next.await_admission().now_or_never().is_some());
     assert!(lines.exists(line));
-    let calls = [refused(&lines, newcomer).await, refused(&lines, first).await];
-    lines.note_end(&name("shop.Orders"));
-    assert_eq!(released(&calls).await, [false, true]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_call_that_gives_up_passes_its_turn_on() {
-    let lines = Lines::new();
-    let [first, second] = arrivals(&lines).await;
-    let cancelled = refused(&lines, first).await;
-    let calls = [refused(&lines, second).await];
-    cancelled.abort();
-    assert!(cancelled.await.is_err());
-    lines.note_end(&name("shop.Orders"));
-    assert_eq!(released(&calls).await, [true]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_timer_finds_a_place_that_another_node_has_freed_within_milliseconds() {
-    let lines = Lines::new();
-    let began = Instant::now();
-    refused(&lines, lines.position(began)).await.await.unwrap();
-    assert!(began.elapsed() <= 3 * MILLISECOND, "{:?}", began.elapsed());
-    sleep(4 * MILLISECOND).await;
+    drop((oldest, next));
     assert!(!lines.exists(line));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_line_is_overloaded_after_a_minute_of_refusals() {
-    let lines = Lines::new();
+async fn a_line_is_overloaded_after_a_minute_of_tickets() {
+    let (lines, id) = (Lines::new(), line());
     let began = Instant::now();
     let position = lines.position(began);
-    let mut passes = 0;
-    while began.elapsed() < OVERLOADED_AFTER {
-        assert!(!lines.is_overloaded(&name("shop.Orders"), &node("w")));
-        lines.await_turn(&line(), position, Some(&node("w"))).await;
-        passes += 1;
+    let mut busy_since = None;
+    while began.elapsed() <= OVERLOADED_AFTER {
+        let call = lines.join(&id, position, busy_since);
+        call.note(&node("w"), Report::Tickets(0));
+        assert_eq!(lines.is_overloaded(&name("shop.*"), &node("w")), began.elapsed() == OVERLOADED_AFTER);
+        assert!(!lines.is_overloaded(&name("shop.Stock"), &node("w")));
+        busy_since = Some(call.busy_since);
+        advance(TICKET_LIFETIME).await;
     }
-    assert!(passes < 700, "{passes} passes");
-    assert!(lines.is_overloaded(&name("shop.Orders"), &node("w")));
-    assert!(!lines.is_overloaded(&name("shop.Orders"), &node("other")));
-
-    let call = refused(&lines, position).await;
-    lines.note_end(&name("shop.Orders"));
-    call.await.unwrap();
     assert!(!lines.is_overloaded(&name("shop.Orders"), &node("w")), "it has emptied");
 }
 

@@ -87,12 +87,11 @@ impl Upstream {
     /// waiting for the response is no sign that the server hangs.
     pub(crate) async fn send_http(
         self: &Arc<Self>,
+        slot: UpstreamCall,
         call: Box<Request<Body>>,
         is_repetition: bool,
         is_long_poll: bool,
     ) -> Result<Response<Body>, Box<AttemptError>> {
-        let slot = self.take_slot()?;
-
         // Decode the request. Its metadata is read first, since decoding consumes the call.
         let owner = Owner::of(call.headers(), self.settings.share_connections);
         let is_last_of_client = http_call::is_last(call.headers());

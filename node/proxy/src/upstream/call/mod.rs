@@ -6,6 +6,7 @@
 //! | `mod` `status` | a gRPC call; its status if the process sent none |
 //! | `http1` `exchange` `expect` `upload` | an HTTP request; its end; `Expect: 100-continue`; its body |
 //! | `tcp` `hang_up` | a TCP connection; one that the server ends at once |
+//! | `slots` | `max_concurrent`, and the tickets that wait for a slot |
 //! | `traffic` `counts` | the open calls of an instance, which outlive its definitions; how its calls have ended |
 
 mod counts;
@@ -13,11 +14,13 @@ mod exchange;
 mod expect;
 pub(crate) mod hang_up;
 mod http1;
+mod slots;
 mod status;
 mod tcp;
 pub(super) mod traffic;
 mod upload;
 
+pub(crate) use slots::{QueueTicket, UpstreamCall};
 pub use tcp::{Seat, TcpInstance};
 
 use super::{
@@ -37,7 +40,7 @@ use futures_util::{
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri, header};
 use http_body::{Body as HttpBody, Frame};
 use p2p_config::{SeedHost, UpstreamAddress};
-use p2p_core::{Moment, Protocol, balancer::RetryReason, outcome::CallOutcome};
+use p2p_core::{Moment, Protocol, backlog::Report, balancer::RetryReason, outcome::CallOutcome};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
     log::Throttle,
@@ -160,13 +163,34 @@ impl Upstream {
         }
     }
 
-    /// Counts a call as in flight, unless the process is barred by its health check or has `max_concurrent` calls.
-    fn take_slot(self: &Arc<Self>) -> Result<UpstreamCall, Box<AttemptError>> {
+    /// Counts a call that has failed because the process had no room for it.
+    pub(crate) fn count_busy(&self) {
+        self.metrics.call_failed("busy");
+    }
+
+    /// Counts a call as in flight, unless the process is barred by its health check or has no slot for it. Free slots belong to
+    /// the tickets that wait, whose calls then bring them as `reserved`.
+    pub(crate) fn take_slot(
+        self: &Arc<Self>,
+        reserved: Option<UpstreamCall>,
+    ) -> Result<UpstreamCall, Box<AttemptError>> {
         if self.traffic.barred.load(Ordering::SeqCst) {
             let fault = self.fault(Reason::NotProvided, "fails its health check");
             return Err(AttemptError::new(RetryReason::Refused, fault));
         }
-        UpstreamCall::take(self).map_err(|fault| self.busy(fault))
+        if let Some(slot) = reserved {
+            return Ok(slot);
+        }
+        let most = self.settings.max_concurrent;
+        let tickets = if most.is_some() { self.traffic.tickets.count() } else { 0 };
+        if tickets == 0
+            && let Some(slot) = UpstreamCall::take(self)
+        {
+            return Ok(slot);
+        }
+        let most = most.map_or(u32::MAX, NonZeroU32::get);
+        let told = format!("takes no more than {most} calls at a time (max_concurrent)");
+        Err(AttemptError::busy(Report::Tickets(tickets), self.fault(Reason::ProviderBusy, &told)))
     }
 
     pub(crate) fn protocol(&self) -> Protocol {
@@ -183,9 +207,13 @@ impl Upstream {
             Box::pin(async move {
                 // The size of the request is unknown.
                 let is_upload = true;
-                let permit = match upstream.connect(is_upload).await {
+                let connected = async { upstream.connect(upstream.take_slot(None)?, is_upload).await };
+                let permit = match connected.await {
                     Ok(permit) => permit,
                     Err(error) => {
+                        if error.is_busy() {
+                            upstream.count_busy();
+                        }
                         return error
                             .result
                             .map_err(|fault| Box::new(Refused { fault, tried: false, request }));
@@ -211,14 +239,17 @@ impl Upstream {
         }
     }
 
-    /// Reserves a slot and an HTTP/2 stream for a call, which `is_upload` unless its request is small and complete. Sends nothing.
-    pub(crate) async fn connect(self: &Arc<Self>, is_upload: bool) -> Result<CallPermit, Box<AttemptError>> {
-        let slot = self.take_slot()?;
+    /// Reserves an HTTP/2 stream for the call in `slot`, which `is_upload` unless its request is small and complete. Sends nothing.
+    pub(crate) async fn connect(
+        &self,
+        slot: UpstreamCall,
+        is_upload: bool,
+    ) -> Result<CallPermit, Box<AttemptError>> {
         match self.channel.reserve(is_upload).await {
             Ok(Some(stream)) => Ok(CallPermit { slot, stream }),
             Ok(None) => {
                 let told = "takes no more concurrent calls over the connections that this node has to it";
-                Err(self.busy(self.fault(Reason::ProviderBusy, told)))
+                Err(AttemptError::busy(Report::Busy, self.fault(Reason::ProviderBusy, told)))
             }
             Err(error) => Err(self.not_sent(error.word(), &error.to_string())),
         }
@@ -231,11 +262,6 @@ impl Upstream {
             Some(path) => format!("/{path}").parse().unwrap_or_default(),
             None => Uri::default(),
         };
-    }
-
-    /// The error of an attempt for which the process has no room.
-    fn busy(&self, fault: Fault) -> Box<AttemptError> {
-        self.refuse("busy", RetryReason::Refused, fault)
     }
 
     /// The error of an attempt that has not reached the process. `label` is for the metrics, and `why` for the log.
@@ -457,38 +483,6 @@ fn not_grpc(status: StatusCode, headers: &HeaderMap) -> Option<String> {
 fn is_grpc_content_type(content_type: &[u8]) -> bool {
     let Some(rest) = content_type.strip_prefix(b"application/grpc") else { return false };
     rest.is_empty() || rest.starts_with(b"+") || rest.starts_with(b";")
-}
-
-/// A call in flight at the upstream, counted until its answer has been read or dropped.
-#[derive(Debug)]
-struct UpstreamCall {
-    upstream: Arc<Upstream>,
-}
-
-impl UpstreamCall {
-    /// For a call that was just added to `in_flight`.
-    fn counted(upstream: &Arc<Upstream>) -> Self {
-        upstream.metrics.in_flight.inc();
-        Self { upstream: upstream.clone() }
-    }
-
-    /// Adds a call to `in_flight`, unless that has reached `max_concurrent`.
-    fn take(upstream: &Arc<Upstream>) -> Result<Self, Fault> {
-        let most = upstream.settings.max_concurrent.map_or(u32::MAX, NonZeroU32::get);
-        let one_more = |calls| if calls < most { Some(calls + 1) } else { None };
-        if upstream.traffic.in_flight.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_err() {
-            let what = format!("takes no more than {most} calls at a time (max_concurrent)");
-            return Err(upstream.fault(Reason::ProviderBusy, &what));
-        }
-        Ok(Self::counted(upstream))
-    }
-}
-
-impl Drop for UpstreamCall {
-    fn drop(&mut self) {
-        self.upstream.traffic.in_flight.fetch_sub(1, Ordering::Relaxed);
-        self.upstream.metrics.in_flight.dec();
-    }
 }
 
 /// Passes on an upstream's body as it arrives. If it breaks or ends without a status, the caller gets trailers that say so: a

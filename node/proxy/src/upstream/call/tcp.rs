@@ -39,6 +39,7 @@ impl Upstream {
     /// Dials a TCP service for a call of `method`. The result turns the request into the response.
     pub(crate) async fn connect_tcp(
         self: &Arc<Self>,
+        slot: UpstreamCall,
         method: &str,
     ) -> Result<impl FnOnce(Body) -> Response<Body> + use<>, Box<AttemptError>> {
         if method != tcp::METHOD {
@@ -47,7 +48,6 @@ impl Upstream {
             return Err(AttemptError::new(RetryReason::Refused, fault));
         }
         let failed = |label, why: String| self.refuse(label, RetryReason::NotSent, self.unreachable(&why));
-        let slot = self.take_slot()?;
         let end = self.stream_end();
         let stream = self
             .channel

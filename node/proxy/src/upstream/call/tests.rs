@@ -100,3 +100,77 @@ async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let lost = "p2p_upstream_call_failures_total{service=\"shop.Stock\",reason=\"lost\"} 0";
     assert!(text.lines().any(|line| line == lost), "{text}");
 }
+
+/// An instance with `max_concurrent: 1`, and the call that takes its slot.
+async fn busy_instance() -> (Arc<Upstream>, UpstreamCall) {
+    let mut settings = process().await;
+    settings.max_concurrent = NonZeroU32::new(1);
+    let channel =
+        crate::upstream::connection::channel::open(&settings, &Arc::default()).expect("without TLS");
+    let metrics = Metrics::default().register(UpstreamMetrics::register);
+    let id = UpstreamId::parse("shop.Stock").expect("a name");
+    let upstream = Upstream::new(id, settings, channel, Arc::default(), &metrics);
+    let slot = upstream.take_slot(None).expect("a free slot");
+    (upstream, slot)
+}
+
+fn ticket(instances: &[&Arc<Upstream>], age_seconds: u64) -> QueueTicket {
+    let arrived = tokio::time::Instant::now() - std::time::Duration::from_secs(age_seconds);
+    QueueTicket::present(instances.iter().copied().cloned().collect(), arrived)
+}
+
+fn slot_of(ticket: &mut QueueTicket) -> Option<UpstreamCall> {
+    ticket.slot().now_or_never().flatten()
+}
+
+#[tokio::test]
+async fn a_free_slot_goes_to_the_oldest_ticket_and_to_no_newcomer() {
+    let (instance, mut slot) = busy_instance().await;
+    let [mut middle, mut youngest, given_up, mut oldest] =
+        [20, 10, 40, 30].map(|age| ticket(&[&instance], age));
+    drop(given_up);
+    for next in [&mut oldest, &mut middle, &mut youngest] {
+        assert!(slot_of(next).is_none());
+        drop(slot);
+        assert!(instance.take_slot(None).expect_err("reserved").is_busy());
+        slot = slot_of(next).expect("its turn");
+    }
+    drop(slot);
+    assert!(instance.take_slot(None).is_ok());
+}
+
+#[tokio::test]
+async fn a_ticket_gets_one_slot_of_its_own_instances_and_passes_it_on_unused() {
+    let ((blue, at_blue), (green, at_green)) = (busy_instance().await, busy_instance().await);
+    let mut only_blue = ticket(&[&blue], 30);
+    let any = ticket(&[&blue, &green], 20);
+    let mut last = ticket(&[&blue, &green], 10);
+    drop(at_green);
+    assert!(slot_of(&mut only_blue).is_none() && slot_of(&mut last).is_none());
+    drop(any);
+    assert!(slot_of(&mut last).expect("passed on").is_at(&green));
+    drop(at_blue);
+    assert!(slot_of(&mut only_blue).expect("its instance").is_at(&blue));
+    assert_eq!((blue.in_flight(), green.in_flight(), last.leave()), (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn no_slot_is_lost_or_given_twice_among_threads() {
+    let ((one, _), (other, _)) = (busy_instance().await, busy_instance().await);
+    let mut callers = tokio::task::JoinSet::new();
+    for _ in 0..8 {
+        let (one, other) = (one.clone(), other.clone());
+        callers.spawn(async move {
+            for round in 0..2000 {
+                let mut ticket = ticket(&[&one, &other], 0);
+                // Each third caller gives up at once.
+                if round % 3 > 0 {
+                    let slot = ticket.slot().await.expect("a slot");
+                    assert_eq!(slot.upstream.in_flight(), 1);
+                }
+            }
+        });
+    }
+    callers.join_all().await;
+    assert_eq!((one.in_flight(), other.in_flight()), (0, 0));
+}

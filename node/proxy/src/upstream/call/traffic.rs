@@ -1,6 +1,6 @@
 //! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
 
-use super::counts::CallCounter;
+use super::{counts::CallCounter, slots::TicketLine};
 use crate::{endpoint::moment, upstream::UpstreamId};
 use p2p_core::{Moment, stats::hang::Unanswered};
 use p2p_transport::{count::GuardCount, lock};
@@ -20,6 +20,7 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) in_flight: AtomicU32,
+    pub(crate) tickets: TicketLine,
     /// Whether it may get no call at all, whatever other nodes still believe.
     pub(crate) barred: AtomicBool,
     /// The TCP connections on which it has sent bytes, and which it has not closed.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as _, Frame};
 use p2p_core::{method::StreamingKind, outcome::CallOutcome};
-use p2p_proxy::insight::Tracked;
+use p2p_proxy::{insight::Tracked, router::TICKETS};
 use p2p_runtime::error::call_outcome;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -92,6 +92,8 @@ pub(in crate::server) struct Call {
     outcome: CallOutcome,
     timeout: Option<Duration>,
     is_stream: bool,
+    /// Whether this node was too busy for the call, which now waits at its entry node.
+    is_deferred: bool,
     act: Option<Box<Act>>,
     /// The call's span, if it is traced.
     pub(super) span: Option<Box<Span>>,
@@ -113,6 +115,7 @@ impl Call {
             outcome: CallOutcome::Cancelled,
             timeout: None,
             is_stream,
+            is_deferred: false,
             act: None,
             span: None,
             tracked: None,
@@ -144,6 +147,7 @@ impl Call {
         if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
             self.outcome = call_outcome(headers).unwrap_or(self.outcome);
+            self.is_deferred = self.outcome == CallOutcome::Overloaded && headers.contains_key(TICKETS);
             if let Some(tracked) = &self.tracked {
                 tracked.note(headers);
             }
@@ -169,6 +173,10 @@ impl Drop for Call {
         if let Some(span) = &mut self.span {
             span.finish(code, outcome);
         }
-        self.method.metrics.finish(&self.counted, code, outcome, now - self.started);
+        if self.is_deferred {
+            self.method.metrics.withdraw(&self.counted);
+        } else {
+            self.method.metrics.finish(&self.counted, code, outcome, now - self.started);
+        }
     }
 }

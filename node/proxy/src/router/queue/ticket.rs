@@ -1,0 +1,119 @@
+//! A call's wait for a busy instance, as its entry node sees it: the call presents a ticket, and gets a reservation.
+
+use super::{Queue, lines::InLine, provider::TicketEnd, reservations::Reservation};
+use crate::{
+    registry::Endpoint,
+    router::{RouteSettings, dispatch::Dispatch},
+};
+use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
+use p2p_auth::auth::PRINCIPAL;
+use p2p_core::{
+    NodeId,
+    backlog::{Report, TICKET_LIFETIME, pause_without_ticket},
+};
+use p2p_proto::v1::{AwaitSlotRequest, AwaitSlotResponse, queue_service_client::QueueServiceClient};
+use std::{num::NonZeroU64, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Streaming;
+
+/// How long an entry node waits for the end of a ticket, which includes a round trip.
+const RESPONSE_TIMEOUT: Duration = TICKET_LIFETIME.saturating_mul(2);
+
+/// A slot that a provider keeps for a call, until the call takes it or this is dropped.
+pub(super) struct ReservedSlot {
+    pub(super) provider: NodeId,
+    pub(super) id: NonZeroU64,
+    _kept_by: KeptBy,
+}
+
+#[expect(dead_code, reason = "each is held only to be dropped")]
+enum KeptBy {
+    ThisNode(Reservation),
+    Stream(Box<Streaming<AwaitSlotResponse>>),
+}
+
+impl Queue {
+    /// Waits until `call` should make its next pass. Without a reserved slot, that pass tries the providers anew.
+    pub(super) async fn await_capacity(
+        &self,
+        call: Dispatch<'_>,
+        target: Option<&NodeId>,
+        mut in_line: InLine<'_>,
+    ) -> Option<ReservedSlot> {
+        in_line.await_admission().await;
+        let current = self.current_method(call.method);
+        let call = Dispatch { method: current.as_deref().unwrap_or(call.method), ..call };
+        let route = RouteSettings::of(call.router, call.method);
+        let mut candidates = call.candidates(&route, target);
+        // The instances of this node share one ticket.
+        candidates.dedup_by(|one, other| one.node == other.node);
+
+        let chosen = in_line.choose(candidates.iter().map(|endpoint| &endpoint.node));
+        if let Some(provider) = candidates.iter().find(|endpoint| Some(&endpoint.node) == chosen) {
+            let end = self.present_ticket(call, &route, target, provider).await;
+            in_line.note(&provider.node, end.report);
+            if let Report::Tickets(_) = end.report {
+                return end.reservation;
+            }
+        }
+        let pause = pause_without_ticket(call.caller.arrived.elapsed(), &mut rand::rng());
+        sleep(pause).await;
+        None
+    }
+
+    async fn present_ticket(
+        &self,
+        call: Dispatch<'_>,
+        route: &RouteSettings,
+        target: Option<&NodeId>,
+        provider: &Endpoint,
+    ) -> TicketEnd<ReservedSlot> {
+        if provider.is_peer() {
+            let follows_route = route.steers && target.is_none();
+            let end = timeout(RESPONSE_TIMEOUT, present_to_peer(call, follows_route, provider)).await;
+            return end.ok().flatten().unwrap_or_else(TicketEnd::declined);
+        }
+        let arrived = Instant::from_std(call.caller.arrived);
+        let TicketEnd { report, reservation } = self.await_slot(call, route, target, arrived).await;
+        let reservation = reservation.map(|reservation| ReservedSlot {
+            provider: provider.node.clone(),
+            id: reservation.id,
+            _kept_by: KeptBy::ThisNode(reservation),
+        });
+        TicketEnd { report, reservation }
+    }
+}
+
+/// Presents a ticket of `call` to another node; `None` if that cannot be reached, or does not accept the ticket.
+async fn present_to_peer(
+    call: Dispatch<'_>,
+    follows_route: bool,
+    provider: &Endpoint,
+) -> Option<TicketEnd<ReservedSlot>> {
+    let connection = call.router.pool.get(&provider.node, provider.address).await.ok()?;
+    let ticket = ticket_of(call, follows_route);
+    let mut stream =
+        QueueServiceClient::new(connection.channel()).await_slot(ticket).await.ok()?.into_inner();
+    let response = stream.message().await.ok()??;
+    let report = Report::Tickets(response.tickets?);
+    let reservation = NonZeroU64::new(response.reservation).map(|id| ReservedSlot {
+        provider: provider.node.clone(),
+        id,
+        _kept_by: KeptBy::Stream(Box::new(stream)),
+    });
+    Some(TicketEnd { report, reservation })
+}
+
+fn ticket_of(call: Dispatch<'_>, follows_route: bool) -> AwaitSlotRequest {
+    let mut headers = HeaderMap::new();
+    call.caller.tell_next_node(&mut headers);
+    let value_of =
+        |name: HeaderName| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
+    let mut ticket = AwaitSlotRequest::default();
+    ticket.method = call.method.info.path.as_wire().to_owned();
+    ticket.age_micros = u64::try_from(call.caller.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
+    ticket.follows_route = follows_route;
+    ticket.principal = value_of(PRINCIPAL).into();
+    ticket.authorization = value_of(AUTHORIZATION).into();
+    ticket
+}

@@ -1,0 +1,29 @@
+//! `p2p.v1.QueueService`: reserves slots of this node's instances for calls that wait at other nodes.
+
+use super::calling_node;
+use crate::router::Router;
+use futures_util::StreamExt as _;
+use p2p_proto::v1::{AwaitSlotRequest, AwaitSlotResponse, queue_service_server::QueueService};
+use std::sync::Arc;
+use tonic::{Request, Response, Status, codegen::BoxStream};
+
+/// Maximum size of a request, in bytes.
+pub(super) const REQUEST_MAX: usize = 64 * 1024;
+
+#[derive(Debug)]
+pub(super) struct Tickets(pub(super) Arc<Router>);
+
+#[tonic::async_trait]
+#[p2p_macros::without_self_bound]
+impl QueueService for Tickets {
+    type AwaitSlotStream = BoxStream<AwaitSlotResponse>;
+
+    async fn await_slot(
+        &self,
+        request: Request<AwaitSlotRequest>,
+    ) -> Result<Response<BoxStream<AwaitSlotResponse>>, Status> {
+        let (_, node) = calling_node(request.extensions())?;
+        let responses = self.0.clone().await_slot(node.connection.clone(), request.into_inner());
+        Ok(Response::new(Box::pin(responses.map(Ok))))
+    }
+}

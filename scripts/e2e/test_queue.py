@@ -1,0 +1,265 @@
+"""Calls that wait for busy instances are served in the order of their arrival, at whichever node they have entered."""
+
+import http.client
+import json
+import os
+import queue
+import signal
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from socketserver import StreamRequestHandler, ThreadingTCPServer
+
+import grpc
+import pytest
+
+from harness.process import PATIENCE, free_ports, wait_for
+
+from .support.web_server import serve
+
+SERVICE = "shop.Work"
+SCHEMA = 'syntax = "proto3"; package shop; message M {} service Work { rpc Do(M) returns (M); }'
+
+
+class Server:
+    """Serves `protocol`. It notes the name in each request, and responds once the test lets it."""
+
+    def __init__(self, stack, protocol, status=204):
+        self.names, self.gate = queue.Queue(), threading.Semaphore(0)
+        work = self.work
+
+        class Web(BaseHTTPRequestHandler):
+            def do_POST(self):
+                work(self.path[1:])
+                self.send_response_only(status)
+                self.end_headers()
+
+        class Lines(StreamRequestHandler):
+            def handle(self):
+                if name := self.rfile.readline().strip():
+                    self.wfile.write(work(name.decode()))
+
+        if protocol == "grpc":
+            methods = {"Do": grpc.unary_unary_rpc_method_handler(lambda name, _: work(name.decode()))}
+            server = grpc.server(ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler(SERVICE, methods)])
+            self.port = server.add_insecure_port("127.0.0.1:0")
+            server.start()
+            stack.callback(server.stop, 0)
+        elif protocol == "http":
+            self.port = serve(stack, ThreadingHTTPServer, Web)
+        else:
+            self.port = serve(stack, ThreadingTCPServer, Lines)
+        stack.callback(self.open)
+
+    def work(self, name):
+        self.names.put(name)
+        self.gate.acquire(timeout=2 * PATIENCE)
+        return b"done"
+
+    def open(self):
+        self.gate.release(10_000)
+
+    def next(self):
+        return self.names.get(timeout=PATIENCE)
+
+
+class Site:
+    """Nodes that each have a listener for the service, whose route has a queue."""
+
+    def __init__(self, new_cluster, stack, protocol, names, binaries=None):
+        self.cluster, self.stack, self.protocol = new_cluster(*names, rate_limit_metrics_requests=0), stack, protocol
+        self.ports, self.nodes = dict(zip(names, free_ports(len(names)), strict=True)), {}
+        for name, port in self.ports.items():
+            listener = {"listen": port} | ({} if protocol == "grpc" else {"service": SERVICE, "protocol": protocol})
+            node = self.cluster.start(name, settings={"listeners": [listener]}, binary=(binaries or {}).get(name))
+            self.nodes[name] = node.await_ready()
+        self.pool = ThreadPoolExecutor(200)
+        stack.callback(self.pool.shutdown, wait=False)
+        self.instances = 0
+        self.cluster.p2pctl("policy", "default", "deny")
+
+    def offer(self, host, *flags, status=204):
+        server = Server(self.stack, self.protocol, status)
+        Path("work.proto").write_text(SCHEMA)
+        scheme = "tcp" if self.protocol == "tcp" else "http"
+        kind = "--proto=work.proto" if self.protocol == "grpc" else f"--protocol={self.protocol}"
+        flags = [f"--upstream={scheme}://127.0.0.1:{server.port}", kind, "--max-concurrent=1", *flags]
+        self.cluster.p2pctl("services", "register", SERVICE, *flags, at=self.nodes[host].address)
+        self.instances += 1
+        return server
+
+    def open(self, callers=None, **route):
+        nodes = ",".join(callers or self.nodes)
+        self.cluster.p2pctl("policy", "allow", SERVICE, "--workload=app", f"--user={os.geteuid()}", f"--nodes={nodes}")
+        document = self.cluster.p2pctl("policy", "get").partition("\nroutes:")[0]
+        routes = [{"methods": [f"{SERVICE}/*"], "queue_timeout": "60s"} | route]
+        self.cluster.apply(f"{document}\nroutes: {json.dumps(routes)}\n")
+        for name in self.nodes:
+            wait_for(lambda name=name: self.states(name) == ["serving"] * self.instances, f"{name} knows all")
+
+    def providers(self, at):
+        items = json.loads(self.cluster.p2pctl("services", "list", "-ojson", at=self.nodes[at].address))["items"]
+        return items[0]["providers"] if items else []
+
+    def states(self, at):
+        return [provider["state"] for provider in self.providers(at)]
+
+    def call(self, entry, name):
+        """Returns a future of whether the call has succeeded."""
+        return self.pool.submit(getattr(self, f"call_{self.protocol}"), self.ports[entry], name)
+
+    def call_grpc(self, port, name):
+        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+            return channel.unary_unary(f"/{SERVICE}/Do")(name.encode(), timeout=2 * PATIENCE) == b"done"
+
+    def call_http(self, port, name):
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=2 * PATIENCE)) as connection:
+            connection.request("POST", f"/{name}")
+            return connection.getresponse().status == 204
+
+    def call_tcp(self, port, name):
+        with socket.create_connection(("127.0.0.1", port), 2 * PATIENCE) as connection:
+            connection.sendall(f"{name}\n".encode())
+            return connection.recv(4) == b"done"
+
+    def queued(self):
+        return sum(node.metric("p2p_calls_queued") for node in self.nodes.values())
+
+    def await_queued(self, count):
+        wait_for(lambda: self.queued() == count, f"{count} calls wait", pause=0.02)
+
+    def line_up(self, entries):
+        """Lets a call wait at each of `entries`, one after the other. Its name is its number."""
+        calls = []
+        for number, entry in enumerate(entries):
+            calls.append(self.call(entry, str(number)))
+            self.await_queued(number + 1)
+        return calls
+
+
+def failures(node):
+    counted = 'code="RESOURCE_EXHAUSTED"', 'reason="busy"', 'reason="PROVIDER_BUSY"'
+    return {name for name, value in node.metrics().items() if value and any(label in name for label in counted)}
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "http", "tcp"])
+def test_a_busy_node_does_not_starve_the_others(new_cluster, stack, protocol):
+    site = Site(new_cluster, stack, protocol, ["a", "b", "w"])
+    server = site.offer("w")
+    site.open()
+    calls = [site.call("w", "first")]
+    assert server.next() == "first"
+    calls += site.line_up("ab")
+    calls += [site.call("w", "later") for _ in range(20)]
+    site.await_queued(22)
+    # A call can be overtaken in the moment in which it renews its ticket, so slots become free at different moments.
+    served = set()
+    while not {"0", "1"} <= served:
+        assert site.queued() > 14
+        time.sleep(0.1)
+        server.gate.release()
+        served.add(server.next())
+    server.open()
+    assert all(call.result() for call in calls)
+    assert not any(failures(node) for node in site.nodes.values())
+
+
+def test_a_backlog_beyond_the_tickets_is_served_by_all_instances(new_cluster, stack):
+    site = Site(new_cluster, stack, "http", ["a", "w", "x"])
+    servers = [site.offer("w"), site.offer("x")]
+    site.open()
+    calls = [site.call("a", str(number)) for number in range(150)]
+    site.await_queued(148)
+    servers[1].open()
+    wait_for(lambda: servers[1].names.qsize() == 149, "no call stays behind the long one")
+    servers[0].open()
+    assert all(call.result() for call in calls)
+
+
+def test_a_call_waits_for_the_healthy_instance_instead_of_an_ejected_one(new_cluster, stack):
+    site = Site(new_cluster, stack, "http", ["a", "w", "x"])
+    healthy, broken = site.offer("w"), site.offer("x", status=500)
+    broken.open()
+    healthy.open()
+    site.open()
+    wait_for(lambda: site.call("a", "call").result() and site.providers("a")[1].get("ejection"), "the ejection")
+    healthy.names, healthy.gate = queue.Queue(), threading.Semaphore(0)
+    calls = []
+
+    def pending():
+        return sum(not call.done() for call in calls)
+
+    while pending() < 10:
+        assert len(calls) < 40, "the ejected instance gets the calls"
+        calls.append(site.call("a", "call"))
+        wait_for(lambda: pending() == healthy.names.qsize() + site.queued(), "each call has ended or waits")
+    healthy.open()
+    assert sum(call.result() for call in calls) == healthy.names.qsize() > 5
+
+
+def test_a_waiting_call_keeps_to_the_subsets_of_its_route(new_cluster, stack):
+    site = Site(new_cluster, stack, "http", ["a", "w"])
+    blue, green = (site.offer("w", f"--instance={it}", f"--label=color={it}") for it in ("blue", "green"))
+    site.open(split=[{"labels": {"color": "blue"}, "weight": 1}, {"labels": {"color": "green"}, "weight": 0}])
+    calls = [site.call("a", "first")]
+    blue.next()
+    calls += site.line_up("awa")
+    blue.open()
+    assert all(call.result() for call in calls) and green.names.empty()
+
+
+def test_a_call_fails_as_busy_although_another_provider_is_unreachable(new_cluster, stack):
+    site = Site(new_cluster, stack, "grpc", ["a", "w", "x"])
+    server, _ = site.offer("w"), site.offer("x")
+    site.open(queue_timeout="1s")
+    first = site.call("w", "first")
+    server.next()
+    site.nodes["x"].stop(signal.SIGKILL)
+    # This call may still be sent over a connection to x.
+    site.call("a", "unlucky").exception()
+    calls = [site.call("a", "late") for _ in range(5)]
+    assert {call.exception().code() for call in calls} == {grpc.StatusCode.RESOURCE_EXHAUSTED}
+    assert not any("p2p-tickets" in dict(call.exception().trailing_metadata()) for call in calls)
+    assert failures(site.nodes["a"]) and not failures(site.nodes["w"])
+    server.open()
+    assert first.result()
+
+
+def test_a_ticket_needs_the_rights_of_its_call_and_an_unused_slot_comes_back(new_cluster, stack):
+    site = Site(new_cluster, stack, "grpc", ["a", "w", "x"])
+    site.offer("w").open()
+    site.open(callers=["a"])
+
+    def present(node, workload_of):
+        files = site.cluster.certificate("ca"), site.cluster.key(node), site.cluster.certificate(node)
+        tls = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in files))
+        options = [("grpc.ssl_target_name_override", "localhost")]
+        channel = stack.enter_context(grpc.secure_channel(site.nodes["w"].address, tls, options))
+        fields = {0x0A: f"/{SERVICE}/Do", 0x22: workload_of}
+        ticket = b"".join(bytes([tag, len(text)]) + text.encode() for tag, text in fields.items())
+        return channel.unary_stream("/p2p.v1.QueueService/AwaitSlot")(ticket, timeout=PATIENCE)
+
+    workload = "spiffe://bench/workload/app"
+    assert list(present("x", "")) == list(present("x", workload)) == [b""]
+    reservation = present("a", workload)
+    assert next(reservation).startswith(b"\x09")
+    assert site.call("a", "behind the reservation").result()
+    assert list(reservation) == []
+
+
+@pytest.mark.parametrize("older", ["a", "w"])
+def test_no_call_fails_beside_nodes_of_the_latest_release(new_cluster, stack, released_binaries, older):
+    site = Site(new_cluster, stack, "http", ["c", "a", "b", "w", "x"], {older: released_binaries / "p2p-node"})
+    servers = [site.offer("w"), site.offer("x")]
+    site.open()
+    calls = [site.call(entry, "first") for entry in "ab"]
+    for server in servers:
+        server.next()
+    calls += site.line_up("abab")
+    for server in servers:
+        server.open()
+    assert all(call.result() for call in calls)
