@@ -42,6 +42,7 @@ const EXTENSIBLE: &[&str] = &[
     "GetPolicyHistoryRequest",
     "GetStatsRequest",
     "KeepBansRequest",
+    "PingConnectionsRequest",
     "RegisterUpstreamRequest",
     "RegisterWithOptionsRequest",
     "RegisterWithSettingsRequest",

@@ -117,6 +117,15 @@ groups:
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2ppolicyproblem
 
       # The finding itself waits for member_absent_after.
+      - alert: P2pNodeUnreachable
+        expr: max by (cluster_id) (p2p_findings{kind="node_unreachable"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A node of {{ $labels.cluster_id }} is alive, but a coordinator cannot connect to it
+          action: Run `p2pctl doctor` to see which. Open the node's port in its firewall or security group.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeunreachable
+
       - alert: P2pNodeAbsent
         expr: max by (cluster_id) (p2p_findings{kind="node_absent"}) > 0
         labels: { severity: warning }

@@ -166,6 +166,7 @@ tests:
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="listener_without_service",service="db.orders"}', values: "1x20 stale" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="policy",service=""}', values: "1x20 0" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="node_impaired",service=""}', values: "1x20 0" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="node_unreachable",service=""}', values: "1x20 0" }
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="node_absent",service=""}', values: "1x20 0" }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 22m, exp_samples: [] }
@@ -242,6 +243,14 @@ tests:
               summary: "A node of shop has stopped, and has not returned"
               action: "Run `p2pctl doctor` to see which. Start it, or retire it with `p2pctl cluster forget`. Workers that come and go need the key `ephemeral`."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeabsent
+      - eval_time: 1m
+        alertname: P2pNodeUnreachable
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, severity: warning }
+            exp_annotations:
+              summary: "A node of shop is alive, but a coordinator cannot connect to it"
+              action: "Run `p2pctl doctor` to see which. Open the node's port in its firewall or security group."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeunreachable
       - eval_time: 5m
         alertname: P2pNodeImpaired
         exp_alerts:

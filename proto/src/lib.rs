@@ -22,4 +22,8 @@ pub mod json;
 /// The encoded `google.protobuf.FileDescriptorSet` of `p2p.v1`, `grpc.health.v1` and all their imports, with comments.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// The metadata key with which `SystemService/Examine` asks a node to open a new connection to each member.
+#[doc(hidden)]
+pub const NEW_CONNECTIONS: &str = "p2p-new-connections";
+
 pub use prost_types::Timestamp;

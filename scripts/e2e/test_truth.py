@@ -42,7 +42,7 @@ def checks(done):
 def test_doctor_examines_outbound_only_nodes_with_a_token_and_otherwise_names_them(site):
     cluster, _ = site
     token = issue(cluster, "--view")
-    wait_for(lambda: "Not examined" not in with_token(cluster, token, "doctor").stderr, "all know the signing key")
+    wait_for(lambda: "refused" not in with_token(cluster, token, "doctor").stdout, "all know the signing key")
     assert not checks(with_token(cluster, token, "doctor -ojson"))
     path = Path("w.yaml")
     path.write_text(json.dumps(json.loads(path.read_text()) | {"prot": 8001}))

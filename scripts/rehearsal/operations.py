@@ -22,6 +22,7 @@ from company import (
     TOKEN_TTL,
     Company,
 )
+from harness import namespaces
 from harness.host import Host
 from harness.process import expect, wait_for
 from ledger import STREAMS, Request, Window
@@ -479,6 +480,26 @@ def cut_uplink_of_office(company: Company, _random: Random) -> None:
         # What was opened through a relay ends late, after TCP's backoff.
         time.sleep(OUTAGE)
     company.stop_clients(host, "shop")
+    del company.nodes[host.name]
+    host.run("p2pctl leave --yes")
+    host.power_off()
+
+
+@operation
+def close_port(company: Company, _random: Random) -> None:
+    """A new host boots into a security group that omits the node's port. Its node still joins the others."""
+    number = next(company.numbers)
+    host = Host(f"web-{number}", number)
+    coordinator = company.root
+    token = coordinator.run(f"p2pctl cluster join-token create --node {host.name} --ttl 40s")
+    host.run(f"p2pctl join {token}")
+    namespaces.drop(host.name, "wall", "iifname eth0 tcp dport 8001")
+    with company.alarms.fault(host.name):
+        company.start_node(host)
+        company.alarms.await_finding(host.name, "node_unreachable")
+        company.alarms.await_alert(host.name, "P2pNodeUnreachable")
+        namespaces.on(host.name, "nft delete table ip wall")
+        company.settle()
     del company.nodes[host.name]
     host.run("p2pctl leave --yes")
     host.power_off()

@@ -83,6 +83,13 @@ impl Departures {
         }
     }
 
+    /// Pings the connections with `node`, and closes those on which nothing arrives within `timeout`.
+    pub(crate) fn ping(&self, node: &NodeId, timeout: Duration) {
+        if let Some(tracked) = lock(&self.0).get(node) {
+            lock(&tracked.connections).iter().for_each(|connection| connection.ping_within(timeout));
+        }
+    }
+
     /// Applies a new `view` to the connections of all members, and forgets members that have none left.
     pub(crate) fn follow(&self, view: &View) {
         lock(&self.0).retain(|node, tracked| tracked.update(node, view));

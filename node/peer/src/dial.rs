@@ -127,10 +127,14 @@ impl DialError {
     /// Whether the dial has run out of time, before or after TCP connected.
     #[doc(hidden)]
     pub fn is_timeout(&self) -> bool {
-        if let Self::Network { error, .. } = self {
-            return error.get_ref().is_some_and(|cause| cause.is::<Stalled>());
-        }
-        matches!(self, Self::Timeout { .. })
+        self.has_stalled() || matches!(self, Self::Timeout { .. })
+    }
+
+    /// Whether TCP has connected, and the handshake has then run out of time.
+    #[doc(hidden)]
+    pub fn has_stalled(&self) -> bool {
+        let Self::Network { error, .. } = self else { return false };
+        error.get_ref().is_some_and(|cause| cause.is::<Stalled>())
     }
 
     /// The label for metrics, one of `WORDS`.
@@ -293,6 +297,14 @@ pub async fn dial(
     let overtime = Duration::from_secs(dialled.expires.as_secs()).saturating_add(OVERTIME);
     dialled.close_at(schedule::reached(UnixTime::since_unix_epoch(overtime)));
     Ok(dialled)
+}
+
+/// Whether TCP connects to `address`, and the handshake on that very connection gets no response.
+pub async fn stalls(address: SocketAddr, config: Arc<rustls::ClientConfig>) -> bool {
+    let Ok(Ok(tcp)) = tokio::time::timeout(super::DIAL_TIMEOUT, connect(address)).await else { return false };
+    let live = Live::default();
+    let handshake = handshake(Purpose::Calls, address, tcp, config, &live);
+    tokio::time::timeout(super::DIAL_TIMEOUT, handshake).await.is_err()
 }
 
 pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError> {

@@ -8,7 +8,8 @@
 //! A peer that cannot be dialled is reached through a `relay`.
 //!
 //! `slots` holds the connections, `direct` dials them, and `background` does so for gossip. TCP services have further connections (`class`), which silence does not end,
-//! but membership does (`departures`).
+//! but membership does (`departures`), and so does silence beside a new connection that works (`forgotten`). `closed_ports` finds
+//! members that are alive, but cannot be dialled.
 //!
 //! | term | meaning |
 //! |---|---|
@@ -20,10 +21,12 @@
 
 mod background;
 mod class;
+mod closed_ports;
 mod connector;
 mod departures;
 mod dial;
 mod direct;
+mod forgotten;
 pub mod reauth;
 mod recovery;
 #[doc(hidden)]
@@ -42,6 +45,8 @@ pub use p2p_transport::{connection::address, error_chain};
 #[expect(deprecated, reason = "it is released")]
 pub use send::{SendError, send};
 pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
+#[doc(hidden)]
+pub use {dial::stalls, forgotten::PING_FEATURE};
 
 use class::Class;
 use connector::{Paths, PeerSlot};
@@ -95,6 +100,8 @@ pub struct PeerPool {
     slots: SlotTable,
     direct: direct::DirectDialler,
     departures: departures::Departures,
+    link_tests: forgotten::LinkTests,
+    closed_ports: closed_ports::ClosedPorts,
     /// The lane that carries no calls, if there is one.
     gossip_lane: OnceLock<Lane>,
     /// When a lane that uses another one's stream may next dial, in milliseconds since the pool was created.
@@ -133,6 +140,8 @@ impl PeerPool {
             slots: SlotTable::new(limit, open),
             direct: direct::DirectDialler::default(),
             departures: departures::Departures::default(),
+            link_tests: forgotten::LinkTests::default(),
+            closed_ports: closed_ports::ClosedPorts::default(),
             gossip_lane: OnceLock::new(),
             next_own_dial: AtomicU64::default(),
             streams: Streams::new(metrics),
@@ -307,12 +316,21 @@ impl PeerPool {
         class: &Class,
         paths: Paths,
     ) -> Result<PeerConnection, DialError> {
-        let (_, address) = *place;
+        let (node, address) = place;
+        let began = tokio::time::Instant::now();
         let past_tcp = AtomicUsize::new(0);
         let dialling = self.relays.paths.reach(self, place, class, paths, &past_tcp);
-        let result = self.checked_within(timeout, address, dialling).await;
+        let mut result = self.checked_within(timeout, *address, dialling).await;
         if matches!(result, Err(DialError::Timeout { .. })) && past_tcp.load(Ordering::Relaxed) > 0 {
-            return Err(DialError::stalled(address));
+            result = Err(DialError::stalled(*address));
+        }
+        match &result {
+            Ok(_) => self.closed_ports.record_success(node),
+            // The other kinds of dial may not have tried a relay.
+            Err(error) if paths == Paths::Any => {
+                self.closed_ports.record_failure(place, began, error, &self.view.borrow());
+            }
+            Err(_) => {}
         }
         result
     }

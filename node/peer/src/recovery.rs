@@ -1,6 +1,8 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
-use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, PeerStream, Place};
+use crate::{
+    Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, PeerStream, Place, forgotten::RECOVERY_GRACE,
+};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_core::{
     NodeId,
@@ -28,8 +30,6 @@ pub(crate) const RELAY_PAUSE: Duration = Duration::from_millis(100);
 /// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
 /// double its load.
 const CATCH_UP: Duration = Duration::from_millis(500);
-/// How long a silent connection may still recover after a new one has opened, on top of TCP's backoff.
-const RECOVERY_GRACE: Duration = Duration::from_secs(10);
 
 impl PeerPool {
     /// A connection for one stream of the TCP service `service`. It carries no calls, and survives short outages. Hold it as long
@@ -110,6 +110,7 @@ impl PeerPool {
         self.relays.paths.follow(self, view);
         self.relays.lan.follow(self, &before, view);
         self.departures.follow(view);
+        self.closed_ports.follow(view);
         // The state that the member at a place has just changed to, unless that is `Alive`.
         let new_state = |(node, address): &Place| {
             let known = before.members.get(node).filter(|known| known.address == Some(*address))?;

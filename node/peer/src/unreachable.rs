@@ -30,6 +30,7 @@ impl UnreachablePeers {
         }
         // What has cut off one connection has probably cut off those of the other lanes (runtimes) to this address.
         pool.check_all(|other| other == place);
+        pool.test_links(|other| other == place);
         // Asks the holders of long-lived streams to this peer to open them again, over a new connection.
         pool.relays.relink.send(node.clone()).ok();
         let pool = pool.clone();

@@ -15,7 +15,10 @@ use crate::{
     limit::Limits,
     peer::PeerPool,
     registry::Registry,
-    rpc::{Parts, insight::export_findings},
+    rpc::{
+        Parts,
+        insight::{check_ports, export_findings},
+    },
     server::{Server, listener::Bound, resume::handover::Sockets},
     shutdown::Shutdown,
     telemetry::Metrics,
@@ -146,6 +149,7 @@ impl Node {
     pub(super) fn open(&self, listeners: Bound, parked: Sockets) {
         let NodeParts { shared, live, metrics, membership, .. } = &self.parts;
         tokio::spawn(export_findings(shared.clone(), metrics));
+        tokio::spawn(check_ports(shared.clone()));
         live.open(listeners, parked);
         tokio::spawn(live.clone().follow_policy(membership.policy.standing()));
         tokio::spawn(live.clone().retry_unavailable(shared.shutdown.clone()));

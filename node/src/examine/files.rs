@@ -149,7 +149,7 @@ fn state_directory(path: &Path) -> Vec<Finding> {
     if !damaged.is_empty() {
         findings.push(finding(
             "state_directory",
-            format!("damaged state was moved aside in {shown}: {}", damaged.join(", ")),
+            format!("damaged state was moved aside in {shown}: {}", p2p_core::stats::findings::first_few(&damaged)),
             "its contents are lost, unless other nodes have restored them; a disk that damages one file may damage more",
             format!("check the host's disk, then `rm {}/*.corrupt-*` there", argument(path)),
         ));

@@ -2,8 +2,8 @@
 
 use crate::{auth::CALL_ID, peer::PeerPool};
 use futures_util::{StreamExt as _, stream};
-use p2p_core::{NodeId, gossip::View};
-use p2p_peer::{DIAL_TIMEOUT, relay::DetourCause};
+use p2p_core::{NodeId, gossip::View, relay::OUTBOUND_ONLY};
+use p2p_peer::{DialError, PeerConnection, relay::DetourCause};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     v1::{Leg, MemberState},
@@ -17,6 +17,14 @@ const WALK_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum number of members called at a time.
 const AT_ONCE: usize = 64;
+
+/// The connections over which members are called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Connections {
+    Pooled,
+    /// A new one to each member that has an address. A stateful firewall lets open connections go on.
+    New,
+}
 
 /// The result of calling all members.
 #[derive(Debug, Default)]
@@ -36,14 +44,20 @@ struct Member {
 
 /// What came of calling a member.
 enum Outcome {
-    Answered,
-    /// Its port accepts TCP, but nothing responds there.
+    /// It has answered, through this relay if its own address has failed.
+    Answered(Option<NodeId>),
+    /// TCP has connected, but the handshake on that connection got no response.
     Stalled,
     Failed(String),
 }
 
 /// Calls every other member that has neither left nor been evicted.
-pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Receiver<Arc<View>>) -> Walk {
+pub(super) async fn walk(
+    pool: &Arc<PeerPool>,
+    connections: Connections,
+    own: &NodeId,
+    views: &watch::Receiver<Arc<View>>,
+) -> Walk {
     let view = views.borrow().clone();
     let mut members = Vec::new();
     for (node, member) in view.members.iter() {
@@ -54,7 +68,9 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Rece
     let called = u32::try_from(members.len()).unwrap_or(u32::MAX);
     let deadline = Instant::now() + WALK_TIMEOUT;
     let legs = members.into_iter().map(|member| async move {
-        let outcome = call(pool, &member, deadline).await;
+        let limit = deadline.min(Instant::now() + ANSWER_TIMEOUT);
+        let outcome = tokio::time::timeout_at(limit, call(pool, connections, &member)).await;
+        let outcome = outcome.unwrap_or_else(|_| Outcome::Failed("no answer in time".to_owned()));
         broken_leg(member, outcome, pool, views)
     });
     let mut broken: Vec<Leg> =
@@ -63,22 +79,31 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Rece
     Walk { called, broken }
 }
 
-/// Calls `member`, and tests its port if it has been silent for as long as a dial may take.
-async fn call(pool: &Arc<PeerPool>, member: &Member, deadline: Instant) -> Outcome {
-    let began = Instant::now();
-    let limit = deadline.min(began + ANSWER_TIMEOUT);
-    let why = match tokio::time::timeout_at(limit, ask(pool, &member.node, member.address)).await {
-        Ok(Ok(())) => return Outcome::Answered,
-        Ok(Err(Unanswered::Other(why))) => return Outcome::Failed(why),
-        Ok(Err(Unanswered::Timeout(why))) => why,
-        Err(_elapsed) => "no answer in time".to_owned(),
+/// Calls the health check of `member`.
+async fn call(pool: &Arc<PeerPool>, connections: Connections, member: &Member) -> Outcome {
+    let Some(address) = member.address else {
+        return Outcome::Failed("its current address is not known".to_owned());
     };
-    let had_time_to_dial = began + DIAL_TIMEOUT <= limit;
-    if had_time_to_dial && accepts_tcp(member.address).await {
-        Outcome::Stalled
+    let is_new = connections == Connections::New && address != OUTBOUND_ONLY;
+    let dialled: Result<PeerConnection, Arc<DialError>> = if is_new {
+        pool.connect_anew(&member.node, address).await.map_err(Arc::new)
     } else {
-        Outcome::Failed(why)
+        pool.get(&member.node, address).await
+    };
+    let connection = match dialled {
+        Ok(connection) => connection,
+        Err(error) if error.has_stalled() => return Outcome::Stalled,
+        Err(error) => return Outcome::Failed(error.to_string()),
+    };
+    let mut client = HealthClient::new(connection.channel());
+    // Any response will do, even one that says that the node is shutting down. Each has this header, and no connection error does.
+    if let Err(status) = client.check(HealthCheckRequest { service: String::new() }).await
+        && !status.metadata().contains_key(CALL_ID.as_str())
+    {
+        return Outcome::Failed(status.message().to_owned());
     }
+    let detour = pool.relays().detours().borrow().get(&member.node).cloned();
+    Outcome::Answered(if is_new { connection.via().cloned().or(detour) } else { detour })
 }
 
 /// The leg to `member`, unless it is alive and has answered without a detour.
@@ -90,17 +115,16 @@ fn broken_leg(
 ) -> Option<Leg> {
     let Member { node, address, state } = member;
     let address = match address {
-        Some(address) if address != p2p_core::relay::OUTBOUND_ONLY => address.to_string(),
+        Some(address) if address != OUTBOUND_ONLY => address.to_string(),
         Some(_) | None => String::new(),
     };
     // A member that is still alive after it has not answered is running: gossip hears from it on other paths.
     let state_now = views.borrow().members.get(&node).map_or(state, |member| member.state);
     match outcome {
-        Outcome::Answered => {
-            let detour = pool.relays().detours().borrow().get(&node).map(ToString::to_string);
-            let Some(via) = detour else { return leg(node, address, state, Ok(())) };
+        Outcome::Answered(None) => leg(node, address, state, Ok(())),
+        Outcome::Answered(Some(relay)) => {
             let cause = pool.relays().detour_cause(&node).to_string();
-            Some(Leg { via, ..leg(node, address, state, Err(cause))? })
+            Some(Leg { via: relay.to_string(), ..leg(node, address, state, Err(cause))? })
         }
         Outcome::Stalled => {
             let cause = DetourCause::Stalled.to_string();
@@ -122,37 +146,6 @@ fn leg(node: NodeId, address: String, state: MemberState, answered: Result<(), S
         reason: answered.err().unwrap_or_default(),
         ..Leg::default()
     })
-}
-
-/// Whether a port is open. If so, a dial that has timed out there was no matter of a firewall's rules.
-pub(super) async fn accepts_tcp(address: Option<SocketAddr>) -> bool {
-    let Some(address) = address.filter(|it| *it != p2p_core::relay::OUTBOUND_ONLY) else { return false };
-    let connecting = p2p_transport::connect::dial(address);
-    tokio::time::timeout(ANSWER_TIMEOUT - DIAL_TIMEOUT, connecting).await.is_ok_and(|it| it.is_ok())
-}
-
-enum Unanswered {
-    Timeout(String),
-    Other(String),
-}
-
-/// Calls the health check of `node`. Any response shows that it can be reached, even one that says that it is shutting down.
-async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -> Result<(), Unanswered> {
-    let address = address.ok_or_else(|| Unanswered::Other("its current address is not known".to_owned()))?;
-    let connection = match pool.get(node, address).await {
-        Ok(connection) => connection,
-        Err(error) if error.is_timeout() => {
-            return Err(Unanswered::Timeout(error.to_string()));
-        }
-        Err(error) => return Err(Unanswered::Other(error.to_string())),
-    };
-    let mut client = HealthClient::new(connection.channel());
-    match client.check(HealthCheckRequest { service: String::new() }).await {
-        Ok(_) => Ok(()),
-        // Every response of a node has this header, and no connection error does.
-        Err(status) if status.metadata().contains_key(CALL_ID.as_str()) => Ok(()),
-        Err(status) => Err(Unanswered::Other(status.message().to_owned())),
-    }
 }
 
 #[cfg(test)]

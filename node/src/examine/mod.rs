@@ -19,6 +19,7 @@ pub(crate) mod policy;
 pub(crate) mod root;
 mod seeds;
 
+pub(crate) use legs::Connections;
 pub use package::hidden_package;
 
 use crate::{
@@ -60,6 +61,11 @@ pub struct Examined<'a> {
 
 /// Runs all checks. Takes as long as the slower of a disk and a member that does not answer, within their limits.
 pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
+    examine_over(Connections::Pooled, examined).await
+}
+
+/// [`examine`], which calls the members over these `connections`.
+pub(crate) async fn examine_over(connections: Connections, examined: Examined<'_>) -> ExamineResponse {
     let Examined { node, role, running, gossip, revocations } = examined;
     let config = running.in_force();
     let file = running.file().map(ToOwned::to_owned);
@@ -72,7 +78,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
     let (on_disk, drift, mut legs, seeds) = tokio::join!(
         on_disk,
         running.reload(dry_run),
-        legs::walk(gossip.pool(), node, &views),
+        legs::walk(gossip.pool(), connections, node, &views),
         seeds::check(role, gossip)
     );
 

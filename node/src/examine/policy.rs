@@ -11,8 +11,6 @@ use p2p_proto::v1::Finding;
 
 /// The maximum number of providers that are reported.
 const PROVIDERS_MAX: usize = 20;
-/// The maximum number of members that are named as too old.
-const OLD_MEMBERS_MAX: usize = 10;
 
 /// Providers that lose against a narrower name, or against the policy. A worker reports only itself.
 fn overruled(parts: &Parts) -> Vec<Finding> {
@@ -106,13 +104,16 @@ pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
 /// The finding if members lack the `feature` that the policy needs.
 fn members_too_old(parts: &Parts, feature: &'static str) -> Option<Finding> {
     let view = parts.gossip.roll_call().view_without_retired();
-    let old: Vec<_> = PolicyKeeper::too_old(&view, feature).take(OLD_MEMBERS_MAX).collect();
+    let old: Vec<_> = PolicyKeeper::too_old(&view, feature).collect();
     if old.is_empty() {
         return None;
     }
     Some(policy_finding(
         parts,
-        format!("these members are too old to enforce the policy: {}", old.join(", ")),
+        format!(
+            "these members are too old to enforce the policy: {}",
+            p2p_core::stats::findings::first_few(old)
+        ),
         "they serve by their own rules if they know no policy at all, and otherwise refuse all calls",
         "upgrade them; `p2pctl cluster forget NODE` if one is gone for good; or `p2pctl cluster evict NODE`",
     ))

@@ -65,8 +65,7 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
 /// The finding if TCP connects to the seed at `address`, and TLS gets no response.
 async fn stalled(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
     let config = gossip.pool().identity().current().peer_client_config();
-    let has_timed_out = timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await.is_err();
-    if !has_timed_out || !super::legs::accepts_tcp(Some(address)).await {
+    if !p2p_peer::stalls(address, config).await {
         return None;
     }
     Some(finding(

@@ -5,6 +5,7 @@
 //! | service | who may call | file |
 //! |---|---|---|
 //! | `p2p.v1.GossipService` | nodes | `gossip` |
+//! | `p2p.v1.LinkService` | nodes | `link` |
 //! | `p2p.v1.PeerService` | nodes | `peer` |
 //! | `p2p.v1.QueueService` | nodes | `queue` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
@@ -47,6 +48,7 @@ mod gossip;
 mod health;
 pub(crate) mod insight;
 mod join_token;
+mod link;
 mod members;
 mod peer;
 mod permit;
@@ -89,9 +91,10 @@ use p2p_proto::{
     v1::{
         auth_service_server::AuthServiceServer, cluster_service_server::ClusterServiceServer,
         enrollment_service_server::EnrollmentServiceServer, gossip_service_server::GossipServiceServer,
-        peer_service_server::PeerServiceServer, queue_service_server::QueueServiceServer,
-        registry_service_server::RegistryServiceServer, rpc_service_server::RpcServiceServer,
-        session_service_server::SessionServiceServer, system_service_server::SystemServiceServer,
+        link_service_server::LinkServiceServer, peer_service_server::PeerServiceServer,
+        queue_service_server::QueueServiceServer, registry_service_server::RegistryServiceServer,
+        rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
+        system_service_server::SystemServiceServer,
         token_exchange_service_server::TokenExchangeServiceServer, trust_service_server::TrustServiceServer,
         upstream_service_server::UpstreamServiceServer,
     },
@@ -176,6 +179,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         .max_decoding_message_size(upstream::REQUEST_MAX);
     let queue = QueueServiceServer::new(queue::Tickets(parts.router.clone()))
         .max_decoding_message_size(queue::REQUEST_MAX);
+    let links = LinkServiceServer::new(link::Links(parts.gossip.pool().clone()))
+        .max_decoding_message_size(link::REQUEST_MAX);
     let trust = TrustServiceServer::new(trust::Trust(parts.clone()));
     let cluster = ClusterServiceServer::new(cluster::Cluster(parts.clone()));
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
@@ -208,6 +213,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(sessions, ours.clone())?,
         LocalService::new(upstreams, ours.clone())?,
         LocalService::new(queue, ours.clone())?,
+        LocalService::new(links, ours.clone())?,
         LocalService::new(decompressing!(trust), ours.clone())?,
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,

@@ -3,11 +3,11 @@
 use super::{Parts, note, settings};
 use crate::{
     error::Fault,
-    examine::{Examined, examine},
+    examine::{Connections, Examined, examine_over},
 };
 use p2p_core::{ClusterId, Epoch, NodeId, Role};
 use p2p_proto::{
-    Timestamp,
+    NEW_CONNECTIONS, Timestamp,
     v1::{
         EchoRequest, EchoResponse, ExamineRequest, ExamineResponse, GetConfigRequest, GetConfigResponse,
         GetInfoRequest, GetInfoResponse, GetMetricsRequest, GetMetricsResponse, NodeTraffic, ReloadRequest,
@@ -112,7 +112,7 @@ impl SystemService for System {
         Ok(Response::new(GetMetricsResponse { traffic: Some(self.traffic()), ..answer }))
     }
 
-    async fn examine(&self, _request: Request<ExamineRequest>) -> Result<Response<ExamineResponse>, Status> {
+    async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineResponse>, Status> {
         let parts = &self.parts;
         let examined = Examined {
             node: &parts.facts.node,
@@ -121,7 +121,12 @@ impl SystemService for System {
             gossip: &parts.gossip,
             revocations: &parts.revocations,
         };
-        let mut response = examine(examined).await;
+        let connections = if request.metadata().contains_key(NEW_CONNECTIONS) {
+            Connections::New
+        } else {
+            Connections::Pooled
+        };
+        let mut response = examine_over(connections, examined).await;
         response.findings.extend(crate::examine::policy::findings(parts));
         response.findings.extend(crate::examine::root::findings(parts));
         response

@@ -164,6 +164,13 @@ impl Replay {
         Some(request)
     }
 
+    /// Whether nothing of the body has been read.
+    #[doc(hidden)]
+    pub fn is_unread(&self) -> bool {
+        let source = lock(&self.source);
+        source.whole && source.kept.is_empty()
+    }
+
     /// Reads the body of a request that waits, within the memory budget. Resolves only if the body fails.
     #[doc(hidden)]
     pub async fn read_ahead(&self) {

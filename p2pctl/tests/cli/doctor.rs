@@ -144,11 +144,9 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     let mut worker = dev.worker_command(false, &["doctor"]);
     worker.arg("--cert").arg(shown("worker-1_cert.pem")).arg("--key").arg(shown("worker-1_key.pem"));
     let worker = worker.output().expect("ran");
-    let note = text(&worker.stderr);
-    assert!(
-        note.contains("Not examined, because this requires a --view token, or an admin's --cert and --key: coordinator-1"),
-        "{note}"
-    );
+    let note = text(&worker.stdout);
+    assert!(note.contains("coordinator-1") && note.contains("refused to be examined: "), "{note}");
+    assert!(note.contains("p2pctl token issue --view"), "{note}");
     assert_eq!(worker.status.code(), Some(6), "that all is well is not known: {note}");
     assert!(text(&worker.stdout).contains("no node could be examined"), "{}", text(&worker.stdout));
 }

@@ -21,10 +21,24 @@ impl Connection {
 
     /// The problems that the connected node finds with itself.
     pub async fn examine(&self) -> Result<ExamineResponse, CallError> {
+        self.examine_with(false).await
+    }
+
+    /// [`Self::examine`], for which the node opens a new connection to each member.
+    #[doc(hidden)]
+    pub async fn examine_anew(&self) -> Result<ExamineResponse, CallError> {
+        self.examine_with(true).await
+    }
+
+    async fn examine_with(&self, new_connections: bool) -> Result<ExamineResponse, CallError> {
         let patient = self.patient(PATIENCE);
         let mut client =
             SystemServiceClient::new(patient.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
-        let answer = client.examine(patient.request(ExamineRequest {})).await;
+        let mut request = patient.request(ExamineRequest {});
+        if new_connections {
+            request.metadata_mut().insert(p2p_proto::NEW_CONNECTIONS, 1.into());
+        }
+        let answer = client.examine(request).await;
         patient.answer(answer).await
     }
 

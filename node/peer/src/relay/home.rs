@@ -137,6 +137,7 @@ impl Reachability {
                 () = connection.liveness().fell_silent() => {
                     // A NAT that has forgotten one connection has probably forgotten all.
                     pool.check_all(|_| true);
+                    pool.test_links(|_| true);
                     return Err(Status::unavailable("it has stopped responding"));
                 }
             }
@@ -153,7 +154,15 @@ impl Reachability {
             let reached = check().await;
             // Twice in a row, because a member may not know the address yet, or be too busy to dial.
             failures = if reached == Some(false) { failures + 1 } else { 0 };
-            self.undialable.set((failures >= 2).into());
+            let is_undialable = failures >= 2;
+            let was_undialable = self.undialable.set(is_undialable.into()) > 0;
+            if is_undialable && !was_undialable {
+                p2p_runtime::warn!(
+                    "other nodes cannot connect to this one; open its port in the firewall, or set advertise_addresses or outbound_only"
+                );
+            } else if was_undialable && reached == Some(true) {
+                p2p_runtime::info!("other nodes can connect to this one again");
+            }
             pause = match (reached, failures) {
                 (Some(true), _) => CHECK_LATER,
                 (_, 1) => HEARTBEAT,

@@ -28,7 +28,7 @@ struct Silence {
 struct Survey {
     /// The position of each attempt's endpoint, and its progress, as [`Attempts::hedge`] takes them.
     pending: Vec<(usize, Progress)>,
-    /// Whether a connection has taken the request of any attempt.
+    /// Whether any attempt has sent something that a server could process.
     is_sent: bool,
     /// Whether an attempt has stalled at a process that may just be busy.
     may_be_busy: bool,
@@ -98,9 +98,10 @@ impl Call<'_> {
         let is_overdue = self.hedges_silent_server(request)
             && self.method.balancer().is_worth_hedging(call_began.elapsed());
         let mut survey = Survey { pending: Vec::new(), is_sent: false, may_be_busy: false };
+        let has_sent_no_data = self.movable(request) == Movable::UntilAccepted;
         for attempt in running.all() {
             let connection = attempt.sent.connection();
-            if connection.is_some() {
+            if connection.is_some() && !has_sent_no_data {
                 survey.is_sent = true;
             }
             let progress = match self.silence(attempt.endpoint, connection.as_deref()) {

@@ -36,6 +36,11 @@ impl Resendable {
         matches!(self, Self::Complete { .. })
     }
 
+    /// Whether no attempt has got a byte of its body.
+    pub(super) fn is_unread(&self) -> bool {
+        matches!(self, Self::Streaming(Outgoing::Flowing(_, replay)) if replay.is_unread())
+    }
+
     /// Prepares another attempt. Returns false if the beginning of the request is no longer kept.
     pub(super) fn rewind(&mut self) -> bool {
         match self {

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | was not sent, or provably not processed | yes | no |
 //! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
+//! | is a TCP connection that a silent node has yet to accept | the same | no |
 //! | waits for a node that has stopped responding, or is suspect | if idempotent: beside it, at a healthy endpoint | no |
 //! | waits for a process that does not respond, and far longer than usual | the same, except for HTTP | yes, unless a new connection to it works |
 //! | broke, and nothing of a response was passed on | if idempotent; only once if the server itself has cut it | yes |
@@ -171,8 +172,16 @@ impl Call<'_> {
         }
     }
 
-    /// A call can move after it was sent only if it is idempotent, and this node holds the whole of its `request`.
+    /// A call can move after it was sent only if it is idempotent and this node holds the whole of its `request`, or if it is a
+    /// TCP connection that has sent no byte. A connection that is resumed names its endpoint, and stays.
     pub(super) fn movable(&self, request: &Resendable) -> Movable {
+        if self.method.protocol().carries_connections()
+            && self.is_entry()
+            && self.key != Some(UNBALANCED_KEY)
+            && request.is_unread()
+        {
+            return Movable::UntilAccepted;
+        }
         if self.idempotent && request.is_complete() { Movable::Always } else { Movable::UntilSent }
     }
 

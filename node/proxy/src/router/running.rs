@@ -26,6 +26,8 @@ pub(super) const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Movable {
     /// Only while no connection has taken its request.
     UntilSent,
+    /// Until a provider has accepted it. It is a TCP connection, of which nothing is read before that.
+    UntilAccepted,
     /// At any time, since several attempts may send its request at once.
     Always,
 }

@@ -57,7 +57,7 @@ function drawFindings(findings) {
     ...withCode(finding.what),
     finding.fix ? el("div.fix", {}, "Fix: ", ...withCode(finding.fix)) : undefined);
   // A dead host comes before the failing services that it may explain.
-  const rank = ({ check }) => (check === "cut_off" ? 0 : ["node_down", "node_absent"].includes(check) ? 1 : 2);
+  const rank = ({ check }) => (check === "cut_off" ? 0 : ["node_down", "node_unreachable", "node_absent"].includes(check) ? 1 : 2);
   const shown = findings.toSorted((a, b) => rank(a) - rank(b)).slice(0, FINDINGS);
   if (findings.length > FINDINGS) shown.push({ what: `and ${count(findings.length - FINDINGS)} more; \`p2pctl doctor\` lists them all` });
   $("problems").hidden = !findings.length;

@@ -2,10 +2,12 @@
 
 mod gauge;
 mod listeners;
+mod ports;
 mod stats;
 mod tap;
 
 pub(crate) use gauge::export_findings;
+pub(crate) use ports::check_ports;
 pub(crate) use stats::of_cluster;
 
 use super::{Parts, from_root_coordinator, root_coordinator_only};

@@ -391,8 +391,14 @@ fn judge(parts: &Parts, gathered: Gathered, mut failed: BTreeMap<String, String>
     }
     reported.retain(|finding| running.contains(finding.subject.as_str()));
     let now = unix_seconds();
-    let findings = findings::of_cut_off_node(parts.facts.node.as_str(), &nodes, &missing, &reported, now)
-        .unwrap_or_else(|| findings::of_cluster(&nodes, &rows, &admitted, reported, now));
+    let findings =
+        match findings::of_cut_off_node(parts.facts.node.as_str(), &nodes, &missing, &reported, now) {
+            Some(findings) => findings,
+            None => {
+                reported.extend(super::ports::findings(parts));
+                findings::of_cluster(&nodes, &rows, &admitted, reported, now)
+            }
+        };
     let degraded = Some(!findings.is_empty());
     Stats { rows, missing, findings, degraded, has_findings: true, ..Stats::default() }
 }

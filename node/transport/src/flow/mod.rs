@@ -57,9 +57,10 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker},
+    time::Duration,
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -72,6 +73,7 @@ const PREFACE: usize = 24;
 const WINDOW_DEFAULT: u32 = 65_535;
 /// The largest window of HTTP/2 (RFC 9113 § 6.9.1).
 const WINDOW_LIMIT: usize = (1 << 31) - 1;
+const NO_PING: u32 = u32::MAX;
 
 /// What a connection's task, its socket and its streams share.
 #[derive(Debug)]
@@ -90,8 +92,8 @@ pub(crate) struct Shared {
     pub(crate) going_away: OnceLock<Instant>,
     /// Whether the connection has failed or was closed.
     pub(crate) ended: AtomicBool,
-    /// Set by a [`Pinger`], which then wakes the connection's `task`.
-    ping_requested: AtomicBool,
+    /// The timeout of the ping that a [`Pinger`] has asked for, in milliseconds, or [`NO_PING`]. The pinger wakes the `task`.
+    ping_timeout_ms: AtomicU32,
     tolerates_outages: AtomicBool,
     task: OnceLock<Waker>,
 }
@@ -121,8 +123,14 @@ impl Pinger {
 
     /// Sends a ping, and closes the connection unless something arrives within 3 s.
     pub fn ping_or_close(&self) {
+        self.ping_within(settings::LAST_PING_TIMEOUT);
+    }
+
+    /// Sends a ping, and closes the connection unless something arrives within `timeout`, or that of an earlier ping.
+    #[doc(hidden)]
+    pub fn ping_within(&self, timeout: Duration) {
         let Some(shared) = self.0.upgrade() else { return };
-        shared.ping_requested.store(true, Relaxed);
+        shared.ping_timeout_ms.fetch_min(u32::try_from(timeout.as_millis()).unwrap_or(NO_PING), Relaxed);
         if let Some(task) = shared.task.get() {
             task.wake_by_ref();
         }
@@ -204,7 +212,7 @@ impl FlowControl {
             resets: Mutex::default(),
             going_away: OnceLock::new(),
             ended: AtomicBool::new(false),
-            ping_requested: AtomicBool::new(false),
+            ping_timeout_ms: AtomicU32::new(NO_PING),
             tolerates_outages: AtomicBool::new(false),
             task: OnceLock::new(),
         };
@@ -423,12 +431,16 @@ impl FlowControl {
 
     /// Any byte counts as a response, because on a saturated link a ping queues behind other data.
     fn poll_vanished(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if self.shared.ping_requested.load(Relaxed)
+        if self.shared.ping_timeout_ms.load(Relaxed) != NO_PING
             && let Some((_, timer)) = &mut self.keep_alive
         {
-            self.shared.ping_requested.store(false, Relaxed);
-            timer.as_mut().reset(Instant::now() + settings::LAST_PING_TIMEOUT);
-            self.ping_deadline = Some(timer.deadline());
+            let timeout = Duration::from_millis(self.shared.ping_timeout_ms.swap(NO_PING, Relaxed).into());
+            let mut deadline = Instant::now() + timeout;
+            if let Some(earlier) = self.ping_deadline {
+                deadline = deadline.min(earlier);
+            }
+            timer.as_mut().reset(deadline);
+            self.ping_deadline = Some(deadline);
             self.ping();
         }
         while let Some((keep_alive, timer)) = &mut self.keep_alive

@@ -1,7 +1,7 @@
 //! Broken connections between nodes, as each node reports them.
 
 use super::Finding;
-use p2p_core::stats::findings;
+use p2p_core::stats::findings::{self, first_few};
 use p2p_proto::v1::{ExamineResponse, Leg, MemberState};
 use std::collections::BTreeMap;
 
@@ -18,6 +18,10 @@ pub(super) struct Seen<'a> {
 
 /// The finding if a node reaches none of its members.
 pub(super) fn cut_off(examined: &ExamineResponse) -> Option<Finding> {
+    // Members that all stay alive still reach this node, so it is their ports that are closed.
+    if examined.legs.iter().all(|leg| leg.state() == MemberState::Alive) {
+        return None;
+    }
     let silent = examined.legs.iter().filter(|leg| !leg.reason.is_empty() && leg.via.is_empty());
     let silent: Vec<_> = silent.map(|leg| (leg.node_id.as_str(), leg.reason.as_str())).collect();
     findings::cut_off(&examined.node_id, examined.called as usize, &silent).as_ref().map(Finding::from)
@@ -60,7 +64,8 @@ fn unreached(
     examined: bool,
     is_coordinator: bool,
 ) -> Option<Finding> {
-    let (_, leg) = silent.first()?;
+    // Only a node that has opened a new connection can have seen a stall.
+    let (_, leg) = silent.iter().find(|(_, leg)| leg.stalls).or(silent.first())?;
     let address = &leg.address;
     let reason = &leg.reason;
     // An outbound-only member has no address.
@@ -79,7 +84,7 @@ fn unreached(
         )
     } else {
         (
-            format!("{by} cannot reach it{at} ({reason}); no such problem at {}", reached_by.join(", ")),
+            format!("{by} cannot reach it{at} ({reason}); no such problem at {}", first_few(reached_by)),
             "calls from one to the other fail; and if more such connections break, each side considers the other down",
         )
     };
@@ -153,7 +158,7 @@ fn held_for_dead(member: &str, held: &[(&str, &Leg)], seen: &[Seen<'_>]) -> Opti
 }
 
 fn names(legs: &[(&str, &Leg)]) -> String {
-    legs.iter().map(|(by, _)| *by).collect::<Vec<_>>().join(", ")
+    first_few(legs.iter().map(|(by, _)| by))
 }
 
 #[cfg(test)]
@@ -187,6 +192,25 @@ mod tests {
             state: state.into(),
             reason: reason.into(),
         }
+    }
+
+    #[test]
+    fn a_node_whose_members_stay_alive_is_not_cut_off() {
+        let examined = |state| ExamineResponse {
+            legs: vec![leg("w-1", "silent", MemberState::Alive), leg("w-2", "silent", state)],
+            called: 2,
+            ..ExamineResponse::default()
+        };
+        assert_eq!(cut_off(&examined(MemberState::Alive)), None);
+        assert!(cut_off(&examined(MemberState::Suspect)).is_some());
+    }
+
+    #[test]
+    fn a_finding_counts_the_witnesses_beyond_five() {
+        let legs = [leg("w", "silent", MemberState::Down)];
+        let nodes: Vec<String> = (0..29).map(|number| format!("n{number}")).collect();
+        let seen: Vec<_> = nodes.iter().map(|by| Seen { by, at: "", legs: &legs }).collect();
+        assert!(broken(&seen)[0].what.contains("(n0, n1, n2, n3, n4 and 24 more)"));
     }
 
     #[test]

@@ -37,7 +37,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_core::stats::findings::severity;
+use p2p_core::stats::findings::{first_few, severity};
 use p2p_proto::v1::NodeInfo;
 use serde::Serialize;
 use std::{borrow::Cow, time::Duration};
@@ -80,9 +80,6 @@ pub(crate) struct DoctorArgs {
     #[arg(long, value_name = "TIME", value_parser = within)]
     expires_within: Option<Duration>,
 }
-
-/// The number of examined nodes listed by name if there are no findings.
-const NAMED: usize = 5;
 
 /// The default for nodes: only expired certificates, because each node itself reports a late renewal.
 const NODES_WITHIN: Duration = Duration::ZERO;
@@ -233,22 +230,13 @@ fn of_isolated_entry(survey: &survey::Survey) -> Option<Vec<Finding>> {
 
 /// Names the nodes that run, but could not be asked.
 fn note_unasked(survey: &survey::Survey, output: &Output) {
-    if !survey.closed.is_empty() {
-        output.note(&format!(
-            "Not examined, because this requires a --view token, or an admin's --cert and --key: {}",
-            survey.closed.join(", ")
-        ));
-    }
-    if !survey.too_old.is_empty() {
-        output.note(&format!(
-            "Not examined, because they are too old for --view: {}",
-            survey.too_old.join(", ")
-        ));
+    for (reason, nodes) in &survey.skipped {
+        output.note(&format!("Not examined, because {reason}: {}", first_few(nodes)));
     }
     if !survey.behind_nat.is_empty() {
         output.note(&format!(
             "Not examined, because they are outbound-only: {}. Use a --view token, or run `p2pctl doctor` on their hosts.",
-            survey.behind_nat.join(", ")
+            first_few(&survey.behind_nat)
         ));
     }
 }
@@ -282,7 +270,7 @@ async fn of_cluster(
     let mut unreported = survey.down;
     unreported.retain(|node| findings.iter().all(|finding| finding.subject != *node));
     if !unreported.is_empty() {
-        output.note(&format!("Not examined, because they are down: {}", unreported.join(", ")));
+        output.note(&format!("Not examined, because they are down: {}", first_few(&unreported)));
     }
     if survey.answers.is_empty() {
         findings.push(nobody_examined());
@@ -295,7 +283,7 @@ async fn of_cluster(
 /// other nodes see of its port.
 fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Finding> {
     let is_about_silence = |finding: &Finding| {
-        ["node_down", "unreachable_leg", "not_examined"].contains(&finding.check.as_ref())
+        ["node_down", "node_unreachable", "unreachable_leg", "not_examined"].contains(&finding.check.as_ref())
             && !examined.contains(&finding.subject)
     };
     let mut kept: Vec<Finding> = Vec::new();
@@ -324,8 +312,7 @@ fn nobody_examined() -> Finding {
         subject: "the cluster".to_owned(),
         what: "no node could be examined".to_owned(),
         why: "what only the nodes themselves know, such as their files and limits, was not checked".into(),
-        fix: "run it where the nodes can be reached, with a token from `p2pctl token issue --view`, or an admin's --cert and --key"
-            .to_owned(),
+        fix: "run it where the nodes can be reached, with credentials that they accept, or run it on their hosts".to_owned(),
     }
 }
 
@@ -346,7 +333,7 @@ fn print(examination: &Examination, output: &Output) -> Outcome {
 
 fn text(findings: &[Finding], examined: &[String], output: &Output) -> String {
     if findings.is_empty() {
-        return format!("no findings at {}\n", names(examined));
+        return format!("no findings at {}\n", first_few(examined));
     }
     let block = |finding: &Finding| {
         let mut lines = Table::lines("");
@@ -362,14 +349,6 @@ fn text(findings: &[Finding], examined: &[String], output: &Output) -> String {
         output.render(&lines)
     };
     findings.iter().map(block).collect::<Vec<_>>().join("\n")
-}
-
-/// Lists the first nodes by name, and counts the others.
-fn names(nodes: &[String]) -> String {
-    match nodes.get(NAMED..) {
-        None | Some([]) => nodes.join(", "),
-        Some(more) => format!("{} and {} more", nodes[..NAMED].join(", "), more.len()),
-    }
 }
 
 #[cfg(test)]

@@ -3,21 +3,35 @@
 use super::{Finding, legs::Seen};
 use crate::{
     error::Failure,
-    session::{Session, TOO_OLD_FOR_RIGHTS, endpoints_of, is_refused_for_age},
+    session::{Session, endpoints_of, is_refused_for_age},
 };
 use futures_util::{StreamExt as _, stream};
 use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, Endpoint, ErrorKind};
+use p2p_core::stats::findings::first_few;
 use p2p_proto::{
     Timestamp,
     v1::{ExamineResponse, MemberState, NodeInfo},
 };
 use p2p_transport::connect::first_of;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 /// The number of concurrent requests.
 const AT_ONCE: usize = 16;
 /// How long an address of a node has before its next is tried beside it.
 const HEAD_START: Duration = Duration::from_secs(1);
+
+const NOT_CHECKED: &str =
+    "what only the node itself knows, such as its files and its limits, was not checked";
+
+/// Why a node is skipped. Each completes "Not examined, because".
+const NO_CREDENTIALS: &str = "this requires a --view token, or an admin's --cert and --key";
+const NO_CA: &str = "p2pctl needs --ca to verify them";
+const WRITING_TOKEN: &str =
+    "a token that may write is shown only to coordinators; use a token with only --view";
+const TOO_OLD: &str = "they are too old for --view";
 
 /// The answer of one node.
 #[derive(Debug)]
@@ -43,10 +57,10 @@ pub(super) struct Clock {
 /// Why a node could not be examined.
 #[derive(Debug)]
 pub(super) enum Unasked {
-    /// It does not accept the caller as an admin.
-    NoAdmin,
-    /// The node does not know the right to view.
-    TooOld,
+    /// It cannot be asked with the caller's credentials, for this reason. That says nothing against the node.
+    Skipped(&'static str),
+    /// It has refused the caller's credentials with this message.
+    Refused(String),
     /// It cannot be reached from here, or does not support the request.
     Failed(String),
     /// The node with this id answers at its address instead.
@@ -62,10 +76,8 @@ pub(super) struct Survey {
     pub(super) entry: String,
     pub(super) answers: Vec<Answer>,
     pub(super) findings: Vec<Finding>,
-    /// Nodes that refused, because the caller is not an admin.
-    pub(super) closed: Vec<String>,
-    /// Nodes that do not know the right to view.
-    pub(super) too_old: Vec<String>,
+    /// Nodes that cannot be asked with the caller's credentials, by the reason.
+    pub(super) skipped: BTreeMap<&'static str, Vec<String>>,
     /// Outbound-only nodes that could not be asked through the entry node.
     pub(super) behind_nat: Vec<String>,
     /// Nodes that are down, which is for other checks to report.
@@ -87,7 +99,7 @@ pub(super) async fn survey(
         let own = &own;
         async move {
             let result = if node.node_id == *own {
-                ask(entry, options, node).await
+                ask(entry, options, node, true).await
             } else if node.outbound_only {
                 ask_through(entry, options, node).await
             } else {
@@ -99,22 +111,29 @@ pub(super) async fn survey(
     let mut results: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
     results.sort_by(|(a, _), (b, _)| a.node_id.cmp(&b.node_id));
     let mut survey = Survey { entry: own.clone(), ..Survey::default() };
+    let mut refusals: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (node, result) in results {
         match result {
             Ok(answer) => {
                 survey.findings.extend(answer.examined.findings.iter().map(Finding::from));
                 survey.answers.push(answer);
             }
-            Err(Unasked::Failed(_) | Unasked::BehindNat | Unasked::NoAdmin)
+            Err(Unasked::Failed(_) | Unasked::BehindNat | Unasked::Skipped(_))
                 if node.state() == MemberState::Down =>
             {
                 survey.down.push(node.node_id.clone());
             }
-            Err(Unasked::NoAdmin) => survey.closed.push(node.node_id.clone()),
-            Err(Unasked::TooOld) => survey.too_old.push(node.node_id.clone()),
+            Err(Unasked::Skipped(reason)) => {
+                survey.skipped.entry(reason).or_default().push(node.node_id.clone())
+            }
+            Err(Unasked::Refused(reason)) => refusals.entry(reason).or_default().push(&node.node_id),
             Err(Unasked::BehindNat) => survey.behind_nat.push(node.node_id.clone()),
-            Err(why) => survey.findings.push(unasked(node, &why)),
+            Err(Unasked::Failed(reason)) => survey.findings.push(not_examined(node, &reason)),
+            Err(Unasked::Other(found)) => survey.findings.push(same_address(node, &found)),
         }
+    }
+    for (reason, nodes) in refusals {
+        survey.findings.push(refused(&nodes, &reason, options.token.is_some()));
     }
     Ok(survey)
 }
@@ -153,16 +172,20 @@ async fn ask_through(
     if options.token.is_none() {
         return Err(Unasked::BehindNat);
     }
+    if options.role.is_some() {
+        return Err(Unasked::Skipped(WRITING_TOKEN));
+    }
     let forwarded = entry.forwarding_to(&node.node_id).map_err(|error| Unasked::Failed(error.to_string()))?;
-    ask(&forwarded, options, node).await
+    ask(&forwarded, options, node, false).await
 }
 
 /// Asks `node` at whichever of its addresses answers first. If all fail, a refusal by the node is reported before other errors.
 async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
     let attempts = endpoints_of(node).map(|endpoint| dial_at(options, node, endpoint)).collect();
     first_of(attempts, HEAD_START).await.map_err(|errors| {
-        let telling =
-            errors.into_iter().min_by_key(|error| !matches!(error, Unasked::NoAdmin | Unasked::TooOld));
+        let telling = errors
+            .into_iter()
+            .min_by_key(|error| !matches!(error, Unasked::Skipped(_) | Unasked::Refused(_)));
         telling.unwrap_or_else(|| Unasked::Failed("it has no address".to_owned()))
     })
 }
@@ -172,24 +195,34 @@ async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) 
     let options = ConnectOptions { endpoint, others: Vec::new(), ..options.clone() };
     let connect = async { crate::session::connect(&options.for_member(&node.node_id)?).await };
     match connect.await {
-        Ok(connection) => ask(&connection, &options, node).await,
+        Ok(connection) => ask(&connection, &options, node, false).await,
         // The entry was reached over its socket, without files; other nodes require some.
-        Err(ConnectError::NoCa) => Err(Unasked::NoAdmin),
-        // A token that may write is shown only to coordinators.
+        Err(ConnectError::NoCa) if options.token.is_some() => Err(Unasked::Skipped(NO_CA)),
+        Err(ConnectError::NoCa) => Err(Unasked::Skipped(NO_CREDENTIALS)),
         Err(ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
-            Err(Unasked::NoAdmin)
+            Err(Unasked::Skipped(WRITING_TOKEN))
         }
         Err(error) => Err(Unasked::Failed(error.to_string())),
     }
 }
 
-/// Checks that `node` is the one behind `connection`, measures its clock, and lets it examine itself.
-async fn ask(connection: &Connection, options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
+/// Checks that `node` is the one behind `connection`, measures its clock, and lets it examine itself. Only the entry node
+/// opens new connections to its members, or the dials would grow quadratically.
+async fn ask(
+    connection: &Connection,
+    options: &ConnectOptions,
+    node: &NodeInfo,
+    is_entry: bool,
+) -> Result<Answer, Unasked> {
+    let has_credentials = options.token.is_some() || options.identity.is_some();
     let unasked = |error: CallError| match error.kind() {
         ErrorKind::Denied if is_refused_for_age(options.token.as_ref(), &error.to_string()) => {
-            Unasked::TooOld
+            Unasked::Skipped(TOO_OLD)
         }
-        ErrorKind::Denied | ErrorKind::Unauthenticated => Unasked::NoAdmin,
+        ErrorKind::Denied | ErrorKind::Unauthenticated if !has_credentials => {
+            Unasked::Skipped(NO_CREDENTIALS)
+        }
+        ErrorKind::Denied | ErrorKind::Unauthenticated => Unasked::Refused(error.to_string()),
         ErrorKind::Unreachable
         | ErrorKind::Tls
         | ErrorKind::NotFound
@@ -202,7 +235,8 @@ async fn ask(connection: &Connection, options: &ConnectOptions, node: &NodeInfo)
     if info.node_id != node.node_id {
         return Err(Unasked::Other(info.node_id));
     }
-    let examined = connection.examine().await.map_err(unasked)?;
+    let examined = if is_entry { connection.examine_anew().await } else { connection.examine().await };
+    let examined = examined.map_err(unasked)?;
     let clock = info.now.map(|now| clock(sent, now, got));
     Ok(Answer { node: info.node_id, address: address(node).to_owned(), clock, examined })
 }
@@ -220,38 +254,53 @@ fn clock(sent: SystemTime, now: Timestamp, got: SystemTime) -> Clock {
     Clock { ahead_ms: now.saturating_sub(middle), error_ms: (got - sent) / 2 + 1 }
 }
 
-/// The finding about a node that could not be examined.
-fn unasked(node: &NodeInfo, why: &Unasked) -> Finding {
+/// The finding about a `node` at whose address the node `found` answers.
+fn same_address(node: &NodeInfo, found: &str) -> Finding {
     let id = &node.node_id;
-    let address = if node.outbound_only { "" } else { address(node) };
-    match why {
-        Unasked::Other(found) => Finding {
-            check: "duplicate_id".into(),
-            subject: id.clone(),
-            what: format!("{found} answers at its address {address}"),
-            why: "two nodes advertise the same address, so one of them cannot be reached".into(),
-            fix: format!(
-                "set advertise_addresses of {id} and {found} to their own addresses, with \
-                 `p2pctl config set advertise_addresses`, and restart them"
-            ),
-        },
-        Unasked::Failed(reason) => not_examined(id, address, reason),
-        Unasked::TooOld => not_examined(id, address, TOO_OLD_FOR_RIGHTS),
-        Unasked::NoAdmin => not_examined(id, address, "it requires an admin"),
-        Unasked::BehindNat => not_examined(id, address, "it is outbound-only"),
+    Finding {
+        check: "duplicate_id".into(),
+        subject: id.clone(),
+        what: format!("{found} answers at its address {}", shown_address(node)),
+        why: "two nodes advertise the same address, so one of them cannot be reached".into(),
+        fix: format!(
+            "set advertise_addresses of {id} and {found} to their own addresses, with \
+             `p2pctl config set advertise_addresses`, and restart them"
+        ),
     }
 }
 
-fn not_examined(id: &str, address: &str, reason: &str) -> Finding {
+fn shown_address(node: &NodeInfo) -> &str {
+    if node.outbound_only { "" } else { address(node) }
+}
+
+/// The finding about `nodes` that have refused the caller's credentials for the same `reason`.
+fn refused(nodes: &[&str], reason: &str, has_token: bool) -> Finding {
+    let fix = if has_token {
+        "if the token should be accepted, run `p2pctl doctor` on the node's host, and read the node's log"
+    } else {
+        "use a token from `p2pctl token issue --view`, or an admin's --cert and --key; or run `p2pctl doctor` on the node's host"
+    };
+    Finding {
+        check: "not_examined".into(),
+        subject: if let [only] = nodes { (*only).to_owned() } else { "the cluster".to_owned() },
+        what: format!("{} refused to be examined: {reason}", first_few(nodes)),
+        why: NOT_CHECKED.into(),
+        fix: fix.to_owned(),
+    }
+}
+
+/// The finding about a `node` that cannot be reached from here.
+fn not_examined(node: &NodeInfo, reason: &str) -> Finding {
+    let address = shown_address(node);
     let mut fix = "run `p2pctl doctor` on its host".to_owned();
     if !address.is_empty() {
         fix.push_str(&format!(", or where it can be reached at {address}"));
     }
     Finding {
         check: "not_examined".into(),
-        subject: id.to_owned(),
+        subject: node.node_id.clone(),
         what: format!("it could not be examined from here: {reason}"),
-        why: "what only the node itself knows, such as its files and its limits, was not checked".into(),
+        why: NOT_CHECKED.into(),
         fix,
     }
 }
@@ -271,18 +320,25 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_shows_its_reason_and_advises_no_token_to_who_has_one() {
+        let found = refused(&["w-1", "w-2"], "the token is revoked", true);
+        assert_eq!(found.what, "w-1, w-2 refused to be examined: the token is revoked");
+        assert!(!found.fix.contains("--view") && refused(&["w-1"], "no admin", false).fix.contains("--view"));
+    }
+
+    #[test]
     fn who_answers_in_the_place_of_another_is_named() {
         let node = NodeInfo {
             node_id: "w-1".into(),
             addresses: vec!["10.0.0.7:8001".into()],
             ..NodeInfo::default()
         };
-        let found = unasked(&node, &Unasked::Other("w-2".into()));
+        let found = same_address(&node, "w-2");
         assert_eq!(
             (&*found.check, found.what.as_str()),
             ("duplicate_id", "w-2 answers at its address 10.0.0.7:8001")
         );
-        let found = unasked(&node, &Unasked::Failed("cannot reach it".into()));
+        let found = not_examined(&node, "cannot reach it");
         assert_eq!(
             (&*found.check, found.what.as_str()),
             ("not_examined", "it could not be examined from here: cannot reach it")

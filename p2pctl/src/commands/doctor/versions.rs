@@ -12,8 +12,10 @@ pub(super) fn mixed(nodes: &[NodeInfo]) -> Option<Finding> {
     }
     let mut releases: Vec<_> = releases.into_iter().collect();
     releases.sort_by_key(|(release, _)| numbers(release));
-    let shown: Vec<String> =
-        releases.iter().map(|(release, nodes)| format!("{release} ({})", nodes.join(", "))).collect();
+    let shown: Vec<String> = releases
+        .iter()
+        .map(|(release, nodes)| format!("{release} ({})", p2p_core::stats::findings::first_few(nodes)))
+        .collect();
     (releases.len() > 1).then(|| Finding {
         check: "version_skew".into(),
         subject: "the cluster".to_owned(),

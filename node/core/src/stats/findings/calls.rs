@@ -1,8 +1,8 @@
 //! What the statistics of calls show.
 
 use super::{
-    Kind,
-    members::{NAMED_MAX, START_SERVER, is_running, is_withdrawn},
+    Kind, first_few,
+    members::{START_SERVER, is_running, is_withdrawn},
     quoted,
 };
 use crate::stats::{
@@ -91,14 +91,14 @@ fn hung(instances: &[&StatsRow]) -> Option<Finding> {
 
 /// The finding about a failing `service`, if an operator has left none of its `instances` serving.
 fn drained(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
-    let withdrawn = instances.iter().filter(|row| is_withdrawn(&row.state)).take(NAMED_MAX);
+    let withdrawn = instances.iter().filter(|row| is_withdrawn(&row.state));
     let states: Vec<_> = withdrawn.map(|row| format!("{} is {}", row.name, row.state)).collect();
     if states.is_empty() || instances.iter().any(|row| is_serving(row)) {
         return None;
     }
     Some(Kind::ServiceFailing.of_service(
         &service.service,
-        format!("it is failing because no instance is in service: {}", states.join(", ")),
+        format!("it is failing because no instance is in service: {}", first_few(states)),
         "it is still called, and those calls fail",
         format!(
             "`p2pctl services enable {}` on the host of an instance; or stop its callers",

@@ -1,6 +1,6 @@
 //! Members that are down or absent, and services and listeners without a provider.
 
-use super::{Kind, quoted};
+use super::{Kind, first_few, quoted};
 use crate::{ServiceName, suggest::nearest};
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
 use std::{
@@ -10,8 +10,6 @@ use std::{
 
 /// How long a host that has left is taken to be restarting. By default, it exits within 17 s.
 const RESTART_SECONDS: i64 = 20;
-/// The limit of hosts that a finding names.
-pub(super) const NAMED_MAX: usize = 5;
 /// The fix of an instance that fails its health check.
 pub(super) const START_SERVER: &str = "start its server, or repair what fails its check";
 
@@ -65,6 +63,18 @@ pub fn cut_off(node: &str, others: usize, silent: &[(&str, &str)]) -> Option<Fin
     let fix = "run `p2pctl doctor` on another host; if the other nodes are down, start them; if they see each other, repair the \
                network or the firewall of this one";
     Some(Kind::CutOff.finding(node, what, why, fix.to_owned()))
+}
+
+/// The finding about a `node` that is alive, while the dials of `coordinator` keep failing with `error`.
+pub fn of_closed_port(node: &str, coordinator: &str, error: &str) -> Finding {
+    Kind::NodeUnreachable.finding(
+        node,
+        format!("it is alive, but {coordinator} cannot connect to it: {error}"),
+        "calls of its services may fail, and its own calls and problems are in no report",
+        "open the port in its firewall and security group, or on its host set advertise_addresses; behind NAT, set \
+         outbound_only instead, and use a relay"
+            .to_owned(),
+    )
 }
 
 fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
@@ -158,7 +168,7 @@ pub(super) fn without_provider(
         let fix = fix_for_no_provider(service, &hosts);
         let mut found =
             Kind::NoProvider.of_service(service, "it has no provider".to_owned(), "its calls fail", fix);
-        let reasons = format!(": {}", reasons.join(", "));
+        let reasons = format!(": {}", first_few(reasons));
         found.summary += &reasons;
         let is_explained = with_failing_instance.contains(service)
             && hosts.iter().all(|host| host.provision == Provision::Unhealthy);
@@ -170,7 +180,7 @@ pub(super) fn without_provider(
     findings
 }
 
-/// Why the first few of `hosts` do not serve, apart from those for which that is planned. A host that has left counts as
+/// Why `hosts` do not serve, apart from those for which that is planned. A host that has left counts as
 /// planned if an operator has withdrawn the service at another.
 fn unplanned_reasons(hosts: &[Host<'_>]) -> Vec<String> {
     let is_withdrawn = any_is(hosts, Provision::Withdrawn);
@@ -180,7 +190,7 @@ fn unplanned_reasons(hosts: &[Host<'_>]) -> Vec<String> {
         Provision::Left if !is_withdrawn => Some(format!("{node} has left")),
         Provision::Left | Provision::Withdrawn | Provision::Serving => None,
     });
-    reasons.take(NAMED_MAX).collect()
+    reasons.collect()
 }
 
 fn fix_for_no_provider(service: &str, hosts: &[Host<'_>]) -> String {

@@ -15,7 +15,7 @@ mod tests;
 
 pub use calls::{admitted_in, of_calls};
 #[doc(hidden)]
-pub use members::{cut_off, of_members, of_unopened_listener};
+pub use members::{cut_off, of_closed_port, of_members, of_unopened_listener};
 pub use members::{has_provider, of_dropped_data, of_listener, of_member};
 
 use crate::ServiceName;
@@ -27,6 +27,8 @@ const FINDINGS_MAX: usize = 256;
 const REPORTED_MAX: usize = 16;
 /// The maximum length of a text in them, in bytes.
 const TEXT_MAX: usize = 600;
+/// How many items of a list a finding shows.
+const NAMED_MAX: usize = 5;
 const CRITICAL: &str = "critical";
 
 /// The kind of a finding, the most urgent first.
@@ -58,6 +60,9 @@ pub enum Kind {
     CallerSlow,
     /// A member is down, and has neither left nor been evicted.
     NodeDown,
+    /// A member is alive, but a coordinator cannot connect to it.
+    #[doc(hidden)]
+    NodeUnreachable,
     /// A member has stopped, and has neither returned nor been retired.
     NodeAbsent,
     /// A member misses probes.
@@ -89,6 +94,7 @@ impl Kind {
         Self::InstanceSlow,
         Self::CallerSlow,
         Self::NodeDown,
+        Self::NodeUnreachable,
         Self::NodeAbsent,
         Self::NodeSuspect,
         Self::NodeImpaired,
@@ -113,6 +119,7 @@ impl Kind {
             Self::InstanceSlow => "instance_slow",
             Self::CallerSlow => "caller_slow",
             Self::NodeDown => "node_down",
+            Self::NodeUnreachable => "node_unreachable",
             Self::NodeAbsent => "node_absent",
             Self::NodeSuspect => "node_suspect",
             Self::NodeImpaired => "node_impaired",
@@ -180,6 +187,17 @@ pub fn quoted(word: &str) -> String {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// The first few of `items`, and the number of the others.
+#[doc(hidden)]
+pub fn first_few(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    let mut items = items.into_iter();
+    let named: Vec<String> = items.by_ref().take(NAMED_MAX).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
 }
 
 /// The credible part of what `node` reports: a few warnings about itself.

@@ -1,0 +1,161 @@
+//! Members that are alive, but to which no new connection can be made. They still dial out, so gossip does not notice.
+
+use crate::{Class, DIAL_TIMEOUT, DialError, Paths, PeerConnection, PeerPool, Place};
+use futures_util::{StreamExt as _, stream};
+use p2p_core::{
+    Epoch, NodeId,
+    gossip::{MemberView, View},
+    relay::OUTBOUND_ONLY,
+};
+use p2p_proto::v1::MemberState;
+use p2p_transport::lock;
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+/// How long the dials of a member must have failed before its port counts as closed.
+const CLOSED_AFTER: Duration = Duration::from_secs(10);
+/// The pause between two rounds of dials.
+const ROUND_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between the dials of a round.
+const DIAL_PAUSE: Duration = Duration::from_millis(20);
+/// The maximum number of dials at a time.
+const AT_ONCE: usize = 64;
+
+/// The dials of one member that have failed in a row.
+#[derive(Debug)]
+struct Failures {
+    epoch: Epoch,
+    /// When the first began.
+    since: Instant,
+    /// When the latest ended.
+    until: Instant,
+    error: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ClosedPorts {
+    failing: Mutex<BTreeMap<NodeId, Failures>>,
+    failed: Notify,
+}
+
+/// The address of `member`, if it is alive and expects connections there.
+fn open_address(member: &MemberView) -> Option<SocketAddr> {
+    if member.state != MemberState::Alive || member.evicted {
+        return None;
+    }
+    member.address.filter(|address| *address != OUTBOUND_ONLY)
+}
+
+impl ClosedPorts {
+    /// Records that a dial of `place` over all paths, which `began` then, has failed.
+    pub(crate) fn record_failure(
+        &self,
+        (node, address): &Place,
+        began: Instant,
+        error: &DialError,
+        view: &View,
+    ) {
+        let Some(member) = view.members.get(node) else { return };
+        if open_address(member) != Some(*address) {
+            return;
+        }
+        let mut failing = lock(&self.failing);
+        let since = failing.get(node).map_or(began, |earlier| earlier.since);
+        let failures =
+            Failures { epoch: member.epoch, since, until: Instant::now(), error: error.to_string() };
+        failing.insert(node.clone(), failures);
+        self.failed.notify_one();
+    }
+
+    pub(crate) fn record_success(&self, node: &NodeId) {
+        lock(&self.failing).remove(node);
+    }
+
+    /// Forgets the failures of members that have restarted, or are no longer alive.
+    pub(crate) fn follow(&self, view: &View) {
+        lock(&self.failing).retain(|node, failures| {
+            view.members.get(node).is_some_and(|it| it.epoch == failures.epoch && open_address(it).is_some())
+        });
+    }
+
+    fn is_failing(&self, node: &NodeId) -> bool {
+        lock(&self.failing).contains_key(node)
+    }
+}
+
+#[doc(hidden)]
+impl PeerPool {
+    /// A new connection to a member, which stays out of the pool. An open one says nothing about a stateful firewall.
+    pub async fn connect_anew(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<PeerConnection, DialError> {
+        self.reach(DIAL_TIMEOUT, &(node.clone(), address), &Class::Calls, Paths::Any).await
+    }
+
+    /// The members whose dials have failed for [`CLOSED_AFTER`], each with the latest error. It is up to date only while
+    /// [`Self::check_ports`] runs.
+    pub fn closed_ports(&self) -> Vec<(NodeId, String)> {
+        let mut closed = Vec::new();
+        for (node, failures) in lock(&self.closed_ports.failing).iter() {
+            if failures.until - failures.since >= CLOSED_AFTER {
+                closed.push((node.clone(), failures.error.clone()));
+            }
+        }
+        closed
+    }
+
+    /// Dials each member once when it has become alive, and again for as long as its dials fail. Never returns. Only
+    /// coordinators run this, or the dials would grow quadratically.
+    pub async fn check_ports(self: Arc<Self>) {
+        let mut views = self.view.subscribe();
+        let mut checked = HashMap::new();
+        loop {
+            sleep(ROUND_PAUSE).await;
+            let view = views.borrow_and_update().clone();
+            let due = self.ports_due(&view, &mut checked);
+            drop(view);
+            let paced = stream::iter(due).then(|place| async {
+                sleep(DIAL_PAUSE).await;
+                place
+            });
+            paced.for_each_concurrent(AT_ONCE, |place| self.check_port(place)).await;
+            tokio::select! {
+                _ = views.changed() => {}
+                () = self.closed_ports.failed.notified() => {}
+            }
+        }
+    }
+
+    /// The members to dial in this round. `checked` has the start of each member that was dialled since it became alive.
+    fn ports_due(&self, view: &View, checked: &mut HashMap<NodeId, Epoch>) -> Vec<Place> {
+        let own = self.own_node();
+        let before = std::mem::take(checked);
+        let mut due = Vec::new();
+        for (node, member) in view.members.iter() {
+            let Some(address) = open_address(member) else { continue };
+            if *node != own && (before.get(node) != Some(&member.epoch) || self.closed_ports.is_failing(node))
+            {
+                due.push((node.clone(), address));
+            }
+            checked.insert(node.clone(), member.epoch);
+        }
+        due
+    }
+
+    async fn check_port(self: &Arc<Self>, place: Place) {
+        if self.closed_ports.is_failing(&place.0) || !self.is_connected(&place) {
+            // The dial records its own result.
+            drop(self.connect_anew(&place.0, place.1).await);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Connections with TCP streams that a NAT or firewall has forgotten. Silence does not end them, since it may be a short outage.
+//! But once a new connection to the same peer works, one that still stays silent is dead.
+
+use crate::{Class, DIAL_TIMEOUT, Paths, PeerConnection, PeerPool, Place};
+use p2p_core::NodeId;
+use p2p_proto::v1::{PingConnectionsRequest, link_service_client::LinkServiceClient};
+use p2p_transport::lock;
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The feature of a node that has `p2p.v1.LinkService`.
+pub const PING_FEATURE: &str = "ping-connections";
+/// How long a silent connection may still recover after a new one has opened, on top of TCP's backoff.
+pub(crate) const RECOVERY_GRACE: Duration = Duration::from_secs(10);
+/// The shortest wait for a response. An outage may have been noticed late, and the backoff after one of 15 s is as long.
+const PING_TIMEOUT_MIN: Duration = Duration::from_secs(16);
+/// How long a new connection is tried. A longer outage ends the connections anyway (`departures`).
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+const DIAL_PAUSE: Duration = Duration::from_secs(1);
+
+/// The peers whose connections are being tested.
+#[derive(Debug, Default)]
+pub(crate) struct LinkTests(Mutex<HashSet<NodeId>>);
+
+fn is_direct_with_streams(connection: &PeerConnection) -> bool {
+    // A tunnel ends with its legs, which are direct.
+    connection.has_tcp_streams() && connection.via().is_none()
+}
+
+impl PeerPool {
+    /// Tests the links to those places `in_doubt` to which this node has opened TCP streams.
+    pub(crate) fn test_links(self: &Arc<Self>, in_doubt: impl Fn(&Place) -> bool) {
+        for slot in self.slots.matching(|key, slot| in_doubt(&key.place) && slot.has(is_direct_with_streams))
+        {
+            let place = slot.connector().key.place.clone();
+            if !lock(&self.link_tests.0).insert(place.0.clone()) {
+                continue;
+            }
+            let pool = self.clone();
+            tokio::spawn(async move {
+                pool.test_link(&place).await;
+                lock(&pool.link_tests.0).remove(&place.0);
+            });
+        }
+    }
+
+    /// Waits until a new connection to `place` works, and then has both nodes ping their connections with each other. A ping
+    /// during the outage would be lost, and its backoff would stall an idle stream.
+    async fn test_link(self: &Arc<Self>, place: &Place) {
+        let (node, _) = place;
+        let began = Instant::now();
+        let Ok(Some(connection)) = timeout(OUTAGE_MAX, self.await_direct_path(place)).await else { return };
+        // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
+        let ping_timeout = began.elapsed() + RECOVERY_GRACE;
+        self.ping_connections(node, ping_timeout);
+
+        let has_feature =
+            self.view.borrow().members.get(node).is_some_and(|member| {
+                member.records.node.features.iter().any(|feature| feature == PING_FEATURE)
+            });
+        if has_feature {
+            let mut request = PingConnectionsRequest::default();
+            request.timeout_ms = u32::try_from(ping_timeout.as_millis()).unwrap_or(u32::MAX);
+            // If this is lost, the peer's keepalive ends its connections later.
+            drop(
+                timeout(DIAL_TIMEOUT, LinkServiceClient::new(connection.channel()).ping_connections(request))
+                    .await,
+            );
+        }
+    }
+
+    /// A new direct connection to `place`; `None` once no TCP stream is left there.
+    async fn await_direct_path(self: &Arc<Self>, place: &Place) -> Option<PeerConnection> {
+        let has_streams = || {
+            !self
+                .slots
+                .matching(|key, slot| key.place == *place && slot.has(is_direct_with_streams))
+                .is_empty()
+        };
+        while has_streams() {
+            match self.reach(DIAL_TIMEOUT, place, &Class::Calls, Paths::Direct).await {
+                Ok(connection) if connection.via().is_none() => return Some(connection),
+                Ok(_) | Err(_) => sleep(DIAL_PAUSE).await,
+            }
+        }
+        None
+    }
+
+    /// Pings all connections with `node`, dialled or accepted, and closes those that stay silent for `timeout`.
+    #[doc(hidden)]
+    pub fn ping_connections(&self, node: &NodeId, timeout: Duration) {
+        self.departures.ping(node, timeout.clamp(PING_TIMEOUT_MIN, OUTAGE_MAX + RECOVERY_GRACE));
+    }
+}

@@ -1,0 +1,27 @@
+//! The members to which this coordinator cannot connect. Nobody can fetch their own findings, which would say so.
+
+use crate::{rpc::Parts, shutdown::Phase};
+use p2p_core::{Role, stats::findings::of_closed_port};
+use p2p_proto::v1::Finding;
+
+/// At a coordinator, checks the ports of the members until the node stops.
+pub(crate) async fn check_ports(parts: Parts) {
+    if parts.facts.role != Role::Coordinator {
+        return;
+    }
+    let mut shutdown = parts.shutdown.clone();
+    tokio::select! {
+        () = shutdown.reached(Phase::Leaving) => {}
+        () = parts.gossip.pool().clone().check_ports() => {}
+    }
+}
+
+pub(super) fn findings(parts: &Parts) -> Vec<Finding> {
+    // A worker does not repeat its dials, so their failures may be over.
+    if parts.facts.role != Role::Coordinator {
+        return Vec::new();
+    }
+    let here = parts.facts.node.as_str();
+    let closed = parts.gossip.pool().closed_ports();
+    closed.iter().map(|(node, error)| of_closed_port(node.as_str(), here, error)).collect()
+}

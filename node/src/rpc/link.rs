@@ -1,0 +1,26 @@
+//! `p2p.v1.LinkService`: tests the connections with a node that has had to replace one.
+
+use super::calling_node;
+use crate::peer::PeerPool;
+use p2p_proto::v1::{PingConnectionsRequest, PingConnectionsResponse, link_service_server::LinkService};
+use std::{sync::Arc, time::Duration};
+use tonic::{Request, Response, Status};
+
+/// Maximum size of a request, in bytes.
+pub(super) const REQUEST_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(super) struct Links(pub(super) Arc<PeerPool>);
+
+#[tonic::async_trait]
+#[p2p_macros::without_self_bound]
+impl LinkService for Links {
+    async fn ping_connections(
+        &self,
+        request: Request<PingConnectionsRequest>,
+    ) -> Result<Response<PingConnectionsResponse>, Status> {
+        let (node, _) = calling_node(request.extensions())?;
+        self.0.ping_connections(&node, Duration::from_millis(request.get_ref().timeout_ms.into()));
+        Ok(Response::new(PingConnectionsResponse {}))
+    }
+}

@@ -1,0 +1,138 @@
+"""A closed port is reported, and a dead link strands no TCP client. Each test has a firewall on its own loopback."""
+
+import json
+import queue
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+
+import pytest
+
+from harness.nodes import await_alive
+from harness.process import PATIENCE, free_ports, run, wait_for
+
+from .support.node_pair import Pair
+from .support.web_server import serve
+
+pytestmark = pytest.mark.namespaces
+
+NEW = "tcp flags & (syn | ack) == syn"
+
+
+def drop(*matches):
+    run("nft", "add table ip wall; add chain ip wall input { type filter hook input priority 0; }")
+    for match in matches:
+        run("nft", f"add rule ip wall input {match} drop")
+
+
+def repair():
+    run("nft", "delete table ip wall")
+
+
+def doctor(cluster):
+    return json.loads(cluster.attempt("doctor", "-ojson").stdout)["items"]
+
+
+def test_closed_ports_are_findings_about_their_own_nodes(new_cluster):
+    def findings():
+        stats = json.loads(coordinator.get("/health?stats")[1])["stats"]
+        return {(it["check"], it["subject"]) for it in stats["findings"]}
+
+    cluster, ports = new_cluster("c", "v", "w"), free_ports(2)
+    coordinator = cluster.start("c").await_ready()
+    drop(*(f"tcp dport {port}" for port in ports))
+    workers = [cluster.start(name, port=port) for name, port in zip("vw", ports, strict=True)]
+    wait_for(lambda: findings() == {("node_unreachable", name) for name in "vw"}, "both findings", pause=1)
+    assert cluster.attempt("cluster", "status").returncode == 6
+    gauge = '{kind="node_unreachable",service=""}'
+    wait_for(lambda: coordinator.metric("p2p_findings", gauge) == 2, "the metric", pause=1)
+    found = [it for it in doctor(cluster) if it["check"] != "ca_backup"]
+    assert [it["subject"] for it in found] == ["v", "w"] and all("open the port" in it["fix"] for it in found)
+    workers[0].await_output("other nodes cannot connect to this one")
+    repair()
+    wait_for(lambda: "node_unreachable" not in str(findings()), "the findings end", pause=1)
+
+
+def test_doctor_finds_a_firewall_that_lets_open_connections_pass(new_cluster):
+    cluster = new_cluster("c", "w")
+    nodes = [cluster.start(name).await_ready() for name in "cw"]
+    await_alive(nodes)
+    assert not [it for it in doctor(cluster) if it["subject"] == "w"]
+    drop(f"tcp dport {nodes[1].port} {NEW}")
+    [finding] = [it for it in doctor(cluster) if it["subject"] == "w"]
+    assert finding["check"] == "unreachable_leg" and "firewall" in finding["what"] and "MTU" not in str(finding)
+
+
+class Feed:
+    """A TCP server that sends its `name` again and again, and notes what it gets, and when a connection ends."""
+
+    def __init__(self, stack, name):
+        self.received, self.ended = queue.SimpleQueue(), queue.SimpleQueue()
+        feed = self
+
+        class Handler(BaseRequestHandler):
+            def handle(self):
+                with suppress(OSError):
+                    if request := self.request.recv(99):
+                        feed.received.put(request)
+                        try:
+                            while True:
+                                self.request.sendall(name)
+                                time.sleep(0.5)
+                        finally:
+                            feed.ended.put(request)
+
+        class Server(ThreadingTCPServer):
+            daemon_threads = True
+
+        self.port = serve(stack, Server, Handler)
+
+
+def connect(stack, port, request):
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
+    client.sendall(request)
+    return client
+
+
+def test_a_new_connection_moves_from_a_vanished_provider_to_another(new_cluster, stack):
+    pair = Pair(new_cluster("entry", "provider", "other"))
+    lost, kept = Feed(stack, b"l"), Feed(stack, b"k")
+    port = pair.offer("db", lost.port)
+    flags = f"--upstream=tcp://127.0.0.1:{kept.port}", "--protocol=tcp"
+    pair.cluster.p2pctl("services", "register", "db", *flags, at=pair.start("other").address)
+    wait_for(lambda: {connect(stack, port, b"early").recv(1) for _ in range(4)} == {b"l", b"k"}, "both serve")
+    drop(f"tcp dport {pair.provider.port}")
+    clients = [connect(stack, port, b"%d" % number) for number in range(4)]
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(lambda client: client.recv(1), clients)) == [b"k"] * 4
+    repair()
+    assert {lost.received.get() for _ in range(lost.received.qsize())} == {b"early"}
+
+
+class LaptopAndServer(Pair):
+    """The entry node is outbound-only, and the provider is its relay."""
+
+    def __init__(self, cluster):
+        self.cluster, self.provider = cluster, cluster.start("server").await_ready()
+        self.entry = cluster.start("laptop", settings={"outbound_only": True, "advertise_addresses": []}).await_ready()
+
+
+def test_both_ends_of_a_forgotten_connection_are_reset(new_cluster, stack):
+    pair = LaptopAndServer(new_cluster("server", "laptop"))
+    feed = Feed(stack, b"x")
+    port = pair.offer("db", feed.port)
+    old = connect(stack, port, b"old")
+    assert old.recv(1)
+    sockets = run("ss", "-Htn", "state", "established", f"dport = :{pair.provider.port}")
+    ports = ", ".join(line.split()[2].rpartition(":")[2] for line in sockets.splitlines())
+    drop(f"tcp sport {{ {ports} }}", f"tcp dport {{ {ports} }}")
+    # The keepalive alone takes 75 s at one end, and twice that at the other.
+    deadline = time.monotonic() + 45
+    old.settimeout(45)
+    with pytest.raises(ConnectionResetError):
+        while old.recv(99):
+            pass
+    assert feed.ended.get(timeout=max(deadline - time.monotonic(), 1)) == b"old"
+    assert connect(stack, port, b"new").recv(1)
