@@ -184,21 +184,25 @@ def test_a_call_waits_for_the_healthy_instance_instead_of_an_ejected_one(new_clu
     site = Site(new_cluster, stack, "http", ["a", "w", "x"])
     healthy, broken = site.offer("w"), site.offer("x", status=500)
     broken.open()
-    healthy.open()
     site.open()
-    wait_for(lambda: site.call("a", "call").result() and site.providers("a")[1].get("ejection"), "the ejection")
-    healthy.names, healthy.gate = queue.Queue(), threading.Semaphore(0)
     calls = []
 
     def pending():
         return sum(not call.done() for call in calls)
 
+    # An instance is ejected only if another succeeds between its errors. From then on, calls pile up.
     while pending() < 10:
-        assert len(calls) < 40, "the ejected instance gets the calls"
-        calls.append(site.call("a", "call"))
-        wait_for(lambda: pending() == healthy.names.qsize() + site.queued(), "each call has ended or waits")
+        assert len(calls) < 100, "the ejected instance gets the calls"
+        for _ in range(3):
+            calls.append(site.call("a", "call"))
+            wait_for(lambda: pending() == healthy.names.qsize() + site.queued(), "each call has ended or waits")
+        if healthy.names.qsize():
+            healthy.next()
+            healthy.gate.release()
+    assert site.providers("a")[1]["ejection"]
+    waiting = [call for call in calls if not call.done()]
     healthy.open()
-    assert sum(call.result() for call in calls) == healthy.names.qsize() > 5
+    assert all(call.result() for call in waiting)
 
 
 def test_a_waiting_call_keeps_to_the_subsets_of_its_route(new_cluster, stack):
@@ -210,6 +214,21 @@ def test_a_waiting_call_keeps_to_the_subsets_of_its_route(new_cluster, stack):
     calls += site.line_up("awa")
     blue.open()
     assert all(call.result() for call in calls) and green.names.empty()
+
+
+def test_no_waiting_call_is_sent_to_a_provider_that_has_vanished(new_cluster, stack):
+    site = Site(new_cluster, stack, "http", ["a", "w", "x"])
+    servers = [site.offer("w"), site.offer("x")]
+    site.open()
+    site.call("a", "first"), site.call("a", "second")
+    for server in servers:
+        server.next()
+    calls = site.line_up("a" * 12)
+    site.nodes["x"].child.send_signal(signal.SIGSTOP)
+    stack.callback(site.nodes["x"].child.kill)
+    wait_for(lambda: site.nodes["a"].states()["x"] != "alive", "the tickets of all calls have ended", pause=0.2)
+    servers[0].open()
+    assert all(call.result() for call in calls)
 
 
 def test_a_call_fails_as_busy_although_another_provider_is_unreachable(new_cluster, stack):

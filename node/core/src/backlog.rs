@@ -6,6 +6,8 @@ use crate::{Moment, NodeId};
 use rand::{Rng, RngExt as _, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 
+/// The feature of a node that takes tickets.
+pub const FEATURE: &str = "queue-tickets";
 /// How many calls of a line, the oldest, may present a ticket.
 pub const TICKETS_MAX: usize = 64;
 /// How long a ticket waits. Its call then chooses again, so that it does not stay behind a long stream.
@@ -34,7 +36,7 @@ pub struct Position {
 pub enum Report {
     /// This many tickets wait there.
     Tickets(u32),
-    /// It is busy, but offers no ticket: it runs an older release, or its connections to the server are full.
+    /// It is busy, but offers no ticket: it runs an older release, it drains, or its connections to the server are full.
     Busy,
     /// It cannot serve the call.
     Away,
@@ -97,7 +99,12 @@ impl<C> Line<C> {
         let mut fewest = u32::MAX;
         let mut best = Vec::new();
         for provider in providers {
-            let Report::Tickets(tickets) = self.report_of(provider, now) else { continue };
+            // A provider without a recent report may be new or free, so it comes before one that has been busy.
+            let tickets = match self.recent_report(provider, now) {
+                None => 0,
+                Some(Report::Tickets(waiting)) => waiting.saturating_add(1),
+                Some(Report::Busy | Report::Away) => continue,
+            };
             if tickets < fewest {
                 fewest = tickets;
                 best.clear();
@@ -107,16 +114,13 @@ impl<C> Line<C> {
             }
         }
         let chosen = *best.choose(rng)?;
-        self.note(chosen, Report::Tickets(fewest.saturating_add(1)), now);
+        self.note(chosen, Report::Tickets(fewest.max(1)), now);
         Some(chosen)
     }
 
-    /// A provider without a recent report may be new or back, so it counts as having no tickets.
-    fn report_of(&self, provider: &NodeId, now: Moment) -> Report {
-        match self.reports.get(provider) {
-            Some((report, at)) if now.since(*at) < TICKET_LIFETIME => *report,
-            Some(_) | None => Report::Tickets(0),
-        }
+    fn recent_report(&self, provider: &NodeId, now: Moment) -> Option<Report> {
+        let (report, at) = self.reports.get(provider)?;
+        if now.since(*at) < TICKET_LIFETIME { Some(*report) } else { None }
     }
 
     /// Whether calls have waited for [`OVERLOADED_AFTER`] without a break, and `provider` is among those that are busy.
@@ -159,7 +163,7 @@ mod tests {
             let mut line = Line::<()>::new(at(0));
             line.note(&providers[0], report, at(0));
             assert_eq!(line.choose(providers[..1].iter(), at(0), &mut rng), None);
-            line.note(&providers[1], Report::Tickets(9), at(500));
+            line.note(&providers[1], Report::Tickets(0), at(500));
             assert_eq!(line.choose(providers.iter(), at(999), &mut rng), Some(&providers[1]));
             assert_eq!(line.choose(providers.iter(), at(1000), &mut rng), Some(&providers[0]));
         }

@@ -41,7 +41,7 @@ const ORPHANED_PAUSE: std::ops::Range<Duration> = Duration::from_secs(1)..Durati
 const SIGNERS_PAUSE: Duration = Duration::from_millis(200);
 
 /// The features that every node of this release announces.
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 13] = [
     policy::FEATURE,
     policy::PROVIDERS_FEATURE,
     policy::LISTENERS_FEATURE,
@@ -51,6 +51,7 @@ const FEATURES: [&str; 12] = [
     policy::AWAIT_FEATURE,
     relay::TUNNEL,
     reauth::FEATURE,
+    p2p_core::backlog::FEATURE,
     p2p_peer::PING_FEATURE,
     crate::server::resume::FEATURE,
     p2p_core::revocation::Notice::FEATURE,

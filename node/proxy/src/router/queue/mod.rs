@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | before its first attempt, if no instance is known to serve | [`Queue::await_instance`] | one serves |
 //! | after attempts that provably reached no server, since news of a stopped one takes a moment | [`Queue::send`] | the same |
-//! | for capacity, if every instance is busy | [`Queue::send`] | a provider reserves a slot, or its ticket ends |
+//! | for capacity, if every instance is busy | [`Queue::send`] | a provider reserves a slot |
 //!
 //! `obstacle` tells these cases apart. Each wait runs in [`Queue::hold`], and ends with a new authorization. A call
 //! keeps its [`Place`] among the waiting calls from its first wait until a server responds.
@@ -23,7 +23,7 @@
 //! | line | the calls that wait for the same busy instances |
 //! | position | a call's rank in its line, by its arrival at this node |
 //! | ticket | a call's claim to the next free slot at one provider, which serves the oldest first |
-//! | turn | the moment at which a call may make its next pass: its ticket or a pause has ended |
+//! | turn | the moment at which a call may make its next pass: it has a slot, or a pause has ended |
 
 mod lines;
 mod obstacle;
@@ -226,12 +226,22 @@ impl Queue {
             if found.is_none()
                 && let Some(refusal) = refusal
             {
-                return refusal.result;
+                return self.last_word(queued.call.method, refusal);
             }
             let (result, obstacle) = self.pass(&queued, found, reserved, request).await;
             let Some(obstacle) = obstacle else { return result };
             refusal = Some(Refusal { obstacle, result });
         }
+    }
+
+    /// What a call of `method` gets when it waits no longer: its last `refusal`, unless the busy instances are gone by now.
+    fn last_word(&self, method: &Method, refusal: Refusal) -> Routed {
+        let has_instance =
+            self.current_method(method).is_some_and(|current| self.steering.can_route(&current));
+        if refusal.obstacle != Obstacle::Away && !has_instance {
+            return Err(self.registry.no_provider(&method.info.path));
+        }
+        refusal.result
     }
 
     /// Waits until a call that has met `obstacle`, or has had no pass yet, may be sent. Sets `reserved` if it gets a slot.

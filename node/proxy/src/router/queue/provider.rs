@@ -26,7 +26,7 @@ pub(super) struct TicketEnd<R> {
 impl<R> TicketEnd<R> {
     /// The end of a ticket that its provider has not accepted.
     pub(super) fn declined() -> Self {
-        Self { report: Report::Away, reservation: None }
+        Self { report: Report::Busy, reservation: None }
     }
 }
 

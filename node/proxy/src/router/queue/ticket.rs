@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
 use p2p_auth::auth::PRINCIPAL;
 use p2p_core::{
     NodeId,
-    backlog::{Report, TICKET_LIFETIME, pause_without_ticket},
+    backlog::{FEATURE, Report, TICKET_LIFETIME, pause_without_ticket},
 };
 use p2p_proto::v1::{AwaitSlotRequest, AwaitSlotResponse, queue_service_client::QueueServiceClient};
 use std::{num::NonZeroU64, time::Duration};
@@ -33,7 +33,8 @@ enum KeptBy {
 }
 
 impl Queue {
-    /// Waits until `call` should make its next pass. Without a reserved slot, that pass tries the providers anew.
+    /// Presents tickets until one gets a slot. Returns `None` if the call itself must try the providers, because one offers no
+    /// ticket or none responds. That is the last resort: a call that is sent to a vanished host is lost.
     pub(super) async fn await_capacity(
         &self,
         call: Dispatch<'_>,
@@ -41,19 +42,27 @@ impl Queue {
         mut in_line: InLine<'_>,
     ) -> Option<ReservedSlot> {
         in_line.await_admission().await;
-        let current = self.current_method(call.method);
-        let call = Dispatch { method: current.as_deref().unwrap_or(call.method), ..call };
-        let route = RouteSettings::of(call.router, call.method);
-        let mut candidates = call.candidates(&route, target);
-        // The instances of this node share one ticket.
-        candidates.dedup_by(|one, other| one.node == other.node);
+        while let Some(current) = self.current_method(call.method) {
+            let call = Dispatch { method: &current, ..call };
+            let route = RouteSettings::of(call.router, call.method);
+            let mut candidates = call.candidates(&route, target);
+            // The instances of this node share one ticket.
+            candidates.dedup_by(|one, other| one.node == other.node);
+            let chosen = in_line.choose(candidates.iter().map(|endpoint| &endpoint.node));
+            let Some(provider) = candidates.iter().find(|endpoint| Some(&endpoint.node) == chosen) else {
+                break;
+            };
 
-        let chosen = in_line.choose(candidates.iter().map(|endpoint| &endpoint.node));
-        if let Some(provider) = candidates.iter().find(|endpoint| Some(&endpoint.node) == chosen) {
-            let end = self.present_ticket(call, &route, target, provider).await;
-            in_line.note(&provider.node, end.report);
-            if let Report::Tickets(_) = end.report {
-                return end.reservation;
+            let TicketEnd { report, reservation } = self.present_ticket(call, &route, target, provider).await;
+            in_line.note(&provider.node, report);
+            if report == Report::Busy {
+                break;
+            }
+            // The provider may have been ejected while the ticket waited.
+            if reservation.is_some()
+                && call.candidates(&route, target).iter().any(|it| it.node == provider.node)
+            {
+                return reservation;
             }
         }
         let pause = pause_without_ticket(call.caller.arrived.elapsed(), &mut rand::rng());
@@ -69,9 +78,12 @@ impl Queue {
         provider: &Endpoint,
     ) -> TicketEnd<ReservedSlot> {
         if provider.is_peer() {
+            if !self.takes_tickets(&provider.node) {
+                return TicketEnd::declined();
+            }
             let follows_route = route.steers && target.is_none();
             let end = timeout(RESPONSE_TIMEOUT, present_to_peer(call, follows_route, provider)).await;
-            return end.ok().flatten().unwrap_or_else(TicketEnd::declined);
+            return end.ok().flatten().unwrap_or(TicketEnd { report: Report::Away, reservation: None });
         }
         let arrived = Instant::from_std(call.caller.arrived);
         let TicketEnd { report, reservation } = self.await_slot(call, route, target, arrived).await;
@@ -82,20 +94,29 @@ impl Queue {
         });
         TicketEnd { report, reservation }
     }
+
+    fn takes_tickets(&self, node: &NodeId) -> bool {
+        let view = self.registry.members();
+        view.members
+            .get(node)
+            .is_some_and(|member| member.records.node.features.iter().any(|it| it == FEATURE))
+    }
 }
 
-/// Presents a ticket of `call` to another node; `None` if that cannot be reached, or does not accept the ticket.
+/// Presents a ticket of `call` to another node; `None` if that does not respond.
 async fn present_to_peer(
     call: Dispatch<'_>,
     follows_route: bool,
     provider: &Endpoint,
 ) -> Option<TicketEnd<ReservedSlot>> {
-    let connection = call.router.pool.get(&provider.node, provider.address).await.ok()?;
-    let ticket = ticket_of(call, follows_route);
-    let mut stream =
-        QueueServiceClient::new(connection.channel()).await_slot(ticket).await.ok()?.into_inner();
+    let connection = call.router.pool.connection_for_call(&provider.node, provider.address).await.ok()?;
+    // As a call does, a waiting ticket lets this node find out that the provider has vanished.
+    let _waiting = connection.liveness().wait();
+    let mut client = QueueServiceClient::new(connection.channel());
+    let mut stream = client.await_slot(ticket_of(call, follows_route)).await.ok()?.into_inner();
     let response = stream.message().await.ok()??;
-    let report = Report::Tickets(response.tickets?);
+    let Some(tickets) = response.tickets else { return Some(TicketEnd::declined()) };
+    let report = Report::Tickets(tickets);
     let reservation = NonZeroU64::new(response.reservation).map(|id| ReservedSlot {
         provider: provider.node.clone(),
         id,
