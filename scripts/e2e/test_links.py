@@ -65,6 +65,15 @@ def test_doctor_finds_a_firewall_that_lets_open_connections_pass(new_cluster):
     assert finding["check"] == "unreachable_leg" and "firewall" in finding["what"] and "MTU" not in str(finding)
 
 
+def test_a_rule_that_cuts_the_idle_connection_of_a_coordinator_becomes_a_finding(new_cluster):
+    cluster = new_cluster("c", "w")
+    nodes = [cluster.start(name).await_ready() for name in "cw"]
+    await_alive(nodes)
+    assert "missing" not in cluster.p2pctl("cluster", "status")
+    drop(f"tcp dport {nodes[1].port}")
+    wait_for(lambda: "c cannot connect to it" in cluster.attempt("cluster", "status").stdout, "the finding", 45, 1)
+
+
 class Feed:
     """A TCP server that sends its `name` again and again, and notes what it gets, and when a connection ends."""
 

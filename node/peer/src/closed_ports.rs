@@ -67,10 +67,16 @@ impl ClosedPorts {
         if open_address(member) != Some(*address) {
             return;
         }
+        let error = match error {
+            // Its own text would ask whether the node is running.
+            DialError::Refused { address } => {
+                format!("{address} refuses connections; does a firewall reject them?")
+            }
+            other => other.to_string(),
+        };
         let mut failing = lock(&self.failing);
         let since = failing.get(node).map_or(began, |earlier| earlier.since);
-        let failures =
-            Failures { epoch: member.epoch, since, until: Instant::now(), error: error.to_string() };
+        let failures = Failures { epoch: member.epoch, since, until: Instant::now(), error };
         failing.insert(node.clone(), failures);
         self.failed.notify_one();
     }

@@ -1,4 +1,4 @@
-//! Connections with TCP streams that a NAT or firewall has forgotten. Silence does not end them, since it may be a short outage.
+//! Connections that a NAT or firewall has forgotten. Silence alone ends none with TCP streams, since it may be a short outage.
 //! But once a new connection to the same peer works, one that still stays silent is dead.
 
 use crate::{Class, DIAL_TIMEOUT, Paths, PeerConnection, PeerPool, Place};
@@ -24,7 +24,10 @@ const DIAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The peers whose connections are being tested.
 #[derive(Debug, Default)]
-pub(crate) struct LinkTests(Mutex<HashSet<NodeId>>);
+pub(crate) struct LinkTests {
+    with_streams: Mutex<HashSet<NodeId>>,
+    doubted: Mutex<HashSet<NodeId>>,
+}
 
 fn is_direct_with_streams(connection: &PeerConnection) -> bool {
     // A tunnel ends with its legs, which are direct.
@@ -37,13 +40,13 @@ impl PeerPool {
         for slot in self.slots.matching(|key, slot| in_doubt(&key.place) && slot.has(is_direct_with_streams))
         {
             let place = slot.connector().key.place.clone();
-            if !lock(&self.link_tests.0).insert(place.0.clone()) {
+            if !lock(&self.link_tests.with_streams).insert(place.0.clone()) {
                 continue;
             }
             let pool = self.clone();
             tokio::spawn(async move {
                 pool.test_link(&place).await;
-                lock(&pool.link_tests.0).remove(&place.0);
+                lock(&pool.link_tests.with_streams).remove(&place.0);
             });
         }
     }
@@ -88,6 +91,26 @@ impl PeerPool {
             }
         }
         None
+    }
+
+    /// Follows up a request that has got no response over `connection`, which nothing else may be watching: dials its peer anew,
+    /// and if that works, closes the connection unless it responds to a ping. The peer does not become unreachable.
+    #[doc(hidden)]
+    pub fn doubt(self: &Arc<Self>, connection: &PeerConnection) {
+        let (node, address) = (connection.node.clone(), connection.address);
+        if !lock(&self.link_tests.doubted).insert(node.clone()) {
+            return;
+        }
+        let pool = self.clone();
+        let pinger = connection.as_ref().pinger();
+        tokio::spawn(async move {
+            if pool.connect_anew(&node, address).await.is_ok() {
+                pinger.ping_within(PING_TIMEOUT_MIN);
+            }
+            // A peer that is only slow gets few such dials.
+            sleep(PING_TIMEOUT_MIN).await;
+            lock(&pool.link_tests.doubted).remove(&node);
+        });
     }
 
     /// Pings all connections with `node`, dialled or accepted, and closes those that stay silent for `timeout`.

@@ -21,13 +21,38 @@ fn address_of(parts: &Parts, node: &NodeId) -> Result<SocketAddr, Status> {
     address.ok_or_else(|| Status::unavailable("its address is not known"))
 }
 
-fn channel(dialled: Result<PeerConnection, Arc<DialError>>) -> Result<Connection, Status> {
-    dialled.map(|it| it.as_ref().unmonitored()).map_err(|error| Status::unavailable(error.to_string()))
+fn unavailable(error: Arc<DialError>) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+/// The response to `request` over the connection that `dial` gives, before `deadline`. A connection that gives none may be dead.
+async fn ask_one<T, F: Future<Output = Result<Response<T>, Status>>>(
+    parts: &Parts,
+    deadline: Instant,
+    dial: impl Future<Output = Result<PeerConnection, Status>>,
+    request: impl FnOnce(Connection) -> F,
+) -> Result<T, Status> {
+    let mut used = None;
+    let response = before(deadline, async {
+        let connection = used.insert(dial.await?);
+        request(connection.as_ref().unmonitored()).await
+    })
+    .await;
+    if let Some(connection) = used
+        && Instant::now() >= deadline
+    {
+        parts.gossip.pool().doubt(&connection);
+    }
+    response
+}
+
+async fn pooled_connection(parts: &Parts, node: &NodeId) -> Result<PeerConnection, Status> {
+    parts.gossip.pool().connection_for_monitoring(node, address_of(parts, node)?).await.map_err(unavailable)
 }
 
 /// A connection to a live member.
 pub(super) async fn connect(parts: &Parts, node: &NodeId) -> Result<Connection, Status> {
-    channel(parts.gossip.pool().connection_for_monitoring(node, address_of(parts, node)?).await)
+    Ok(pooled_connection(parts, node).await?.as_ref().unmonitored())
 }
 
 /// The response of each of `nodes` to `request`, all within `timeout`.
@@ -39,7 +64,10 @@ pub(super) async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
 ) -> Responses<T> {
     let (deadline, request) = (Instant::now() + timeout, &request);
     let ask = |node: NodeId| async move {
-        let response = before(deadline, async { request(&node, connect(parts, &node).await?).await }).await;
+        let response = ask_one(parts, deadline, pooled_connection(parts, &node), |connection| {
+            request(&node, connection)
+        })
+        .await;
         (node, response)
     };
     // Unordered, so that a silent member holds up no others.
@@ -59,11 +87,16 @@ pub(super) async fn ask_in_turn<T, F: Future<Output = Result<Response<T>, Status
 ) -> Responses<T> {
     let request = &request;
     let ask = |(_, node): (Instant, NodeId)| async move {
-        let visit = async {
-            let dialled = parts.gossip.pool().connection_for_visit(&node, address_of(parts, &node)?).await;
-            request(&node, channel(dialled)?).await
+        let dial = async {
+            parts
+                .gossip
+                .pool()
+                .connection_for_visit(&node, address_of(parts, &node)?)
+                .await
+                .map_err(unavailable)
         };
-        let response = before(Instant::now() + DIAL_TIMEOUT + timeout, visit).await;
+        let deadline = Instant::now() + DIAL_TIMEOUT + timeout;
+        let response = ask_one(parts, deadline, dial, |connection| request(&node, connection)).await;
         (node, response)
     };
     let mut turns = interval(pause);
