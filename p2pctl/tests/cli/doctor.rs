@@ -145,7 +145,7 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     worker.arg("--cert").arg(shown("worker-1_cert.pem")).arg("--key").arg(shown("worker-1_key.pem"));
     let worker = worker.output().expect("ran");
     let note = text(&worker.stdout);
-    assert!(note.contains("coordinator-1") && note.contains("refused to be examined: "), "{note}");
+    assert!(note.contains("coordinator-1") && note.contains("was refused: "), "{note}");
     assert!(note.contains("p2pctl token issue --view"), "{note}");
     assert_eq!(worker.status.code(), Some(6), "that all is well is not known: {note}");
     assert!(text(&worker.stdout).contains("no node could be examined"), "{}", text(&worker.stdout));

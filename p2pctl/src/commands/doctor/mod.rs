@@ -291,7 +291,7 @@ fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Findi
         let first = kept.iter_mut().find(|first| first.subject == finding.subject && is_about_silence(first));
         match first {
             Some(first) if is_about_silence(&finding) => {
-                if finding.check == "unreachable_leg" {
+                if finding.check == "unreachable_leg" && first.check != "node_unreachable" {
                     first.what = format!("{}; {}", first.what, finding.what);
                 }
             }

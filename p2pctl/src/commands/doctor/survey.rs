@@ -282,8 +282,8 @@ fn refused(nodes: &[&str], reason: &str, has_token: bool) -> Finding {
     };
     Finding {
         check: "not_examined".into(),
-        subject: if let [only] = nodes { (*only).to_owned() } else { "the cluster".to_owned() },
-        what: format!("{} refused to be examined: {reason}", first_few(nodes)),
+        subject: first_few(nodes),
+        what: format!("the examination was refused: {reason}"),
         why: NOT_CHECKED.into(),
         fix: fix.to_owned(),
     }
@@ -322,7 +322,8 @@ mod tests {
     #[test]
     fn a_refusal_shows_its_reason_and_advises_no_token_to_who_has_one() {
         let found = refused(&["w-1", "w-2"], "the token is revoked", true);
-        assert_eq!(found.what, "w-1, w-2 refused to be examined: the token is revoked");
+        assert_eq!(found.subject, "w-1, w-2");
+        assert_eq!(found.what, "the examination was refused: the token is revoked");
         assert!(!found.fix.contains("--view") && refused(&["w-1"], "no admin", false).fix.contains("--view"));
     }
 
