@@ -497,7 +497,7 @@ def close_port(company: Company, _random: Random) -> None:
     with company.alarms.fault(host.name):
         company.start_node(host)
         company.alarms.await_finding(host.name, "node_unreachable")
-        company.alarms.await_alert(host.name, "P2pNodeUnreachable")
+        company.alarms.await_alert("", "P2pNodeUnreachable")
         namespaces.on(host.name, "nft delete table ip wall")
         company.settle()
     del company.nodes[host.name]

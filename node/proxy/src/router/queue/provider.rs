@@ -130,11 +130,10 @@ impl Router {
         let responses = async move {
             let TicketEnd { report, reservation } =
                 self.queue.await_slot_for_node(&self, &connection, &ticket).await;
-            let mut response = AwaitSlotResponse::default();
-            response.reservation = reservation.as_ref().map_or(0, |reservation| reservation.id.get());
-            if let Report::Tickets(tickets) = report {
-                response.tickets = Some(tickets);
-            }
+            let response = AwaitSlotResponse {
+                reservation: reservation.as_ref().map_or(0, |reservation| reservation.id.get()),
+                tickets: if let Report::Tickets(tickets) = report { Some(tickets) } else { None },
+            };
             let end = async {
                 if let Some(reservation) = reservation {
                     reservation.ended().await;
