@@ -302,7 +302,9 @@ def test_a_deploy_of_many_services_stays_within_the_default_rate_limits(new_clus
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_ends_the_command_and_enables_its_host(fleet, how):
     command = ["services", "deploy", "api", "--all", "--", "sh", "-c", "echo $$ >pid; exec sleep 600", "{node}"]
-    deploy = subprocess.Popen([*fleet.cluster.as_admin(), *command], stderr=subprocess.PIPE, text=True)
+    # The tests themselves may run under nohup.
+    line = ["env", "--default-signal", *fleet.cluster.as_admin(), *command]
+    deploy = subprocess.Popen(line, stderr=subprocess.PIPE, text=True)
     pid = wait_for(lambda: Path("pid").exists() and Path("pid").read_text().strip(), "the command runs")
     deploy.send_signal(how)
     assert "a is enabled again" in deploy.communicate(timeout=PATIENCE)[1] and deploy.returncode == 1

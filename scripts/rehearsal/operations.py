@@ -137,10 +137,12 @@ def refused_reload(company: Company, random: Random) -> None:
 
 
 @contextmanager
-def deploying(company: Company, host: Host, service: str) -> Iterator[None]:
+def deploying(company: Company, host: Host, service: str, is_watched: bool = True) -> Iterator[None]:
     """Runs `services deploy` as CI does. Its command lasts as long as the block, which restarts the server."""
     command = "sh -c 'until rm restarted 2>/dev/null; do sleep 0.1; done'"
-    line = company.as_ci("deploy", f"{service} --drain-wait 3s --wait 30s -- {command}")
+    # All of it must fit into the short life of the token.
+    times = f"--drain-wait 3s --wait 15s --min-healthy {'1s' if is_watched else 0}"
+    line = company.as_ci("deploy", f"{service} {times} -- {command}")
     deploy = host.start("deploy", line, "root", ready=f"{host.name}: running")
     yield
     (host.folder / "restarted").touch()
@@ -151,7 +153,7 @@ def deploying(company: Company, host: Host, service: str) -> Iterator[None]:
 def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
     with ExitStack() as stack:
         with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind == "watch" and it.provider == host.name):
-            stack.enter_context(deploying(company, host, "shop.Orders"))
+            stack.enter_context(deploying(company, host, "shop.Orders", is_watched=not fault))
         host.stop("orders")
         host.start("orders", f"orders_server.py {host.name} {seconds_to_start} {fault}", "shop")
 
