@@ -67,12 +67,11 @@ impl ClosedPorts {
         if open_address(member) != Some(*address) {
             return;
         }
-        let error = match error {
-            // Its own text would ask whether the node is running.
-            DialError::Refused { address } => {
-                format!("{address} refuses connections; does a firewall reject them?")
-            }
-            other => other.to_string(),
+        // The text of a refusal would ask whether the node is running.
+        let error = if let DialError::Refused { address } = error {
+            format!("{address} refuses connections; does a firewall reject them?")
+        } else {
+            error.to_string()
         };
         let mut failing = lock(&self.failing);
         let since = failing.get(node).map_or(began, |earlier| earlier.since);
