@@ -135,7 +135,7 @@ def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, 
     assert site.deploy(0, "good", "--min-healthy=1s")[1] == HOSTS
 
 
-@pytest.mark.parametrize(("release", "pause"), [("returns-500", 0.4), ("calls-hang", 0.03)])
+@pytest.mark.parametrize(("release", "pause"), [("returns-500", 0.15), ("calls-hang", 0.03)])
 def test_a_bad_release_reaches_one_host_even_if_few_of_its_calls_end(new_cluster, stack, release, pause):
     site = Site(new_cluster, stack, *HOSTS)
     site.load(pause, timeout=1)

@@ -21,8 +21,9 @@ use tokio::time::sleep;
 const FEW_CALLS: u64 = 3;
 /// From so many calls on, a release fails if more than half of them do.
 const MANY_CALLS: u64 = 10;
-/// How much longer an instance is watched while its few calls have all failed. The balancer avoids it from its first error.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer an instance is watched while its few calls have all failed. From its first error, the balancer gives it
+/// only one in twelve of its calls.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may be out of reach before its instances count as failed.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node tolerates one check without a response, so the second one decides.
