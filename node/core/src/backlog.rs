@@ -36,9 +36,9 @@ pub struct Position {
 pub enum Report {
     /// This many tickets wait there.
     Tickets(u32),
-    /// It is busy, but offers no ticket: it runs an older release, it drains, or its connections to the server are full.
+    /// The provider is busy, but offers no ticket: it runs an older release, it drains, or its connections to the server are full.
     Busy,
-    /// It cannot serve the call.
+    /// The provider cannot serve the call.
     Away,
 }
 

@@ -44,7 +44,7 @@ struct Member {
 
 /// What came of calling a member.
 enum Outcome {
-    /// It has answered, through this relay if its own address has failed.
+    /// The member has answered, through this relay if its own address has failed.
     Answered(Option<NodeId>),
     /// TCP has connected, but the handshake on that connection got no response.
     Stalled,

@@ -57,9 +57,9 @@ pub(super) struct Clock {
 /// Why a node could not be examined.
 #[derive(Debug)]
 pub(super) enum Unasked {
-    /// It cannot be asked with the caller's credentials, for this reason. That says nothing against the node.
+    /// The node cannot be asked with the caller's credentials, for this reason. That is no fault of the node.
     Skipped(&'static str),
-    /// It has refused the caller's credentials with this message.
+    /// The node has refused the caller's credentials with this message.
     Refused(String),
     /// It cannot be reached from here, or does not support the request.
     Failed(String),
