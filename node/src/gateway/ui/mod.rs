@@ -1,6 +1,6 @@
 //! `GET /ui`: the cluster on one page, live and read-only.
 //!
-//! | file in `ui/` | contents |
+//! | file | contents |
 //! |---|---|
 //! | `page.html` | the page before any data has arrived |
 //! | `style.css` | its look: light and dark, wide and narrow |
@@ -26,18 +26,18 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use std::sync::LazyLock;
 use tonic::body::Body;
 
-const PAGE: &str = include_str!("ui/page.html");
-const STYLE: &str = include_str!("ui/style.css");
+const PAGE: &str = include_str!("page.html");
+const STYLE: &str = include_str!("style.css");
 /// One module, concatenated in this order.
 const SCRIPT: &str = concat!(
-    include_str!("ui/ask.js"),
-    include_str!("ui/figures.js"),
-    include_str!("ui/draw.js"),
-    include_str!("ui/cluster.js"),
-    include_str!("ui/services.js"),
-    include_str!("ui/lead.js"),
-    include_str!("ui/node.js"),
-    include_str!("ui/main.js"),
+    include_str!("ask.js"),
+    include_str!("figures.js"),
+    include_str!("draw.js"),
+    include_str!("cluster.js"),
+    include_str!("services.js"),
+    include_str!("lead.js"),
+    include_str!("node.js"),
+    include_str!("main.js"),
 );
 
 /// The page as it is sent.

@@ -672,7 +672,7 @@ mod tests {
 
     use p2p_core::policy::{FEATURE, LISTENERS_FEATURE, PROVIDERS_FEATURE};
 
-    const EXAMPLE: &str = include_str!("../../fuzz/corpus/policy/00");
+    const EXAMPLE: &str = include_str!("../../../fuzz/corpus/policy/00");
 
     #[test]
     fn every_key_is_read_however_the_file_is_saved() {

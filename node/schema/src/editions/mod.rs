@@ -160,8 +160,8 @@ mod tests {
     use p2p_core::method::Idempotency;
     use prost_reflect::MessageDescriptor;
 
-    /// What `protoc -o shop.bin orders.proto stock.proto` makes of the files in `editions/`.
-    const SHOP: &[u8] = include_bytes!("editions/shop.bin");
+    /// What `protoc -o shop.bin orders.proto stock.proto` makes of the files in this folder.
+    const SHOP: &[u8] = include_bytes!("shop.bin");
 
     fn message(name: &str) -> MessageDescriptor {
         let schema = Schema::decode(SHOP).expect("usable");
