@@ -2,10 +2,8 @@
 //! address.
 
 use super::publish::Publisher;
-use crate::{
-    config::{Config, advertise},
-    gossip::Gossip,
-};
+use p2p_cluster::gossip::Gossip;
+use p2p_config::{Config, advertise};
 use p2p_core::{gossip::View, lan, relay::OUTBOUND_ONLY};
 use std::{
     net::{Ipv4Addr, SocketAddr},

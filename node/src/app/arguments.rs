@@ -1,8 +1,8 @@
 //! The command line of `p2p-node`. It is in the library, not in `main.rs`, so that `p2pctl man` can generate its manual
 //! page.
 
-use crate::enrol::JoinSource;
 use clap::{Parser, error::ContextValue};
+use p2p_cluster::enrol::JoinSource;
 use p2p_core::redact::{self, Redacted};
 use std::{convert::Infallible, path::PathBuf};
 

@@ -5,16 +5,14 @@ use super::{
     node::Node,
     start::{self, Host, Ports},
 };
-use crate::{
-    config::{Config, ReloadSource},
-    enrol::JoinSource,
-    registry::{LocalService, ServiceError},
-    schema::Schema,
-    server::resume::handover::Sockets,
-};
+use crate::server::resume::handover::Sockets;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body as HttpBody;
+use p2p_cluster::enrol::JoinSource;
+use p2p_config::{Config, ReloadSource};
+use p2p_proxy::registry::{LocalService, ServiceError};
+use p2p_schema::Schema;
 use std::{
     convert::Infallible,
     sync::{

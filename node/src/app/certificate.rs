@@ -1,15 +1,15 @@
 //! The node's certificate at start: loaded, created, obtained with a join token, or recovered.
 
 use super::error::StartError;
-use crate::{
-    config::{Config, advertise},
-    enrol::{JoinError, JoinSource, Recovery, RenewalMetrics, TokenStore, join::join_with_state, recover},
-    identity::{
-        BootstrapPolicy, Created, Expected, IdentityError, IdentityFiles, IdentityStore, Joining,
-        NodeIdentity, San, UnixTime, configured, enrolled, ensure,
-    },
+use p2p_cluster::enrol::{
+    JoinError, JoinSource, Recovery, RenewalMetrics, TokenStore, join::join_with_state, recover,
 };
+use p2p_config::{Config, advertise};
 use p2p_core::Role;
+use p2p_identity::{
+    BootstrapPolicy, Created, Expected, IdentityError, IdentityFiles, IdentityStore, Joining, NodeIdentity,
+    San, UnixTime, configured, enrolled, ensure,
+};
 use std::net::SocketAddr;
 
 /// Loads the node's identity; if there is none, creates it or joins first. `listening` must already be bound, because the

@@ -1,15 +1,15 @@
 //! Errors that keep a node from starting or running.
 
-use crate::{
-    audit::AuditError,
-    config::hardening,
-    enrol::{JoinError, RenewError},
-    identity::IdentityError,
-    persist::PersistError,
+use p2p_auth::audit::AuditError;
+use p2p_cluster::enrol::{JoinError, RenewError};
+use p2p_config::hardening;
+use p2p_core::{NodeId, record::Refusal};
+use p2p_identity::IdentityError;
+use p2p_persist::PersistError;
+use p2p_proxy::{
     registry::{DuplicateService, ServiceError},
     upstream::LoadError,
 };
-use p2p_core::{NodeId, record::Refusal};
 use std::{io, net::SocketAddr, path::PathBuf};
 
 /// Why a node did not start, or did not end as it should. Everything that was opened is closed again.

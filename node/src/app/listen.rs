@@ -1,12 +1,10 @@
 //! The listeners of a node, and their security.
 
 use super::error::StartError;
-use crate::{
-    config::{Config, hardening},
-    identity::IdentityStore,
-    server::{LocalSocket, Security},
-};
+use crate::server::{LocalSocket, Security};
+use p2p_config::{Config, hardening};
 use p2p_core::{ClusterId, Principal, Role, SpiffeId};
+use p2p_identity::IdentityStore;
 use std::{io, net::SocketAddr, path::Path, sync::Arc};
 use tokio::net::TcpListener;
 

@@ -3,14 +3,14 @@
 //! A listener of the policy that cannot open never fails a start, a reload or the policy. It keeps a problem, which is a finding.
 
 use crate::{
-    auth::PolicyState,
-    config::{
-        Config, Listener,
-        declared::{Declared, plan},
-        service::UpstreamTarget,
-    },
     rpc::Parts,
     server::{Server, listener::Bound, stop::fdstore},
+};
+use p2p_auth::auth::PolicyState;
+use p2p_config::{
+    Config, Listener,
+    declared::{Declared, plan},
+    service::UpstreamTarget,
 };
 use p2p_transport::lock;
 use std::{

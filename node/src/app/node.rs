@@ -9,23 +9,20 @@ use super::{
     upkeep,
 };
 use crate::{
-    config::{Config, ConfigErrors, Report},
-    enrol::CaKeeper,
-    gossip::Memory,
-    limit::Limits,
-    peer::PeerPool,
-    registry::Registry,
     rpc::{
         Parts,
         insight::{check_ports, export_findings},
     },
     server::{Server, listener::Bound, resume::handover::Sockets},
-    shutdown::Shutdown,
-    telemetry::Metrics,
-    token::{self, SignerFile},
 };
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use p2p_auth::{token, token::SignerFile};
+use p2p_cluster::{enrol::CaKeeper, gossip::Memory};
+use p2p_config::{Config, ConfigErrors, Report};
 use p2p_core::{Role, gossip::View, record::Refusal};
+use p2p_peer::PeerPool;
+use p2p_proxy::{limit::Limits, registry::Registry};
+use p2p_runtime::{shutdown::Shutdown, telemetry::Metrics};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinHandle};
 
@@ -167,7 +164,7 @@ impl Node {
     }
 
     /// Starts to save the names of the cluster's services.
-    pub(super) fn remember_services(&mut self, known: crate::registry::KnownServices) {
+    pub(super) fn remember_services(&mut self, known: p2p_proxy::registry::KnownServices) {
         self.background.push(tokio::spawn(known.follow(self.parts.shared.router.registry().clone())));
     }
 
@@ -290,7 +287,8 @@ async fn forget_idle(limits: Arc<Limits>, pool: Arc<PeerPool>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{app::NodeBuilder, config::Config};
+    use crate::app::NodeBuilder;
+    use p2p_config::Config;
 
     /// A coordinator that has created its own certificates.
     async fn node(home: &tempfile::TempDir) -> Node {
@@ -340,7 +338,7 @@ mod tests {
             tokio::task::yield_now().await;
 
             let zone = format!("zone-{spent}");
-            let later = publisher.set_zone_and_labels(zone.clone(), crate::config::Labels::default());
+            let later = publisher.set_zone_and_labels(zone.clone(), p2p_config::Labels::default());
             tokio::try_join!(biased; later, earlier).expect("published");
             let shown = views.wait_for(|view| view.members.values().any(|it| it.records.node.zone == zone));
             assert!(

@@ -1,23 +1,23 @@
 //! Publication of the node's own records, and the certificates in them.
 
-use crate::{
-    config::{Config, Labels},
-    gossip::Gossip,
-    identity::{Anchors, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime},
-    peer::reauth,
-    registry::Registry,
-    rpc::Parts,
-    telemetry::Metrics,
-    token::Issuer,
-};
+use crate::rpc::Parts;
 use bytes::Bytes;
-use p2p_cluster::policy::{PolicyKeeper, Standing};
+use p2p_auth::token::Issuer;
+use p2p_cluster::{
+    gossip::Gossip,
+    policy::{PolicyKeeper, Standing},
+};
+use p2p_config::{Config, Labels};
 use p2p_core::{
     Role, policy,
     record::{OwnRecords, Refusal},
     relay,
 };
+use p2p_identity::{Anchors, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime};
+use p2p_peer::reauth;
 use p2p_proto::v1::{NodeRecord, TokenSigner};
+use p2p_proxy::registry::Registry;
+use p2p_runtime::telemetry::Metrics;
 use prometheus_client::metrics::gauge::Gauge;
 use std::{
     net::SocketAddr,
@@ -330,7 +330,7 @@ pub(super) async fn follow_services(publisher: Arc<Publisher>) {
 /// Learns and publishes the token signers that their coordinators do not publish.
 pub(super) async fn follow_orphaned_signers(
     publisher: Arc<Publisher>,
-    verifier: Arc<crate::token::Verifier>,
+    verifier: Arc<p2p_auth::token::Verifier>,
 ) {
     let mut views = publisher.gossip.view();
     let own = publisher.identity.current().spiffe().name.clone();

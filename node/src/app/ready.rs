@@ -1,8 +1,12 @@
 //! What a starting node waits for, so that its first call works. Each wait is bounded: a node that is alone must serve, too.
 
-use crate::{gossip::Gossip, registry::Registry, rpc::Parts, upstream::Upstreams};
-use p2p_cluster::policy::{PolicyKeeper, Wait};
+use crate::rpc::Parts;
+use p2p_cluster::{
+    gossip::Gossip,
+    policy::{PolicyKeeper, Wait},
+};
 use p2p_core::{NodeId, gossip::View, relay};
+use p2p_proxy::{registry::Registry, upstream::Upstreams};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 

@@ -13,16 +13,17 @@ use super::{
     publish::Publisher,
 };
 use crate::{
-    config::{Config, ConfigErrors, Key, Report, TakesEffect},
-    identity::{IdentityError, Reloaded},
     rpc::Parts,
     server::{Server, Stack, listener::Bound, resume::handover::Sockets},
-    shutdown::{Phase, ShutdownWatch},
-    telemetry::Metrics,
-    upstream::LoadError,
 };
 use p2p_cluster::policy::Standing;
-use p2p_proxy::insight::AccessLog;
+use p2p_config::{Config, ConfigErrors, Key, Report, TakesEffect};
+use p2p_identity::{IdentityError, Reloaded};
+use p2p_proxy::{insight::AccessLog, upstream::LoadError};
+use p2p_runtime::{
+    shutdown::{Phase, ShutdownWatch},
+    telemetry::Metrics,
+};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -101,7 +102,7 @@ struct Labels {
 pub(super) struct LiveParts {
     pub(super) shared: Parts,
     /// The coordinators that the node's join token has named.
-    pub(super) joined_at: Vec<crate::config::SeedAddress>,
+    pub(super) joined_at: Vec<p2p_config::SeedAddress>,
     /// Whether its join has made the node ephemeral, if the coordinator could tell.
     pub(super) joined_ephemeral: Option<bool>,
     pub(super) has_joined_as_permanent: bool,

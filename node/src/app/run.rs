@@ -1,12 +1,10 @@
 //! A node as a process: configuration, signals, exit codes.
 
 use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::tell, systemd};
-use crate::{
-    config::{ConfigFile, LogFormat, ReloadRequest, ReloadSource, Report},
-    registry::ServiceError,
-    server::{build_runtime, resume::handover, stop::fdstore},
-    telemetry::{self, LogFilter},
-};
+use crate::server::{build_runtime, resume::handover, stop::fdstore};
+use p2p_config::{ConfigFile, LogFormat, ReloadRequest, ReloadSource, Report};
+use p2p_proxy::registry::ServiceError;
+use p2p_runtime::{telemetry, telemetry::LogFilter};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
     io::Write as _,

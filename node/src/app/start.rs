@@ -13,37 +13,43 @@ use super::{
     upkeep,
 };
 use crate::{
-    audit::Audit,
-    auth::{Auth, PolicyState},
-    config::{Config, ReloadSource, Running, SeedAddress, advertise},
-    enrol::{
-        CaKeeper, CaMetrics, Enrolment, IssuePolicy, Issuing, JoinSource, RenewalMetrics, Renewer, Rotation,
-        RotationFile, TokenStore,
-    },
     gateway::Gateway,
-    gossip::{self, Gossip, GossipSetup, Memory, Revoke, Revoking},
-    identity::{Anchors, AnchorsFile, IdentityFiles, IdentityStore, UnixTime, configured},
-    limit::Limits,
-    peer::{self, PeerPool},
-    persist::{GossipFile, StateDirectory, Writes, marks},
-    registry::{LocalService, Registry},
-    revocation::{Keeper, KeeperEnd, Kept, Revocations},
-    router::Router,
     rpc::{self, NodeFacts, Parts},
     server::{
         CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound, resume::handover::Sockets,
     },
-    shutdown::{Shutdown, ShutdownWatch},
-    telemetry::{
-        Metrics,
-        trace::{self, Tracer},
-    },
-    token::{AccessToken, Issuer, Signers, TokenRefusal, Verifier, signers::Chain},
-    upstream::{ServiceFile, Upstreams},
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
-use p2p_cluster::policy::{Enforcer, PolicyFile, PolicyKeeper, Wait};
+use p2p_auth::{
+    audit::Audit,
+    auth::{Auth, PolicyState},
+    revocation::{Keeper, KeeperEnd, Kept, Revocations},
+    token::{AccessToken, Issuer, Signers, TokenRefusal, Verifier, signers::Chain},
+};
+use p2p_cluster::{
+    enrol::{
+        CaKeeper, CaMetrics, Enrolment, IssuePolicy, Issuing, JoinSource, RenewalMetrics, Renewer, Rotation,
+        RotationFile, TokenStore,
+    },
+    gossip,
+    gossip::{Gossip, GossipSetup, Memory, Revoke, Revoking},
+    policy::{Enforcer, PolicyFile, PolicyKeeper, Wait},
+};
+use p2p_config::{Config, ReloadSource, Running, SeedAddress, advertise};
 use p2p_core::{ClusterId, NodeId, SpiffeId, Subject, gossip::IntervalSettings, membership::Life};
+use p2p_identity::{Anchors, AnchorsFile, IdentityFiles, IdentityStore, UnixTime, configured};
+use p2p_peer::PeerPool;
+use p2p_persist::{GossipFile, StateDirectory, Writes, marks};
+use p2p_proxy::{
+    limit::Limits,
+    registry::{LocalService, Registry},
+    router::Router,
+    upstream::{ServiceFile, Upstreams},
+};
+use p2p_runtime::{
+    shutdown::{Shutdown, ShutdownWatch},
+    telemetry::{Metrics, trace, trace::Tracer},
+};
 use std::{
     collections::BTreeSet,
     io,
@@ -116,7 +122,7 @@ pub(super) struct Host {
     /// The errors of the parts that the node runs without.
     unavailable: watch::Sender<Vec<String>>,
     /// The listeners of the cluster's policy.
-    declared: watch::Sender<Vec<crate::config::declared::Declared>>,
+    declared: watch::Sender<Vec<p2p_config::declared::Declared>>,
     identity: Arc<IdentityStore>,
     anchors: Arc<Anchors>,
     id: SpiffeId,
@@ -556,7 +562,7 @@ impl Enforcer for DataPlane {
 }
 
 /// Handles calls that arrive over peer streams with the same stack as all others.
-fn calls_of_peers(stack: Arc<Stack>) -> peer::stream::Service {
+fn calls_of_peers(stack: Arc<Stack>) -> p2p_peer::stream::Service {
     Arc::new(move |connection, request| {
         let stack = stack.clone();
         Box::pin(async move { stack.answer(connection, request).await.map(Body::new) })

@@ -1,17 +1,18 @@
 //! The state on disk at start.
 
 use super::error::StartError;
-use crate::{
-    config::{Config, SeedAddress},
-    enrol::{RotationFile, TokenStore},
-    identity::AnchorsFile,
-    persist::{GossipFile, PersistError, StateDirectory, Writes},
-    registry::KnownServices,
+use p2p_auth::{
     revocation::{Keeper, Kept},
     token::{SignerFile, signers::Chain},
-    upstream::ServiceFile,
 };
-use p2p_cluster::policy::PolicyFile;
+use p2p_cluster::{
+    enrol::{RotationFile, TokenStore},
+    policy::PolicyFile,
+};
+use p2p_config::{Config, SeedAddress};
+use p2p_identity::AnchorsFile;
+use p2p_persist::{GossipFile, PersistError, StateDirectory, Writes};
+use p2p_proxy::{registry::KnownServices, upstream::ServiceFile};
 
 /// The state that start-up reads, and the files that keep it.
 pub(super) struct State {

@@ -5,8 +5,6 @@
 
 use super::{node::NodeParts, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
 use crate::{
-    peer::PeerPool,
-    persist::marks,
     rpc::Parts,
     server::{
         resume::DETACH_TIMEOUT,
@@ -15,14 +13,16 @@ use crate::{
             in_flight::POLL_INTERVAL,
         },
     },
-    shutdown::Phase,
 };
 use futures_util::future::{join, join_all, join3};
 use p2p_core::{
     NodeId,
     stop::{Direction, LEAVE_MIN, Step},
 };
+use p2p_peer::PeerPool;
+use p2p_persist::marks;
 use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
+use p2p_runtime::shutdown::Phase;
 use p2p_transport::liveness::beside;
 use std::{
     net::SocketAddr,

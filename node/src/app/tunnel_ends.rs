@@ -1,8 +1,8 @@
 //! The members whose tunnels a stopping relay keeps until its last request has ended.
 
-use crate::peer::PeerPool;
 use futures_util::future::join_all;
 use p2p_core::{NodeId, gossip::View, stop::LEAVE_MIN};
+use p2p_peer::PeerPool;
 use p2p_proto::v1::{
     AwaitRelayedCallsRequest, ReleaseTunnelsRequest, tunnel_end_service_client::TunnelEndServiceClient,
 };

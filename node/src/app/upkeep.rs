@@ -1,14 +1,11 @@
 //! Certificates while the node runs: they are renewed before they expire, and reloaded when their files change.
 
 use super::publish::Publisher;
-use crate::{
-    enrol::{Enrolment, RenewError, RenewalMetrics, Renewer},
-    identity::{
-        Bundle, EnrolledError, FileWatch, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime,
-        needs_reissue, schedule,
-    },
+use p2p_cluster::enrol::{Enrolment, RenewError, RenewalMetrics, Renewer};
+use p2p_identity::{
+    Bundle, EnrolledError, FileWatch, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime,
+    needs_reissue, public::PublicFiles, schedule,
 };
-use p2p_identity::public::PublicFiles;
 use std::{sync::Arc, time::Duration};
 
 /// Interval at which the certificate files are checked for changes.

@@ -1,15 +1,13 @@
 //! Checks file permissions, the state directory, and the backup and expiry of the CA.
 
 use super::finding;
-use crate::{
-    config::Config,
-    identity::{
-        authority::{issuer_cert_path, issuer_not_after, issuer_renewal_time},
-        backup, rfc3339,
-        schedule::left,
-    },
-};
+use p2p_config::Config;
 use p2p_core::Role;
+use p2p_identity::{
+    authority::{issuer_cert_path, issuer_not_after, issuer_renewal_time},
+    backup, rfc3339,
+    schedule::left,
+};
 use p2p_proto::v1::Finding;
 use p2p_runtime::owner;
 use rustix::{fs::StatVfsMountFlags, process::geteuid};
@@ -81,7 +79,7 @@ fn chmod(mode: &str, path: &Path) -> String {
     let is_read_only =
         rustix::fs::statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
     // The unit's hardening makes files read-only for the node alone.
-    if is_read_only && !crate::config::hardening::under_systemd() {
+    if is_read_only && !p2p_config::hardening::under_systemd() {
         return format!(
             "it is mounted read-only; at its source, make the node's user its owner, and set the mode {mode}"
         );
@@ -255,7 +253,7 @@ fn ca_options(cert: &Path, key: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::{Ca, Validity};
+    use p2p_identity::{Ca, Validity};
     use std::fs::Permissions;
 
     fn checks(findings: &[Finding]) -> Vec<(&str, &str)> {

@@ -1,9 +1,9 @@
 //! Checks which members answer this node.
 
-use crate::{auth::CALL_ID, peer::PeerPool};
 use futures_util::{StreamExt as _, stream};
+use p2p_auth::auth::CALL_ID;
 use p2p_core::{NodeId, gossip::View, relay::OUTBOUND_ONLY};
-use p2p_peer::{DialError, PeerConnection, relay::DetourCause};
+use p2p_peer::{DialError, PeerConnection, PeerPool, relay::DetourCause};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     v1::{Leg, MemberState},

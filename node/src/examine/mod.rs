@@ -22,14 +22,12 @@ mod seeds;
 pub(crate) use legs::Connections;
 pub use package::hidden_package;
 
-use crate::{
-    config::{Config, Listener, ReloadAnswer, Running},
-    gossip::Gossip,
-    identity::{rfc3339, schedule::left},
-    revocation::Revocations,
-    server::listener::lacks_address,
-};
+use crate::server::listener::lacks_address;
+use p2p_auth::revocation::Revocations;
+use p2p_cluster::gossip::Gossip;
+use p2p_config::{Config, Listener, ReloadAnswer, Running};
 use p2p_core::{NodeId, Role};
+use p2p_identity::{rfc3339, schedule::left};
 use p2p_proto::v1::{ExamineResponse, Finding};
 use rustls_pki_types::UnixTime;
 use std::{
@@ -304,7 +302,7 @@ fn twin(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ReloadSource, Report};
+    use p2p_config::{ReloadSource, Report};
     use tokio::sync::watch;
 
     fn config(text: &str) -> Config {

@@ -1,13 +1,11 @@
 //! Findings about the cluster's policy, and about providers that get no calls.
 
 use super::finding;
-use crate::{
-    registry::{Cause, Overruled},
-    rpc::Parts,
-};
+use crate::rpc::Parts;
 use p2p_cluster::policy::PolicyKeeper;
 use p2p_core::{Role, policy::FEATURE};
 use p2p_proto::v1::Finding;
+use p2p_proxy::registry::{Cause, Overruled};
 
 /// The maximum number of providers that are reported.
 const PROVIDERS_MAX: usize = 20;

@@ -1,8 +1,10 @@
 //! Findings about the holder of the root's key.
 
 use super::finding;
-use crate::{auth::has_joined, identity::PeerCertificate, rpc::Parts};
+use crate::rpc::Parts;
+use p2p_auth::auth::has_joined;
 use p2p_core::{Role, gossip::MemberView};
+use p2p_identity::PeerCertificate;
 use p2p_proto::v1::Finding;
 
 /// A lost holder, as a coordinator that has joined sees it, and a stalled rotation at the holder.
@@ -19,7 +21,7 @@ pub(crate) fn findings(parts: &Parts) -> impl Iterator<Item = Finding> {
         );
         findings.push(Finding { subject: "the cluster".to_owned(), ..lost });
     }
-    if parts.rotation.is_stalled(crate::identity::UnixTime::now()) {
+    if parts.rotation.is_stalled(p2p_identity::UnixTime::now()) {
         let stalled = finding(
             "ca_rotation",
             "its rotation of the root has not advanced for a day".to_owned(),

@@ -4,8 +4,9 @@
 //! that list.
 
 use super::finding;
-use crate::{enrol::resolve_all, gossip::Gossip, revocation::Live};
 use futures_util::future::join_all;
+use p2p_auth::revocation::Live;
+use p2p_cluster::{enrol::resolve_all, gossip::Gossip};
 use p2p_core::Role;
 use p2p_peer::{DIAL_TIMEOUT, dial, relay::DetourCause};
 use p2p_proto::v1::{Finding, MemberState};

@@ -1,13 +1,11 @@
 //! The endpoints: their paths, classes, access and media types.
 
 use super::{HTML, JSON, OPEN_METRICS, TEXT};
-use crate::{
-    error::{Fault, Reason},
-    limit::RateClass,
-    rpc,
-};
+use crate::rpc;
 use http::Method;
 use p2p_core::MethodPath;
+use p2p_proxy::limit::RateClass;
+use p2p_runtime::error::{Fault, Reason};
 
 /// The response to plain HTTP on the path of a method.
 const CALL_BY_GRPC: &str = "this is the path of a method; POST to it with application/json or application/proto (Connect), \

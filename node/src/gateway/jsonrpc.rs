@@ -3,12 +3,6 @@
 
 use super::answer;
 use crate::{
-    audit::Act,
-    auth::{Caller, TARGET_NODE},
-    error::{Fault, Reason},
-    limit::{RateClass, Slot, Weight},
-    registry::{Method, code_word},
-    router::{AnswerLimit, Inherited, RouteSettings, Target, UnaryCall, within},
     rpc::{CALL, Parts, generic_act},
     server::stack::namespace,
 };
@@ -16,7 +10,17 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use p2p_auth::{
+    audit::Act,
+    auth::{Caller, TARGET_NODE},
+};
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
+use p2p_proxy::{
+    limit::{RateClass, Slot, Weight},
+    registry::{Method, code_word},
+    router::{AnswerLimit, Inherited, RouteSettings, Target, UnaryCall, within},
+};
+use p2p_runtime::error::{Fault, Reason};
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
@@ -157,7 +161,7 @@ async fn read(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
     let body = body.to_bytes();
     // `curl --data-binary @FILE` sends a file as it was saved. Only one with a byte order mark begins beyond ASCII.
     Ok(if body.first().is_some_and(|byte| !byte.is_ascii()) {
-        p2p_runtime::text::decode(&body).into()
+        p2p_transport::text::decode(&body).into()
     } else {
         body
     })

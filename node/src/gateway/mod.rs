@@ -36,16 +36,16 @@ pub(crate) use accept::takes_gzip;
 pub use endpoint::Endpoint;
 pub(crate) use metadata::is_metadata;
 
-use crate::{
-    auth::{Access, Caller, access_of},
-    error::{Fault, Reason},
-    rpc::{self, Parts, cluster},
-    shutdown::Phase,
-    telemetry::{Format, Metrics},
-};
+use crate::rpc::{self, Parts, cluster};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
+use p2p_auth::auth::{Access, Caller, access_of};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    shutdown::Phase,
+    telemetry::{Format, Metrics},
+};
 use serde_json::json;
 use std::{
     io::Write as _,
@@ -187,7 +187,7 @@ impl Gateway {
         }
     }
 
-    pub(crate) fn pool(&self) -> &Arc<crate::peer::PeerPool> {
+    pub(crate) fn pool(&self) -> &Arc<p2p_peer::PeerPool> {
         self.parts.gossip.pool()
     }
 

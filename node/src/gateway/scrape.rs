@@ -1,12 +1,10 @@
 //! `GET /metrics?node=NAME`: the metrics of another member, for a scraper that cannot connect to it.
 
 use super::{Format, packed};
-use crate::{
-    error::{Fault, Reason},
-    rpc::Parts,
-};
+use crate::rpc::Parts;
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
+use p2p_runtime::error::{Fault, Reason};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 

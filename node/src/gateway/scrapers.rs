@@ -1,8 +1,9 @@
 //! `metrics_users`: the Unix users who may monitor the cluster through a listener.
 
 use super::Endpoint;
-use crate::{auth::Connection, config::user::UnixUser};
 use arc_swap::ArcSwap;
+use p2p_auth::auth::Connection;
+use p2p_config::user::UnixUser;
 
 const ENDPOINTS: [Endpoint; 2] = [Endpoint::Metrics, Endpoint::PrometheusTargets];
 

@@ -1,16 +1,15 @@
 //! `p2p.v1.AuthService`: access tokens, issued by coordinators and verified anywhere.
 
 use super::{Parts, caller, note, note_made, revoke};
-use crate::{
+use p2p_auth::{
     auth::{Caller, not_coordinator},
-    error::{Fault, Reason},
-    identity::UnixTime,
     token::{
         AccessToken, Delegation, IssueError, MAX_MINTERS, NewAccessToken,
         issuer::{DEFAULT_TTL, Issued},
     },
 };
 use p2p_core::{Principal, Scope, Subject};
+use p2p_identity::UnixTime;
 use p2p_proto::{
     Timestamp,
     v1::{
@@ -19,6 +18,7 @@ use p2p_proto::{
         VerifyTokenResponse, auth_service_server::AuthService,
     },
 };
+use p2p_runtime::error::{Fault, Reason};
 use std::{fmt::Display, time::Duration};
 use tonic::{Request, Response, Status};
 

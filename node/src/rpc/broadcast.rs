@@ -5,20 +5,19 @@ use super::{
     call::{error, method_path},
     caller, generic_act,
 };
-use crate::{
-    audit::Note,
-    auth::Caller,
-    error::{Fault, Reason},
-    registry::{Method, Provider, code_word},
-    router::{AnswerLimit, Inherited, JsonMethod, Target, UnaryCall, within},
-};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use p2p_auth::{audit::Note, auth::Caller};
 use p2p_core::{NodeId, Role, gossip::MemberView};
 use p2p_proto::v1::{
     BroadcastRequest, BroadcastResponse, MemberState, broadcast_request::Payload,
     broadcast_response::Result as NodeResult,
 };
+use p2p_proxy::{
+    registry::{Method, Provider, code_word},
+    router::{AnswerLimit, Inherited, JsonMethod, Target, UnaryCall, within},
+};
+use p2p_runtime::error::{Fault, Reason};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 use tonic::{Code, Request, Status};

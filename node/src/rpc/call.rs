@@ -1,19 +1,19 @@
 //! `p2p.v1.RpcService`: calls to any unary method by name.
 
 use super::{CALL, Parts, broadcast, caller, generic_act};
-use crate::{
-    audit::Act,
-    error::{Fault, Reason},
-    registry::code_word,
-    router::{Inherited, RouteSettings, Target, UnaryCall},
-    server::stack::namespace,
-};
+use crate::server::stack::namespace;
 use bytes::Bytes;
+use p2p_auth::audit::Act;
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
 use p2p_proto::v1::{
     BroadcastRequest, CallError, CallRequest, CallResponse, call_request::Payload,
     call_response::Result as CallResult, rpc_service_server::RpcService,
 };
+use p2p_proxy::{
+    registry::code_word,
+    router::{Inherited, RouteSettings, Target, UnaryCall},
+};
+use p2p_runtime::error::{Fault, Reason};
 use std::time::Instant;
 use tonic::{Code, Request, Response, Status};
 

@@ -1,20 +1,21 @@
 //! `p2p.v1.EnrollmentService`: join tokens, created by admins and redeemed by new nodes; renewal and recovery of certificates.
 
 use super::{caller, calling_node, note};
-use crate::{
-    audit::Note,
-    enrol::{self, Enrolment, NewToken, Refusal, Request as EnrolRequest, Rotation, rotation::Action},
-    error::{Fault, Reason},
+use p2p_auth::audit::Note;
+use p2p_cluster::{
+    enrol,
+    enrol::{Enrolment, NewToken, Refusal, Request as EnrolRequest, Rotation, rotation::Action},
     gossip::Gossip,
-    identity::{Enrolled, PeerCertificate, TokenId},
 };
 use p2p_core::{NodeId, Principal, Role, SpiffeId, grant::Grant};
+use p2p_identity::{Enrolled, PeerCertificate, TokenId};
 use p2p_proto::v1::{
     CreateJoinTokenRequest, CreateJoinTokenResponse, EnrollRequest, EnrollResponse, ListJoinTokensRequest,
     ListJoinTokensResponse, RecoverRequest, ReissueCaRequest, ReissueCaResponse, RenewRequest,
     RevokeJoinTokenRequest, RevokeJoinTokenResponse, RotateCaAction, RotateCaRequest, RotateCaStatus,
     enrollment_service_server::EnrollmentService,
 };
+use p2p_runtime::error::{Fault, Reason};
 use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 use tonic::{Extensions, Request, Response, Status};
 

@@ -1,13 +1,13 @@
 //! Evidence for and against members, as this node has observed it: for one member, or as a stream.
 
 use super::{Parts, cluster::timestamp_ms};
-use crate::{
-    error::{Fault, Reason},
-    shutdown::{Phase, ShutdownWatch},
-};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use p2p_core::{NodeId, gossip, suggest};
 use p2p_proto::v1::{EventsResponse, Evidence, MemberState, NodeInfo, WhyResponse, events_response::Event};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    shutdown::{Phase, ShutdownWatch},
+};
 use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tonic::Status;
@@ -187,7 +187,7 @@ mod tests {
     #[tokio::test]
     async fn who_follows_is_let_go_when_the_node_stops() {
         let sender = broadcast::Sender::new(4);
-        let (shutdown, watch) = crate::shutdown::Shutdown::new();
+        let (shutdown, watch) = p2p_runtime::shutdown::Shutdown::new();
         let mut following = std::pin::pin!(following(sender.subscribe(), watch));
         sender.send(evidence(1)).expect("one reads");
         assert_eq!(following.next().await, Some(found(&evidence(1))));

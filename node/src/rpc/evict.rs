@@ -1,13 +1,11 @@
 //! Evicts and readmits nodes, at a coordinator.
 
 use super::{Parts, coordinator_only};
-use crate::{
-    error::{Fault, Reason},
-    gossip::{Receipt, Revoke},
-    identity::PeerCertificate,
-};
+use p2p_cluster::gossip::{Receipt, Revoke};
 use p2p_core::{NodeId, Principal, Role, gossip::View, suggest};
+use p2p_identity::PeerCertificate;
 use p2p_proto::v1::{BanChanges, EvictRequest, EvictResponse, MemberState, ReadmitRequest, ReadmitResponse};
+use p2p_runtime::error::{Fault, Reason};
 
 /// Evicts a node, and waits until all alive members have enforced it.
 pub(super) async fn evict(

@@ -1,7 +1,7 @@
 //! `p2p.v1.GossipService`: hands accepted streams to gossip.
 
 use super::calling_node;
-use crate::gossip::{Accepted, Gossip};
+use p2p_cluster::gossip::{Accepted, Gossip};
 use p2p_proto::v1::{EnforceReceipt, GossipFrame, gossip_service_server::GossipService};
 use tonic::{Request, Response, Status, Streaming};
 

@@ -1,16 +1,16 @@
 //! `grpc.health.v1.Health`, from the registry: the status of the node (`""`) and of every service that it serves or routes.
 
 use super::Parts;
-use crate::{
-    auth::Caller,
-    error::{Fault, Reason},
-    server::stack::namespace,
-    shutdown::Phase,
-};
+use crate::server::stack::namespace;
+use p2p_auth::auth::Caller;
 use p2p_core::namespace::Namespace;
 use p2p_proto::health::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus, health_server,
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    shutdown::Phase,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;

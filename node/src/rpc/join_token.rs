@@ -1,7 +1,7 @@
 //! `p2p.v1.JoinTokenService`: tells the bearer of a join token whether it is still of use.
 
 use super::caller;
-use crate::enrol::Enrolment;
+use p2p_cluster::enrol::Enrolment;
 use p2p_proto::v1::{
     CheckJoinTokenRequest, CheckJoinTokenResponse, join_token_service_server::JoinTokenService,
 };

@@ -1,7 +1,7 @@
 //! `p2p.v1.LinkService`: tests the connections with a node that has had to replace one.
 
 use super::calling_node;
-use crate::peer::PeerPool;
+use p2p_peer::PeerPool;
 use p2p_proto::v1::{PingConnectionsRequest, PingConnectionsResponse, link_service_server::LinkService};
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status};

@@ -68,24 +68,19 @@ mod upstream;
 
 pub use system::NodeFacts;
 
-use crate::{
+use p2p_auth::{
     audit::{Act, Audit, Note},
     auth::{Caller, audit_entry, is_audited, not_coordinator},
-    config::Running,
-    enrol::{Enrolment, Rotation},
-    error::{Fault, Reason},
-    gossip::Gossip,
-    limit::Limits,
-    peer::{Streams, stream::FRAME_MAX},
-    registry::{LocalService, ServiceError},
     revocation::Revocations,
-    router::Router,
-    schema::Schema,
-    shutdown::ShutdownWatch,
     token::Issuer,
-    upstream::Upstreams,
 };
+use p2p_cluster::{
+    enrol::{Enrolment, Rotation},
+    gossip::Gossip,
+};
+use p2p_config::Running;
 use p2p_core::{NodeId, Principal, Role, SpiffeId, wire::MAX_FRAME};
+use p2p_peer::{Streams, stream::FRAME_MAX};
 use p2p_proto::{
     health::health_server::HealthServer,
     v1::{
@@ -99,6 +94,17 @@ use p2p_proto::{
         upstream_service_server::UpstreamServiceServer,
     },
 };
+use p2p_proxy::{
+    limit::Limits,
+    registry::{LocalService, ServiceError},
+    router::Router,
+    upstream::Upstreams,
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    shutdown::ShutdownWatch,
+};
+use p2p_schema::Schema;
 use std::sync::Arc;
 use tonic::{Extensions, Status};
 use tonic_reflection::pb::{v1, v1alpha};
@@ -172,9 +178,9 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     let peers =
         PeerServiceServer::new(peer::PeerCalls(parts.streams.clone())).max_decoding_message_size(FRAME_MAX);
     let relay = p2p_proto::v1::relay_service_server::RelayServiceServer::new(relay::Relay::new(parts))
-        .max_decoding_message_size(crate::peer::relay::DATA_MAX + 16);
+        .max_decoding_message_size(p2p_peer::relay::DATA_MAX + 16);
     let sessions = SessionServiceServer::new(session::Sessions(parts.gossip.clone()))
-        .max_decoding_message_size(crate::peer::reauth::PROOF_MAX);
+        .max_decoding_message_size(p2p_peer::reauth::PROOF_MAX);
     let upstreams = UpstreamServiceServer::new(upstream::ServerConnections(parts.upstreams.clone()))
         .max_decoding_message_size(upstream::REQUEST_MAX);
     let queue = QueueServiceServer::new(queue::Tickets(parts.router.clone()))
@@ -250,7 +256,7 @@ fn coordinator_only(parts: &Parts) -> Result<(), Fault> {
 /// [`from_root_coordinator`].
 fn root_coordinator_only(parts: &Parts) -> Result<(), Fault> {
     let identity = parts.gossip.pool().identity().current();
-    crate::auth::check_acts_for_admins(identity.spiffe(), &parts.gossip.view().borrow())?;
+    p2p_auth::auth::check_acts_for_admins(identity.spiffe(), &parts.gossip.view().borrow())?;
     coordinator_only(parts)
 }
 
@@ -322,7 +328,7 @@ fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
 /// word that one has asked counts for nothing.
 fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
     from_coordinator(extensions)?;
-    if caller(extensions)?.connection.certificate.as_deref().is_some_and(crate::auth::has_joined) {
+    if caller(extensions)?.connection.certificate.as_deref().is_some_and(p2p_auth::auth::has_joined) {
         return Err(Fault::new(Reason::Denied, "a coordinator that has joined may not call this").to_status());
     }
     Ok(())
@@ -359,7 +365,7 @@ mod tests {
             let name = format!("p2p.v1.{service}Service").parse().expect("a name");
             for method in ours.methods(&name).expect("its methods") {
                 let path = method.path.as_str();
-                assert!(crate::auth::policy::is_listed(path), "{path} is missing from the table");
+                assert!(p2p_auth::auth::policy::is_listed(path), "{path} is missing from the table");
             }
         }
     }

@@ -1,7 +1,7 @@
 //! `p2p.v1.PeerService`: hands accepted streams to `peer`.
 
 use super::{caller, calling_node};
-use crate::peer::{
+use p2p_peer::{
     Streams,
     stream::{Opener, Outflow},
 };

@@ -1,9 +1,9 @@
 //! `p2p.v1.QueueService`: reserves slots of this node's instances for calls that wait at other nodes.
 
 use super::calling_node;
-use crate::router::Router;
 use futures_util::StreamExt as _;
 use p2p_proto::v1::{AwaitSlotRequest, AwaitSlotResponse, queue_service_server::QueueService};
+use p2p_proxy::router::Router;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, codegen::BoxStream};
 

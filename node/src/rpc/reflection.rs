@@ -8,17 +8,17 @@
 //! - An unrelated file of a later service is served as `SERVICE/NAME`.
 
 use super::caller;
-use crate::{
-    auth::{Access, Caller},
-    error::{Fault, Reason},
-    registry::Method,
-    router::{Router, within},
-    schema::{Schema, rename::rename},
-    server::stack::namespace,
-};
+use crate::server::stack::namespace;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use p2p_auth::auth::{Access, Caller};
 use p2p_core::namespace::Namespace;
+use p2p_proxy::{
+    registry::Method,
+    router::{Router, within},
+};
+use p2p_runtime::error::{Fault, Reason};
+use p2p_schema::{Schema, rename::rename};
 use prost::Message as _;
 use prost_reflect::FileDescriptor;
 use prost_types::FileDescriptorProto;

@@ -4,12 +4,8 @@ use super::{
     Parts, caller, coordinator_only, from_root_coordinator, note, note_made, permit::Permitted,
     reflection::may_see, root_coordinator_only, services,
 };
-use crate::{
-    auth::{Access, Caller},
-    error::{Fault, Reason},
-    registry::{Method, Registry},
-    server::stack::namespace,
-};
+use crate::server::stack::namespace;
+use p2p_auth::auth::{Access, Caller};
 use p2p_core::{NodeId, Role, suggest};
 use p2p_proto::v1::{
     CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
@@ -20,6 +16,8 @@ use p2p_proto::v1::{
     SetServiceStateResponse, registry_service_client::RegistryServiceClient,
     registry_service_server::RegistryService,
 };
+use p2p_proxy::registry::{Method, Registry};
+use p2p_runtime::error::{Fault, Reason};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 

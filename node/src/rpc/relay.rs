@@ -1,9 +1,9 @@
 //! `p2p.v1.RelayService`: tunnels between members.
 
 use super::{Parts, calling_node};
-use crate::peer::relay::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO, received};
 use futures_util::{StreamExt as _, stream::BoxStream};
 use p2p_core::NodeId;
+use p2p_peer::relay::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO, received};
 use p2p_proto::v1::{
     DialBackRequest, DialBackResponse, IncomingTunnel, ListenRequest, TunnelData,
     relay_service_server::RelayService,

@@ -1,13 +1,10 @@
 //! Revokes access tokens, at a coordinator, and lists revocations, anywhere.
 
 use super::{Parts, coordinator_only};
-use crate::{
-    error::{Fault, Reason},
-    gossip::Revoke,
-    identity::UnixTime,
-    token::{LEEWAY, TokenRefusal, issuer::MAX_TTL},
-};
+use p2p_auth::token::{LEEWAY, TokenRefusal, issuer::MAX_TTL};
+use p2p_cluster::gossip::Revoke;
 use p2p_core::{Principal, Subject, revocation::EXPIRY_GRACE};
+use p2p_identity::UnixTime;
 use p2p_proto::{
     Timestamp,
     v1::{
@@ -15,6 +12,7 @@ use p2p_proto::{
         RevokeTokenResponse, SubjectRevocation, revocation::What, revoke_token_request::What as Asked,
     },
 };
+use p2p_runtime::error::{Fault, Reason};
 
 /// Minimum time, in seconds, by which the revocation of a subject reaches into the future: it also covers tokens that are
 /// just being issued elsewhere, by a clock that is ahead.

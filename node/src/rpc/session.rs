@@ -1,7 +1,8 @@
 //! `p2p.v1.SessionService`: renewed certificates on open connections.
 
 use super::calling_node;
-use crate::{gossip::Gossip, identity::UnixTime};
+use p2p_cluster::gossip::Gossip;
+use p2p_identity::UnixTime;
 use p2p_proto::v1::{CertificateProof, session_service_server::SessionService};
 use tonic::{Request, Response, Status};
 

@@ -1,16 +1,14 @@
 //! Shows and reloads the settings of this node.
 
 use super::Parts;
-use crate::{
-    config::{GivenBy, NotReloaded, TakesEffect},
-    error::{Fault, Reason},
-};
+use p2p_config::{GivenBy, NotReloaded, TakesEffect};
 use p2p_proto::v1::{GetConfigResponse, ReloadResponse, Setting};
+use p2p_runtime::error::{Fault, Reason};
 
 /// The settings in force. None of them is a secret: secrets are in files, which settings only name.
 pub(super) fn in_force(parts: &Parts) -> Result<GetConfigResponse, Fault> {
     let config = parts.running.in_force();
-    let setting = |(key, value): (&'static crate::config::Key, _)| -> Result<Setting, Fault> {
+    let setting = |(key, value): (&'static p2p_config::Key, _)| -> Result<Setting, Fault> {
         Ok(Setting {
             key: key.name.to_owned(),
             value: serde_json::to_string(&value).map_err(Fault::internal)?,

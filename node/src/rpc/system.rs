@@ -1,10 +1,7 @@
 //! `p2p.v1.SystemService`: facts about this node, and its settings.
 
 use super::{Parts, note, settings};
-use crate::{
-    error::Fault,
-    examine::{Connections, Examined, examine_over},
-};
+use crate::examine::{Connections, Examined, examine_over};
 use p2p_core::{ClusterId, Epoch, NodeId, Role};
 use p2p_proto::{
     NEW_CONNECTIONS, Timestamp,
@@ -14,6 +11,7 @@ use p2p_proto::{
         ReloadResponse, system_service_server::SystemService,
     },
 };
+use p2p_runtime::error::Fault;
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant, SystemTime},

@@ -1,29 +1,28 @@
 //! `p2p.v1.TrustService`: lost hosts, admins who have left, and superseded keys.
 
-use super::note;
 use super::{
     Parts, caller, coordinator_only,
     evict::{dependants, meant, names, node_id},
-    members,
-};
-use crate::{
-    auth::check_acts_for_admins,
-    error::{Fault, Reason},
-    gossip::{Receipt, Revoke},
-    identity::UnixTime,
+    members, note,
 };
 use futures_util::future::try_join_all;
-use p2p_cluster::policy::PolicyKeeper;
+use p2p_auth::auth::check_acts_for_admins;
+use p2p_cluster::{
+    gossip::{Receipt, Revoke},
+    policy::PolicyKeeper,
+};
 use p2p_core::{
     Epoch, NodeId, Principal,
     revocation::{MAX_ENTRIES, Notice},
 };
+use p2p_identity::UnixTime;
 use p2p_proto::v1::{
     FindUnexpectedRequest, ForgetNodeRequest, ForgetNodeResponse, GetNewestCertificateRequest,
     GetNewestCertificateResponse, KeepBansRequest, KeepBansResponse, MemberState, Revocation,
     RevokeAdminRequest, RevokeAdminResponse, insight_service_client::InsightServiceClient, revocation::What,
     trust_service_server::TrustService,
 };
+use p2p_runtime::error::{Fault, Reason};
 use std::{
     collections::BTreeSet,
     time::{Duration, SystemTime, UNIX_EPOCH},

@@ -1,18 +1,16 @@
 //! `p2p.v1.TunnelEndService`: tells a stopping relay when the calls that it may carry have ended, and hears when its
 //! tunnels may end.
 
-use crate::{
-    peer::PeerPool,
-    registry::{LocalService, ServiceError},
-    schema::Schema,
-    server::stop::in_flight::InFlight,
-};
+use crate::server::stop::in_flight::InFlight;
 use p2p_core::stop::Step;
+use p2p_peer::PeerPool;
 use p2p_proto::v1::{
     AwaitCallsRequest, AwaitCallsResponse, AwaitRelayedCallsRequest, AwaitRelayedCallsResponse,
     ReleaseTunnelsRequest, ReleaseTunnelsResponse,
     tunnel_end_service_server::{TunnelEndService, TunnelEndServiceServer},
 };
+use p2p_proxy::registry::{LocalService, ServiceError};
+use p2p_schema::Schema;
 use std::{
     sync::Arc,
     time::{Duration, Instant},

@@ -1,10 +1,10 @@
 //! `p2p.v1.UpstreamService`: closes the server connections of another node's clients.
 
 use super::calling_node;
-use crate::upstream::Upstreams;
 use p2p_proto::v1::{
     CloseConnectionsRequest, CloseConnectionsResponse, upstream_service_server::UpstreamService,
 };
+use p2p_proxy::upstream::Upstreams;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 

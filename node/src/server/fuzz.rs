@@ -1,18 +1,16 @@
 //! Fuzz targets for the parsers of what clients send. `scripts/fuzz.sh` runs them.
 
 use super::{body::boundary::Boundary, connection::authority::Authority, http_service::guard, web::Dialect};
-use crate::{
-    router::{
-        GRPC_TIMEOUT, grpc_timeout,
-        messages::{Encoding, Messages},
-    },
-    telemetry::trace::TraceContext,
-};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
 use http::Request;
 use http_body::Frame;
 use http_body_util::StreamBody;
+use p2p_proxy::router::{
+    GRPC_TIMEOUT, grpc_timeout,
+    messages::{Encoding, Messages},
+};
+use p2p_runtime::telemetry::trace::TraceContext;
 
 /// Small enough for mutated messages to exceed it.
 const MESSAGE_MAX: usize = 2000;

@@ -9,11 +9,9 @@
 //! Towards user services, a user whom the cluster's policy declares a workload is that workload instead.
 
 use super::stop::fdstore;
-use crate::{
-    auth::{Connection, LocalUser},
-    identity::IdentityStore,
-};
+use p2p_auth::auth::{Connection, LocalUser};
 use p2p_core::{NodeId, Principal, Role, SpiffeId};
+use p2p_identity::IdentityStore;
 use p2p_runtime::owner::{self, Pinned};
 use std::{
     fs, io,

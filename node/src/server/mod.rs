@@ -24,26 +24,23 @@ pub mod stack;
 pub(crate) mod stop;
 mod web;
 
-pub use body::answer::AnswerBody;
-pub use body::whole::WholeBody;
+pub use body::{answer::AnswerBody, whole::WholeBody};
 pub(crate) use connection::threads::{CallThreads, build_runtime};
 pub use local::LocalSocket;
 pub use stack::Stack;
 #[doc(hidden)]
 pub use web::may_come_from_a_page;
 
-use crate::{
-    config::{Config, Network},
-    identity::IdentityStore,
-    revocation::Revocations,
-    shutdown::{Phase, ShutdownWatch},
-};
 use connection::{
     accept,
     admission::{Admission, Ticket},
     metrics::ConnectionMetrics,
 };
+use p2p_auth::revocation::Revocations;
+use p2p_config::{Config, Network};
 use p2p_core::{NodeId, Principal, gossip::View};
+use p2p_identity::IdentityStore;
+use p2p_runtime::shutdown::{Phase, ShutdownWatch};
 use p2p_transport::count::CountGuard;
 use resume::resets;
 use rustix::io::Errno;
@@ -125,7 +122,7 @@ impl Server {
         revocations: Arc<Revocations>,
         limits: ServerLimits,
         view: watch::Receiver<Arc<View>>,
-        metrics: &crate::telemetry::Metrics,
+        metrics: &p2p_runtime::telemetry::Metrics,
     ) -> Arc<Self> {
         let server =
             Self::on_threads(CallThreads::default(), stack, security, revocations, limits, view, metrics);
@@ -141,7 +138,7 @@ impl Server {
         revocations: Arc<Revocations>,
         limits: ServerLimits,
         view: watch::Receiver<Arc<View>>,
-        metrics: &crate::telemetry::Metrics,
+        metrics: &p2p_runtime::telemetry::Metrics,
     ) -> Arc<Self> {
         let metrics = metrics.register(ConnectionMetrics::register);
         let admission = Admission::new(limits, metrics.clone());
@@ -288,7 +285,7 @@ impl Server {
     fn admit_tunnel(
         self: &Arc<Self>,
         relay: NodeId,
-        tunnel: crate::peer::relay::Tunnel,
+        tunnel: p2p_peer::relay::Tunnel,
         shutdown: ShutdownWatch,
     ) {
         let server = self.clone();

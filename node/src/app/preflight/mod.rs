@@ -9,16 +9,13 @@
 mod probe;
 
 use super::{ReloadError, error::listen_error};
-use crate::{
-    config::{
-        Config, ConfigError, ConfigErrors, Origin, Problem, UpstreamAddress, UpstreamConfig,
-        audit::AuditTarget, hardening,
-    },
-    identity::{FileError, IdentityError, IdentityFiles, UnixTime, configured},
-    persist::MAX_FILE_LEN,
-    upstream::Definition,
+use p2p_config::{
+    Config, ConfigError, ConfigErrors, Origin, Problem, UpstreamAddress, UpstreamConfig, audit::AuditTarget,
+    hardening,
 };
-use p2p_identity::public::PublicFiles;
+use p2p_identity::{FileError, IdentityError, IdentityFiles, UnixTime, configured, public::PublicFiles};
+use p2p_persist::MAX_FILE_LEN;
+use p2p_proxy::upstream::Definition;
 use std::{
     io::{self, ErrorKind},
     net::SocketAddr,

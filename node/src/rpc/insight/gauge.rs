@@ -1,8 +1,9 @@
 //! `p2p_findings`: the findings as a metric, so that alerts agree with them.
 
-use crate::{rpc::Parts, shutdown::Phase, telemetry::Metrics};
+use crate::rpc::Parts;
 use p2p_core::{Role, ServiceName, stats::findings::Kind};
 use p2p_proto::v1::Finding;
+use p2p_runtime::{shutdown::Phase, telemetry::Metrics};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric as _},

@@ -1,9 +1,7 @@
 //! This node's listeners, each with the providers that it leads to.
 
-use crate::{
-    config::{Listener, declared::Declared},
-    rpc::{Parts, services},
-};
+use crate::rpc::{Parts, services};
+use p2p_config::{Listener, declared::Declared};
 use p2p_core::{Protocol, ServiceName};
 use p2p_proto::v1::{ListenerInfo, ServiceInfo, ServiceState};
 use std::collections::BTreeSet;

@@ -115,7 +115,7 @@ fn has_lasting_line(parts: &Parts, service: &ServiceInfo, provider: &ServiceProv
 /// an upstream that has one does not count.
 fn hangs(parts: &Parts, upstream: &UpstreamInfo) -> bool {
     // The field has either the name of a health check or a URL.
-    let has_url = upstream.health.parse::<crate::config::HealthCheck>().is_err();
+    let has_url = upstream.health.parse::<p2p_config::HealthCheck>().is_err();
     let lacks_key = || {
         PolicyKeeper::too_old(&parts.gossip.roll_call().view_without_retired(), V0_7_FEATURE).next().is_some()
     };

@@ -1,13 +1,11 @@
 //! What would happen to a call: the decision of this node, then that of each provider.
 
 use crate::{
-    auth::{Access, Caller},
-    config::Listener,
-    error::{Fault, Reason},
     rpc::{Parts, members},
     server::{listener::users, local},
 };
-use p2p_auth::auth::PolicyState;
+use p2p_auth::auth::{Access, Caller, PolicyState};
+use p2p_config::Listener;
 use p2p_core::{
     MethodPath, NodeId, Principal, SpiffeId, TokenHolder,
     policy::{Allow, Decision, Policy, Requester, Rules, Workload},
@@ -15,6 +13,7 @@ use p2p_core::{
 use p2p_proto::v1::{
     ExplainForwardedRequest, ExplainRequest, ExplainResponse, policy_service_client::PolicyServiceClient,
 };
+use p2p_runtime::error::{Fault, Reason};
 use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 
 /// How long providers have to say what their own `access` does.
@@ -332,7 +331,7 @@ mod tests {
     fn a_bare_name_means_its_workload_unless_a_rule_lists_the_subject() {
         let document = "workloads: {orders: {nodes: [n], user: a}, mail: {nodes: [n], user: b}}\n\
                         access: [{methods: ['*'], allow: [mail]}]";
-        let policy = crate::config::policy::parse(document).unwrap().policy;
+        let policy = p2p_config::policy::parse(document).unwrap().policy;
         for (name, meant) in [("orders", "workload:orders"), ("mail", "mail"), ("other", "other")] {
             assert_eq!(as_meant(name.parse().unwrap(), &policy).to_string(), meant);
         }

@@ -1,10 +1,10 @@
 //! What the cluster has, to compare with the names in a policy.
 
 use crate::{
-    config::policy::{Inventory, Offered},
     rpc::{Parts, members},
     server::listener::users,
 };
+use p2p_config::policy::{Inventory, Offered};
 use p2p_core::{
     NodeId,
     gossip::View,

@@ -13,14 +13,9 @@ mod signer;
 mod spread;
 
 use super::{Parts, caller, calling_peer, coordinator_only, from_coordinator, note};
-use crate::{
-    config::policy::review,
-    error::{Fault, Reason},
-    registry::{LocalService, ServiceError},
-    schema::Schema,
-};
 use inventory::Survey;
 use p2p_cluster::policy::{PolicyKeeper, Version};
+use p2p_config::policy::review;
 use p2p_core::policy::{CONFLICT, HYPHENS_FEATURE, Revision};
 use p2p_proto::{
     Timestamp,
@@ -32,6 +27,9 @@ use p2p_proto::{
         policy_service_server::{PolicyService, PolicyServiceServer},
     },
 };
+use p2p_proxy::registry::{LocalService, ServiceError};
+use p2p_runtime::error::{Fault, Reason};
+use p2p_schema::Schema;
 use std::{
     sync::Arc,
     time::{Duration, Instant, UNIX_EPOCH},

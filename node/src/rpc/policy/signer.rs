@@ -2,16 +2,14 @@
 //! with the lowest name. That is no election: whoever gets no help from it signs the change itself.
 
 use super::{Policies, info};
-use crate::{
-    error::Fault,
-    rpc::{Parts, members},
-};
+use crate::rpc::{Parts, members};
 use p2p_cluster::policy::Change;
 use p2p_core::{NodeId, Role, policy::CONFLICT};
 use p2p_proto::v1::{
     ApplyPolicyRequest, ForwardPolicyRequest, ForwardPolicyResponse, PolicyInfo,
     policy_service_client::PolicyServiceClient,
 };
+use p2p_runtime::error::Fault;
 use std::time::Duration;
 use tonic::Status;
 use tonic_types::StatusExt as _;

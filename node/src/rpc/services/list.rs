@@ -1,13 +1,11 @@
 //! The user services of the cluster, each with its providers and with this node's upstreams.
 
-use crate::{
-    registry::{Provider, Snapshot},
-    rpc::Parts,
-};
+use crate::rpc::Parts;
 use p2p_core::{NodeId, Protocol, balancer};
 use p2p_proto::v1::{
     CircuitState, ServiceInfo, ServiceInstance, ServiceProvider, ServiceRecord, ServiceState,
 };
+use p2p_proxy::registry::{Provider, Snapshot};
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 /// All user services, sorted by name.

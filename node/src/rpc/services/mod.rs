@@ -8,16 +8,14 @@ pub(super) use list::list;
 pub(super) use register::register;
 
 use super::{Parts, permit::Permitted};
-use crate::{
-    config::InstanceName,
-    error::{Fault, Reason},
-    upstream::Selector,
-};
+use p2p_config::InstanceName;
 use p2p_core::ServiceName;
 use p2p_proto::v1::{
     CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
     DeregisterServiceResponse, EndStreamsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
 };
+use p2p_proxy::upstream::Selector;
+use p2p_runtime::error::{Fault, Reason};
 
 /// The service `name`, as `list` shows it.
 fn one(parts: &Parts, name: &ServiceName) -> Result<ServiceInfo, Fault> {

@@ -1,21 +1,21 @@
 //! Registers an upstream at this node: parses the request, checks it, and reports the services that result.
 
 use super::{invalid, list, name, with_instance};
-use crate::{
-    config::{
-        HealthCheck, Labels, UpstreamConfig,
-        service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
-    },
-    error::Fault,
-    registry::Timeouts,
-    rpc::Parts,
-    upstream::{ClientCertificateFiles, Definition, Settings},
-};
+use crate::rpc::Parts;
 use bytes::Bytes;
+use p2p_config::{
+    HealthCheck, Labels, UpstreamConfig,
+    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
+};
 use p2p_core::ServiceName;
 use p2p_proto::v1::{
     RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, UpstreamInfo,
 };
+use p2p_proxy::{
+    registry::Timeouts,
+    upstream::{ClientCertificateFiles, Definition, Settings},
+};
+use p2p_runtime::error::Fault;
 use std::{collections::BTreeMap, fmt::Display, num::NonZeroU32, str::FromStr, time::Duration};
 
 /// Maximum lease: a hundred years, beyond which clocks may overflow.
@@ -156,7 +156,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::InstanceName;
+    use p2p_config::InstanceName;
 
     fn request(name: &str) -> RegisterServiceRequest {
         RegisterServiceRequest {

@@ -1,9 +1,9 @@
 //! Request bodies of streams: end when the call is withdrawn, for example because its token was revoked or it is idle.
 
 use super::idle::Activity;
-use crate::auth::Withdrawn;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use p2p_auth::auth::Withdrawn;
 use std::{
     fmt,
     pin::Pin,
@@ -66,8 +66,8 @@ impl HttpBody for AskBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::{Fault, Reason};
     use http_body_util::{BodyExt as _, StreamBody};
+    use p2p_runtime::error::{Fault, Reason};
 
     #[tokio::test]
     async fn what_is_streamed_ends_with_the_token_also_when_nothing_comes() {

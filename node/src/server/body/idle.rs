@@ -1,6 +1,7 @@
 //! Idle streams.
 
-use crate::{auth::Withdrawn, error::Fault};
+use p2p_auth::auth::Withdrawn;
+use p2p_runtime::error::Fault;
 use std::{
     sync::{
         Arc,

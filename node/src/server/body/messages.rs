@@ -160,9 +160,9 @@ fn is_ok(trailers: &Frame<Bytes>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::trailers_of;
     use futures_util::{FutureExt as _, stream};
     use http_body_util::{BodyExt as _, StreamBody};
+    use p2p_runtime::error::trailers_of;
     use proptest::{collection::vec, prelude::*, sample::Index};
 
     fn message(length: usize) -> Vec<u8> {

@@ -64,16 +64,16 @@ impl AsRef<[u8]> for Waiting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        revocation::Live,
-        server::{
-            AnswerBody,
-            connection::admission::tests::{A, admission},
-            connection::http2::respond,
+    use crate::server::{
+        AnswerBody,
+        connection::{
+            admission::tests::{A, admission},
+            http2::respond,
         },
     };
     use http::{Request, Response};
     use http_body_util::Full;
+    use p2p_auth::revocation::Live;
     use p2p_core::Principal;
     use tokio::time::Instant;
     use tonic::body::Body;

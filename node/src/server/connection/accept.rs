@@ -14,28 +14,31 @@ use super::{
     preface::{Heads, Missed, PrefaceDeadline, Waiting},
     unparsed::Explained,
 };
-use crate::{
-    auth::{Connection, session::Side},
-    identity::{GOSSIP_ALPN, IdentityStore, PeerCertificate, explain},
-    pace::Paced,
-    peer::{self, reauth, relay::Tunnel},
-    revocation::LiveConnection,
-    server::{
-        AnswerBody, Security, Server, Stack,
-        body::whole::WholeBody,
-        http_service::{Adapter, Ingress, ListenerConfig},
-        local::{self, Reread},
-        stop::drain,
-    },
-    shutdown::{Phase, ShutdownWatch},
-    tap::Tap,
+use crate::server::{
+    AnswerBody, Security, Server, Stack,
+    body::whole::WholeBody,
+    http_service::{Adapter, Ingress, ListenerConfig},
+    local::{self, Reread},
+    stop::drain,
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use p2p_auth::{
+    auth::{Connection, session::Side},
+    revocation::LiveConnection,
+};
 use p2p_core::{NodeId, Principal, Role};
-use p2p_transport::{count::CountGuard, head::HEAD_MAX, read_ahead::ReadAhead, settings::PEER_TLS_BUFFER};
+use p2p_identity::{GOSSIP_ALPN, IdentityStore, PeerCertificate, explain};
+use p2p_peer::{reauth, relay::Tunnel};
+use p2p_runtime::{
+    pace::Paced,
+    shutdown::{Phase, ShutdownWatch},
+};
+use p2p_transport::{
+    count::CountGuard, head::HEAD_MAX, read_ahead::ReadAhead, settings::PEER_TLS_BUFFER, tap::Tap,
+};
 use rustls::{ServerConnection, server::Acceptor};
 use rustls_pki_types::UnixTime;
 use std::{
@@ -530,7 +533,10 @@ async fn serve_http2(
     let drain = AtomicBool::new(false);
     let mut serving = Box::pin(http2::serve(stream, requests, streams_max, &drain, ends.shutdown.clone()));
     let served = ends.serve(serving.as_mut(), |_| drain.store(true, Ordering::Relaxed)).await;
-    served.map_err(|error| Failure { offence: Offence::of_http2(&error), message: peer::error_chain(&error) })
+    served.map_err(|error| Failure {
+        offence: Offence::of_http2(&error),
+        message: p2p_transport::error_chain(&error),
+    })
 }
 
 /// Serves HTTP/1, and then the protocol that the client may have upgraded to, such as WebSocket.
@@ -563,7 +569,10 @@ async fn serve_http1(
         // There is nothing to drain: the call of an upgraded connection ends by itself when the node drains.
         let Ok(()) = ends.serve(pin!(upgraded.never_error()), |_| ()).await;
     }
-    served.map_err(|error| Failure { offence: Offence::of_http1(&error), message: peer::error_chain(&error) })
+    served.map_err(|error| Failure {
+        offence: Offence::of_http1(&error),
+        message: p2p_transport::error_chain(&error),
+    })
 }
 
 /// Counts and logs how a connection has ended. One whose first request never came counts as refused.

@@ -4,11 +4,13 @@
 //! browsers speak no HTTP/2 without TLS, so its value is overwritten before h2 reads it. That keeps the sizes of frames. An entry
 //! of the HPACK table may shrink, which is harmless: indexes count from the newest entry.
 
-use crate::tap::Reading;
-use p2p_transport::frame_head::{
-    FrameHead,
-    flag::{PADDED, PRIORITY},
-    kind::{CONTINUATION, HEADERS},
+use p2p_transport::{
+    frame_head::{
+        FrameHead,
+        flag::{PADDED, PRIORITY},
+        kind::{CONTINUATION, HEADERS},
+    },
+    tap::Reading,
 };
 use std::{
     io,

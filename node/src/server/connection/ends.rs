@@ -1,11 +1,9 @@
 //! What closes an open connection: the node's shutdown, the client's certificate, idleness, or malformed HTTP.
 
 use super::{admission::Ticket, expiry::Expiry, preface::Heads};
-use crate::{
-    revocation::LiveConnection,
-    server::stop::drain,
-    shutdown::{Phase, ShutdownWatch},
-};
+use crate::server::stop::drain;
+use p2p_auth::revocation::LiveConnection;
+use p2p_runtime::shutdown::{Phase, ShutdownWatch};
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 /// Time that a client has to close an idle connection once it is told to.

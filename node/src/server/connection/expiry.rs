@@ -4,11 +4,9 @@
 //! certificates on it ([`reauth`]). When the last one that was proved expires, a GOAWAY sends new calls to a new connection,
 //! and those in flight get a moment to finish.
 
-use crate::{
-    auth::Connection,
-    peer::reauth,
-    server::{Security, Server},
-};
+use crate::server::{Security, Server};
+use p2p_auth::auth::Connection;
+use p2p_peer::reauth;
 use std::sync::Arc;
 
 /// Decides when a connection must end.

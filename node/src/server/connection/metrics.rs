@@ -1,8 +1,9 @@
 //! Connection metrics.
 
 use super::ends::Offence;
-use crate::{limit::LATE_PER_SECOND, server::ServerLimits};
+use crate::server::ServerLimits;
 use p2p_core::calls::RESETS_MAX;
+use p2p_proxy::limit::LATE_PER_SECOND;
 use p2p_transport::head::HEAD_MAX;
 use prometheus_client::{
     encoding::EncodeLabelSet,

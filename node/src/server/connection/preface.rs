@@ -5,7 +5,7 @@
 //! reads instead: when the first head is late, and in HTTP/1 when any later one is not completed in time.
 
 use super::admission::Activity;
-use crate::tap::{Reading, Tap};
+use p2p_transport::tap::{Reading, Tap};
 use std::{
     io,
     pin::Pin,

@@ -1,6 +1,6 @@
 //! Call threads. Each has a runtime of its own, so a call stays on the thread of its connection and wakes no other.
 
-use crate::shutdown::{Phase, ShutdownWatch};
+use p2p_runtime::shutdown::{Phase, ShutdownWatch};
 use p2p_transport::count::{CountGuard, GuardCount};
 use std::{io, thread, time::Duration};
 use tokio::{

@@ -4,11 +4,9 @@
 //! document that all other errors have. It recognizes the answer by its status and `content-length: 0`, which no answer of ours
 //! combines. hyper writes nothing after it. An HTTP service may send the same bytes, so its connections are left alone.
 
-use crate::{
-    error::{Fault, Reason},
-    gateway::secure,
-};
+use crate::gateway::secure;
 use http::{StatusCode, header};
+use p2p_runtime::error::{Fault, Reason};
 use p2p_transport::head::HEAD_MAX;
 use serde_json::json;
 use std::{

@@ -1,12 +1,10 @@
 //! A browser lends its user's place on this host to any page. Fetch Metadata and `Origin` tell which requests get the rights that
 //! come with it.
 
-use crate::{
-    config::origin::WebOrigin,
-    error::{Fault, Reason},
-    server::stack::host,
-};
+use crate::server::stack::host;
 use http::{HeaderName, Method, Request, header};
+use p2p_config::origin::WebOrigin;
+use p2p_runtime::error::{Fault, Reason};
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");

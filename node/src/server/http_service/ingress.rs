@@ -2,10 +2,7 @@
 
 use super::{Adapter, Initiator, guard, refusal, service_in_host};
 use crate::{
-    auth::Connection,
-    config::Listener,
     gateway::Endpoint,
-    router::ClientConnection,
     server::{
         AnswerBody, Stack,
         connection::admission::Begun,
@@ -15,7 +12,10 @@ use crate::{
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
 use http::{Request, Response, header};
+use p2p_auth::auth::Connection;
+use p2p_config::Listener;
 use p2p_core::{MethodPath, ServiceName};
+use p2p_proxy::router::ClientConnection;
 use p2p_runtime::log::Throttle;
 use std::sync::{
     Arc,

@@ -1,12 +1,10 @@
 //! A call that failed without a response of the server, as a problem document with `Proxy-Status` (RFC 9209).
 
-use crate::{
-    auth::CALL_ID,
-    config::{Listener, origin::WebOrigin},
-    error::{Fault, Reason},
-    gateway::secure,
-};
+use crate::gateway::secure;
 use http::{HeaderName, HeaderValue, Response};
+use p2p_auth::auth::CALL_ID;
+use p2p_config::{Listener, origin::WebOrigin};
+use p2p_runtime::error::{Fault, Reason};
 use tonic::{Status, body::Body};
 use tonic_types::StatusExt as _;
 

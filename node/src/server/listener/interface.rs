@@ -3,7 +3,7 @@
 //! Linux accepts packets for any of its addresses on every interface. A client that has completed the handshake has received our
 //! packets, so the route back says where it is. Unlike `SO_BINDTODEVICE`, this follows a bridge that is created later or anew.
 
-use crate::config::Listener;
+use p2p_config::Listener;
 use p2p_transport::interfaces::{Interface, Route};
 use std::{io, net::IpAddr, sync::Arc};
 

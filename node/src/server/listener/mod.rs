@@ -24,15 +24,16 @@ use super::{
         handover::{self, Waiting},
     },
 };
-use crate::{
-    auth::{Connection, LocalUser},
-    config::Listener,
-    shutdown::{Phase, Shutdown, ShutdownWatch},
-};
 use acceptor::{Accepted, Acceptor};
+use p2p_auth::auth::{Connection, LocalUser};
+use p2p_config::Listener;
 use p2p_core::{MethodPath, Principal, ServiceName};
 use p2p_proxy::insight::ListenerActivity;
-use p2p_runtime::{error::IDLE, log::Throttle};
+use p2p_runtime::{
+    error::IDLE,
+    log::Throttle,
+    shutdown::{Phase, Shutdown, ShutdownWatch},
+};
 use p2p_transport::{
     liveness::beside,
     lock,

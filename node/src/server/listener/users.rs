@@ -1,11 +1,11 @@
 //! The names of this host's Unix users. They may come from a directory service, which can be slow or down.
 
-use crate::auth::Connection;
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
 use nix::unistd::User;
+use p2p_auth::auth::Connection;
 use p2p_transport::lock;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use tokio::time::{Instant, timeout};

@@ -5,15 +5,13 @@ use super::{
     handover::{self, Waiting},
     lacks_feature, resets,
 };
-use crate::{
-    auth::{Connection, SERVED_BY},
-    config::Listener,
-    server::{AnswerBody, Stack, stop::fdstore},
-    shutdown::Phase,
-};
+use crate::server::{AnswerBody, Stack, stop::fdstore};
 use http::Response;
+use p2p_auth::auth::{Connection, SERVED_BY};
+use p2p_config::Listener;
 use p2p_core::{MethodPath, NodeId};
 use p2p_proxy::router::ViaRelay;
+use p2p_runtime::shutdown::Phase;
 use p2p_transport::{
     lock,
     tcp::{self, Broken, CallerEnd, Parked, Resume, Socket},

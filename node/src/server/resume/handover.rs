@@ -5,7 +5,9 @@
 //! many connections the restart has reset.
 
 use super::{PARK_TIMEOUT, resets};
-use crate::{auth::Connection, config::Listener, server::stop::fdstore};
+use crate::server::stop::fdstore;
+use p2p_auth::auth::Connection;
+use p2p_config::Listener;
 use p2p_core::{
     NodeId,
     pump::{Position, Progress},

@@ -28,18 +28,20 @@ pub(super) use entry::Client;
 pub(super) use provider::unknown_claim;
 
 use super::{body::idle::Activity, stop::drain};
-use crate::{
-    auth::Caller,
-    error::{Fault, Reason},
+use handover::Waiting;
+use http::{Request, Response};
+use p2p_auth::auth::Caller;
+use p2p_core::{NodeId, gossip::MemberView};
+use p2p_proxy::{
     limit::Limits,
     registry::Method,
     router::{RouteSettings, Router},
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
     shutdown::{Phase, ShutdownWatch},
     telemetry::Metrics,
 };
-use handover::Waiting;
-use http::{Request, Response};
-use p2p_core::{NodeId, gossip::MemberView};
 use p2p_transport::{
     lock,
     tcp::{Detachable, Resume},

@@ -5,17 +5,19 @@ use super::{
     handover::{Server, Waiting},
     resets,
 };
-use crate::{
-    auth::Caller,
-    error::{Fault, Reason},
+use http::{Request, Response};
+use p2p_auth::auth::Caller;
+use p2p_core::{NodeId, pump::Progress};
+use p2p_proxy::{
     limit::Slot,
     registry::Method,
+    upstream::{Seat, TcpInstance},
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    log::Throttle,
     shutdown::Phase,
 };
-use http::{Request, Response};
-use p2p_core::{NodeId, pump::Progress};
-use p2p_proxy::upstream::{Seat, TcpInstance};
-use p2p_runtime::log::Throttle;
 use p2p_transport::{
     lock,
     tcp::{Detachable, ParkId, Parked},

@@ -6,32 +6,27 @@ use super::{
     kind::{asks_on, is_stream},
     steps::{Authorized, Route},
 };
-use crate::{
-    auth::{Access, Caller, Withdrawn},
-    error::Fault,
-    limit::Client,
-    registry::Method,
-    router::DeadlineSource,
-    server::{
-        body::{
-            answer::{AnswerBody, Cutoff, GRPC_OK},
-            ask::AskBody,
-            idle::{Activity, first},
-        },
-        http_service::after_sending,
-        stop::{
-            drain,
-            in_flight::{Entry, Registration},
-        },
+use crate::server::{
+    body::{
+        answer::{AnswerBody, Cutoff, GRPC_OK},
+        ask::AskBody,
+        idle::{Activity, first},
     },
-    shutdown::ShutdownWatch,
-    upstream::StreamEnd,
+    http_service::after_sending,
+    stop::{
+        drain,
+        in_flight::{Entry, Registration},
+    },
 };
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
+use p2p_auth::auth::{Access, Caller, Withdrawn};
 use p2p_core::{method::Idempotency, stop::Direction};
-use p2p_proxy::insight::Tracked;
+use p2p_proxy::{
+    insight::Tracked, limit::Client, registry::Method, router::DeadlineSource, upstream::StreamEnd,
+};
+use p2p_runtime::{error::Fault, shutdown::ShutdownWatch};
 use p2p_transport::http_call;
 use std::{
     pin::Pin,
@@ -406,7 +401,7 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Reason;
+    use p2p_runtime::error::Reason;
     use std::future::{pending, ready};
     use tonic::Status;
 

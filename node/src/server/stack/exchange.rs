@@ -2,12 +2,7 @@
 
 use super::{HttpLabels, Stack, held_request::HeldRequest, kind::Asked, steps, unlisted};
 use crate::{
-    auth::{CALL_ID, Caller, Connection},
-    error::{Fault, Reason},
     gateway::{Endpoint, secure},
-    limit::{Metered, RateClass, Slot, Weight},
-    registry::Method,
-    router::RouteSettings,
     server::{
         body::{
             answer::{AnswerBody, Call, without_body},
@@ -19,8 +14,15 @@ use crate::{
 };
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Body as _;
+use p2p_auth::auth::{CALL_ID, Caller, Connection};
 use p2p_core::{MethodPath, NodeId};
-use p2p_proxy::insight::Tracked;
+use p2p_proxy::{
+    insight::Tracked,
+    limit::{Metered, RateClass, Slot, Weight},
+    registry::Method,
+    router::RouteSettings,
+};
+use p2p_runtime::error::{Fault, Reason};
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::body::Body;

@@ -1,7 +1,9 @@
 //! Metrics of requests that failed at this node.
 
-use crate::error::{Fault, Reason};
-use p2p_runtime::log::Throttle;
+use p2p_runtime::{
+    error::{Fault, Reason},
+    log::Throttle,
+};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family},
@@ -59,7 +61,7 @@ impl Faults {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use p2p_runtime::{
         error::{Retry, Row, Source},
         telemetry::code_word,
     };

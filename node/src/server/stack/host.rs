@@ -1,10 +1,8 @@
 //! Checks of the host that a request names.
 
-use crate::{
-    auth::Connection,
-    error::{Fault, Reason},
-};
 use http::{Request, Version, header, uri::Authority};
+use p2p_auth::auth::Connection;
+use p2p_runtime::error::{Fault, Reason};
 use std::net::IpAddr;
 
 /// Refuses HTTP/1.1 requests that do not name exactly one host: nodes and proxies on the way could each pick a

@@ -1,13 +1,11 @@
 //! What the stack does only for requests to HTTP services.
 
 use super::exchange::Exchange;
-use crate::{
-    auth::Caller,
-    error::{Fault, Reason},
-    server::web::Dialect,
-};
+use crate::server::web::Dialect;
 use http::{HeaderMap, header};
+use p2p_auth::auth::Caller;
 use p2p_core::Principal;
+use p2p_runtime::error::{Fault, Reason};
 use p2p_transport::http_call;
 use std::sync::Arc;
 

@@ -1,13 +1,13 @@
 //! Classification of requests: gRPC or HTTP, which limits apply, and whether they stream.
 
-use crate::{
-    auth::Access,
-    gateway::Endpoint,
+use crate::gateway::Endpoint;
+use http::{HeaderMap, Method, Request, Version, header};
+use p2p_auth::auth::Access;
+use p2p_core::method::StreamingKind;
+use p2p_proxy::{
     limit::{RateClass, Weight},
     registry::Method as RegisteredMethod,
 };
-use http::{HeaderMap, Method, Request, Version, header};
-use p2p_core::method::StreamingKind;
 use tonic::body::Body;
 
 const TICKET_METHOD: &str = "p2p.v1.QueueService/AwaitSlot";

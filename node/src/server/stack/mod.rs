@@ -27,24 +27,28 @@ use super::{
     body::answer::AnswerBody, connection::unseen::Unseen, resume::Parking, stop::in_flight::InFlight,
     web::Origins,
 };
-use crate::{
-    audit::Audit,
-    auth::{Auth, Connection},
-    config::origin::WebOrigin,
-    error::{Fault, Reason},
-    gateway::{Endpoint, Gateway, options_of_all},
-    limit::{Limits, RateLimitLayer},
-    registry::Registry,
-    router::{ClientConnection, Router},
-    shutdown::ShutdownWatch,
-    telemetry::Metrics,
-};
+use crate::gateway::{Endpoint, Gateway, options_of_all};
 use deadline::Deadline;
 use exchange::{Authenticated, Exchange, Target};
 use faults::Faults;
 use futures_util::{FutureExt as _, future::Either};
 use http::{Request, Response};
 use layer::step;
+use p2p_auth::{
+    audit::Audit,
+    auth::{Auth, Connection},
+};
+use p2p_config::origin::WebOrigin;
+use p2p_proxy::{
+    limit::{Limits, RateLimitLayer},
+    registry::Registry,
+    router::{ClientConnection, Router},
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    shutdown::ShutdownWatch,
+    telemetry::Metrics,
+};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -316,7 +320,7 @@ impl Stack {
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.shutdown.phase() > crate::shutdown::Phase::Running
+        self.shutdown.phase() > p2p_runtime::shutdown::Phase::Running
     }
 
     pub(super) fn shutdown(&self) -> ShutdownWatch {

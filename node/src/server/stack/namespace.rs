@@ -1,12 +1,10 @@
 //! The namespace of a request: that of its listener, or of its `p2p-namespace`.
 
-use crate::{
-    auth::{Connection, EXPECTED_NAMESPACE, NAMESPACE},
-    error::{Fault, Reason},
-    registry::Registry,
-};
 use http::{HeaderMap, HeaderValue, Request};
+use p2p_auth::auth::{Connection, EXPECTED_NAMESPACE, NAMESPACE};
 use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
+use p2p_proxy::registry::Registry;
+use p2p_runtime::error::{Fault, Reason};
 use std::fmt::Display;
 
 fn invalid(why: impl Display) -> Fault {

@@ -8,18 +8,24 @@ use super::{
     namespace,
 };
 use crate::{
+    gateway::Endpoint,
+    server::{body::answer::Call, resume, web},
+};
+use http::{Request, Uri};
+use p2p_auth::{
     audit::Act,
     auth::{Caller, Connection, HOP, access_of, audit_entry, is_audited},
-    error::{Fault, Reason},
-    gateway::Endpoint,
+};
+use p2p_core::{MethodPath, Principal, method::StreamingKind};
+use p2p_proxy::{
     limit::{Client, Slot},
     registry::{Method, Part, Registry},
     router::RouteSettings,
-    server::{body::answer::Call, resume, web},
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
     shutdown::Phase,
 };
-use http::{Request, Uri};
-use p2p_core::{MethodPath, Principal, method::StreamingKind};
 use p2p_transport::head::{self, HEAD_MAX};
 use std::{net::IpAddr, sync::Arc};
 use tokio::time::Instant;

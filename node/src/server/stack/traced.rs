@@ -4,14 +4,11 @@ use super::{
     Stack,
     kind::{Asked, is_grpc},
 };
-use crate::{
-    auth::Connection,
-    gateway::Endpoint,
-    limit::Weight,
-    server::body::answer::AnswerBody,
-    telemetry::trace::{Span, Traced, logged},
-};
+use crate::{gateway::Endpoint, server::body::answer::AnswerBody};
 use http::{Request, Response};
+use p2p_auth::auth::Connection;
+use p2p_proxy::limit::Weight;
+use p2p_runtime::telemetry::trace::{Span, Traced, logged};
 use std::sync::Arc;
 use tonic::body::Body;
 use tracing::Instrument as _;

@@ -6,14 +6,14 @@ use super::{
     exchange::{Authenticated, Exchange, Target},
     run_inner_layers,
 };
-use crate::{
-    auth::Caller,
-    error::{Fault, Reason},
+use crate::server::body::answer::{AnswerBody, Call};
+use http::Response;
+use p2p_auth::auth::Caller;
+use p2p_proxy::{
     registry::{Method, Part},
     router::{GRPC_TIMEOUT, grpc_timeout, timeout_header, within},
-    server::body::answer::{AnswerBody, Call},
 };
-use http::Response;
+use p2p_runtime::error::{Fault, Reason};
 use std::{future::pending, sync::Arc};
 use tokio::time::Instant;
 

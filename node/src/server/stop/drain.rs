@@ -1,8 +1,8 @@
 //! How the connections and streams of a stopping node end. Its ports are closed meanwhile, so they get little time.
 
-use crate::{
+use crate::server::body::idle::Activity;
+use p2p_runtime::{
     error::{Fault, Reason},
-    server::body::idle::Activity,
     shutdown::{Phase, Shutdown, ShutdownWatch},
 };
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! systemd's file descriptor store. It keeps the listeners and the local socket open between two processes, so that their clients
 //! wait instead of being refused. The TLS port is not stored: its refusals make peers and clients fail over at once.
 
-use crate::config::{Config, declared::is_open_to_policy};
 use listenfd::ListenFd;
+use p2p_config::{Config, declared::is_open_to_policy};
 use p2p_transport::{lock, tcp};
 use rustix::net::{Shutdown, getsockname, shutdown};
 use sd_notify::NotifyState;

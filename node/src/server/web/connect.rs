@@ -1,17 +1,15 @@
 //! gRPC responses as Connect responses, which have no HTTP trailers.
 
 use super::{dialect::Dialect, is_shown, retain};
-use crate::{
-    auth::SERVED_BY,
-    error::Reason,
-    router::messages::{COMPRESSED, PREFIX, envelope},
-    server::AnswerBody,
-};
+use crate::server::AnswerBody;
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full};
+use p2p_auth::auth::SERVED_BY;
+use p2p_proxy::router::messages::{COMPRESSED, PREFIX, envelope};
+use p2p_runtime::error::Reason;
 use p2p_transport::status;
 use prost::Message as _;
 use serde_json::{Value, json};

@@ -1,13 +1,11 @@
 //! What a web request asks for (<https://connectrpc.com/docs/protocol>; gRPC's PROTOCOL-WEB.md).
 
-use crate::{
-    error::{Fault, Reason},
-    gateway::takes_gzip,
-    router::{GRPC_TIMEOUT, messages::Encoding, timeout_header},
-};
+use crate::gateway::takes_gzip;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
+use p2p_proxy::router::{GRPC_TIMEOUT, messages::Encoding, timeout_header};
+use p2p_runtime::error::{Fault, Reason};
 use std::{sync::OnceLock, time::Duration};
 use tokio::time::Instant;
 

@@ -26,16 +26,14 @@ use super::{
     AnswerBody, Stack,
     stack::{host, kind::is_grpc},
 };
-use crate::{
-    auth::Connection,
-    gateway::{Endpoint, is_metadata, options_of_all, secure},
-};
+use crate::gateway::{Endpoint, is_metadata, options_of_all, secure};
 use bytes::Bytes;
 use dialect::Protocol;
 use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
+use p2p_auth::auth::Connection;
 use p2p_core::MethodPath;
 use std::{convert::Infallible, sync::Arc};
 use tonic::{Status, body::Body};

@@ -1,9 +1,9 @@
 //! Requests of pages from other origins. Those in `cors_allowed_origins` may send tokens and read responses. None of them gets
 //! the rights of the connection, which a browser lends to any page: its client certificate, or being on this host.
 
-use crate::config::origin::WebOrigin;
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
+use p2p_config::origin::WebOrigin;
 use std::sync::Arc;
 
 /// Where a browser's request comes from, relative to the origin that it goes to.

@@ -1,22 +1,23 @@
 //! What counts a call until its response has ended: metrics, the audit log, its span, and the limits.
 
-use crate::{
-    audit::Act,
-    error::trailers_of,
-    limit::Slot,
-    registry::{Begun as Counted, Method, Part, code_word},
-    server::{
-        body::idle::Activity, connection::admission::Begun, stack::kind::is_stream,
-        stop::in_flight::Registration,
-    },
-    telemetry::trace::Span,
+use crate::server::{
+    body::idle::Activity, connection::admission::Begun, stack::kind::is_stream, stop::in_flight::Registration,
 };
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as _, Frame};
+use p2p_auth::audit::Act;
 use p2p_core::{method::StreamingKind, outcome::CallOutcome};
-use p2p_proxy::{insight::Tracked, router::TICKETS};
-use p2p_runtime::error::call_outcome;
+use p2p_proxy::{
+    insight::Tracked,
+    limit::Slot,
+    registry::{Begun as Counted, Method, Part, code_word},
+    router::TICKETS,
+};
+use p2p_runtime::{
+    error::{call_outcome, trailers_of},
+    telemetry::trace::Span,
+};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};

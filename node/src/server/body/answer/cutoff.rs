@@ -1,11 +1,14 @@
 //! What ends a response before its service does: the deadline, a withdrawal such as a revoked token, or a drain.
 //! The layer `stack::deadline` chooses them for each call, and enforces them until the response begins.
 
-use crate::{auth::Withdrawn, error::Fault, router::DeadlineSource, server::body::boundary::Boundary};
+use crate::server::body::boundary::Boundary;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use p2p_auth::auth::Withdrawn;
+use p2p_proxy::router::DeadlineSource;
+use p2p_runtime::error::Fault;
 use std::{
     pin::Pin,
     task::{Context, Poll},

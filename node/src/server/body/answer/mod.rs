@@ -7,13 +7,8 @@ pub(in crate::server) use accounting::Call;
 pub(in crate::server) use cutoff::{Cutoff, GRPC_OK};
 
 use super::{boundary::Boundary, idle::Activity};
-use crate::{
-    auth::CALL_ID,
-    error::{Fault, Reason},
-    limit::Slot,
-    router::oversized,
-    server::{connection::admission::Begun, stack::kind::grpc_media_type, stop::in_flight::Registration},
-    telemetry::trace::Span,
+use crate::server::{
+    connection::admission::Begun, stack::kind::grpc_media_type, stop::in_flight::Registration,
 };
 use accounting::Accounting;
 use bytes::Bytes;
@@ -22,6 +17,12 @@ use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
+use p2p_auth::auth::CALL_ID;
+use p2p_proxy::{limit::Slot, router::oversized};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::trace::Span,
+};
 use p2p_transport::head::{self, TooLarge};
 use std::{
     fmt,
@@ -251,7 +252,7 @@ pub(in crate::server) fn without_body(answer: Response<AnswerBody>) -> Response<
 #[cfg(test)]
 mod tests {
     use super::{cutoff::GRACE, *};
-    use crate::auth::Withdrawn;
+    use p2p_auth::auth::Withdrawn;
     use std::{future::ready, time::Duration};
     use tokio::time::Instant;
     use tonic::Code;
@@ -282,7 +283,7 @@ mod tests {
             tokio::time::sleep_until(deadline).await;
             if !stalls {
                 sender.send(Ok(Frame::data(sent.slice(before..)))).unwrap();
-                sender.send(Ok(Frame::trailers(crate::error::trailers_of(Status::ok(""))))).unwrap();
+                sender.send(Ok(Frame::trailers(p2p_runtime::error::trailers_of(Status::ok(""))))).unwrap();
             }
             let rest = answer.collect().await.unwrap();
             assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "4");
@@ -351,7 +352,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_detached_stream_that_is_read_after_its_deadline_has_one_status() {
-        let end = Ok::<_, Status>(Frame::trailers(crate::error::trailers_of(Status::ok(""))));
+        let end = Ok::<_, Status>(Frame::trailers(p2p_runtime::error::trailers_of(Status::ok(""))));
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut answer = limited(Body::new(StreamBody::new(stream::iter([end]))), Some(deadline), None);
         answer.timer.boundary = Some(Boundary::default());

@@ -14,14 +14,12 @@ mod table;
 pub(super) use table::Ended;
 
 use super::metrics::ConnectionMetrics;
-use crate::{
-    limit::client_address,
-    revocation::LiveConnection,
-    server::{ServerLimits, body::slow_reader::Unread},
-};
+use crate::server::{ServerLimits, body::slow_reader::Unread};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use p2p_auth::revocation::LiveConnection;
 use p2p_core::calls::Resets;
+use p2p_proxy::limit::client_address;
 use rustix::process::{Resource, getrlimit};
 use std::{
     net::IpAddr,

@@ -1,6 +1,6 @@
 //! The open connections, and which of them makes room for a new one.
 
-use crate::revocation::LiveConnection;
+use p2p_auth::revocation::LiveConnection;
 use p2p_core::{Moment, NodeId, calls::Resets};
 use std::{
     cmp::Reverse,

@@ -1,8 +1,10 @@
 //! Which connections are admitted, make room, and are closed.
 
-use super::table::{FAIR_IDLE, FAIR_START, PER_NODE};
-use super::*;
-use crate::revocation::Live;
+use super::{
+    table::{FAIR_IDLE, FAIR_START, PER_NODE},
+    *,
+};
+use p2p_auth::revocation::Live;
 use p2p_core::{
     Principal,
     calls::{AT_ONCE, RESETS_MAX},

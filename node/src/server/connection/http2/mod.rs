@@ -4,13 +4,11 @@ mod request;
 mod response;
 
 use super::{admission::Activity, linger::linger};
-use crate::{
-    auth::Connection,
-    cork::Cork,
-    server::{Stack, body::answer::limit_headers},
-    shutdown::ShutdownWatch,
-};
+use crate::server::{Stack, body::answer::limit_headers};
+use p2p_auth::auth::Connection;
+use p2p_runtime::shutdown::ShutdownWatch;
 use p2p_transport::{
+    cork::Cork,
     flow::{Budget, FlowControl},
     http_call,
     settings::Inbound,
