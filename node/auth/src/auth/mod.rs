@@ -30,8 +30,6 @@ mod enforce;
 pub mod evidence;
 mod listener;
 mod metrics;
-#[cfg(test)]
-mod model;
 pub mod policy;
 mod proxies;
 mod refusal;

@@ -22,8 +22,6 @@ mod latency;
 mod load;
 mod method;
 mod picker;
-#[cfg(test)]
-mod queues;
 mod silence;
 #[cfg(test)]
 mod tests;

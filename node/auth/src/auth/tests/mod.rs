@@ -1,4 +1,5 @@
 mod decisions;
+mod model;
 
 use super::*;
 use crate::token::tests::{Coordinator, NOW};

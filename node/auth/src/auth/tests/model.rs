@@ -1,12 +1,14 @@
-//! A property test of authorization; this module is compiled only for tests.
+//! A property test of authorization.
 //!
 //! Each generated `Scenario` (a policy, a caller and its way in) runs through the real checks of an entry node and a provider
 //! (`actual`), and through a simple model of docs/policy.md (`expected`). The two must agree.
 
-use super::*;
-use crate::token::{
-    Signers,
-    tests::{Coordinator, NOW},
+use crate::{
+    auth::*,
+    token::{
+        Signers,
+        tests::{Coordinator, NOW},
+    },
 };
 use http::HeaderValue;
 use p2p_config::Config;

@@ -1,3 +1,5 @@
+mod queues;
+
 use super::*;
 use crate::{Moment, outcome::CallOutcome};
 use proptest::prelude::*;
