@@ -1,8 +1,8 @@
 //! All that a node knows of one endpoint.
 
 use super::{
-    CallKind, Candidate, Change, CircuitState, Condition, Ejection, Gate, MethodState, breaker::Breaker,
-    history::History, load::LoadModel, lock, method::MethodStats,
+    CallKind, Candidate, Change, CircuitState, Condition, Cost, Ejection, Gate, MethodState,
+    breaker::Breaker, history::History, load::LoadModel, lock, method::MethodStats,
 };
 use crate::{Moment, outcome::CallOutcome};
 use std::{
@@ -13,13 +13,13 @@ use std::{
 };
 
 /// What an endpoint costs more while it fails, refuses or holds calls.
-pub(super) const PENALTY: f64 = 3.0;
+pub(super) const PENALTY: Cost = 3.0;
 /// How long that lasts after a call that it did not take.
 const BACKOFF: Duration = Duration::from_secs(1);
 /// How long an HTTP request that probes it holds back the next one. Most HTTP clients would wait for ever.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What it costs more behind a relay.
-pub(super) const RELAY_COST: f64 = 1.5;
+pub(super) const RELAY_COST: Cost = 1.5;
 /// The most methods with a history at one endpoint.
 const METHODS_MAX: usize = 1024;
 /// How long a latency is shown.
@@ -62,7 +62,8 @@ pub struct Report {
 
 /// The state of an endpoint, for one choice.
 pub(super) struct Assessment {
-    pub(super) candidate: Candidate,
+    pub(super) cost: Cost,
+    pub(super) gate: Gate,
     pub(super) history: History,
     pub(super) is_failing: bool,
     /// Whether it is ejected although it can be reached.
@@ -71,6 +72,12 @@ pub(super) struct Assessment {
     pub(super) may_hold_poll: bool,
     /// Whether it has also not responded since it was probed.
     pub(super) seems_hung: bool,
+}
+
+impl Assessment {
+    pub(super) fn to_candidate(&self) -> Candidate {
+        Candidate { cost: self.cost, gate: self.gate }
+    }
 }
 
 /// One endpoint as seen from this node. It takes memory only once there is something to know: in a large cluster, a node never
@@ -204,7 +211,7 @@ impl EndpointState {
     /// Its availability, and the cost of a call of `method`.
     pub fn candidate(&self, now: Moment, method: &MethodState, relayed: bool) -> Candidate {
         let stats = *lock(&method.stats);
-        self.assess(now, method, &stats, relayed).candidate
+        self.assess(now, method, &stats, relayed).to_candidate()
     }
 
     /// What a choice needs to know of this endpoint for a call of `method`, whose `stats` are those over all endpoints.
@@ -221,15 +228,15 @@ impl EndpointState {
         let is_failing = now < state.backoff_until
             || (history.is_failing(stats.error_rate(0.0)) && state.more_instances == 0);
         let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
-        let candidate =
-            Candidate { cost: state.load.cost(now, state.ahead().into()) + penalty, gate: state.gate(now) };
+        let cost = state.load.cost(now, state.ahead().into()) + penalty;
+        let gate = state.gate(now);
         let responds = state.condition == Condition::Responsive;
         let is_outlier =
             responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
         let may_hold_poll =
             stats.poll_age().is_some_and(|age| state.methods.values().any(|it| it.waited(now) > age));
         let seems_hung = may_hold_poll && state.probed_at.is_some();
-        Assessment { candidate, history, is_failing, is_outlier, may_hold_poll, seems_hung }
+        Assessment { cost, gate, history, is_failing, is_outlier, may_hold_poll, seems_hung }
     }
 
     /// Records that an HTTP request probes it. Returns false instead while a recent probe has had no response.

@@ -110,15 +110,15 @@ impl History {
         if self.pending == 0 { Duration::ZERO } else { now.since(self.oldest_since) }
     }
 
-    /// Whether it may take the turn of `owner`: its calls end no worse, and none has been waiting for `overdue`.
-    pub(super) fn may_replace(&self, owner: &Self, now: Moment, overdue: Duration) -> bool {
+    /// Whether it may take the turn of `pick`: its calls end no worse, and none has been waiting for `overdue`.
+    pub(super) fn may_replace(&self, pick: &Self, now: Moment, overdue: Duration) -> bool {
         // A rate may exceed the other by the tolerance, and by one standard error over the window.
         let is_no_worse = |own: f64, theirs: f64| {
             let variance = (own * (1.0 - own)).min(theirs * (1.0 - theirs));
             own <= theirs + TOLERANCE + (variance / WINDOW).sqrt()
         };
         (self.pending == 0 || self.waited(now) < overdue)
-            && is_no_worse(self.error_rate, owner.error_rate)
-            && is_no_worse(self.client_error_rate, owner.client_error_rate)
+            && is_no_worse(self.error_rate, pick.error_rate)
+            && is_no_worse(self.client_error_rate, pick.client_error_rate)
     }
 }

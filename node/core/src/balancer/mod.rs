@@ -5,7 +5,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `picker` | whose turn it is, and who may take it |
+//! | `picker` `rotation` | the rules for a first attempt; the round robin that they start from |
 //! | `mod` | the cheapest of a few available endpoints, with a discount for near ones |
 //! | `attempts` | whether a call is retried or hedged, and where |
 //! | `endpoint` `method` `history` | what is known of an endpoint, of a method, and of the two together |
@@ -22,6 +22,7 @@ mod latency;
 mod load;
 mod method;
 mod picker;
+mod rotation;
 mod silence;
 #[cfg(test)]
 mod tests;
@@ -33,7 +34,8 @@ pub use endpoint::{EndpointState, Report, Ticket};
 #[expect(deprecated, reason = "a released item")]
 pub use latency::Latency;
 pub use method::{CallKind, CallKind as Workload, MethodState};
-pub use picker::{Picker, Rotation, Subchannel};
+pub use picker::{Picker, Subchannel};
+pub use rotation::Rotation;
 pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};
 
 use rand::{Rng, RngExt as _};
@@ -44,12 +46,15 @@ use std::{
     time::Duration,
 };
 
+/// The expected time of a call at an endpoint, in multiples of the method's usual time: at 2.0, a call takes twice as long.
+type Cost = f64;
+
 /// How many endpoints of each tier a choice examines. Two would leave the slowest calls twice as slow near saturation.
 const CHOICES: usize = 16;
 /// The least weight that an endpoint counts with. Bounds the draws for one choice, however many instances a node claims to have.
 const WEIGHT_MIN: f64 = 1.0 / 64.0;
 /// A nearer endpoint wins unless it costs this much more: a quarter of a call's usual time.
-const LOCALITY: f64 = 0.25;
+const LOCALITY: Cost = 0.25;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -58,7 +63,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The state of one provider at the time of a choice.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Candidate {
-    /// The cost of a call to it; lower is better.
+    /// The expected time of a call to it, in multiples of the method's usual time.
     pub cost: f64,
     /// The state of its circuit.
     pub gate: Gate,
@@ -67,11 +72,11 @@ pub struct Candidate {
 /// Whether a provider accepts a call now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
-    /// Yes.
+    /// Yes: its circuit is closed.
     Free,
-    /// Its calls have failed, and the next one tests whether it has recovered.
+    /// Its circuit is half-open: its calls have failed, and the next one tests whether it has recovered.
     Trial,
-    /// No, it is ejected.
+    /// No: its circuit is open, so it is ejected.
     Shut {
         /// The time that remains; zero while a trial is in flight.
         left: Duration,
@@ -113,7 +118,7 @@ pub struct Tiers {
 #[derive(Clone, Copy)]
 struct Choice {
     index: usize,
-    cost: f64,
+    cost: Cost,
 }
 
 impl Tiers {

@@ -1,63 +1,30 @@
-//! The endpoint for a call's first attempt: the one whose turn it is, unless a better one has earned that turn.
+//! Chooses the endpoint for a call's first attempt: a weighted round robin, in which a cheaper endpoint can take over a turn.
 //!
-//! Endpoints take turns in a weighted round robin. The one that has the turn is its *owner*, and the others are *rivals*. A
-//! *probe* is a call that goes to an owner although it would lose its turn, so that its recovery is noticed. A *trial* is the
-//! one call that tests an ejected endpoint. [`Picker::pick`] lists the rules, and docs/design/routing.md gives their reasons.
+//! | term | meaning |
+//! |---|---|
+//! | *pick* | the endpoint whose turn it is in the round robin |
+//! | *candidate* | any other endpoint, which may take the call from the pick |
+//! | *probe* | a call that stays with the pick although a candidate would take it, so that the pick's recovery is noticed |
+//! | *trial* | the one call that tests an ejected endpoint, whose circuit is half-open |
+//!
+//! [`Picker::pick`] applies six rules, and the first that matches decides. docs/design/routing.md gives their reasons.
 
 use super::{
-    CHOICES, CallKind, Choice, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN,
+    CHOICES, CallKind, Choice, Cost, EndpointState, Gate, LOCALITY, MethodState, Rotation, Tiers,
     endpoint::{Assessment, PENALTY, RELAY_COST},
     lock,
     method::MethodStats,
 };
 use crate::Moment;
 use rand::{Rng, RngExt as _};
-use std::{
-    cmp::Ordering,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{cmp::Ordering, time::Duration};
 
-/// The share of its turns that an endpoint keeps while failures decide about them, so that they are measured again.
+/// The share of calls that may serve as probes. A failing endpoint keeps that share of its turns.
 const PROBE_SHARE: f64 = 0.08;
-/// Up to this cost, an endpoint is not overloaded, however short the timeout is.
-const OVERLOAD_COST: f64 = 2.0;
+/// An endpoint whose calls take up to twice the usual time is not overloaded, however short the timeout is.
+const OVERLOAD_COST: Cost = 2.0;
 /// Calls are about to time out once their timeout is less than this many times their expected time.
 const TIMEOUT_HEADROOM: f64 = 4.0;
-
-/// The position of a weighted round robin over one list of endpoints.
-#[derive(Debug, Default)]
-pub struct Rotation(AtomicU64);
-
-impl Rotation {
-    /// Moves a new rotation to a random position, so that nodes that start together do not call in step.
-    fn randomize_start(&self, rng: &mut impl Rng) {
-        if self.0.load(Relaxed) == 0 {
-            self.0.store(rng.random::<u32>().into(), Relaxed);
-        }
-    }
-
-    /// Moves on to the next of `count` endpoints that has a turn, and returns its index.
-    fn advance(&self, count: usize, weight_of: impl Fn(usize) -> f64) -> usize {
-        loop {
-            let position = self.0.fetch_add(1, Relaxed);
-            let index = (position % count as u64) as usize;
-            // The offset keeps endpoints of equal weight from sitting out the same rounds.
-            let round = position / count as u64 + index as u64;
-            if has_turn_in_round(round, weight_of(index).max(WEIGHT_MIN)) {
-                return index;
-            }
-        }
-    }
-}
-
-/// An endpoint earns its `weight` in each round, and has a turn whenever the sum reaches another whole number: with 0.25, in
-/// every fourth round. This is gRPC's static stride scheduler.
-fn has_turn_in_round(round: u64, weight: f64) -> bool {
-    let earned_before = round as f64 * weight;
-    let earned_after = (round as f64 + 1.0) * weight;
-    earned_after.floor() > earned_before.floor()
-}
 
 /// An endpoint in the list of a [`Picker`].
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +42,7 @@ pub struct Subchannel<'a> {
 pub struct Picker<'a> {
     /// Its method.
     pub method: &'a MethodState,
-    /// Its kind.
+    /// Whether it is unary or a stream. Despite its name, this is not a workload of the policy.
     pub workload: CallKind,
     /// The time until its deadline.
     pub timeout: Option<Duration>,
@@ -87,7 +54,7 @@ pub struct Picker<'a> {
 
 impl<'a> Picker<'a> {
     /// The index of the endpoint for this call. `get` returns the endpoint at an index. Takes constant time, unless hardly any
-    /// is available.
+    /// endpoint is available.
     pub fn pick(
         &self,
         now: Moment,
@@ -102,49 +69,66 @@ impl<'a> Picker<'a> {
         self.rotation.randomize_start(rng);
         let stats = *lock(&self.method.stats);
         let may_probe = rng.random_bool(PROBE_SHARE);
-        let pick = Pick { call: self, get, now, stats, may_probe };
+        let selection = Selection { call: self, get, now, stats, may_probe };
 
-        let Some(turn) = pick.next_turn() else {
-            // Hardly any endpoint is available, so search them all.
-            return self.tiers.choose(&[], |index| pick.assess(index).candidate, rng);
+        // 1. The round robin picks the next available endpoint. If it finds none soon, all endpoints are searched.
+        let Some(pick) = selection.next_pick() else {
+            return self.tiers.choose(&[], |index| selection.assess(index).to_candidate(), rng);
         };
-        if pick.must_go_to_owner(&turn) {
-            return Some(turn.index);
-        }
-        if turn.owner.is_failing && pick.try_probe(turn.index) {
-            // Bad requests may come in step with the rotation. Skipping a turn keeps them from always meeting this owner.
-            pick.advance_rotation();
-            return Some(turn.index);
+
+        // 2. A stream or a trial stays with the pick.
+        if selection.must_stay_with(&pick) {
+            return Some(pick.index);
         }
 
-        let cost_to_beat = pick.cost_to_beat(&turn);
-        let cheapest = pick.cheapest_eligible(&turn, cost_to_beat, rng);
-        // This claims the probe, also if an overload then sends the call elsewhere.
-        let probes_owner = is_in_doubt(&turn.owner) && pick.try_probe(turn.index);
-        if let Some(ejected) = turn.passed_ejected
-            && pick.is_overloaded(cheapest.cost)
+        // 3. A failing pick keeps the call as a probe.
+        if pick.state.is_failing && selection.claim_probe(pick.index) {
+            // Bad requests may come in step with the rotation. Skipping a turn keeps them from always meeting this endpoint.
+            selection.advance_rotation();
+            return Some(pick.index);
+        }
+
+        // The remaining rules compare the pick with the cheapest candidate.
+        let to_beat = selection.cost_to_beat(&pick);
+        let cheapest = selection.cheapest_eligible(&pick, to_beat, rng);
+        // Claimed before rule 4, so the pick's probe is used up even if that rule sends the call elsewhere.
+        let is_probe = is_in_doubt(&pick.state) && selection.claim_probe(pick.index);
+
+        // 4. If even the cheapest endpoint is overloaded, an ejected endpoint that the round robin has skipped gets the call.
+        if let Some(ejected) = pick.skipped_ejected
+            && selection.is_overloaded(cheapest.cost)
         {
             return Some(ejected);
         }
-        if probes_owner || pick.owner_is_as_cheap(&turn, cost_to_beat, cheapest) {
-            return Some(turn.index);
+
+        // 5. The pick keeps the call as a probe of a doubt, or because no candidate is cheaper.
+        if is_probe || selection.pick_is_as_cheap(&pick, to_beat, cheapest) {
+            return Some(pick.index);
         }
+
+        // 6. The cheapest candidate takes the call.
         Some(cheapest.index)
     }
 }
 
-/// One turn of the rotation.
-struct Turn {
-    /// The index of the owner.
+/// The endpoint whose turn it is.
+struct RoundRobinPick {
     index: usize,
-    /// The state of the owner.
-    owner: Assessment,
-    /// The first endpoint on the way to this turn that is ejected, although it can be reached.
-    passed_ejected: Option<usize>,
+    state: Assessment,
+    /// The first endpoint that the round robin has skipped for being ejected, although it can be reached.
+    skipped_ejected: Option<usize>,
 }
 
-/// One choice in progress. Its methods are the rules that [`Picker::pick`] applies.
-struct Pick<'p, 'a, G> {
+/// What a candidate must beat to take the call from the pick.
+#[derive(Clone, Copy)]
+struct CostToBeat {
+    cost: Cost,
+    /// A candidate whose oldest call has waited this long cannot take the call.
+    wait_max: Duration,
+}
+
+/// One choice in progress. Its methods are the parts of the rules in [`Picker::pick`], in the same order.
+struct Selection<'p, 'a, G> {
     call: &'p Picker<'a>,
     /// Returns the endpoint at an index.
     get: G,
@@ -155,11 +139,12 @@ struct Pick<'p, 'a, G> {
     may_probe: bool,
 }
 
-impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
+impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
     fn endpoint(&self, index: usize) -> Subchannel<'a> {
         (self.get)(index)
     }
 
+    /// The cost, circuit and recent history of an endpoint, for this call's method.
     fn assess(&self, index: usize) -> Assessment {
         let endpoint = self.endpoint(index);
         endpoint.state.assess(self.now, self.call.method, &self.stats, endpoint.relayed)
@@ -172,148 +157,136 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
 
     /// Advances the rotation to the next available endpoint; `None` if there is none within [`CHOICES`] turns.
     ///
-    /// No rival can take a stream from its owner later, so a stream skips one failing endpoint here, unless it is a probe.
-    fn next_turn(&self) -> Option<Turn> {
-        let mut passed_ejected = None;
+    /// A stream stays with its pick, so it can avoid a failing endpoint only here. It skips one such endpoint, unless the stream
+    /// is a probe.
+    fn next_pick(&self) -> Option<RoundRobinPick> {
+        let mut skipped_ejected = None;
         let mut may_skip_failing = self.call.workload == CallKind::Stream && !self.may_probe;
         for _ in 0..CHOICES {
             let index = self.advance_rotation();
-            let owner = self.assess(index);
-            if owner.is_outlier && passed_ejected.is_none() {
-                passed_ejected = Some(index);
+            let state = self.assess(index);
+            if state.is_outlier && skipped_ejected.is_none() {
+                skipped_ejected = Some(index);
             }
-            let is_skipped = owner.is_failing && may_skip_failing;
+            let is_skipped = state.is_failing && may_skip_failing;
             if is_skipped {
                 may_skip_failing = false;
             }
-            let is_available = match owner.candidate.gate {
+            let is_available = match state.gate {
                 Gate::Free => !is_skipped,
                 Gate::Trial => true,
                 Gate::Shut { .. } => false,
             };
             if is_available {
-                return Some(Turn { index, owner, passed_ejected });
+                return Some(RoundRobinPick { index, state, skipped_ejected });
             }
         }
         None
     }
 
-    /// No rival can earn a trial, which is there to test the owner. Nor can it earn a stream: one that ends early looks like one
-    /// that is complete, so a rival's history proves nothing.
-    fn must_go_to_owner(&self, turn: &Turn) -> bool {
-        self.call.workload == CallKind::Stream || turn.owner.candidate.gate == Gate::Trial
+    /// Whether no candidate may take the call. A trial exists to test the pick. For streams, a candidate's history proves nothing,
+    /// because a stream that ends early looks like a complete one.
+    fn must_stay_with(&self, pick: &RoundRobinPick) -> bool {
+        self.call.workload == CallKind::Stream || pick.state.gate == Gate::Trial
     }
 
-    /// Makes this call a probe of the endpoint, if it may be one. Returns whether it is.
-    fn try_probe(&self, index: usize) -> bool {
+    /// Makes this call a probe of the endpoint, if the call may be one. Returns whether it is.
+    fn claim_probe(&self, index: usize) -> bool {
         if !self.may_probe {
             return false;
         }
         if self.stats.latency.is_http {
-            // A web server that hangs keeps each probe for ever, so it gets one at a time.
+            // A web server that hangs keeps each probe for ever, so it gets one probe at a time.
             return self.endpoint(index).state.try_probe(self.now);
         }
         true
     }
 
-    /// How long the owner's oldest call has been waiting. Only unary calls are timed: others may rightly stay open.
-    fn owners_wait(&self, turn: &Turn) -> Duration {
-        if self.call.workload == CallKind::Unary {
-            turn.owner.history.waited(self.now)
-        } else {
-            Duration::ZERO
-        }
-    }
-
-    /// The cost of the owner, which is higher while one of its calls is overdue.
-    fn cost_to_beat(&self, turn: &Turn) -> CostToBeat {
-        let waited = self.owners_wait(turn);
+    /// The cost of the pick, plus [`PENALTY`] while one of its calls is overdue.
+    fn cost_to_beat(&self, pick: &RoundRobinPick) -> CostToBeat {
+        // Only unary calls are timed: others may rightly stay open.
+        let is_timed = self.call.workload == CallKind::Unary;
+        let waited = if is_timed { pick.state.history.waited(self.now) } else { Duration::ZERO };
         let overdue_after = self.stats.overdue(self.call.workload);
         if waited > overdue_after {
-            // The owner is late. Rivals may then be late, too, as long as they are less so.
-            CostToBeat { cost: turn.owner.candidate.cost + PENALTY, rivals_wait_max: waited }
+            // Candidates may then have overdue calls, too, as long as those have waited less than the pick's.
+            CostToBeat { cost: pick.state.cost + PENALTY, wait_max: waited }
         } else {
-            CostToBeat { cost: turn.owner.candidate.cost, rivals_wait_max: overdue_after }
+            CostToBeat { cost: pick.state.cost, wait_max: overdue_after }
         }
     }
 
-    /// The cheapest in a sample of the owner and the rivals that have earned its turn. The owner, if the sample has none of them.
-    fn cheapest_eligible(&self, turn: &Turn, to_beat: CostToBeat, rng: &mut impl Rng) -> Choice {
+    /// The cheapest endpoint in a random sample, of which only the pick and the eligible candidates count. The pick, if the
+    /// sample has none of them.
+    fn cheapest_eligible(&self, pick: &RoundRobinPick, to_beat: CostToBeat, rng: &mut impl Rng) -> Choice {
         let cost_of = |index| {
-            if index == turn.index {
+            if index == pick.index {
                 Some(to_beat.cost)
             } else {
-                self.rivals_cost(index, turn, to_beat.rivals_wait_max)
+                self.cost_if_eligible(index, pick, to_beat.wait_max)
             }
         };
         let weight_of = |index| self.endpoint(index).weight;
         let cheapest = self.call.tiers.cheapest(CHOICES, cost_of, weight_of, rng);
-        cheapest.unwrap_or(Choice { index: turn.index, cost: to_beat.cost })
+        cheapest.unwrap_or(Choice { index: pick.index, cost: to_beat.cost })
     }
 
-    /// The cost of a rival; `None` unless it has earned the turn. For that, it must be healthy, its calls must end no worse than
-    /// the owner's, and none of them may have waited for `wait_max`.
-    fn rivals_cost(&self, index: usize, turn: &Turn, wait_max: Duration) -> Option<f64> {
-        let rival = self.assess(index);
-        if rival.candidate.gate != Gate::Free || rival.seems_hung {
+    /// The cost of a candidate; `None` if it may not take the call. An eligible candidate is healthy, its calls end no worse than
+    /// the pick's, and none of them has waited for `wait_max`. So an endpoint that fails fast cannot attract all calls.
+    fn cost_if_eligible(&self, index: usize, pick: &RoundRobinPick, wait_max: Duration) -> Option<Cost> {
+        let candidate = self.assess(index);
+        if candidate.gate != Gate::Free || candidate.seems_hung {
             return None;
         }
-        // The history of an owner that hangs stays as good as it was, so a rival need not match it.
-        if !turn.owner.seems_hung && !rival.history.may_replace(&turn.owner.history, self.now, wait_max) {
+        // The history of a pick that hangs stays as good as it was, so a candidate need not match that history.
+        if !pick.state.seems_hung && !candidate.history.may_replace(&pick.state.history, self.now, wait_max) {
             return None;
         }
-        if rival.history.has_errors() {
-            // The errors may come from the very calls that the rival attracts by being near, so it loses that advantage.
-            return Some(rival.candidate.cost + self.advantage_of_nearness(index, turn));
+        if candidate.history.has_errors() {
+            // The errors may come from the very calls that the candidate attracts by being near, so it loses that advantage.
+            return Some(candidate.cost + self.advantage_of_nearness(index, pick));
         }
-        Some(rival.candidate.cost)
+        Some(candidate.cost)
     }
 
-    /// What a rival saves by being in a nearer tier than the owner, and by needing no relay where the owner does.
-    fn advantage_of_nearness(&self, rival: usize, turn: &Turn) -> f64 {
+    /// What a candidate saves by being in a nearer tier than the pick, and by needing no relay where the pick does.
+    fn advantage_of_nearness(&self, candidate: usize, pick: &RoundRobinPick) -> Cost {
         let mut advantage = 0.0;
-        if self.call.tiers.of(rival) < self.call.tiers.of(turn.index) {
+        if self.call.tiers.of(candidate) < self.call.tiers.of(pick.index) {
             advantage += LOCALITY;
         }
-        if self.endpoint(turn.index).relayed && !self.endpoint(rival).relayed {
+        if self.endpoint(pick.index).relayed && !self.endpoint(candidate).relayed {
             advantage += RELAY_COST;
         }
         advantage
     }
 
-    /// Whether the owner costs no more than `cheapest`, once the nearer of the two has the discount of [`LOCALITY`]. The costs
-    /// themselves do not include it.
-    fn owner_is_as_cheap(&self, turn: &Turn, to_beat: CostToBeat, cheapest: Choice) -> bool {
-        let owners_distance = self.call.tiers.of(turn.index);
-        let rivals_distance = self.call.tiers.of(cheapest.index);
-        let rivals_cost = match rivals_distance.cmp(&owners_distance) {
+    /// Whether calls are about to time out even at the cheapest healthy endpoint. More calls would then fail there than at an
+    /// ejected endpoint.
+    fn is_overloaded(&self, lowest_cost: Cost) -> bool {
+        let Some(timeout) = self.call.timeout else { return false };
+        // The mean itself: zero standard deviations above it.
+        let Some(usual_time) = self.stats.latency.above_mean(0.0) else { return false };
+        let time_allowed: Cost = timeout.div_duration_f64(usual_time);
+        lowest_cost > OVERLOAD_COST && TIMEOUT_HEADROOM * lowest_cost > time_allowed
+    }
+
+    /// Whether the pick costs no more than `cheapest`, once the nearer of the two has the discount of [`LOCALITY`]. The costs
+    /// themselves do not include that discount.
+    fn pick_is_as_cheap(&self, pick: &RoundRobinPick, to_beat: CostToBeat, cheapest: Choice) -> bool {
+        let pick_distance = self.call.tiers.of(pick.index);
+        let candidate_distance = self.call.tiers.of(cheapest.index);
+        let candidate_cost = match candidate_distance.cmp(&pick_distance) {
             Ordering::Less => cheapest.cost - LOCALITY,
             Ordering::Equal => cheapest.cost,
             Ordering::Greater => cheapest.cost + LOCALITY,
         };
-        to_beat.cost <= rivals_cost
-    }
-
-    /// Whether calls would time out even at the cheapest healthy endpoint, so that more would fail than at an ejected one.
-    fn is_overloaded(&self, lowest_cost: f64) -> bool {
-        let Some(timeout) = self.call.timeout else { return false };
-        let Some(usual_time) = self.stats.latency.above_mean(0.0) else { return false };
-        // Like a cost, this is in multiples of the usual time.
-        let time_allowed = timeout.div_duration_f64(usual_time);
-        lowest_cost > OVERLOAD_COST && TIMEOUT_HEADROOM * lowest_cost > time_allowed
+        to_beat.cost <= candidate_cost
     }
 }
 
-/// What a rival must beat to take the owner's turn.
-#[derive(Clone, Copy)]
-struct CostToBeat {
-    cost: f64,
-    /// A rival with a call that has waited this long cannot take the turn.
-    rivals_wait_max: Duration,
-}
-
-/// Whether only another call can show if the `owner` is at fault: its client errors may be those of its callers, and its old
-/// HTTP request may be a long poll.
-fn is_in_doubt(owner: &Assessment) -> bool {
-    owner.history.has_client_errors() || owner.may_hold_poll
+/// Whether only another call can show if an endpoint is at fault: its client errors may be those of its callers, and its old HTTP
+/// request may be a long poll.
+fn is_in_doubt(endpoint: &Assessment) -> bool {
+    endpoint.history.has_client_errors() || endpoint.may_hold_poll
 }
