@@ -558,7 +558,7 @@ impl Table {
         let templates =
             names.iter().filter_map(|name| self.undescribed.own(name).zip(before.undescribed.own(name)));
         for (method, before) in described.chain(templates) {
-            Layouts::prepare(method, before, (here, &inputs.view, &inputs.local));
+            Layouts::prepare(method, before, here, &inputs.view, &inputs.local);
         }
     }
 

@@ -6,7 +6,7 @@ use super::{
     late,
     queue::{Pass, QUEUED},
     retry::{Call, UNBALANCED_KEY},
-    steer::{ANY_SUBSET, Drawn, Plan, SUBSET},
+    steer::{ANY_SUBSET, DrawnSubset, Plan, SUBSET},
     timed_out,
 };
 use crate::{
@@ -97,7 +97,7 @@ impl<'a> Dispatch<'a> {
     ) -> Result<Option<Plan>, Fault> {
         let Self { router, method, caller, .. } = self;
         // Taken from every call, so that neither a client's claim nor an entry node's choice travels on.
-        let claimed = Drawn::take(headers);
+        let claimed = DrawnSubset::take(headers);
         // A caller that names a node has overruled the route.
         if !settings.steers || target.is_some() {
             return Ok(None);
