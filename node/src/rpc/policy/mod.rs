@@ -194,7 +194,7 @@ impl PolicyService for Policies {
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
         let caller = caller(request.extensions())?;
-        let explained = explain::at_entry(&self.parts, &caller, request.get_ref()).await;
+        let explained = explain::explain(&self.parts, &caller, request.get_ref()).await;
         explained.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -202,8 +202,11 @@ impl PolicyService for Policies {
         &self,
         request: Request<ExplainForwardedRequest>,
     ) -> Result<Response<ExplainResponse>, Status> {
-        let explained =
-            explain::at_provider(&self.parts, &calling_peer(request.extensions())?, request.get_ref());
+        let explained = explain::explain_at_provider(
+            &self.parts,
+            &calling_peer(request.extensions())?,
+            request.get_ref(),
+        );
         explained.map(Response::new).map_err(|fault| fault.to_status())
     }
 

@@ -1,0 +1,135 @@
+//! `p2pctl rpc explain`: what would happen to a call, without making it.
+//!
+//! | step | file |
+//! |---|---|
+//! | 1. Resolve who would call: the asking client, or the principal that it names. | `mod`, `principal` |
+//! | 2. If that is a workload of other hosts, pass the question to one of its nodes, where its calls would enter. | `mod` |
+//! | 3. Simulate the call at this node as its entry node: the decision, the route and the endpoints. | `simulate` |
+//! | 4. Ask the chosen providers whether their own `access` would refuse the call. | `providers` |
+
+mod principal;
+mod providers;
+mod simulate;
+
+pub(super) use providers::explain_at_provider;
+
+use crate::rpc::{Parts, members};
+use p2p_auth::auth::Caller;
+use p2p_core::{
+    MethodPath, NodeId, Principal,
+    policy::{Allow, Decision, Policy, Requester, Workload},
+};
+use p2p_proto::v1::{ExplainRequest, ExplainResponse, policy_service_client::PolicyServiceClient};
+use p2p_runtime::error::{Fault, Reason};
+use simulate::{Entry, simulate_call};
+use std::{fmt::Display, time::Duration};
+
+/// How long a node of a workload has to respond. It asks the providers in turn, so this exceeds their timeout.
+const WORKLOAD_NODE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Handles `PolicyService/Explain`, for the principal that the request names, or else for `caller`.
+pub(super) async fn explain(
+    parts: &Parts,
+    caller: &Caller,
+    request: &ExplainRequest,
+) -> Result<ExplainResponse, Fault> {
+    let path = parse_user_method(&request.method)?;
+    if request.principal.is_empty() {
+        let requester = Requester { forwarded_by: None, ..caller.requester(path.as_str()) };
+        let response = simulate_call(parts, requester, &path, Entry::Other).await;
+        return Ok(ExplainResponse { principal: caller.name(), ..response });
+    }
+
+    let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
+    let policy = parts.router.auth().cluster_policy().policy().cloned().unwrap_or_default();
+    let who = principal::resolve_bare_name(who, &policy);
+    let workload = who.workload().and_then(|name| policy.workloads.get(name));
+    // A node's question is not passed on, so there are no loops.
+    let is_from_node = caller.connection.peer().is_some();
+    if let Some(workload) = workload
+        && !workload.runs_on(&parts.facts.node)
+        && !is_from_node
+    {
+        if let Some(response) = ask_workload_node(parts, workload, &path).await {
+            return Ok(response);
+        }
+        return Ok(estimate_from_policy(parts, &policy, workload, &path).await);
+    }
+
+    let mut response = principal::simulate_call_by(parts, &who, &path).await?;
+    if let Some(name) = who.workload() {
+        if workload.is_none() {
+            response.reason = format!("the policy declares no workload {name}");
+        }
+    } else if matches!(who, Allow::Subject(_)) {
+        response.reason += "; this is for a token with that subject";
+    }
+    Ok(ExplainResponse { principal: who.to_string(), ..response })
+}
+
+/// Passes the question to the first live node of a `workload` that does not run here. `None` if no such node responds.
+async fn ask_workload_node(parts: &Parts, workload: &Workload, path: &MethodPath) -> Option<ExplainResponse> {
+    let view = parts.gossip.view().borrow().clone();
+    let (node, _) =
+        view.members.iter().find(|(node, member)| workload.runs_on(node) && member.may_serve())?;
+    let principal = format!("workload:{}", workload.name);
+    let ask = |_: &NodeId, connection| {
+        let request = ExplainRequest { method: path.to_string(), principal: principal.clone() };
+        async move { PolicyServiceClient::new(connection).explain(request).await }
+    };
+    let (node, asked) = members::ask(parts, vec![node.clone()], WORKLOAD_NODE_TIMEOUT, ask).await.pop()?;
+    let response = asked.ok()?;
+    let here = &parts.facts.node;
+    let reason = format!("{}; {node} was asked, since the workload does not run on {here}", response.reason);
+    Some(ExplainResponse { node_id: node.to_string(), principal, reason, ..response })
+}
+
+/// The fallback of [`ask_workload_node`]: simulates the workload's call here, and gives as the reason what the policy alone would
+/// decide at the workload's own nodes.
+async fn estimate_from_policy(
+    parts: &Parts,
+    policy: &Policy,
+    workload: &Workload,
+    path: &MethodPath,
+) -> ExplainResponse {
+    let here = &parts.facts.node;
+    let principal = format!("workload:{}", workload.name);
+    let requester =
+        Requester { workload: Some(workload.name.as_str()), ..Requester::of(&Principal::Anonymous) };
+    let by_policy = policy.decide_typical(&requester, path.as_str());
+    let nodes = workload.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let reason = format!(
+        "the workload does not run on {here}, and no node of it ({nodes}) has responded; there it {} call, as {}",
+        if by_policy.allowed { "may" } else { "may not" },
+        by_policy.reason(&requester)
+    );
+    ExplainResponse { principal, reason, ..simulate_call(parts, requester, path, Entry::Other).await }
+}
+
+fn invalid(field: &str, error: impl Display) -> Fault {
+    Fault::new(Reason::InvalidArgument, format!("{field}: {error}"))
+}
+
+/// Parses the method to explain, which must be one of a user service.
+fn parse_user_method(text: &str) -> Result<MethodPath, Fault> {
+    let path: MethodPath = text.parse().map_err(|error| invalid("method", error))?;
+    if path.is_reserved() {
+        let why = format!("{path} belongs to the nodes; a policy covers user services only");
+        return Err(Fault::new(Reason::InvalidArgument, why));
+    }
+    Ok(path)
+}
+
+/// A response that has only a `decision` and its reason.
+fn response_for(decision: &Result<Decision, Fault>, requester: &Requester<'_>) -> ExplainResponse {
+    match decision {
+        Ok(decision) => ExplainResponse {
+            allowed: decision.allowed,
+            reason: decision.reason(requester),
+            ..ExplainResponse::default()
+        },
+        Err(fault) => {
+            ExplainResponse { allowed: false, reason: fault.to_string(), ..ExplainResponse::default() }
+        }
+    }
+}

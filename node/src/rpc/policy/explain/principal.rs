@@ -1,0 +1,106 @@
+//! Turns the name of a principal into a caller of this node, and finds the way by which its call would enter.
+
+use super::simulate::{Entry, simulate_call};
+use crate::{
+    rpc::Parts,
+    server::{listener::users, local},
+};
+use p2p_auth::auth::Caller;
+use p2p_config::Listener;
+use p2p_core::{
+    MethodPath, Principal,
+    policy::{Allow, Policy, Requester},
+};
+use p2p_proto::v1::ExplainResponse;
+use p2p_runtime::error::Fault;
+use std::sync::Arc;
+
+/// Rules read a bare name, such as `orders`, as the subject of a token. Users mostly mean the workload of that name, so this returns
+/// that workload, unless a rule lists the subject.
+pub(super) fn resolve_bare_name(who: Allow, policy: &Policy) -> Allow {
+    let Allow::Subject(name) = &who else { return who };
+    let is_workload = policy.workloads.contains_key(name.as_str());
+    let is_listed = policy.access.entries().iter().any(|rule| rule.allow.contains(&who));
+    if !is_workload || is_listed {
+        return who;
+    }
+    format!("workload:{who}").parse().unwrap_or(who)
+}
+
+/// Simulates a call that `who` makes at this node: through a listener for that one service if this node has such a listener, and
+/// else at the socket or the TLS port.
+pub(super) async fn simulate_call_by(
+    parts: &Parts,
+    who: &Allow,
+    path: &MethodPath,
+) -> Result<ExplainResponse, Fault> {
+    let user = local_user(parts, who).await?;
+    let principal = who.example(parts.gossip.cluster());
+    let requester = match &user {
+        Some(user) => user.requester(path.as_str()),
+        None => Requester { workload: who.workload(), ..Requester::of(&principal) },
+    };
+    let has_raw_listener =
+        parts.running.listeners().iter().any(|listener| is_raw_listener_for(listener, &requester, path));
+    if !has_raw_listener {
+        return Ok(simulate_call(parts, requester, path, Entry::Other).await);
+    }
+
+    // At the socket, root and the node's own user have the node's principal. At a listener, they are ordinary users.
+    let at_listener = Requester { principal: &Principal::Anonymous, ..requester };
+    let mut response = simulate_call(parts, at_listener, path, Entry::RawListener).await;
+    if !response.allowed && user.is_some() {
+        let on_socket = parts.router.auth().decide(&requester, path.as_str());
+        if on_socket.is_ok_and(|decision| decision.allowed) {
+            response.reason +=
+                "; but this node admits the user on its socket, as for `p2pctl services connect`";
+        }
+    }
+    Ok(response)
+}
+
+/// Whether `listener` turns connections into calls of `path` by `requester`.
+fn is_raw_listener_for(listener: &Listener, requester: &Requester<'_>, path: &MethodPath) -> bool {
+    let is_caller = match &listener.workload {
+        Some(workload) => requester.workload == Some(workload.as_str()),
+        None => requester.uid.is_some() || requester.workload.is_some(),
+    };
+    let prefix = listener.namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
+    is_caller
+        && listener.service.as_ref().is_some_and(|service| format!("{prefix}{service}") == path.service())
+}
+
+/// The caller that `who` is on the socket, if it names a user of this host, or the workload of one.
+async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault> {
+    let Some(uid) = local_uid(parts, who).await else { return Ok(None) };
+    let connection = local::connection_of_user(uid, parts.gossip.pool().identity()).await;
+    parts.router.auth().authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
+}
+
+/// The Unix user on this host that `who` names, directly or as a workload that runs here.
+async fn local_uid(parts: &Parts, who: &Allow) -> Option<u32> {
+    if let Allow::User(uid) = who {
+        return Some(*uid);
+    }
+    let name = who.workload()?;
+    let workload = parts.router.auth().cluster_policy().policy()?.workloads.get(name)?.clone();
+    if workload.user.is_empty() || !workload.runs_on(&parts.facts.node) {
+        return None;
+    }
+    users::uid_of(workload.user).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bare_name_means_its_workload_unless_a_rule_lists_the_subject() {
+        let document = "workloads: {orders: {nodes: [n], user: a}, mail: {nodes: [n], user: b}}\n\
+                        access: [{methods: ['*'], allow: [mail]}]";
+        let policy = p2p_config::policy::parse(document).unwrap().policy;
+        for (name, meant) in [("orders", "workload:orders"), ("mail", "mail"), ("other", "other")] {
+            assert_eq!(resolve_bare_name(name.parse().unwrap(), &policy).to_string(), meant);
+        }
+    }
+}

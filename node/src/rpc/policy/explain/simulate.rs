@@ -1,0 +1,83 @@
+//! Simulates a call that enters the cluster at this node.
+
+use super::{
+    providers::{Refusal, ask_providers},
+    response_for,
+};
+use crate::rpc::Parts;
+use p2p_auth::auth::Access;
+use p2p_core::{
+    MethodPath, NodeId, SpiffeId,
+    policy::{Decision, Requester},
+};
+use p2p_proto::v1::ExplainResponse;
+use std::{collections::BTreeSet, sync::Arc};
+
+/// Where a call enters this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Entry {
+    /// At a listener that turns each connection into a call of one service. Only a rule admits a caller there, never a default.
+    RawListener,
+    /// At the socket, the TLS port, or a listener for all services.
+    Other,
+}
+
+/// The decision of this node and the call's route. If this node admits the call, adds what the chosen providers decide.
+pub(super) async fn simulate_call(
+    parts: &Parts,
+    requester: Requester<'_>,
+    path: &MethodPath,
+    entry: Entry,
+) -> ExplainResponse {
+    let here = &parts.facts.node;
+    let state = Arc::clone(&parts.router.auth().cluster_policy());
+    let route = state.route(Access::Authenticated, path.as_str());
+    let mut decision = parts.router.auth().decide(&requester, path.as_str());
+    if entry == Entry::RawListener {
+        decision = decision.map(Decision::at_raw_listener);
+    }
+    let mut explained = ExplainResponse {
+        node_id: here.to_string(),
+        route: route.map(ToString::to_string).unwrap_or_default(),
+        endpoints: parts.router.explain(path, route),
+        ..response_for(&decision, &requester)
+    };
+    let Ok(decision) = decision else { return explained };
+    if !decision.allowed {
+        return explained;
+    }
+
+    // A TCP or HTTP service is mostly called at a listener, so warn if only a default admits the caller.
+    let needs_rule =
+        parts.router.registry().find(path.as_wire()).is_some_and(|method| method.protocol().needs_rule());
+    let at_listener = decision.at_raw_listener();
+    if needs_rule && !at_listener.allowed {
+        explained.reason = format!("{}; but {}", explained.reason, at_listener.reason(&requester));
+    }
+
+    // Each provider decides again, about the caller as this node would present it.
+    let own_id = SpiffeId::new(parts.gossip.cluster().clone(), parts.facts.role, here.clone());
+    let forwarded = requester.presented(decision.identity).forwarded(&own_id);
+    let providers = chosen_nodes(&explained);
+    let refusals = ask_providers(parts, &state, &providers, &forwarded, path).await;
+    add_refusals(&mut explained, &refusals, providers.len());
+    explained
+}
+
+/// The nodes to which the route may send the call.
+fn chosen_nodes(explained: &ExplainResponse) -> BTreeSet<NodeId> {
+    let chosen = explained.endpoints.iter().filter(|endpoint| endpoint.chosen);
+    chosen.filter_map(|endpoint| endpoint.node_id.parse().ok()).collect()
+}
+
+/// Marks the endpoints that refuse the call, and gives the first reason. The call stays allowed unless all `providers` refuse.
+fn add_refusals(explained: &mut ExplainResponse, refusals: &[Refusal], providers: usize) {
+    let Some(first) = refusals.first() else { return };
+    explained.allowed = refusals.len() < providers;
+    explained.reason = format!("{}; but {} refuses it: {}", explained.reason, first.node, first.reason);
+    for endpoint in &mut explained.endpoints {
+        if endpoint.chosen && refusals.iter().any(|refusal| refusal.node.as_str() == endpoint.node_id) {
+            endpoint.reason += "; it refuses the call";
+        }
+    }
+}
