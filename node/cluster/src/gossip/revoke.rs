@@ -1,4 +1,5 @@
-//! Revocations as callers ask for them: signed in this coordinator's name, inherited from others, or enforced at once.
+//! The methods of [`Gossip`] that concern revocations. Each sends a command to the gossip task, which owns the revocation logs, and
+//! waits for the task's response.
 
 use super::{
     command::{Command, Enforced, Revoke},
@@ -74,7 +75,7 @@ impl Gossip {
     ///
     /// [`Reason::InvalidArgument`] if the frame holds no segments, [`Reason::ShuttingDown`].
     pub async fn enforce_frame(&self, peer: NodeId, frame: GossipFrame) -> Result<Enforced, Fault> {
-        // Room is taken before decoding, so that a call that waits holds no more than was sent.
+        // Reserve capacity in the inbox before the frame is decompressed, so that a waiting call holds no more than was sent.
         let allowance = self.inbox.allowance(&peer);
         let room = self.inbox.room(&peer, &allowance, &frame).await.ok_or_else(stopped)?;
         let refused = |reason: &'static str, why: String| {
@@ -90,17 +91,27 @@ impl Gossip {
         self.enforce(peer, segments, Some(room)).await
     }
 
-    /// How many connections the latest revocations closed on this node.
+    /// Returns how many connections revocations have closed on this node since the last receipt, and resets that count.
     ///
     /// # Errors
     ///
     /// [`Reason::ShuttingDown`].
     pub async fn closed_here(&self) -> Result<u32, Fault> {
-        let own = self.own.borrow().node.clone();
-        Ok(self.enforce(own, RevocationSegments::default(), None).await?.connections_closed)
+        let receipt = self.request_empty_receipt().await?;
+        Ok(receipt.connections_closed)
     }
 
-    /// Has the task enforce the `segments` of `peer`. The result counts the connections closed since the last receipt.
+    /// Obtains a receipt without revoking anything, by having the gossip task enforce an empty list of segments.
+    ///
+    /// The task owns the count of closed connections, and reports it only in receipts. It sends a receipt once all earlier
+    /// revocations are in force, so the count includes the connections that those have closed.
+    async fn request_empty_receipt(&self) -> Result<Enforced, Fault> {
+        let own = self.own.borrow().node.clone();
+        self.enforce(own, RevocationSegments::default(), None).await
+    }
+
+    /// Has the gossip task enforce the `segments` of `peer`, and returns its receipt. `room` is the memory that the segments take
+    /// in the inbox, and is freed when the task has handled them.
     async fn enforce(
         &self,
         peer: NodeId,

@@ -243,7 +243,7 @@ impl Fleet {
         let targets: Vec<Target> =
             names.iter().map(|name| Target { name: name.clone(), instance: id.instance.clone() }).collect();
         let controlled: Vec<_> = targets.iter().map(|target| self.controlled(node, target)).collect();
-        let services = Controlled::look_at_all(&controlled).await.map_err(|error| about(node, error))?;
+        let services = Controlled::fetch_all(&controlled).await.map_err(|error| about(node, error))?;
         let mut instances = Vec::new();
         for (target, service) in targets.iter().zip(&services) {
             let name = &target.name;

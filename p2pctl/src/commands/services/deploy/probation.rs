@@ -3,7 +3,7 @@
 use crate::{
     commands::services::{
         state::{
-            LOOK, Watched,
+            POLL_INTERVAL, Watched,
             serving::{awaits_check, obstacle},
         },
         with_instance,
@@ -54,7 +54,7 @@ pub(super) async fn watch(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     while began.elapsed() < period {
-        sleep(LOOK.min(period.saturating_sub(began.elapsed()))).await;
+        sleep(POLL_INTERVAL.min(period.saturating_sub(began.elapsed()))).await;
         refresh(enabled, session).await?;
         require_health(enabled, began)?;
     }
@@ -62,7 +62,7 @@ pub(super) async fn watch(
         enabled.upstreams().iter().any(|(upstream, _)| upstream.calls.is_some_and(are_in_doubt))
     };
     while is_in_doubt(enabled) && began.elapsed() < period + DOUBT_TIMEOUT {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         refresh(enabled, session).await?;
         require_health(enabled, began)?;
     }
@@ -82,7 +82,7 @@ async fn check_again(enabled: &mut Watched<'_>, session: &Session<'_>) -> Result
     let began = Instant::now();
     session.answer(enabled.set_state(ServiceState::Serving)).await?;
     while enabled.upstreams().iter().any(|(upstream, _)| awaits_check(upstream, began.elapsed())) {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         refresh(enabled, session).await?;
     }
     Ok(())
@@ -92,7 +92,9 @@ async fn refresh(enabled: &mut Watched<'_>, session: &Session<'_>) -> Result<(),
     let began = Instant::now();
     loop {
         match enabled.refresh().await {
-            Err(error) if may_pass(&error) && began.elapsed() < UNREACHABLE_TIMEOUT => sleep(LOOK).await,
+            Err(error) if may_pass(&error) && began.elapsed() < UNREACHABLE_TIMEOUT => {
+                sleep(POLL_INTERVAL).await
+            }
             result => return result.map_err(|error| session.call_failure(&error)),
         }
     }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     commands::services::{
-        state::{Controlled, LOOK, QUIET, Watched, serving::until_serving},
+        state::{Controlled, POLL_INTERVAL, QUIET, Watched, serving::until_serving},
         with_instance,
     },
     error::Failure,
@@ -189,7 +189,7 @@ impl Restart<'_> {
         loop {
             match self.controlled(instance).set_state(ServiceState::Serving).await {
                 Err(error) if may_pass(&error) && began.elapsed() < ENABLE_TIMEOUT => {
-                    tokio::time::sleep(LOOK).await
+                    tokio::time::sleep(POLL_INTERVAL).await
                 }
                 result => return result,
             }

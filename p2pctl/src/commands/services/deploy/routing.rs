@@ -6,7 +6,7 @@ use super::{
     probation,
 };
 use crate::{
-    commands::services::state::LOOK,
+    commands::services::state::POLL_INTERVAL,
     error::Failure,
     output::{Output, printable},
     session::Session,
@@ -102,7 +102,7 @@ impl Routing<'_> {
             if began.elapsed() >= SPREAD_TIMEOUT {
                 return Err(refusal(step, &forecast));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -114,7 +114,7 @@ impl Routing<'_> {
             if relapse.is_none() || began.elapsed() >= SPREAD_TIMEOUT {
                 return Ok(relapse);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

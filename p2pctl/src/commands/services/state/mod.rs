@@ -1,26 +1,26 @@
 //! `p2pctl services enable`, `disable` and `drain`
 
+mod controlled;
 pub(super) mod serving;
 mod watched;
 
+pub(super) use controlled::Controlled;
 pub(super) use watched::Watched;
 
 use super::{Target, with_instance};
 use crate::{
     error::{Exit, Failure, Outcome},
     output::{Output, confirm, printable, progress::waiting},
-    session::{RATE_LIMIT_WAIT, Session},
+    session::Session,
 };
 use clap::Args;
-use futures_util::future::try_join_all;
-use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_core::NodeId;
 use p2p_node::config::format_duration;
-use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, ServiceState, UpstreamInfo};
+use p2p_proto::v1::{ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::Duration;
 
 /// The polling interval while a service drains or starts.
-pub(super) const LOOK: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A service counts as drained after this time without calls in flight: nodes that have not heard of it yet may still call.
 pub(super) const QUIET: Duration = Duration::from_secs(1);
 /// How long `enable` waits without --wait.
@@ -39,152 +39,6 @@ struct At {
 impl At {
     fn name(&self) -> &str {
         self.node.as_ref().map_or("this node", NodeId::as_str)
-    }
-}
-
-/// A service at one node, which is the connected one unless `node` names another.
-pub(super) struct Controlled<'a> {
-    target: &'a Target,
-    node: Option<&'a NodeId>,
-    connection: Connection,
-    /// Whether the command changes the state; assumed unless [`Self::before`] has found otherwise.
-    changed: bool,
-}
-
-impl<'a> Controlled<'a> {
-    /// `target` at the connected node, or through that at `node`.
-    pub(super) fn new(target: &'a Target, node: Option<&'a NodeId>, connection: Connection) -> Self {
-        Self { target, node, connection, changed: true }
-    }
-
-    /// Sets its state, and returns the service as its node lists it then.
-    pub(super) async fn set_state(&self, to: ServiceState) -> Result<ServiceInfo, CallError> {
-        match self.node {
-            Some(node) => {
-                let end_streams = false;
-                Ok(self.control(node, to, end_streams).await?.service.unwrap_or_default())
-            }
-            None => self.connection.set_service_state(&self.target.to_string(), to).await,
-        }
-    }
-
-    /// Connects, and sets the state of `target`. At the connected node, a long `wait` also extends the wait for a rate limit.
-    /// Further requests of the result go to the same node.
-    async fn set(
-        target: &'a Target,
-        at: &'a At,
-        to: ServiceState,
-        wait: Duration,
-        session: &Session<'_>,
-        output: &Output,
-    ) -> Result<(Self, ServiceInfo), Failure> {
-        let node = at.node.as_ref();
-        if node.is_none() {
-            let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
-            let this = Self::before(to, target, node, connection, output).await;
-            let has_credentials = session.global().cert.is_some() || session.global().token.is_some();
-            if to == ServiceState::Draining && !wait.is_zero() && !has_credentials {
-                this.check_may_watch().await.map_err(|error| session.call_failure(&error))?;
-            }
-            let service = session.answer(this.set_state(to)).await?;
-            return Ok((this, service));
-        }
-        let set = async |connection: &Connection| {
-            let this = Self::before(to, target, node, connection.clone(), output).await;
-            let service = this.set_state(to).await?;
-            Ok((this, service))
-        };
-        session.at_first_coordinator(output, set).await
-    }
-
-    /// `target` before its state is set `to` a new one. Only structured output says whether the state changes, so only that costs
-    /// a request.
-    async fn before(
-        to: ServiceState,
-        target: &'a Target,
-        node: Option<&'a NodeId>,
-        connection: Connection,
-        output: &Output,
-    ) -> Self {
-        let mut this = Self::new(target, node, connection);
-        if output.format().is_structured()
-            && let Ok(service) = this.look().await
-        {
-            this.changed = target.upstreams(&service).any(|it| it.state() != to);
-        }
-        this
-    }
-
-    /// Has the coordinator act on the service at `node`. `ServiceState::Unspecified` leaves its state as it is.
-    async fn control(
-        &self,
-        node: &NodeId,
-        state: ServiceState,
-        end_streams: bool,
-    ) -> Result<ControlServiceResponse, CallError> {
-        let mut request = ControlServiceRequest::default();
-        request.node_id = node.to_string();
-        request.name = self.target.to_string();
-        request.state = state.into();
-        request.end_streams = end_streams;
-        self.connection.control_service(request).await
-    }
-
-    /// A caller who may not watch a drain must fail before it, or a script would stop with the service drained.
-    async fn check_may_watch(&self) -> Result<(), CallError> {
-        let refusal = match self.look().await {
-            Err(error) if error.kind() == ErrorKind::Denied => error,
-            Ok(_) | Err(_) => return Ok(()),
-        };
-        // An invalid state changes nothing, and its refusal names the rule that grants the reads, too.
-        match self.connection.set_service_state(&self.target.to_string(), ServiceState::Unspecified).await {
-            Err(error) if error.kind() == ErrorKind::Denied => Err(error),
-            Ok(_) | Err(_) => Err(refusal),
-        }
-    }
-
-    pub(super) async fn end_streams(&self) -> Result<u32, CallError> {
-        match self.node {
-            Some(node) => {
-                let end_streams = true;
-                Ok(self.control(node, ServiceState::Unspecified, end_streams).await?.ended)
-            }
-            None => self.connection.end_streams(&self.target.to_string()).await,
-        }
-    }
-
-    /// Its current state. The caller bounds the wait for a rate limit.
-    pub(super) async fn look(&self) -> Result<ServiceInfo, CallError> {
-        match self.node {
-            Some(node) => {
-                let end_streams = false;
-                self.find_in(
-                    self.control(node, ServiceState::Unspecified, end_streams).await?.service.as_slice(),
-                )
-            }
-            None => self.find_in(&self.connection.list_services().await?),
-        }
-    }
-
-    /// The current state of each of `all`, which are at one node. The connected node lists them in one response.
-    pub(super) async fn look_at_all(all: &[Self]) -> Result<Vec<ServiceInfo>, CallError> {
-        match all.first() {
-            Some(first) if first.node.is_none() => {
-                let services = first.connection.list_services().await?;
-                all.iter().map(|controlled| controlled.find_in(&services)).collect()
-            }
-            Some(_) | None => try_join_all(all.iter().map(Self::look)).await,
-        }
-    }
-
-    fn find_in(&self, services: &[ServiceInfo]) -> Result<ServiceInfo, CallError> {
-        match services.iter().find(|service| service.name == self.target.name.as_str()) {
-            Some(service) if self.target.upstreams(service).next().is_some() => Ok(service.clone()),
-            Some(_) | None => {
-                Err(tonic::Status::not_found(format!("{} was deregistered in the meantime", self.target))
-                    .into())
-            }
-        }
     }
 }
 
@@ -267,7 +121,8 @@ pub(crate) struct DrainArgs {
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let wait = args.wait.unwrap_or(ENABLE_WAIT);
     let (enabled, service) =
-        Controlled::set(&args.target, &args.at, ServiceState::Serving, wait, session, output).await?;
+        Controlled::connect_and_set(&args.target, &args.at, ServiceState::Serving, wait, session, output)
+            .await?;
     let changed = enabled.changed;
     let mut enabled = Watched::new(vec![enabled], vec![service]);
     let mut result = Ok(());
@@ -292,9 +147,15 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
     let question =
         format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
     confirm(&question, args.yes)?;
-    let (disabled, service) =
-        Controlled::set(&args.target, &args.at, ServiceState::Disabled, Duration::ZERO, session, output)
-            .await?;
+    let (disabled, service) = Controlled::connect_and_set(
+        &args.target,
+        &args.at,
+        ServiceState::Disabled,
+        Duration::ZERO,
+        session,
+        output,
+    )
+    .await?;
     print_states(&service, &args.target, &args.at, &output.changed(disabled.changed))?;
     Ok(Exit::Success)
 }
@@ -304,7 +165,8 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     let target = &args.target;
     let name = args.target.to_string();
     let (drained, service) =
-        Controlled::set(target, &args.at, ServiceState::Draining, args.wait, session, output).await?;
+        Controlled::connect_and_set(target, &args.at, ServiceState::Draining, args.wait, session, output)
+            .await?;
     if was_last(&service, target) {
         output.note(&format!(
             "warning: this was the last healthy instance of {}; new calls fail until one serves, or wait if their route has a queue_timeout",

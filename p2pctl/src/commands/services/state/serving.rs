@@ -1,6 +1,6 @@
 //! What `enable` waits for: a health check that passes, and other nodes that know of it.
 
-use super::{Controlled, LOOK, Watched, is_served};
+use super::{Controlled, POLL_INTERVAL, Watched, is_served};
 use crate::{
     commands::services::with_instance,
     error::Failure,
@@ -41,7 +41,7 @@ pub(in crate::commands::services) async fn until_serving(
                 Err(error) if may_pass(&error) => progress.obstacle = error.to_string(),
                 result => return result.map_err(|error| session.call_failure(&error)),
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     let result = timeout(wait, steps).await;
@@ -111,7 +111,7 @@ impl Progress<'_, '_> {
         while let Some((subject, obstacle)) = self.first_obstacle(started.elapsed()) {
             self.subject = subject;
             self.obstacle = obstacle;
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             self.enabled.refresh().await?;
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Follows the services of one node while they drain or start.
 
-use super::{Controlled, LOOK, QUIET};
+use super::{Controlled, POLL_INTERVAL, QUIET};
 use crate::{error::Failure, session::Session};
 use futures_util::future::try_join_all;
 use p2p_client::CallError;
@@ -32,7 +32,7 @@ impl<'a> Watched<'a> {
     }
 
     pub(in crate::commands::services) async fn refresh(&mut self) -> Result<(), CallError> {
-        self.services = Controlled::look_at_all(&self.controlled).await?;
+        self.services = Controlled::fetch_all(&self.controlled).await?;
         Ok(())
     }
 
@@ -68,7 +68,7 @@ impl<'a> Watched<'a> {
             if began.elapsed() >= wait {
                 return Ok(self.in_flight() == 0);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let left = wait.saturating_sub(began.elapsed()).max(session.global().timeout);
             let Ok(refreshed) = tokio::time::timeout(left, self.refresh()).await else {
                 let names = self.names();

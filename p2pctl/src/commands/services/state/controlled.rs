@@ -1,0 +1,176 @@
+//! Reads and sets the state of a service at one node: directly at the connected node, or at another through a coordinator.
+
+use super::At;
+use crate::{
+    commands::services::Target,
+    error::Failure,
+    output::Output,
+    session::{RATE_LIMIT_WAIT, Session},
+};
+use futures_util::future::try_join_all;
+use p2p_client::{CallError, Connection, ErrorKind};
+use p2p_core::NodeId;
+use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, ServiceState};
+use std::time::Duration;
+
+/// A service at one node, which is the connected one unless `node` names another.
+pub(in crate::commands::services) struct Controlled<'a> {
+    pub(super) target: &'a Target,
+    pub(super) node: Option<&'a NodeId>,
+    pub(super) connection: Connection,
+    /// Whether the command changes the state; assumed unless [`Self::detect_change`] has found otherwise.
+    pub(super) changed: bool,
+}
+
+impl<'a> Controlled<'a> {
+    /// `target` at the connected node, or through that at `node`.
+    pub(in crate::commands::services) fn new(
+        target: &'a Target,
+        node: Option<&'a NodeId>,
+        connection: Connection,
+    ) -> Self {
+        Self { target, node, connection, changed: true }
+    }
+
+    /// Sets its state, and returns the service as its node lists it then.
+    pub(in crate::commands::services) async fn set_state(
+        &self,
+        to: ServiceState,
+    ) -> Result<ServiceInfo, CallError> {
+        match self.node {
+            Some(node) => {
+                let end_streams = false;
+                Ok(self.control(node, to, end_streams).await?.service.unwrap_or_default())
+            }
+            None => self.connection.set_service_state(&self.target.to_string(), to).await,
+        }
+    }
+
+    /// Connects, and sets the state of `target`. At the connected node, a long `wait` also extends the wait for a rate limit.
+    /// Further requests of the result go to the same node.
+    pub(super) async fn connect_and_set(
+        target: &'a Target,
+        at: &'a At,
+        to: ServiceState,
+        wait: Duration,
+        session: &Session<'_>,
+        output: &Output,
+    ) -> Result<(Self, ServiceInfo), Failure> {
+        let node = at.node.as_ref();
+        if node.is_none() {
+            let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
+            let mut this = Self::new(target, node, connection);
+            this.detect_change(to, output).await;
+            let has_credentials = session.global().cert.is_some() || session.global().token.is_some();
+            // Only a Unix user at the socket can have a rule that allows the drain, but not the reads.
+            if to == ServiceState::Draining && !wait.is_zero() && !has_credentials {
+                this.check_may_watch().await.map_err(|error| session.call_failure(&error))?;
+            }
+            let service = session.answer(this.set_state(to)).await?;
+            return Ok((this, service));
+        }
+        let set = async |connection: &Connection| {
+            let mut this = Self::new(target, node, connection.clone());
+            this.detect_change(to, output).await;
+            let service = this.set_state(to).await?;
+            Ok((this, service))
+        };
+        session.at_first_coordinator(output, set).await
+    }
+
+    /// Finds out whether setting the state `to` would change anything. Only structured output reports that, so only structured
+    /// output costs this request.
+    async fn detect_change(&mut self, to: ServiceState, output: &Output) {
+        if output.format().is_structured()
+            && let Ok(service) = self.fetch().await
+        {
+            self.changed = self.target.upstreams(&service).any(|it| it.state() != to);
+        }
+    }
+
+    /// Has the coordinator act on the service at `node`. `ServiceState::Unspecified` leaves its state as it is.
+    async fn control(
+        &self,
+        node: &NodeId,
+        state: ServiceState,
+        end_streams: bool,
+    ) -> Result<ControlServiceResponse, CallError> {
+        let mut request = ControlServiceRequest::default();
+        request.node_id = node.to_string();
+        request.name = self.target.to_string();
+        request.state = state.into();
+        request.end_streams = end_streams;
+        self.connection.control_service(request).await
+    }
+
+    /// Fails if the caller may not read the service's state. `drain --wait` polls that state, so the caller must be refused before
+    /// the drain, or a script would stop with the service drained.
+    async fn check_may_watch(&self) -> Result<(), CallError> {
+        let read_refusal = match self.fetch().await {
+            Err(error) if error.kind() == ErrorKind::Denied => error,
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        // The refusal of the write is the better message: it names the one rule that grants both the write and the reads.
+        Err(self.probe_write_refusal().await.unwrap_or(read_refusal))
+    }
+
+    /// The error with which the node would refuse this caller a change of the state; `None` if the caller may change it.
+    ///
+    /// The node has no dry run, so this asks it to set an invalid state. The node authorizes the request first, and then rejects
+    /// the state, so nothing changes either way.
+    async fn probe_write_refusal(&self) -> Option<CallError> {
+        let invalid_state = ServiceState::Unspecified;
+        match self.connection.set_service_state(&self.target.to_string(), invalid_state).await {
+            Err(error) if error.kind() == ErrorKind::Denied => Some(error),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Ends the service's open streams and long polls, and returns their number.
+    pub(in crate::commands::services) async fn end_streams(&self) -> Result<u32, CallError> {
+        match self.node {
+            Some(node) => {
+                let end_streams = true;
+                Ok(self.control(node, ServiceState::Unspecified, end_streams).await?.ended)
+            }
+            None => self.connection.end_streams(&self.target.to_string()).await,
+        }
+    }
+
+    /// Its current state. The caller bounds the wait for a rate limit.
+    pub(in crate::commands::services) async fn fetch(&self) -> Result<ServiceInfo, CallError> {
+        match self.node {
+            Some(node) => {
+                let end_streams = false;
+                self.find_in(
+                    self.control(node, ServiceState::Unspecified, end_streams).await?.service.as_slice(),
+                )
+            }
+            None => self.find_in(&self.connection.list_services().await?),
+        }
+    }
+
+    /// The current state of each of `all`, which are at one node. The connected node lists them in one response.
+    pub(in crate::commands::services) async fn fetch_all(
+        all: &[Self],
+    ) -> Result<Vec<ServiceInfo>, CallError> {
+        match all.first() {
+            Some(first) if first.node.is_none() => {
+                let services = first.connection.list_services().await?;
+                all.iter().map(|controlled| controlled.find_in(&services)).collect()
+            }
+            Some(_) | None => try_join_all(all.iter().map(Self::fetch)).await,
+        }
+    }
+
+    /// The target among the `services` that its node has listed.
+    fn find_in(&self, services: &[ServiceInfo]) -> Result<ServiceInfo, CallError> {
+        match services.iter().find(|service| service.name == self.target.name.as_str()) {
+            Some(service) if self.target.upstreams(service).next().is_some() => Ok(service.clone()),
+            Some(_) | None => {
+                Err(tonic::Status::not_found(format!("{} was deregistered in the meantime", self.target))
+                    .into())
+            }
+        }
+    }
+}
