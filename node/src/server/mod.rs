@@ -33,7 +33,7 @@ pub use web::may_come_from_a_page;
 
 use connection::{
     accept,
-    admission::{Admission, Ticket},
+    admission::{Admission, Permit},
     metrics::ConnectionMetrics,
 };
 use p2p_auth::revocation::Revocations;
@@ -268,17 +268,17 @@ impl Server {
         // Many clients share these addresses; none is kept out for what another does.
         let exempt = address.is_loopback() || proxied;
         let server = self.clone();
-        self.spawn(address, exempt, peer, move |thread, ticket| async move {
-            accept::serve(&server, thread, stream, peer, exempt, ticket, shutdown).await
+        self.spawn(address, exempt, peer, move |thread, permit| async move {
+            accept::serve(&server, thread, stream, peer, exempt, permit, shutdown).await
         });
     }
 
     fn admit_local(self: &Arc<Self>, stream: std::os::unix::net::UnixStream, shutdown: ShutdownWatch) {
         let server = self.clone();
         let exempt = true;
-        self.spawn(local::ADDRESS, exempt, "the local socket", move |thread, ticket| async move {
+        self.spawn(local::ADDRESS, exempt, "the local socket", move |thread, permit| async move {
             let _thread = thread;
-            accept::serve_local(&server, stream, ticket, shutdown).await
+            accept::serve_local(&server, stream, permit, shutdown).await
         });
     }
 
@@ -292,9 +292,9 @@ impl Server {
         // All tunnels share this address.
         let address = p2p_core::relay::OUTBOUND_ONLY.ip();
         let exempt = true;
-        self.spawn(address, exempt, "a tunnel", move |thread, ticket| async move {
+        self.spawn(address, exempt, "a tunnel", move |thread, permit| async move {
             let _thread = thread;
-            accept::serve_tunnel(&server, &relay, tunnel, ticket, shutdown).await
+            accept::serve_tunnel(&server, &relay, tunnel, permit, shutdown).await
         });
     }
 
@@ -306,16 +306,16 @@ impl Server {
         address: IpAddr,
         exempt: bool,
         peer: impl std::fmt::Display + Send + 'static,
-        serve: impl FnOnce(Option<CountGuard>, Arc<Ticket>) -> F + Send + 'static,
+        serve: impl FnOnce(Option<CountGuard>, Arc<Permit>) -> F + Send + 'static,
     ) -> Option<Handle> {
-        let ticket = self.admission.admit(address, exempt).map_err(|limit| self.metrics.refused(limit));
-        let ticket = Arc::new(ticket.ok()?);
+        let permit = self.admission.admit(address, exempt).map_err(|limit| self.metrics.refused(limit));
+        let permit = Arc::new(permit.ok()?);
         let server = self.clone();
         let (runtime, thread) = self.threads.assign();
         let task = async move {
             let served = tokio::select! {
-                served = serve(thread, ticket.clone()) => served,
-                () = ticket.ended() => Ok(()),
+                served = serve(thread, permit.clone()) => served,
+                () = permit.ended() => Ok(()),
             };
             if let Err(refusal) = served {
                 server.metrics.refused(refusal.word());

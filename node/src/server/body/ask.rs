@@ -49,7 +49,7 @@ impl HttpBody for AskBody {
         }
         let frame = Pin::new(&mut this.inner).poll_frame(context);
         if frame.is_ready() {
-            this.activity.note_request();
+            this.activity.record_request_message();
         }
         frame
     }

@@ -1,4 +1,7 @@
-//! Idle streams.
+//! Tracks the messages of a call that may last long, so that the node can tell when the call is idle.
+//!
+//! An idle stream ends at its idle timeout. A node that stops also uses this to end each stream between two messages, and to wait
+//! for the calls that will finish without help.
 
 use p2p_auth::auth::Withdrawn;
 use p2p_runtime::error::Fault;
@@ -10,20 +13,23 @@ use std::{
     time::Duration,
 };
 
-/// How many times a stream is checked within its timeout. It ends late by up to one such interval.
-const LOOKS: u32 = 4;
+/// How many times a stream is polled within its idle timeout. The stream ends late by up to one poll interval.
+const POLLS_PER_TIMEOUT: u32 = 4;
 
-/// Counts the messages of a stream, in both directions. Counting needs no clock, which keeps messages cheap.
+/// Counts the messages of a call, in both directions. Counting needs no clock, which keeps messages cheap.
 #[derive(Clone, Debug, Default)]
 pub(in crate::server) struct Activity(Arc<Messages>);
 
 #[derive(Debug, Default)]
 struct Messages {
+    /// The messages of request and response together.
     count: AtomicU32,
-    /// `count` after the last message of the response.
-    responded_at: AtomicU32,
-    /// Whether it is an HTTP request, other than one whose response has turned out to be endless.
-    is_finite: AtomicBool,
+    /// `count` after the last message of the response; 0 before the first.
+    count_at_last_response: AtomicU32,
+    /// Whether the call is an HTTP request with an ordinary response, unlike server-sent events or a WebSocket. Every HTTP request
+    /// counts as finite until the head of its response shows otherwise.
+    is_finite_http: AtomicBool,
+    /// Whether the call's route has `long_poll`.
     is_long_poll: bool,
 }
 
@@ -32,76 +38,68 @@ impl Activity {
         Self(Arc::new(Messages { is_long_poll, ..Messages::default() }))
     }
 
-    /// Counts a message of the response.
-    pub(in crate::server) fn note(&self) {
-        let count = self.0.count.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        self.0.responded_at.store(count, Ordering::Relaxed);
-    }
-
-    /// Counts a message of the request.
-    pub(in crate::server) fn note_request(&self) {
+    pub(in crate::server) fn record_request_message(&self) {
         self.0.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(in crate::server) fn set_finite(&self, is_finite: bool) {
-        self.0.is_finite.store(is_finite, Ordering::Relaxed);
+    pub(in crate::server) fn record_response_message(&self) {
+        let count = self.0.count.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        self.0.count_at_last_response.store(count, Ordering::Relaxed);
     }
 
-    pub(in crate::server) fn is_finite(&self) -> bool {
-        self.0.is_finite.load(Ordering::Relaxed)
+    pub(in crate::server) fn set_finite_http(&self, is_finite_http: bool) {
+        self.0.is_finite_http.store(is_finite_http, Ordering::Relaxed);
+    }
+
+    pub(in crate::server) fn is_finite_http(&self) -> bool {
+        self.0.is_finite_http.load(Ordering::Relaxed)
     }
 
     pub(in crate::server) fn has_responded(&self) -> bool {
-        self.0.responded_at.load(Ordering::Relaxed) > 0
+        self.0.count_at_last_response.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether the call is no stream, as far as is known. Before its first response, a gRPC call without a schema
-    /// `may_be_unary`, and a long poll counts as a stream.
-    pub(in crate::server) fn ends_by_itself(&self, may_be_unary: bool) -> bool {
+    /// Whether the call may stay open indefinitely, as far as is known now. A stopping node ends such a stream, and waits for any
+    /// other call. `may_be_unary` is set for a gRPC call without a schema.
+    pub(in crate::server) fn is_stream(&self, may_be_unary: bool) -> bool {
         if self.has_responded() {
-            return self.is_finite();
+            // A unary gRPC call would have ended with its first response.
+            return !self.is_finite_http();
         }
-        !self.0.is_long_poll && (self.is_finite() || may_be_unary)
+        if self.0.is_long_poll {
+            // Its server holds the response back until something happens.
+            return true;
+        }
+        !self.is_finite_http() && !may_be_unary
     }
 
-    /// Waits until no message has passed for `pause`, and the last one was not the client's.
-    pub(in crate::server) async fn pauses(&self, pause: Duration) {
+    /// Waits until no message has passed for `period`, and no message of the client is still without a response. The stream can
+    /// then be ended without losing a request.
+    pub(in crate::server) async fn wait_until_quiet(&self, period: Duration) {
         loop {
-            let responded_at = self.0.responded_at.load(Ordering::Relaxed);
-            tokio::time::sleep(pause).await;
-            if self.0.count.load(Ordering::Relaxed) == responded_at {
+            let count_at_last_response = self.0.count_at_last_response.load(Ordering::Relaxed);
+            tokio::time::sleep(period).await;
+            // The counts differ if any message has passed since that response, before or during the sleep.
+            if self.0.count.load(Ordering::Relaxed) == count_at_last_response {
                 return;
             }
         }
     }
 
-    /// Waits until no message has passed for `timeout`, the value of `setting`.
-    pub(in crate::server) fn ceases(&self, timeout: Duration, setting: &'static str) -> Withdrawn {
-        let passed = self.0.clone();
+    /// Cancels the call once no message has passed in either direction for `timeout`. The error names `setting` as its source.
+    pub(in crate::server) fn idle_timeout(&self, timeout: Duration, setting: &'static str) -> Withdrawn {
+        let messages = self.0.clone();
         Box::pin(async move {
-            let (mut known, mut quiet) = (passed.count.load(Ordering::Relaxed), 0);
-            while quiet < LOOKS {
-                tokio::time::sleep(timeout / LOOKS).await;
-                let now = passed.count.load(Ordering::Relaxed);
-                quiet = if now == known { quiet + 1 } else { 0 };
-                known = now;
+            let mut last_count = messages.count.load(Ordering::Relaxed);
+            let mut idle_polls = 0;
+            while idle_polls < POLLS_PER_TIMEOUT {
+                tokio::time::sleep(timeout / POLLS_PER_TIMEOUT).await;
+                let count = messages.count.load(Ordering::Relaxed);
+                idle_polls = if count == last_count { idle_polls + 1 } else { 0 };
+                last_count = count;
             }
             Fault::idle(timeout, setting)
         })
-    }
-}
-
-/// Resolves with whichever resolves first.
-pub(in crate::server) fn first(one: Option<Withdrawn>, other: Option<Withdrawn>) -> Option<Withdrawn> {
-    match (one, other) {
-        (Some(mut one), Some(mut other)) => Some(Box::pin(async move {
-            tokio::select! {
-                biased;
-                fault = &mut one => fault,
-                fault = &mut other => fault,
-            }
-        })),
-        (one, other) => one.or(other),
     }
 }
 
@@ -116,26 +114,15 @@ mod tests {
     async fn a_stream_ends_when_nothing_has_passed_for_so_long_and_not_before() {
         let activity = Activity::default();
         let began = Instant::now();
-        let end = tokio::spawn(activity.ceases(TIMEOUT, "a setting"));
+        let end = tokio::spawn(activity.idle_timeout(TIMEOUT, "a setting"));
         for _ in 0..10 {
             sleep(TIMEOUT / 2).await;
-            activity.note();
+            activity.record_response_message();
         }
         let last = began.elapsed();
         let fault = end.await.expect("no panic");
         let quiet = began.elapsed() - last;
-        assert!(quiet >= TIMEOUT && quiet <= TIMEOUT + TIMEOUT / LOOKS, "{quiet:?}");
+        assert!(quiet >= TIMEOUT && quiet <= TIMEOUT + TIMEOUT / POLLS_PER_TIMEOUT, "{quiet:?}");
         assert_eq!(fault.to_status().code(), tonic::Code::Unavailable);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_first_end_counts() {
-        let after = |seconds| Some(Activity::default().ceases(Duration::from_secs(seconds), "a setting"));
-        for (one, other) in [(after(1), after(9)), (after(9), after(1)), (None, after(1)), (after(1), None)] {
-            let since = Instant::now();
-            first(one, other).expect("an end").await;
-            assert_eq!(since.elapsed(), Duration::from_secs(1));
-        }
-        assert!(first(None, None).is_none());
     }
 }

@@ -80,10 +80,10 @@ mod tests {
 
     /// How long a client with a window of `window` bytes may leave `length` bytes unread; `None`: for ever.
     async fn patience(principal: Principal, window: u32, length: usize) -> Option<Duration> {
-        let ticket = admission(1, 1, 1).admit(A, false).expect("room");
-        ticket.rests_on(&Live::default().register(principal, Vec::new()));
+        let permit = admission(1, 1, 1).admit(A, false).expect("room");
+        permit.bind_credentials(&Live::default().register(principal, Vec::new()));
         let (near, far) = tokio::io::duplex(1024);
-        let calls = ticket.activity();
+        let calls = permit.calls();
         let server = tokio::spawn(async move {
             let mut connection = h2::server::handshake(near).await.expect("HTTP/2");
             while let Some(Ok((_, responder))) = connection.accept().await {
@@ -99,7 +99,7 @@ mod tests {
         let _answer = answer.await.expect("its head");
         let since = Instant::now();
         let hour = Duration::from_secs(3600);
-        let ended = tokio::time::timeout(hour, ticket.ended()).await;
+        let ended = tokio::time::timeout(hour, permit.ended()).await;
         server.abort();
         client.abort();
         ended.is_ok().then(|| since.elapsed())

@@ -1,6 +1,6 @@
 //! Request bodies: an aborted one counts against its connection, an unread one is drained.
 
-use crate::server::connection::admission::Activity;
+use crate::server::connection::admission::CallCounter;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
@@ -26,19 +26,19 @@ pub struct WholeBody {
     /// `None` once it has ended.
     inner: Option<Incoming>,
     /// The call counter of its connection, and when the body began. `None` outside a node.
-    activity: Option<(Activity, u64)>,
+    calls: Option<(CallCounter, u64)>,
 }
 
 impl WholeBody {
-    pub(in crate::server) fn new(inner: Incoming, activity: Activity) -> Self {
-        let began = activity.now();
-        Self { inner: Some(inner), activity: Some((activity, began)) }
+    pub(in crate::server) fn new(inner: Incoming, calls: CallCounter) -> Self {
+        let began_ms = calls.age_ms();
+        Self { inner: Some(inner), calls: Some((calls, began_ms)) }
     }
 }
 
 impl From<Incoming> for WholeBody {
     fn from(inner: Incoming) -> Self {
-        Self { inner: Some(inner), activity: None }
+        Self { inner: Some(inner), calls: None }
     }
 }
 
@@ -56,8 +56,8 @@ impl Body for WholeBody {
         if matches!(frame, Poll::Ready(Some(Err(_)) | None)) {
             this.inner = None;
         }
-        if let (Poll::Ready(Some(Err(_))), Some((activity, began))) = (&frame, &this.activity) {
-            activity.broke_off(*began);
+        if let (Poll::Ready(Some(Err(_))), Some((calls, began_ms))) = (&frame, &this.calls) {
+            calls.record_client_reset(*began_ms);
         }
         frame
     }
@@ -78,12 +78,12 @@ impl Drop for WholeBody {
         let rest = self.inner.take().filter(|inner| !inner.is_end_stream());
         let Some((mut rest, runtime)) = rest.zip(tokio::runtime::Handle::try_current().ok()) else { return };
         // The rest counts as a call in flight on its connection, but not as a cancelled one.
-        let mut begun = self.activity.as_ref().map(|(activity, _)| activity.begin());
-        if let Some(begun) = &mut begun {
-            begun.answered();
+        let mut call_guard = self.calls.as_ref().map(|(calls, _)| calls.begin());
+        if let Some(call_guard) = &mut call_guard {
+            call_guard.mark_responded();
         }
         runtime.spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
-            let _begun = begun;
+            let _call_guard = call_guard;
             while let Ok(Some(Ok(_))) = tokio::time::timeout(DISCARD_PAUSE_MAX, rest.frame()).await {}
         }));
     }

@@ -4,7 +4,7 @@
 //! and [`serve_local`] at the Unix socket. Each identifies the client, and hands the [`Proven`] connection to [`speak_http`].
 
 use super::{
-    admission::{Activity, Ticket},
+    admission::{CallCounter, Permit},
     authority::Authority,
     ends::{Ends, Offence},
     expiry::Expiry,
@@ -142,7 +142,7 @@ pub(in crate::server) async fn serve(
     tcp: std::net::TcpStream,
     peer: SocketAddr,
     exempt: bool,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     let tcp = TcpStream::from_std(tcp)?;
@@ -150,22 +150,22 @@ pub(in crate::server) async fn serve(
     match &server.security {
         Security::Plain(principal) => {
             let connection = Connection::new(peer.ip(), principal.clone());
-            serve_plain(server, tcp, connection, None, ticket, shutdown).await
+            serve_plain(server, tcp, connection, None, permit, shutdown).await
         }
         Security::Tls(identity) => {
             // Boxed, so that the open connection does not keep the memory that only its handshake needs.
-            let proof = Box::pin(prove(server, identity, tcp, peer, exempt, &ticket));
+            let proof = Box::pin(prove(server, identity, tcp, peer, exempt, &permit));
             // A connection still in its handshake when the node drains has nothing in flight.
             let proven = tokio::select! {
                 proven = proof => proven?,
                 () = shutdown.reached(Phase::Draining) => return Ok(()),
             };
             let Some(main) = gossip_runtime(server, &proven) else {
-                return speak_http(server, proven, ticket, shutdown).await;
+                return speak_http(server, proven, permit, shutdown).await;
             };
             // The connection no longer counts as load of this thread.
             drop(thread);
-            let serving = main.spawn(serve_moved(server.clone(), proven, ticket, shutdown));
+            let serving = main.spawn(serve_moved(server.clone(), proven, permit, shutdown));
             AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
         }
     }
@@ -191,7 +191,7 @@ pub(in crate::server) async fn serve_plain(
     tcp: TcpStream,
     connection: Connection,
     listener: Option<ListenerConfig>,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     tcp.set_nodelay(true).ok();
@@ -202,7 +202,7 @@ pub(in crate::server) async fn serve_plain(
         () = drain::connection(&mut shutdown) => return Ok(()),
     };
     let proven = register_plain(server, tcp, &first[..read], connection, listener);
-    speak_http(server, proven, ticket, shutdown).await
+    speak_http(server, proven, permit, shutdown).await
 }
 
 /// Registers a connection without TLS, whose `first` bytes tell its version of HTTP. HTTP/1 at a listener gets an ingress,
@@ -234,14 +234,14 @@ fn is_for_one_service(connection: &Connection) -> bool {
 async fn serve_moved(
     server: Arc<Server>,
     mut proven: Proven<TlsSocket>,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     // A socket stays registered with the runtime that it began in, so a duplicate takes its place.
     let (socket, _state) = proven.stream.get_mut();
     let tcp = socket.stream_mut();
     *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
-    speak_http(&server, proven, ticket, shutdown).await
+    speak_http(&server, proven, permit, shutdown).await
 }
 
 /// Identifies the client by a TLS handshake. An invalid certificate counts against the client's address.
@@ -251,7 +251,7 @@ async fn prove(
     tcp: TcpStream,
     peer: SocketAddr,
     exempt: bool,
-    ticket: &Ticket,
+    permit: &Permit,
 ) -> Result<Proven<TlsSocket>, Refusal> {
     if !exempt {
         throttle_handshake(server, peer.ip()).await?;
@@ -261,7 +261,7 @@ async fn prove(
     let handshake = tokio::time::timeout_at(deadline, accept_tls(server, identity, tcp, peer.ip()));
     let tls = handshake.await.map_err(|_elapsed| Refusal::Timeout)??;
     match connection_of(&tls, peer) {
-        Ok(connection) => register(server, identity, tls, connection, ticket),
+        Ok(connection) => register(server, identity, tls, connection, permit),
         Err(refusal) => {
             server.stack.limits().failures().note_handshake(peer.ip());
             Err(refusal)
@@ -323,7 +323,7 @@ pub(in crate::server) async fn serve_tunnel(
     server: &Arc<Server>,
     relay: &NodeId,
     tunnel: Tunnel,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     let Security::Tls(identity) = &server.security else { return Err(Refusal::Garbage) };
@@ -341,8 +341,8 @@ pub(in crate::server) async fn serve_tunnel(
     };
     // `ending` announces that the relay stops, and drains the connection before that.
     let ending = server.stack.gateway().pool().tunnel_ending(&peer, relay);
-    let proven = register(server, identity, tls, connection, &ticket)?;
-    let serve = |shutdown| Box::pin(speak_http_in_tunnel(server, proven, ticket, shutdown));
+    let proven = register(server, identity, tls, connection, &permit)?;
+    let serve = |shutdown| Box::pin(speak_http_in_tunnel(server, proven, permit, shutdown));
     drain::tunnel(shutdown, ending, closed, serve).await
 }
 
@@ -350,17 +350,17 @@ pub(in crate::server) async fn serve_tunnel(
 async fn speak_http_in_tunnel<S>(
     server: &Arc<Server>,
     proven: Proven<Box<TlsStream<S>>>,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let Some(main) = gossip_runtime(server, &proven) else {
-        return speak_http(server, proven, ticket, shutdown).await;
+        return speak_http(server, proven, permit, shutdown).await;
     };
     let server = server.clone();
-    let serving = main.spawn(async move { speak_http(&server, proven, ticket, shutdown).await });
+    let serving = main.spawn(async move { speak_http(&server, proven, permit, shutdown).await });
     AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
 }
 
@@ -370,10 +370,10 @@ fn register<S>(
     identity: &IdentityStore,
     mut tls: Box<TlsStream<S>>,
     mut connection: Connection,
-    ticket: &Ticket,
+    permit: &Permit,
 ) -> Result<Proven<Box<TlsStream<S>>>, Refusal> {
     if connection.certificate.is_some() {
-        ticket.mark_as_member();
+        permit.mark_as_member();
     }
     if connection.peer().is_some() {
         let (_socket, state) = tls.get_mut();
@@ -402,7 +402,7 @@ fn register<S>(
 pub(in crate::server) async fn serve_local(
     server: &Arc<Server>,
     stream: std::os::unix::net::UnixStream,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     let stream = UnixStream::from_std(stream)?;
@@ -419,7 +419,7 @@ pub(in crate::server) async fn serve_local(
     let http2 = stream.first() == HTTP2_START;
     let stream = Tap::through(stream, Authority::new(http2));
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
-    speak_http(server, Proven::new(stream, http2, connection, live), ticket, shutdown).await
+    speak_http(server, Proven::new(stream, http2, connection, live), permit, shutdown).await
 }
 
 /// Whether a handshake failed because of the client's certificate, not ours.
@@ -453,7 +453,7 @@ fn connection_of<S>(tls: &TlsStream<S>, peer: SocketAddr) -> Result<Connection, 
 async fn speak_http<S>(
     server: &Arc<Server>,
     Proven { stream, http2, connection, live, ingress }: Proven<S>,
-    ticket: Arc<Ticket>,
+    permit: Arc<Permit>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal>
 where
@@ -463,19 +463,19 @@ where
     if connection.peer().is_none() {
         server.stack.ready.wait().await;
     }
-    let activity = ticket.activity();
+    let calls = permit.calls();
     // In HTTP/1 every head has a deadline, which begins between two calls; in HTTP/2 only the preface has one.
-    let http1_calls = if http2 { None } else { Some(activity.clone()) };
-    let (stream, heads) = limit_reads(server, stream, &live, &ticket, http1_calls);
-    // A full node closes connections without credentials to make room. It spares a client that it knows by its place, so
-    // admission need not follow that client's credentials.
+    let http1_calls = if http2 { None } else { Some(calls.clone()) };
+    let (stream, heads) = limit_reads(server, stream, &live, &permit, http1_calls);
+    // A full node closes the connections of anonymous clients to make room. A client with a local identity has no credentials
+    // either, so binding them would make it look anonymous.
     if !is_known_by_its_place(&connection) {
-        ticket.rests_on(&live);
+        permit.bind_credentials(&live);
     }
     let expiry = Expiry { connection: connection.clone(), server: server.clone() };
     let idle = idle_timeout(server, &connection);
-    let mut ends = Ends { shutdown, expiry, live, ticket, idle, heads };
-    let requests = Requests { stack: server.stack.clone(), connection, activity };
+    let mut ends = Ends { shutdown, expiry, live, permit, idle, heads };
+    let requests = Requests { stack: server.stack.clone(), connection, calls };
     let served = if http2 {
         serve_http2(server, stream, requests, &mut ends).await
     } else {
@@ -489,13 +489,13 @@ fn limit_reads<S>(
     server: &Server,
     stream: S,
     live: &LiveConnection,
-    ticket: &Arc<Ticket>,
-    http1_calls: Option<Activity>,
+    permit: &Arc<Permit>,
+    http1_calls: Option<CallCounter>,
 ) -> (PrefaceDeadline<Tap<S, Paced>>, Arc<Heads>) {
     let timeout = server.admission.limits().preface;
     let paced = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
-    let ticket = ticket.clone();
-    let stream = Waiting::on(paced, timeout, http1_calls, move || ticket.speaks());
+    let permit = permit.clone();
+    let stream = Waiting::on(paced, timeout, http1_calls, move || permit.mark_established());
     let heads = stream.reading().heads();
     (stream, heads)
 }
@@ -601,9 +601,9 @@ fn answer_http1(
 ) -> BoxFuture<'static, Result<Response<AnswerBody>, Infallible>> {
     let stack = requests.stack.clone();
     let connection = requests.connection.clone();
-    let activity = requests.activity.clone();
-    let begun = activity.begin();
-    let mut request = Box::new(request.map(|body| Body::new(WholeBody::new(body, activity.clone()))));
+    let calls = requests.calls.clone();
+    let call_guard = calls.begin();
+    let mut request = Box::new(request.map(|body| Body::new(WholeBody::new(body, calls.clone()))));
     let is_at_local_socket = connection.user.is_some() && connection.listener().is_none();
     if is_at_local_socket {
         // Some clients send the socket's path as `Host`.
@@ -614,14 +614,14 @@ fn answer_http1(
         && let Some(service) = ingress.service(&stack, &request)
     {
         return Box::pin(async move {
-            let response = ingress.answer(&stack, service, request, begun).await;
-            Ok(announce_close(&stack, &activity, version, response))
+            let response = ingress.answer(&stack, service, request, call_guard).await;
+            Ok(announce_close(&stack, &calls, version, response))
         });
     }
     Box::pin(async move {
         let response = stack.answer(connection, request).await;
-        let response = response.map(|body| body.of_connection(begun));
-        Ok(announce_close(&stack, &activity, version, response))
+        let response = response.map(|body| body.of_connection(call_guard));
+        Ok(announce_close(&stack, &calls, version, response))
     })
 }
 
@@ -629,13 +629,13 @@ fn answer_http1(
 /// HTTP/1.1 has no GOAWAY: a connection that closes unannounced fails the request that is on its way.
 fn announce_close(
     stack: &Stack,
-    activity: &Activity,
+    calls: &CallCounter,
     version: http::Version,
     mut response: Response<AnswerBody>,
 ) -> Response<AnswerBody> {
     let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let is_last = stack.is_stopping();
-    activity.set_keeps_alive(!is_last && !is_upgraded);
+    calls.set_keeps_alive(!is_last && !is_upgraded);
     if is_last && !is_upgraded {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         // Otherwise hyper appends `keep-alive` for a client of HTTP/1.0.

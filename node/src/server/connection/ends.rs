@@ -1,6 +1,6 @@
 //! What closes an open connection: the node's shutdown, the client's certificate, idleness, or malformed HTTP.
 
-use super::{admission::Ticket, expiry::Expiry, preface::Heads};
+use super::{admission::Permit, expiry::Expiry, preface::Heads};
 use crate::server::stop::drain;
 use p2p_auth::revocation::LiveConnection;
 use p2p_runtime::shutdown::{Phase, ShutdownWatch};
@@ -16,7 +16,7 @@ pub(super) struct Ends {
     /// Closes the connection when its credentials are revoked.
     pub(super) live: LiveConnection,
     /// Tells how long the connection has been idle; `idle` is its timeout.
-    pub(super) ticket: Arc<Ticket>,
+    pub(super) permit: Arc<Permit>,
     pub(super) idle: Option<Duration>,
     /// Tells whether the client has begun to speak HTTP.
     pub(super) heads: Arc<Heads>,
@@ -40,7 +40,7 @@ impl Ends {
     ) -> Result<(), E> {
         let idle = async {
             match self.idle {
-                Some(timeout) => self.ticket.idle_for(timeout).await,
+                Some(timeout) => self.permit.idle_for(timeout).await,
                 None => std::future::pending().await,
             }
         };
@@ -56,7 +56,7 @@ impl Ends {
             return Ok(());
         }
         if why == Drain::Idle {
-            self.ticket.ends_idle();
+            self.permit.record_idle_close();
         }
         drain(serving.as_mut());
         // `over` ends the time for calls in flight. Boxed, so that the open connection does not keep the memory that only its
@@ -68,7 +68,7 @@ impl Ends {
                 Drain::Idle => {
                     let idle = async {
                         tokio::time::sleep(LAST_CALLS).await;
-                        self.ticket.idle_for(LAST_CALLS).await;
+                        self.permit.idle_for(LAST_CALLS).await;
                     };
                     // A client that ignores the GOAWAY may begin calls as before, and never end them.
                     let expired = async {

@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `admission` | connection limits, and which connection makes room for a new one |
+//! | `admission` | connection limits, which connection makes room for a new one, and the defence against Rapid Reset |
 //! | `threads` | the threads that serve connections |
 //! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
 //! | `plaintext` | the response to a client that has forgotten TLS |

@@ -4,7 +4,7 @@
 //! (hyperium/hyper#4170), and its own timeout for HTTP/1 heads also runs while a connection is idle. This wrapper fails
 //! reads instead: when the first head is late, and in HTTP/1 when any later one is not completed in time.
 
-use super::admission::Activity;
+use super::admission::CallCounter;
 use p2p_transport::tap::{Reading, Tap};
 use std::{
     io,
@@ -76,7 +76,7 @@ pub(super) struct Waiting {
     deadline: Option<Pin<Box<Sleep>>>,
     heads: Arc<Heads>,
     /// The calls of an HTTP/1 connection: bytes that arrive while none is in flight belong to a head. `None` in HTTP/2.
-    http1_calls: Option<Activity>,
+    http1_calls: Option<CallCounter>,
     /// Called once, when the client has sent [`ENOUGH`] bytes or a whole head.
     on_spoken: Option<Box<dyn FnOnce() + Send>>,
 }
@@ -86,7 +86,7 @@ impl Waiting {
     pub(super) fn on<S>(
         stream: S,
         timeout: Duration,
-        http1_calls: Option<Activity>,
+        http1_calls: Option<CallCounter>,
         on_spoken: impl FnOnce() + Send + 'static,
     ) -> PrefaceDeadline<S> {
         let waiting = Self {
@@ -108,7 +108,7 @@ impl Waiting {
 
 impl Waiting {
     /// Records that the client speaks HTTP.
-    fn speaks(&mut self) {
+    fn mark_established(&mut self) {
         self.heads.spoken.store(true, Ordering::Relaxed);
         if let Some(tell) = self.on_spoken.take() {
             tell();
@@ -120,7 +120,7 @@ impl Waiting {
         if self.read < ENOUGH {
             self.read += bytes;
             if self.read >= ENOUGH {
-                self.speaks();
+                self.mark_established();
             }
         }
         let Some(calls) = &self.http1_calls else {
@@ -130,7 +130,7 @@ impl Waiting {
             }
             return;
         };
-        let begins_head = bytes > 0 && self.deadline.is_none() && calls.are_none();
+        let begins_head = bytes > 0 && self.deadline.is_none() && calls.is_empty();
         if begins_head {
             self.deadline = Some(Box::pin(tokio::time::sleep(self.timeout)));
         }
@@ -148,7 +148,7 @@ impl Reading for Waiting {
         let is_http1 = self.http1_calls.is_some();
         if is_http1 && self.heads.ended.swap(false, Ordering::Relaxed) {
             self.deadline = None;
-            self.speaks();
+            self.mark_established();
         }
         let before = buffer.filled().len();
         match stream.poll_read(context, buffer) {
@@ -202,8 +202,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_head_of_http_1_has_its_time_and_the_pause_before_it_has_none() {
         let (mut client, server) = tokio::io::duplex(64);
-        let ticket = admission(1, 1, 1).admit(A, false).expect("room");
-        let calls = ticket.activity();
+        let permit = admission(1, 1, 1).admit(A, false).expect("room");
+        let calls = permit.calls();
         let mut guarded = Waiting::on(server, TIMEOUT, Some(calls.clone()), || ());
         let heads = guarded.reading().heads();
         let mut buf = [0; 64];

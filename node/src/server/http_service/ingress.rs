@@ -5,7 +5,7 @@ use crate::{
     gateway::Endpoint,
     server::{
         AnswerBody, Stack,
-        connection::admission::Begun,
+        connection::admission::CallGuard,
         stack::{host, namespace},
     },
 };
@@ -130,13 +130,13 @@ impl Ingress {
         stack: &Stack,
         service: Result<ServiceName, Status>,
         request: Box<Request<Body>>,
-        mut begun: Begun,
+        mut call_guard: CallGuard,
     ) -> Response<AnswerBody> {
         self.has_forwarded.store(true, Ordering::Relaxed);
         // A refusal here is no cancellation, which in HTTP/1 costs the client its connection anyway.
-        begun.answered();
+        call_guard.mark_responded();
         let response = match service {
-            Ok(service) => self.forward(stack, &service, request, begun).await,
+            Ok(service) => self.forward(stack, &service, request, call_guard).await,
             Err(status) => Err(status),
         };
         let response = response.unwrap_or_else(|status| refusal::response(&status));
@@ -150,7 +150,7 @@ impl Ingress {
         stack: &Stack,
         service: &ServiceName,
         request: Box<Request<Body>>,
-        begun: Begun,
+        call_guard: CallGuard,
     ) -> Result<Response<Body>, Status> {
         let listener = self.listener.load_full();
         let initiator = guard::check(&request, &listener.hosts, &listener.allowed_origins)
@@ -166,7 +166,7 @@ impl Ingress {
             };
             call.extensions_mut().insert(self.client.clone());
             let response = stack.answer_native(connection, Box::new(call));
-            response.map(move |response| Ok(response.map(|body| body.of_connection(begun))))
+            response.map(move |response| Ok(response.map(|body| body.of_connection(call_guard))))
         };
         match self.adapter.exchange(service.as_str(), *request, send, AnswerBody::poll_overdue).await {
             Err(status) if initiator == Initiator::ForeignPage && status.code() == Code::Unauthenticated => {

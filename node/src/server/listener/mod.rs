@@ -281,7 +281,7 @@ impl Server {
             let counted = port.activity.count_connection();
             // No limit per address applies at a listener.
             let exempt = true;
-            return self.spawn(peer.ip(), exempt, peer, move |thread, ticket| async move {
+            return self.spawn(peer.ip(), exempt, peer, move |thread, permit| async move {
                 let _thread = thread;
                 let _counted = counted;
                 let connection = server.connection_at(&port, &origin).await;
@@ -290,7 +290,7 @@ impl Server {
                     accepted.into_stream()?,
                     connection,
                     Some(port.current.clone()),
-                    ticket,
+                    permit,
                     shutdown,
                 );
                 tokio::select! {

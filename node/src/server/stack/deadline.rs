@@ -2,6 +2,7 @@
 
 use super::{
     Stack,
+    cancellation::{first, share},
     exchange::Exchange,
     kind::{asks_on, is_stream},
     steps::{Authorized, Route},
@@ -10,7 +11,7 @@ use crate::server::{
     body::{
         answer::{AnswerBody, Cutoff, GRPC_OK},
         ask::AskBody,
-        idle::{Activity, first},
+        idle::Activity,
     },
     http_service::after_sending,
     stop::{
@@ -18,7 +19,6 @@ use crate::server::{
         in_flight::{Entry, Registration},
     },
 };
-use futures_util::FutureExt as _;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
 use p2p_auth::auth::{Access, Caller, Withdrawn};
@@ -177,8 +177,8 @@ impl MethodCall<'_, '_> {
             return None;
         }
         let activity = Activity::new(is_long_poll);
-        // An HTTP request ends by itself, unless its response turns out to be endless.
-        activity.set_finite(self.is_http());
+        // An HTTP request is finite, unless its response turns out to be endless.
+        activity.set_finite_http(self.is_http());
         Some(activity)
     }
 
@@ -229,7 +229,7 @@ impl MethodCall<'_, '_> {
     /// Ends the call when no message has passed for its idle timeout, if it has one.
     fn idle_end(&self, activity: &Activity) -> Option<Withdrawn> {
         let (timeout, setting) = self.method.idle_timeout(self.exchange.stack.stream_idle_timeout())?;
-        Some(activity.ceases(timeout, setting))
+        Some(activity.idle_timeout(timeout, setting))
     }
 
     /// Ends one of the node's own watches as soon as the node drains: it has no work to finish, and would use up the grace
@@ -324,7 +324,7 @@ impl Ends {
         if let Some(activity) = &activity
             && is_http_before_response(activity)
         {
-            activity.set_finite(!http_call::is_endless(response.headers()));
+            activity.set_finite_http(!http_call::is_endless(response.headers()));
             // A timeout covers the handshake, but not the upgraded connection.
             if cutoff.deadline.is_some() && is_upgrade(response.headers()) {
                 cutoff.deadline = None;
@@ -338,16 +338,9 @@ impl Ends {
     }
 }
 
-/// Whether a call that has no response yet is an HTTP request: only those start out as finite, that is, as ending by themselves.
+/// Whether a call that has no response yet is an HTTP request: only those start out as finite.
 fn is_http_before_response(activity: &Activity) -> bool {
-    activity.is_finite()
-}
-
-/// Returns a second future that resolves together with `signal`, if there is one.
-fn share(signal: &mut Option<Withdrawn>) -> Option<Withdrawn> {
-    let shared = signal.take()?.shared();
-    *signal = Some(Box::pin(shared.clone()));
-    Some(Box::pin(shared))
+    activity.is_finite_http()
 }
 
 /// Whether an HTTP service has switched to another protocol, such as WebSocket.

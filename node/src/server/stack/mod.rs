@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `steps` `deadline` `layer` | the layers that decide at once; the one that ends requests; a function as a layer |
+//! | `cancellation` | combines the causes that may end a request |
 //! | `exchange` `held_request` `traced` | a request on its way through them; the same within a span |
 //! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
 //! | `call` `http_only` | the steps around the router; what only requests to HTTP services need |
@@ -10,6 +11,7 @@
 //! | `faults` | the metrics of failed requests |
 
 mod call;
+mod cancellation;
 mod deadline;
 mod exchange;
 mod faults;

@@ -49,10 +49,10 @@ pub(in crate::server) async fn stream(
 ) -> Fault {
     shutdown.reached(Phase::Draining).await;
     let quiet = async {
-        while activity.ends_by_itself(may_be_unary) {
+        while !activity.is_stream(may_be_unary) {
             sleep(QUIET).await;
         }
-        timeout(STREAM_GRACE, activity.pauses(QUIET)).await.ok();
+        timeout(STREAM_GRACE, activity.wait_until_quiet(QUIET)).await.ok();
     };
     // Boxed, so that an open stream does not keep the memory that only its end needs.
     Box::pin(quiet).await;
@@ -105,13 +105,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_what_may_be_a_unary_call_outlasts_the_grace_of_streams() {
         let slow = async |activity: &Activity| {
-            activity.note_request();
+            activity.record_request_message();
             sleep(5 * STREAM_GRACE).await;
-            activity.note();
+            activity.record_response_message();
         };
         let busy = async |activity: &Activity| {
             for _ in 0..100 {
-                activity.note();
+                activity.record_response_message();
                 sleep(QUIET / 3).await;
             }
         };

@@ -37,7 +37,7 @@ impl Entry {
     fn as_call(&self, now: Instant) -> Option<OpenCall> {
         let mut is_repeatable = self.is_repeatable;
         if let Some(activity) = &self.activity {
-            if !activity.ends_by_itself(self.may_be_unary) {
+            if activity.is_stream(self.may_be_unary) {
                 return None;
             }
             // A call whose response has begun cannot be repeated.

@@ -1,7 +1,8 @@
 //! What counts a call until its response has ended: metrics, the audit log, its span, and the limits.
 
 use crate::server::{
-    body::idle::Activity, connection::admission::Begun, stack::kind::is_stream, stop::in_flight::Registration,
+    body::idle::Activity, connection::admission::CallGuard, stack::kind::is_stream,
+    stop::in_flight::Registration,
 };
 use bytes::Bytes;
 use http::HeaderMap;
@@ -29,7 +30,7 @@ pub(super) struct Accounting {
     /// Counts the call as in flight.
     pub(super) slot: Option<Slot>,
     /// Counts the call on its connection.
-    pub(super) begun: Option<Begun>,
+    pub(super) call_guard: Option<CallGuard>,
     /// Set for streams of user services.
     pub(super) activity: Option<Activity>,
     /// Lets a stopping node wait for the call until the body is dropped.
@@ -44,24 +45,24 @@ impl Accounting {
 
     /// Tells the connection that the response is being fetched, so that the call does not count as cancelled.
     pub(super) fn responded(&mut self) {
-        if let Some(begun) = &mut self.begun {
-            begun.answered();
+        if let Some(call_guard) = &mut self.call_guard {
+            call_guard.mark_responded();
         }
     }
 
     /// Tracks data on its way to the client. Streams are exempt: their flow control lets clients wait as long as they like.
     pub(super) fn hand_over(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        let Some(begun) = &self.begun else { return frame };
+        let Some(call_guard) = &self.call_guard else { return frame };
         if self.may_stream() {
             return frame;
         }
-        frame.map_data(|part| begun.hands_over(part))
+        frame.map_data(|part| call_guard.limit_read_time(part))
     }
 
     /// Counts the `next` frame as activity, and ends the call if it is the last: trailers, an error, or data with no `rest`.
     pub(super) fn record(&mut self, next: Option<&Result<Frame<Bytes>, Status>>, rest: &Body) {
         if let Some(activity) = &self.activity {
-            activity.note();
+            activity.record_response_message();
         }
         match next.map(|frame| frame.as_ref().map(Frame::trailers_ref)) {
             Some(Ok(Some(trailers))) if self.call.is_some() => self.end(Some(trailers)),
@@ -79,7 +80,7 @@ impl Accounting {
         }
         self.call = None;
         self.slot = None;
-        self.begun = None;
+        self.call_guard = None;
     }
 }
 

@@ -8,7 +8,7 @@ pub(in crate::server) use cutoff::{Cutoff, GRPC_OK};
 
 use super::{boundary::Boundary, idle::Activity};
 use crate::server::{
-    connection::admission::Begun, stack::kind::grpc_media_type, stop::in_flight::Registration,
+    connection::admission::CallGuard, stack::kind::grpc_media_type, stop::in_flight::Registration,
 };
 use accounting::Accounting;
 use bytes::Bytes;
@@ -128,11 +128,11 @@ impl AnswerBody {
 
     /// Counts the call on its connection until the body ends. A call that is dropped before its body was polled counts as
     /// cancelled; an empty body need not be polled, so its call is marked as answered here.
-    pub(in crate::server) fn of_connection(mut self, mut begun: Begun) -> Self {
+    pub(in crate::server) fn of_connection(mut self, mut call_guard: CallGuard) -> Self {
         if self.is_end_stream() {
-            begun.answered();
+            call_guard.mark_responded();
         }
-        self.accounting.begun = Some(begun);
+        self.accounting.call_guard = Some(call_guard);
         self
     }
 

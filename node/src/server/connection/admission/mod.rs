@@ -1,22 +1,28 @@
-//! Connection admission.
+//! Connection admission: limits the open connections, and closes the least valuable one to make room for a new one.
 //!
-//! There are three limits: on all connections, on those of one address, and on those that have not reached HTTP yet. At a
-//! limit, the least valuable connection is closed to make room: first one that has not reached HTTP, then one without a
-//! certificate or a call in flight, the longest idle first, and then any whose client has presented neither certificate nor
-//! token. Each gets a moment to prove itself, unless its address has many others at the same stage.
+//! A connection is *opening* until its client has sent the start of an HTTP request, and then *established*. There are three
+//! limits: on all connections, on those of one address, and on opening ones. At a limit, `table` closes the first of these:
 //!
-//! So ten thousand clients that stall, at whatever stage, do not keep out one that works. A newcomer is refused only if all
-//! other connections still wait for their first response, belong to members, or serve authenticated callers. Each node may
-//! have only a few connections: beyond that, a new one replaces one of its own.
+//! 1. the oldest opening connection;
+//! 2. the longest idle connection without a certificate;
+//! 3. a connection of an anonymous client, which has presented neither certificate nor token.
+//!
+//! A young connection is spared, unless its address has many others at the same stage. So ten thousand clients that stall, at
+//! whatever stage, do not keep out one that works. A new client is refused only if all other connections still wait for their
+//! first response, belong to members, or serve authenticated callers. Each node may have only a few connections: beyond that, a
+//! new connection replaces one of the same node.
+//!
+//! `calls` counts the calls of each connection, and defends against HTTP/2 Rapid Reset.
 
+mod calls;
 mod table;
 
+pub(in crate::server) use calls::{CallCounter, CallGuard};
 pub(super) use table::Ended;
 
 use super::metrics::ConnectionMetrics;
 use crate::server::{ServerLimits, body::slow_reader::Unread};
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use p2p_auth::revocation::LiveConnection;
 use p2p_core::calls::Resets;
 use p2p_proxy::limit::client_address;
@@ -41,7 +47,7 @@ const FILES_RESERVED: usize = 2048;
 pub(in crate::server) struct Admission {
     limits: ArcSwap<ServerLimits>,
     /// How many connections the limit of open files leaves room for.
-    files: usize,
+    file_limit: usize,
     table: Mutex<Table>,
     metrics: ConnectionMetrics,
 }
@@ -50,8 +56,8 @@ impl Admission {
     pub(in crate::server) fn new(limits: ServerLimits, metrics: ConnectionMetrics) -> Arc<Self> {
         metrics.show_limits(&limits);
         let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-        let files = limit.map_or(usize::MAX, |limit| limit - (limit / 2).min(FILES_RESERVED));
-        Arc::new(Self { limits: ArcSwap::from_pointee(limits), files, table: Mutex::default(), metrics })
+        let file_limit = limit.map_or(usize::MAX, |limit| limit - (limit / 2).min(FILES_RESERVED));
+        Arc::new(Self { limits: ArcSwap::from_pointee(limits), file_limit, table: Mutex::default(), metrics })
     }
 
     /// The limits for new connections.
@@ -71,7 +77,7 @@ impl Admission {
         self: &Arc<Self>,
         address: IpAddr,
         exempt: bool,
-    ) -> Result<Ticket, &'static str> {
+    ) -> Result<Permit, &'static str> {
         let now = Instant::now();
         let address = client_address(address);
         let limits = self.limits.load();
@@ -81,7 +87,7 @@ impl Admission {
         let entry = Arc::new(Entry {
             address,
             opened: now,
-            speaks: AtomicBool::new(false),
+            established: AtomicBool::new(false),
             member: AtomicBool::new(false),
             counted: AtomicBool::new(!exempt),
             live: OnceLock::new(),
@@ -96,7 +102,7 @@ impl Admission {
         let number = table.add(&entry);
         self.update_gauges(&table);
         drop(table);
-        Ok(Ticket { admission: self.clone(), number, entry })
+        Ok(Permit { admission: self.clone(), number, entry })
     }
 
     /// Closes a connection at each limit that a newcomer would exceed, or returns the limit at which none may be closed.
@@ -119,14 +125,15 @@ impl Admission {
         if table.opening.len() >= limits.opening && !table.make_room_to_open(now, address) {
             return Err("opening_limit");
         }
-        let open_max = limits.connections.min(self.files);
+        let open_max = limits.connections.min(self.file_limit);
         if table.open.len() >= open_max && !table.make_room(now, |_| true) {
             return Err("limit");
         }
         Ok(())
     }
 
-    /// Whether an HTTP/1.1 client that was not told to close has had a response within `pause`.
+    /// Whether an HTTP/1.1 client has had a response within `pause` and was not told to close. Its next request may be on its way,
+    /// so a stopping node waits before it closes connections.
     pub(in crate::server) fn expects_requests(&self, pause: Duration) -> bool {
         let now = Instant::now();
         locked(&self.table)
@@ -142,20 +149,20 @@ impl Admission {
     }
 }
 
-/// One open connection; dropping it frees its place.
+/// The permit of one open connection; dropping it frees its place.
 #[derive(Debug)]
-pub(in crate::server) struct Ticket {
+pub(in crate::server) struct Permit {
     admission: Arc<Admission>,
     number: u64,
     entry: Arc<Entry>,
 }
 
-impl Ticket {
-    /// Records that the client has reached HTTP, so that the connection no longer counts as opening.
-    pub(super) fn speaks(&self) {
+impl Permit {
+    /// Records that the client has begun to speak HTTP, so that the connection no longer counts as opening.
+    pub(super) fn mark_established(&self) {
         let mut table = locked(&self.admission.table);
         // A connection that had to make room is no longer counted.
-        if table.open.contains_key(&self.number) && !self.entry.speaks.swap(true, Ordering::Relaxed) {
+        if table.open.contains_key(&self.number) && !self.entry.established.swap(true, Ordering::Relaxed) {
             table.leave_opening(self.number);
             self.admission.update_gauges(&table);
         }
@@ -168,26 +175,29 @@ impl Ticket {
         locked(&self.admission.table).leave_address(self.number, &self.entry);
     }
 
-    /// The connection depends on the credentials registered as `live`. Members do not make room for others, so each node may
-    /// have only a few connections: one stolen certificate must not take all places.
-    pub(in crate::server) fn rests_on(&self, live: &LiveConnection) {
+    /// Gives admission the connection's credentials, by which it tells an anonymous client from an authenticated one. `live` also
+    /// learns of the tokens that the client presents later.
+    ///
+    /// Also limits the connections of a node. A member's connection is never closed to make room, so one stolen certificate could
+    /// otherwise take all places.
+    pub(in crate::server) fn bind_credentials(&self, live: &LiveConnection) {
         self.entry.live.get_or_init(|| live.clone());
         if let Some(node) = live.node() {
             locked(&self.admission.table).keep_few_of(node, self.number);
         }
     }
 
-    /// Counts the connection as closed for being idle.
-    pub(super) fn ends_idle(&self) {
+    /// Counts the connection in the metrics as closed for being idle.
+    pub(super) fn record_idle_close(&self) {
         self.admission.metrics.ended("idle");
     }
 
     /// The connection's call counter.
-    pub(in crate::server) fn activity(&self) -> Activity {
-        Activity(self.entry.clone())
+    pub(in crate::server) fn calls(&self) -> CallCounter {
+        CallCounter(self.entry.clone())
     }
 
-    /// Waits until the connection must be closed at once.
+    /// Waits until admission closes the connection: to make room, for too many resets, or for unread responses.
     pub(in crate::server) async fn ended(&self) {
         self.entry.end.cancelled().await;
     }
@@ -207,7 +217,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut table = locked(&self.admission.table);
         table.remove(self.number);
@@ -219,83 +229,6 @@ impl Drop for Ticket {
                 Ended::Resets => "resets",
                 Ended::Unread => "unread",
             });
-        }
-    }
-}
-
-/// Counts the calls of one connection.
-#[derive(Clone, Debug)]
-pub(in crate::server) struct Activity(Arc<Entry>);
-
-impl Activity {
-    pub(super) fn set_keeps_alive(&self, keeps_alive: bool) {
-        self.0.keeps_alive.store(keeps_alive, Ordering::Relaxed);
-    }
-
-    /// Counts a call that begins.
-    pub(in crate::server) fn begin(&self) -> Begun {
-        self.0.calls.fetch_add(1, Ordering::Relaxed);
-        Begun { entry: self.0.clone(), began: self.now(), answered: false }
-    }
-
-    /// Whether more than one call is in flight.
-    pub(super) fn are_several(&self) -> bool {
-        self.0.calls.load(Ordering::Relaxed) > 1
-    }
-
-    /// Whether no call is in flight.
-    pub(super) fn are_none(&self) -> bool {
-        self.0.calls.load(Ordering::Relaxed) == 0
-    }
-
-    /// Milliseconds since the connection was opened, for [`Self::broke_off`].
-    pub(in crate::server) fn now(&self) -> u64 {
-        self.0.age()
-    }
-
-    /// Counts a request that began at `began` and was aborted by its client. Its handler may answer the broken body at once,
-    /// which looks like a completed call. If the call is dropped before that, it counts twice.
-    pub(in crate::server) fn broke_off(&self, began: u64) {
-        self.0.taken_back(began);
-    }
-}
-
-/// A call in flight. If it is dropped before any of its response was fetched, the client has cancelled it.
-#[derive(Debug)]
-pub(in crate::server) struct Begun {
-    entry: Arc<Entry>,
-    /// In milliseconds since the connection was opened.
-    pub(super) began: u64,
-    answered: bool,
-}
-
-impl Begun {
-    /// Records that the response is being fetched, or has no body.
-    pub(in crate::server) fn answered(&mut self) {
-        self.answered = true;
-    }
-
-    /// Tracks part of a finite response on its way to the client. Unauthenticated clients must read it in time.
-    pub(in crate::server) fn hands_over(&self, part: Bytes) -> Bytes {
-        if !self.entry.is_of_stranger() {
-            return part;
-        }
-        let entry = self.entry.clone();
-        self.entry.unread.within_time(part, move || entry.end(Ended::Unread))
-    }
-}
-
-impl Drop for Begun {
-    fn drop(&mut self) {
-        let entry = &self.entry;
-        // Only the last call reads the clock, and does so before the connection counts as idle.
-        let leaves_others = |calls| (calls > 1).then(|| calls - 1);
-        if entry.calls.fetch_update(Ordering::Relaxed, Ordering::Relaxed, leaves_others).is_err() {
-            entry.idle_since.store(entry.age().max(1), Ordering::Relaxed);
-            entry.calls.fetch_sub(1, Ordering::Relaxed);
-        }
-        if !self.answered {
-            entry.taken_back(self.began);
         }
     }
 }

@@ -40,8 +40,8 @@ pub(in crate::server) enum Ended {
 pub(super) struct Entry {
     pub(super) address: IpAddr,
     pub(super) opened: Instant,
-    /// Whether the client has reached HTTP.
-    pub(super) speaks: AtomicBool,
+    /// Whether the client has begun to speak HTTP.
+    pub(super) established: AtomicBool,
     /// Whether the client has presented a certificate of this cluster.
     pub(super) member: AtomicBool,
     /// Whether it counts towards the limit of its address.
@@ -72,9 +72,9 @@ impl Entry {
 
     /// Its rank for making room, the highest first, or `None` if it may stay: connections that have not reached HTTP rank
     /// above idle ones, and older or longer idle ones above others.
-    fn yields(&self, now: Instant) -> Option<(bool, Duration)> {
+    fn eviction_rank(&self, now: Instant) -> Option<(bool, Duration)> {
         let age = now.duration_since(self.opened);
-        if !self.speaks.load(Ordering::Relaxed) {
+        if !self.established.load(Ordering::Relaxed) {
             return (age >= FAIR_START).then_some((true, age));
         }
         let busy = self.member.load(Ordering::Relaxed) || self.calls.load(Ordering::Relaxed) > 0;
@@ -83,7 +83,7 @@ impl Entry {
     }
 
     /// Whether the client has presented no credentials.
-    pub(super) fn is_of_stranger(&self) -> bool {
+    pub(super) fn is_anonymous(&self) -> bool {
         self.live.get().is_some_and(LiveConnection::is_of_nobody)
     }
 
@@ -98,17 +98,21 @@ impl Entry {
     }
 
     /// Milliseconds since the connection was opened.
-    pub(super) fn age(&self) -> u64 {
+    pub(super) fn age_ms(&self) -> u64 {
         u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Counts the cancellation of a call that began at `began`, and closes the connection if there are too many. Members are
+    /// Counts the cancellation of a call that began at `began_ms`, and closes the connection if there are too many. Members are
     /// exempt: nodes pass on the cancellations of their clients.
-    pub(super) fn taken_back(&self, began: u64) {
-        let (now, milliseconds) = (self.age(), Duration::from_millis);
-        let after = milliseconds(now.saturating_sub(began));
-        let too_many = || locked(&self.resets).taken_back(Moment::at(milliseconds(now)), after);
-        if !self.member.load(Ordering::Relaxed) && too_many() {
+    pub(super) fn record_client_reset(&self, began_ms: u64) {
+        if self.member.load(Ordering::Relaxed) {
+            return;
+        }
+        let now_ms = self.age_ms();
+        let now = Moment::at(Duration::from_millis(now_ms));
+        let call_lasted = Duration::from_millis(now_ms.saturating_sub(began_ms));
+        let are_too_many = locked(&self.resets).taken_back(now, call_lasted);
+        if are_too_many {
             self.end(Ended::Resets);
         }
     }
@@ -125,7 +129,7 @@ pub(super) struct Table {
     pub(super) opening_by_address: HashMap<IpAddr, usize>,
 }
 
-fn one_less(counts: &mut HashMap<IpAddr, usize>, address: IpAddr) {
+fn decrement(counts: &mut HashMap<IpAddr, usize>, address: IpAddr) {
     if let Some(count) = counts.get_mut(&address) {
         *count -= 1;
         if *count == 0 {
@@ -153,7 +157,7 @@ impl Table {
         if let Some(entry) = self.opening.remove(&number)
             && entry.counted.load(Ordering::Relaxed)
         {
-            one_less(&mut self.opening_by_address, entry.address);
+            decrement(&mut self.opening_by_address, entry.address);
         }
     }
 
@@ -162,9 +166,9 @@ impl Table {
         if !entry.counted.swap(false, Ordering::Relaxed) {
             return;
         }
-        one_less(&mut self.by_address, entry.address);
+        decrement(&mut self.by_address, entry.address);
         if self.opening.contains_key(&number) {
-            one_less(&mut self.opening_by_address, entry.address);
+            decrement(&mut self.opening_by_address, entry.address);
         }
     }
 
@@ -178,29 +182,30 @@ impl Table {
     /// Closes the least valuable connection among those that `fit`; returns whether there was one.
     pub(super) fn make_room(&mut self, now: Instant, fit: impl Fn(&Entry) -> bool) -> bool {
         let yielding = self.open.iter().filter(|(_, entry)| fit(entry));
-        let yielding = yielding.filter_map(|(number, entry)| Some((entry.yields(now)?, *number)));
+        let yielding = yielding.filter_map(|(number, entry)| Some((entry.eviction_rank(now)?, *number)));
         let least = yielding.max().map(|(_, number)| number);
-        let least = least.or_else(|| self.stranger(now, &fit)).or_else(|| self.served(now, &fit));
+        let least =
+            least.or_else(|| self.oldest_anonymous(now, &fit)).or_else(|| self.idlest_anonymous(now, &fit));
         self.end(least)
     }
 
     /// The fallback if all are young: the longest idle connection of an anonymous client that has had its response.
-    fn served(&self, now: Instant, fit: impl Fn(&Entry) -> bool) -> Option<u64> {
+    fn idlest_anonymous(&self, now: Instant, fit: impl Fn(&Entry) -> bool) -> Option<u64> {
         let served = self.open.iter().filter(|(_, entry)| {
             let is_idle = entry.calls.load(Ordering::Relaxed) == 0;
-            fit(entry) && is_idle && entry.idle_since.load(Ordering::Relaxed) > 0 && entry.is_of_stranger()
+            fit(entry) && is_idle && entry.idle_since.load(Ordering::Relaxed) > 0 && entry.is_anonymous()
         });
         served.max_by_key(|(_, entry)| entry.idle(now)).map(|(number, _)| *number)
     }
 
     /// The fallback if all are busy: the oldest unauthenticated connection of the address that has the most. Its calls do
     /// not protect it, because callers can make a call last as long as they like.
-    fn stranger(&self, now: Instant, fit: impl Fn(&Entry) -> bool) -> Option<u64> {
-        let strangers = self.open.iter().filter(|(_, entry)| {
-            fit(entry) && now.duration_since(entry.opened) >= FAIR_IDLE && entry.is_of_stranger()
+    fn oldest_anonymous(&self, now: Instant, fit: impl Fn(&Entry) -> bool) -> Option<u64> {
+        let anonymous = self.open.iter().filter(|(_, entry)| {
+            fit(entry) && now.duration_since(entry.opened) >= FAIR_IDLE && entry.is_anonymous()
         });
         let least =
-            strangers.max_by_key(|(number, entry)| (self.by_address.get(&entry.address), Reverse(**number)));
+            anonymous.max_by_key(|(number, entry)| (self.by_address.get(&entry.address), Reverse(**number)));
         least.map(|(number, _)| *number)
     }
 
@@ -217,7 +222,7 @@ impl Table {
                 .opening
                 .iter()
                 .find(|(_, entry)| entry.address == address && entry.counted.load(Ordering::Relaxed)),
-            None => self.opening.iter().next().filter(|(_, oldest)| oldest.yields(now).is_some()),
+            None => self.opening.iter().next().filter(|(_, oldest)| oldest.eviction_rank(now).is_some()),
         };
         let least = least.map(|(number, _)| *number);
         self.end(least)

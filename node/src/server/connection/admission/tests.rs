@@ -28,8 +28,8 @@ pub(in crate::server) fn admission(connections: usize, per_address: usize, openi
 pub(in crate::server) const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
-fn is_ended(ticket: &Ticket) -> bool {
-    ticket.entry.end.is_cancelled()
+fn is_ended(permit: &Permit) -> bool {
+    permit.entry.end.is_cancelled()
 }
 
 #[tokio::test(start_paused = true)]
@@ -39,7 +39,7 @@ async fn who_stalls_makes_room_and_who_is_young_does_not() {
         (admission.admit(A, false).expect("room"), admission.admit(A, false).expect("room"));
     assert_eq!(admission.admit(B, false).expect_err("all are young"), "opening_limit");
     tokio::time::advance(FAIR_START).await;
-    second.speaks();
+    second.mark_established();
     let third = admission.admit(B, false).expect("one has spoken");
     let fourth = admission.admit(B, false).expect("one has stalled");
     assert!(is_ended(&first) && !is_ended(&second) && !is_ended(&third));
@@ -52,7 +52,7 @@ async fn who_stalls_makes_room_and_who_is_young_does_not() {
 #[tokio::test(start_paused = true)]
 async fn an_address_that_opens_connections_without_end_keeps_out_only_itself() {
     let admission = admission(100, 100, 6);
-    let flood: Vec<Ticket> = (0..5).map(|_| admission.admit(A, false).expect("room")).collect();
+    let flood: Vec<Permit> = (0..5).map(|_| admission.admit(A, false).expect("room")).collect();
     let first = admission.admit(B, false).expect("room");
     // All are young, so age does not decide.
     let second = admission.admit(B, false).expect("one of those who have many makes room");
@@ -61,7 +61,7 @@ async fn an_address_that_opens_connections_without_end_keeps_out_only_itself() {
     assert_eq!(flood.iter().map(is_ended).collect::<Vec<_>>(), [true, false, false, false, false]);
     assert!(!is_ended(&first) && !is_ended(&second));
     // Members do not count towards their address, even before they have reached HTTP.
-    flood[1..4].iter().for_each(Ticket::mark_as_member);
+    flood[1..4].iter().for_each(Permit::mark_as_member);
     let none = admission.admit(IpAddr::from([192, 0, 2, 3]), false);
     assert_eq!(none.expect_err("one of A, two of B, three members"), "opening_limit");
     drop((flood, first, second));
@@ -72,16 +72,16 @@ async fn an_address_that_opens_connections_without_end_keeps_out_only_itself() {
 #[tokio::test(start_paused = true)]
 async fn a_full_node_ends_the_stranger_that_has_been_idle_longest() {
     let admission = admission(4, 100, 100);
-    let tickets: Vec<Ticket> = (0..4).map(|_| admission.admit(A, false).expect("room")).collect();
-    tickets.iter().for_each(Ticket::speaks);
-    tickets[0].mark_as_member();
-    let _busy = tickets[1].activity().begin();
+    let permits: Vec<Permit> = (0..4).map(|_| admission.admit(A, false).expect("room")).collect();
+    permits.iter().for_each(Permit::mark_established);
+    permits[0].mark_as_member();
+    let _busy = permits[1].calls().begin();
     assert_eq!(admission.admit(B, false).expect_err("none is idle for long"), "limit");
     tokio::time::advance(FAIR_IDLE).await;
-    drop(tickets[2].activity().begin());
+    drop(permits[2].calls().begin());
     tokio::time::advance(FAIR_IDLE).await;
     let _next = admission.admit(B, false).expect("the idle one makes room");
-    let ended: Vec<bool> = tickets.iter().map(is_ended).collect();
+    let ended: Vec<bool> = permits.iter().map(is_ended).collect();
     assert_eq!(ended, [false, false, false, true]);
 }
 
@@ -90,18 +90,18 @@ async fn where_all_are_busy_a_stranger_makes_room_and_who_is_known_does_not() {
     let (admission, live) = (admission(4, 100, 100), Live::default());
     let admin = Principal::Certificate("spiffe://c/admin/a".parse().expect("an id"));
     let connect = |address, principal| {
-        let ticket = admission.admit(address, false).expect("room");
-        ticket.speaks();
-        ticket.rests_on(&live.register(principal, Vec::new()));
-        let call = ticket.activity().begin();
-        (ticket, call)
+        let permit = admission.admit(address, false).expect("room");
+        permit.mark_established();
+        permit.bind_credentials(&live.register(principal, Vec::new()));
+        let call = permit.calls().begin();
+        (permit, call)
     };
     let alone = connect(A, Principal::Anonymous);
     let known = connect(B, admin.clone());
     let pair = [(); 2].map(|()| connect(B, Principal::Anonymous));
     assert_eq!(admission.admit(A, false).expect_err("all are young"), "limit");
     tokio::time::advance(FAIR_IDLE).await;
-    let is_over = || [&alone, &known, &pair[0], &pair[1]].map(|(ticket, _)| is_ended(ticket));
+    let is_over = || [&alone, &known, &pair[0], &pair[1]].map(|(permit, _)| is_ended(permit));
     let _first = connect([192, 0, 2, 3].into(), admin.clone());
     assert_eq!(is_over(), [false, false, true, false], "the older one of those who are many");
     let _second = connect([192, 0, 2, 4].into(), admin.clone());
@@ -116,16 +116,16 @@ async fn where_all_are_busy_a_stranger_makes_room_and_who_is_known_does_not() {
 async fn in_a_burst_an_anonymous_client_makes_room_once_it_has_its_response() {
     let (admission, live) = (admission(3, 100, 100), Live::default());
     let connect = |principal| {
-        let ticket = admission.admit(A, false).expect("room");
-        ticket.speaks();
-        ticket.rests_on(&live.register(principal, Vec::new()));
-        ticket
+        let permit = admission.admit(A, false).expect("room");
+        permit.mark_established();
+        permit.bind_credentials(&live.register(principal, Vec::new()));
+        permit
     };
     let known = connect(Principal::Certificate("spiffe://c/admin/a".parse().expect("an id")));
-    drop(known.activity().begin());
+    drop(known.calls().begin());
     let waiting = connect(Principal::Anonymous);
     let served = connect(Principal::Anonymous);
-    let call = served.activity().begin();
+    let call = served.calls().begin();
     assert_eq!(admission.admit(B, false).expect_err("no anonymous client has a response"), "limit");
     drop(call);
     let _next = admission.admit(B, false).expect("the served one makes room");
@@ -137,14 +137,14 @@ async fn one_address_does_not_take_the_places_of_others_and_members_do_not_count
     let admission = admission(100, 2, 100);
     let first = admission.admit(A, false).expect("room");
     let second = admission.admit(A, false).expect("room");
-    [&first, &second].into_iter().for_each(Ticket::speaks);
+    [&first, &second].into_iter().for_each(Permit::mark_established);
     assert_eq!(admission.admit(A, false).expect_err("two are all"), "address_limit");
     admission.admit(B, false).expect("another address");
     admission.admit(A, true).expect("a proxy");
     first.mark_as_member();
     tokio::time::advance(FAIR_IDLE).await;
     let third = admission.admit(A, false).expect("a member does not count");
-    third.speaks();
+    third.mark_established();
     tokio::time::advance(FAIR_IDLE).await;
     let _fourth = admission.admit(A, false).expect("an idle one of the same address makes room");
     assert!(is_ended(&second) && !is_ended(&first) && !is_ended(&third));
@@ -154,21 +154,21 @@ async fn one_address_does_not_take_the_places_of_others_and_members_do_not_count
 async fn a_node_that_opens_connections_without_end_keeps_few_of_them_and_others_keep_theirs() {
     let (admission, live) = (admission(1000, 1000, 1000), Live::default());
     let connect = |id: &str| {
-        let ticket = admission.admit(A, false).expect("room");
-        ticket.mark_as_member();
-        ticket.speaks();
+        let permit = admission.admit(A, false).expect("room");
+        permit.mark_as_member();
+        permit.mark_established();
         let principal = Principal::Certificate(id.parse().expect("an id"));
-        ticket.rests_on(&live.register(principal, Vec::new()));
-        ticket
+        permit.bind_credentials(&live.register(principal, Vec::new()));
+        permit
     };
     let other = connect("spiffe://c/worker/w2");
-    let mut own: Vec<Ticket> = (0..PER_NODE).map(|_| connect("spiffe://c/worker/w1")).collect();
-    let mut calls = vec![own[0].activity().begin()];
+    let mut own: Vec<Permit> = (0..PER_NODE).map(|_| connect("spiffe://c/worker/w1")).collect();
+    let mut calls = vec![own[0].calls().begin()];
     assert!(!own.iter().any(is_ended));
     own.push(connect("spiffe://c/worker/w1"));
     assert_eq!(own.iter().position(is_ended), Some(1), "the oldest that is idle");
     // If each has a call in flight, the oldest.
-    calls.extend(own.iter().map(|ticket| ticket.activity().begin()));
+    calls.extend(own.iter().map(|permit| permit.calls().begin()));
     own.push(connect("spiffe://c/worker/w1"));
     assert_eq!(own.iter().map(is_ended).filter(|ended| *ended).count(), 2);
     assert!(is_ended(&own[0]) && !is_ended(&other));
@@ -177,45 +177,45 @@ async fn a_node_that_opens_connections_without_end_keeps_few_of_them_and_others_
 #[tokio::test(start_paused = true)]
 async fn lower_limits_hold_for_connections_that_are_opened_from_then_on() {
     let admission = admission(4, 100, 100);
-    let tickets: Vec<Ticket> = (0..4).map(|_| admission.admit(A, false).expect("room")).collect();
-    tickets.iter().for_each(Ticket::speaks);
+    let permits: Vec<Permit> = (0..4).map(|_| admission.admit(A, false).expect("room")).collect();
+    permits.iter().for_each(Permit::mark_established);
     tokio::time::advance(FAIR_IDLE).await;
     admission.limit_to(ServerLimits { connections: 2, ..ServerLimits::clone(&admission.limits()) });
-    assert!(!tickets.iter().any(is_ended), "who is here stays");
+    assert!(!permits.iter().any(is_ended), "who is here stays");
     let _next = admission.admit(B, false).expect("an idle one makes room");
-    assert_eq!(tickets.iter().filter(|ticket| is_ended(ticket)).count(), 1);
+    assert_eq!(permits.iter().filter(|permit| is_ended(permit)).count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_takes_back_call_after_call_is_ended() {
     let admission = admission(10, 10, 10);
-    let (ticket, node) = (admission.admit(A, false).expect("room"), admission.admit(B, false).expect("room"));
+    let (permit, node) = (admission.admit(A, false).expect("room"), admission.admit(B, false).expect("room"));
     node.mark_as_member();
-    let patient = ticket.activity().begin();
+    let patient = permit.calls().begin();
     tokio::time::advance(AT_ONCE * 2).await;
     for _ in 0..RESETS_MAX {
-        drop(ticket.activity().begin());
-        ticket.activity().begin().answered();
-        node.activity().broke_off(0);
+        drop(permit.calls().begin());
+        permit.calls().begin().mark_responded();
+        node.calls().record_client_reset(0);
     }
     // A client whose timeout expired is no attacker.
     drop(patient);
-    assert!(!is_ended(&ticket));
-    ticket.activity().broke_off(ticket.activity().now());
-    drop(node.activity().begin());
-    assert!(is_ended(&ticket) && !is_ended(&node));
+    assert!(!is_ended(&permit));
+    permit.calls().record_client_reset(permit.calls().age_ms());
+    drop(node.calls().begin());
+    assert!(is_ended(&permit) && !is_ended(&node));
 }
 
 #[tokio::test(start_paused = true)]
 async fn idleness_is_counted_from_the_end_of_the_last_call() {
     let admission = admission(10, 10, 10);
-    let ticket = admission.admit(A, false).expect("room");
+    let permit = admission.admit(A, false).expect("room");
     let (started, minute) = (Instant::now(), Duration::from_secs(60));
-    let call = ticket.activity().begin();
+    let call = permit.calls().begin();
     let call = async {
         tokio::time::sleep(minute * 3).await;
         drop(call);
     };
-    tokio::join!(call, ticket.idle_for(minute));
+    tokio::join!(call, permit.idle_for(minute));
     assert_eq!(started.elapsed(), minute * 4);
 }

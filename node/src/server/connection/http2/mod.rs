@@ -3,7 +3,7 @@
 mod request;
 mod response;
 
-use super::{admission::Activity, linger::linger};
+use super::{admission::CallCounter, linger::linger};
 use crate::server::{Stack, body::answer::limit_headers};
 use p2p_auth::auth::Connection;
 use p2p_runtime::shutdown::ShutdownWatch;
@@ -30,7 +30,7 @@ pub(in crate::server) use response::respond;
 pub(super) struct Requests {
     pub(super) stack: Arc<Stack>,
     pub(super) connection: Arc<Connection>,
-    pub(super) activity: Activity,
+    pub(super) calls: CallCounter,
 }
 
 /// Serves a connection, each request in its own task. A client may have this many concurrent `streams`. Once `drain` is set, only
@@ -42,8 +42,8 @@ pub(super) async fn serve(
     drain: &AtomicBool,
     shutdown: ShutdownWatch,
 ) -> Result<(), h2::Error> {
-    let Requests { stack, mut connection, activity } = requests;
-    let stream = Cork::new(&mut socket, || activity.are_several());
+    let Requests { stack, mut connection, calls } = requests;
+    let stream = Cork::new(&mut socket, || calls.has_several());
     let address = connection.address;
     let stream = super::unseen::watched(stream, |unseen| stack.note_unseen(unseen, address));
     let inbound = if connection.peer().is_some() { Inbound::Peer } else { Inbound::Client { streams } };
@@ -72,7 +72,7 @@ pub(super) async fn serve(
             // A request that is reset already is counted here: by the time its task runs, a busy node would take the reset for
             // a late one.
             if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
-                activity.broke_off(activity.now());
+                calls.record_client_reset(calls.age_ms());
                 continue;
             }
             // The calls in a tunnel drain with its signal, not only with the node's.
@@ -93,13 +93,16 @@ pub(super) async fn serve(
             if let Some(renewed) = connection.renewed() {
                 connection = Arc::new(renewed);
             }
-            let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
-            let request =
-                RequestBody::wrap(request.map(|stream| flow.body(stream)), activity.clone(), begun.began);
+            let (stack, connection, call_guard) = (stack.clone(), connection.clone(), calls.begin());
+            let request = RequestBody::wrap(
+                request.map(|stream| flow.body(stream)),
+                calls.clone(),
+                call_guard.began_ms,
+            );
             let header_limit = flow.header_limit();
             tokio::spawn(respond(responder, move || async move {
                 limit_headers(stack.answer(connection, request).await, header_limit)
-                    .map(|body| body.of_connection(begun))
+                    .map(|body| body.of_connection(call_guard))
             }));
         }
         if is_draining && !http2.has_streams() {

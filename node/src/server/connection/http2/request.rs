@@ -1,6 +1,6 @@
 //! The body of an HTTP/2 request.
 
-use crate::server::connection::admission::Activity;
+use crate::server::connection::admission::CallCounter;
 use bytes::Bytes;
 use h2::Reason;
 use http::{Request, header::CONTENT_LENGTH};
@@ -19,16 +19,16 @@ pub(super) struct RequestBody {
     stream: RecvBody,
     /// The bytes still to come according to `content-length`, which h2 enforces.
     remaining: Option<u64>,
-    activity: Activity,
+    calls: CallCounter,
     /// When the call began, in milliseconds since the connection was opened.
-    began: u64,
+    began_ms: u64,
 }
 
 impl RequestBody {
-    pub(super) fn wrap(request: Request<RecvBody>, activity: Activity, began: u64) -> Box<Request<Body>> {
+    pub(super) fn wrap(request: Request<RecvBody>, calls: CallCounter, began_ms: u64) -> Box<Request<Body>> {
         let remaining =
             request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        Box::new(request.map(|stream| Body::new(Self { stream, remaining, activity, began })))
+        Box::new(request.map(|stream| Body::new(Self { stream, remaining, calls, began_ms })))
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
@@ -50,7 +50,7 @@ impl HttpBody for RequestBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.poll_next(context).map_err(|error| {
-            self.activity.broke_off(self.began);
+            self.calls.record_client_reset(self.began_ms);
             let cancelled = matches!(error.reason(), Some(Reason::CANCEL | Reason::NO_ERROR));
             let code = if cancelled { Code::Cancelled } else { Code::Unknown };
             let mut status = Status::new(code, format!("the request broke off: {error}"));

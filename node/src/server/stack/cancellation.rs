@@ -1,0 +1,45 @@
+//! Combines the causes that may cancel one call.
+
+use futures_util::FutureExt as _;
+use p2p_auth::auth::Withdrawn;
+
+/// Resolves with whichever cancellation resolves first.
+pub(super) fn first(one: Option<Withdrawn>, other: Option<Withdrawn>) -> Option<Withdrawn> {
+    match (one, other) {
+        (Some(mut one), Some(mut other)) => Some(Box::pin(async move {
+            tokio::select! {
+                biased;
+                fault = &mut one => fault,
+                fault = &mut other => fault,
+            }
+        })),
+        (one, other) => one.or(other),
+    }
+}
+
+/// Returns a second future that resolves together with `signal`, if there is one.
+pub(super) fn share(signal: &mut Option<Withdrawn>) -> Option<Withdrawn> {
+    let shared = signal.take()?.shared();
+    *signal = Some(Box::pin(shared.clone()));
+    Some(Box::pin(shared))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::body::idle::Activity;
+    use std::time::Duration;
+    use tokio::time::Instant;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_end_counts() {
+        let after =
+            |seconds| Some(Activity::default().idle_timeout(Duration::from_secs(seconds), "a setting"));
+        for (one, other) in [(after(1), after(9)), (after(9), after(1)), (None, after(1)), (after(1), None)] {
+            let since = Instant::now();
+            first(one, other).expect("an end").await;
+            assert_eq!(since.elapsed(), Duration::from_secs(1));
+        }
+        assert!(first(None, None).is_none());
+    }
+}
