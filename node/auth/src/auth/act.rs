@@ -1,7 +1,7 @@
 //! How the audit log names callers and their acts.
 
 use super::{
-    evidence::{Caller, Connection},
+    Caller, Connection,
     policy::{Access, access_of},
 };
 use crate::audit::Entry;

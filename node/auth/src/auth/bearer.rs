@@ -37,16 +37,16 @@ impl TokenMark {
     }
 }
 
-/// How the headers of one request are read.
+/// Finds the cluster's token among the headers of one request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reading<'a> {
+pub(super) struct TokenFinder<'a> {
     pub(super) mark: &'a TokenMark,
     /// Whether the request is for a user service, and its caller needs no token. A bearer token that is not the cluster's
     /// then belongs to the service; otherwise it is a failed login.
     pub(super) token_optional: bool,
 }
 
-impl Reading<'_> {
+impl TokenFinder<'_> {
     /// The value that presents the token, if any.
     pub(super) fn find(self, headers: &HeaderMap) -> Option<&HeaderValue> {
         headers.get(CLUSTER_AUTHORIZATION).or_else(|| self.find_among(&headers.get_all(AUTHORIZATION)))

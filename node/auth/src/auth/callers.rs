@@ -88,7 +88,7 @@ impl Callers {
     pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome, generation: u64) -> u64 {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
         let key = self.hasher.hash_one((
-            caller.header(),
+            caller.principal_header(),
             caller.workload(),
             caller.user().map(|user| user.uid),
             service,

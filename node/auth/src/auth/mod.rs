@@ -2,35 +2,41 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
-//! | [`policy`] | decides who may call a built-in method |
+//! | `connection` | what a connection has proved about its client |
+//! | `authenticate` | from a connection and headers to a caller: a token, a node's assertion, or the connection's client |
+//! | `caller` | that result, and how rules, services and the next node see it |
+//! | `enforce` `policy_state` | decides who may call a user service; the cluster's policy at this node |
+//! | `advice` `callers` | the commands that would admit a refused caller; counts who calls which service |
+//! | [`policy`] `refusal` | decides who may call a built-in method; the texts of its refusals |
 //! | `classes` | the access classes, and the class of each method |
-//! | `refusal` | words the refusals of `policy` |
 //! | `rights` | the methods of tokens that may view, deploy or change the policy |
-//! | `enforce` `callers` | the cluster's policy; who calls which service |
+//! | `headers` `bearer` | the nodes' own headers; which header has the cluster's token, and which belongs to the service |
 //! | [`session`] | the certificate that a node has last proved on its connection |
-//! | `bearer` | which header has the cluster's token, and which belongs to the service |
-//! | `listener` | callers that come through a listener |
 //! | `act` | how the audit log names callers and their acts |
 //! | [`mod@coordinators`] | the response of a node that is asked for what only coordinators do |
 //! | `proxies` | the address of a caller behind a proxy |
 //! | `metrics` | counters of refusals, by reason |
+//! | [`evidence`] | the released path of [`Connection`], [`Caller`] and the headers |
 //!
-//! Callers authenticate with the certificate of the connection, or the access token of the request. *Evidence travels, not
-//! claims*: a token is passed on to the provider, which verifies it again. A caller with a certificate is asserted by the
-//! forwarding node in `p2p-principal`. The assertion counts for user services only, never for `p2p.v1`, because a stolen
-//! node could assert anybody.
+//! Callers authenticate with the certificate of the connection, or the access token of the request. A token is passed on to
+//! the provider, which verifies it again. A caller with a certificate is asserted by the forwarding node in `p2p-principal`.
+//! The assertion counts for user services only, never for `p2p.v1`, because a stolen node could assert anybody.
 
 mod act;
+mod advice;
+mod authenticate;
 mod bearer;
+mod caller;
 mod callers;
 mod classes;
+mod connection;
 pub mod coordinators;
 mod enforce;
 pub mod evidence;
-mod listener;
+mod headers;
 mod metrics;
 pub mod policy;
+mod policy_state;
 mod proxies;
 mod refusal;
 #[doc(hidden)]
@@ -40,28 +46,27 @@ pub mod session;
 mod tests;
 
 pub use act::{audit_entry, is_audited};
+pub use caller::Caller;
+pub use connection::{Connection, LocalUser};
 pub use coordinators::{check_acts_for_admins, has_joined, not_coordinator};
-pub use evidence::{
-    CALL_ID, Caller, Connection, ENTRY_NODE, HOP, LocalUser, PRINCIPAL, SERVED_BY, TARGET_NODE,
-};
-pub use listener::EXPECTED_NAMESPACE;
+pub use headers::{CALL_ID, ENTRY_NODE, EXPECTED_NAMESPACE, HOP, PRINCIPAL, SERVED_BY, TARGET_NODE};
 pub use policy::{Access, access_of};
 #[doc(hidden)]
-pub use {callers::CallerCounts, enforce::PolicyState, listener::NAMESPACE};
+pub use {callers::CallerCounts, enforce::Recheck, headers::NAMESPACE, policy_state::PolicyState};
 
 use crate::{
     revocation::Revocations,
     token::{TokenRefusal, Verifier},
 };
 use arc_swap::ArcSwap;
-use bearer::{Reading, TokenMark};
+use authenticate::Failure;
+use bearer::TokenMark;
 use callers::Callers;
-use evidence::Failure;
-use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
+use http::{HeaderMap, HeaderName};
 use metrics::AuthMetrics;
-use p2p_config::{AccessRules, Network, access::AccessRule};
+use p2p_config::{AccessRules, Network};
 use p2p_core::{
-    ClusterId, Principal, Subject,
+    ClusterId, Principal,
     policy::{Rule, Rules},
 };
 use p2p_identity::schedule;
@@ -75,7 +80,7 @@ use std::{
     net::IpAddr,
     pin::{Pin, pin},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::sync::Notify;
 
@@ -83,7 +88,7 @@ use tokio::sync::Notify;
 /// none comes too late.
 pub const OVERTIME: Duration = p2p_core::revocation::EXPIRY_GRACE;
 
-/// Resolves when a call must end, with the fault for its caller.
+/// A cancellation: resolves when a call must end, with the fault for its caller.
 pub type Withdrawn = Pin<Box<dyn Future<Output = Fault> + Send>>;
 
 /// Authentication and authorization at a node.
@@ -169,66 +174,6 @@ impl Auth {
         &self.verifier
     }
 
-    /// Determines the caller, and removes the token and the headers that only nodes may set.
-    ///
-    /// # Errors
-    ///
-    /// [`Reason::Unauthenticated`] for an invalid token, whatever other credentials
-    /// the caller has: explicit ones take precedence.
-    pub fn authenticate(
-        &self,
-        connection: &Arc<Connection>,
-        headers: &mut HeaderMap,
-    ) -> Result<Caller, Fault> {
-        self.authenticate_for(Instant::now(), None, connection, headers)
-    }
-
-    /// [`Self::authenticate`] for a call that may go to `method` of a user service, which may have credentials of its own.
-    #[doc(hidden)]
-    pub fn authenticate_for(
-        &self,
-        arrived: Instant,
-        method: Option<&str>,
-        connection: &Arc<Connection>,
-        headers: &mut HeaderMap,
-    ) -> Result<Caller, Fault> {
-        self.authenticate_at(arrived, UnixTime::now, method, connection, headers)
-    }
-
-    fn authenticate_at(
-        &self,
-        arrived: Instant,
-        wall_clock: fn() -> UnixTime,
-        method: Option<&str>,
-        connection: &Arc<Connection>,
-        headers: &mut HeaderMap,
-    ) -> Result<Caller, Fault> {
-        let address = self.origin(connection, headers);
-        let reading = self.reading(method, connection, headers);
-        match evidence::authenticate(connection, headers, reading, &self.verifier, arrived, wall_clock) {
-            Ok(mut caller) => {
-                self.cluster_policy.load().identify(&mut caller, method);
-                Ok(caller.coming_from(address))
-            }
-            Err(failure) => {
-                self.report(&failure, address);
-                Err(failure.to_fault())
-            }
-        }
-    }
-
-    /// Counts and logs a failed authentication from `address`.
-    fn report(&self, failure: &Failure, address: IpAddr) {
-        self.metrics.failed(failure.word());
-        let subject = failure.subject();
-        let subject = subject.as_ref().map(Subject::as_str);
-        if let Some(count) = self.failure_lines.admit((address, failure.word(), subject)) {
-            p2p_runtime::warn!(peer.address = %address, subject, error = %failure, count, "authentication failed");
-        } else {
-            p2p_runtime::debug!(peer.address = %address, subject, error = %failure, "authentication failed again");
-        }
-    }
-
     /// Removes the header `name` if it has a token of this cluster, which a service could use in its caller's place.
     pub fn remove_token(&self, headers: &mut HeaderMap, name: &HeaderName) {
         if headers.get_all(name).iter().any(|value| self.mark.is_in(value)) {
@@ -239,47 +184,6 @@ impl Auth {
     /// The address that a request over `connection` comes from.
     pub fn origin(&self, connection: &Connection, headers: &HeaderMap) -> IpAddr {
         proxies::origin(connection.address, headers, &self.policy.load().proxies)
-    }
-
-    /// Whether a token is presented whose signature has yet to be verified.
-    pub fn must_verify(&self, headers: &HeaderMap) -> bool {
-        self.is_unverified(Reading { mark: &self.mark, token_optional: false }, headers)
-    }
-
-    /// [`Self::must_verify`] for a request that goes to [`Self::authenticate_for`].
-    #[doc(hidden)]
-    pub fn must_verify_for(
-        &self,
-        method: Option<&str>,
-        connection: &Connection,
-        headers: &HeaderMap,
-    ) -> bool {
-        self.is_unverified(self.reading(method, connection, headers), headers)
-    }
-
-    fn is_unverified(&self, reading: Reading<'_>, headers: &HeaderMap) -> bool {
-        reading.find(headers).is_some_and(|value| !self.verifier.remembers(bearer::text(value)))
-    }
-
-    /// How to find the token in `headers`. Only a call of a user service's `method` may have an `authorization` that is not ours.
-    fn reading(&self, method: Option<&str>, connection: &Connection, headers: &HeaderMap) -> Reading<'_> {
-        let token_optional = match method {
-            Some(path) if headers.contains_key(AUTHORIZATION) => {
-                self.may_come_without_token(path, connection)
-            }
-            Some(_) | None => false,
-        };
-        Reading { mark: &self.mark, token_optional }
-    }
-
-    /// Whether a call of `path` needs no token of ours, so that its `authorization` may be meant for the service: either the
-    /// connection says who calls, or a rule admits anybody.
-    fn may_come_without_token(&self, path: &str, connection: &Connection) -> bool {
-        if connection.principal != Principal::Anonymous || connection.is_believed_for_its_place() {
-            return true;
-        }
-        let is_open_here = self.policy.load().rules.find(path).is_some_and(AccessRule::widens);
-        is_open_here || self.cluster_policy.load().opens(path)
     }
 
     /// Resolves when the token of `caller` is revoked, or has been expired for [`OVERTIME`]. `None` for callers without a

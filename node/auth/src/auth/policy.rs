@@ -16,10 +16,7 @@
 pub use super::classes::is_listed;
 pub use super::classes::{Access, access_of};
 
-use super::{
-    evidence::{Caller, LocalUser},
-    refusal, rights,
-};
+use super::{Caller, LocalUser, refusal, rights};
 use p2p_config::{
     AccessRules, Allow,
     access::{AccessRule, LOCAL_ACTS},

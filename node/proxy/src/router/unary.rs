@@ -17,7 +17,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use p2p_auth::{
     audit::Note,
-    auth::{Auth, CALL_ID, Caller, TARGET_NODE},
+    auth::{Auth, CALL_ID, Caller, Recheck, TARGET_NODE},
 };
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
 use p2p_runtime::{
@@ -212,7 +212,7 @@ impl UnaryCall<'_> {
             Some(fault) = OptionFuture::from(idle) => fault,
             Some(fault) = OptionFuture::from(router.auth.withdrawn(caller)) => fault,
             // `false` stands for a gRPC call, which outlasts a reload of `access`.
-            fault = router.auth.denied_later(caller, &method.info.path, false) => fault,
+            fault = router.auth.denied_later(caller, &method.info.path, Recheck::OnNewPolicy) => fault,
         }
     }
 

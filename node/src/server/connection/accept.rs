@@ -469,7 +469,7 @@ where
     let (stream, heads) = limit_reads(server, stream, &live, &permit, http1_calls);
     // A full node closes the connections of anonymous clients to make room. A client with a local identity has no credentials
     // either, so binding them would make it look anonymous.
-    if !is_known_by_its_place(&connection) {
+    if !connection.has_local_identity() {
         permit.bind_credentials(&live);
     }
     let expiry = Expiry { connection: connection.clone(), server: server.clone() };
@@ -498,12 +498,6 @@ fn limit_reads<S>(
     let stream = Waiting::on(paced, timeout, http1_calls, move || permit.mark_established());
     let heads = stream.reading().heads();
     (stream, heads)
-}
-
-/// Whether the client is known without credentials: as a Unix user, a container, or the workload of a listener.
-fn is_known_by_its_place(connection: &Connection) -> bool {
-    let is_workload = connection.listener().is_some_and(|listener| listener.workload.is_some());
-    connection.user.is_some() || connection.bridge().is_some() || is_workload
 }
 
 /// How long the connection may stay without calls. Nodes decide themselves how long to keep their connections.

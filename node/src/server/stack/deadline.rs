@@ -21,7 +21,7 @@ use crate::server::{
 };
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
-use p2p_auth::auth::{Access, Caller, Withdrawn};
+use p2p_auth::auth::{Access, Caller, Recheck, Withdrawn};
 use p2p_core::{method::Idempotency, stop::Direction};
 use p2p_proxy::{
     insight::Tracked, limit::Client, registry::Method, router::DeadlineSource, upstream::StreamEnd,
@@ -222,8 +222,9 @@ impl MethodCall<'_, '_> {
 
     /// Ends the call when a new policy denies it.
     fn policy_end(&self) -> Withdrawn {
-        let needs_rule = self.method.protocol().needs_rule();
-        self.exchange.stack.router.auth().denied_later(self.caller, &self.method.info.path, needs_rule)
+        let is_tcp_or_http = self.method.protocol().needs_rule();
+        let recheck = if is_tcp_or_http { Recheck::OnAnyChange } else { Recheck::OnNewPolicy };
+        self.exchange.stack.router.auth().denied_later(self.caller, &self.method.info.path, recheck)
     }
 
     /// Ends the call when no message has passed for its idle timeout, if it has one.

@@ -55,12 +55,12 @@ const RULES: &[&str] = &[
 ];
 
 fn enter(gate: &Gate, connection: Connection, sent: &[(HeaderName, &str)]) -> Caller {
-    let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
+    let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
     let verifier = &gate.coordinator.verifier;
-    evidence::authenticate(
+    authenticate::read_credentials(
         &Arc::new(connection),
         &mut headers(sent),
-        reading,
+        finder,
         verifier,
         Instant::now(),
         || NOW,
@@ -90,7 +90,7 @@ fn callers(gate: &Gate) -> Vec<(&'static str, Caller)> {
         |scope| enter(gate, at_port(Some(WORKER)), &[(HOP, "1"), (AUTHORIZATION, &gate.header(scope))]);
     let masqueraded = at_port(None).from_address([172, 17, 0, 1].into());
     let mut user_workload = direct(at_socket(1002, None));
-    user_workload.act_as(&"c".parse().expect("an id"), &"app".parse().expect("an id"));
+    user_workload.set_workload(&"c".parse().expect("an id"), &"app".parse().expect("an id"));
     let root_with_token = enter(gate, at_socket(0, Some(WORKER)), &[(AUTHORIZATION, &gate.header("*"))]);
     vec![
         ("anonymous", direct(at_port(None))),

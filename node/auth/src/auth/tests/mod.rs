@@ -1,13 +1,13 @@
 mod decisions;
 mod model;
 
-use super::*;
+use super::{bearer::TokenFinder, *};
 use crate::token::tests::{Coordinator, NOW};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use p2p_config::Config;
 use p2p_core::NodeId;
 use p2p_runtime::error::Reason;
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Instant};
 
 const ADMIN: &str = "spiffe://c/admin/alice";
 const WORKER: &str = "spiffe://c/worker/w";
@@ -39,12 +39,12 @@ impl Gate {
         Self { rules: config.access, ..Self::new() }
     }
 
-    fn enter(&self, id: Option<&str>, sent: &mut HeaderMap) -> Result<Caller, evidence::Failure> {
-        let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
-        evidence::authenticate(
+    fn enter(&self, id: Option<&str>, sent: &mut HeaderMap) -> Result<Caller, Failure> {
+        let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
+        authenticate::read_credentials(
             &connection(id),
             sent,
-            reading,
+            finder,
             &self.coordinator.verifier,
             Instant::now(),
             || NOW,
@@ -139,7 +139,7 @@ fn a_node_asserts_members_of_its_own_cluster_only() {
     for id in ["spiffe://elsewhere/admin/alice", "ci", "spiffe://c/king/x"] {
         let mut sent = headers(&[(HOP, "1"), (PRINCIPAL, id)]);
         let failure = gate.enter(Some(WORKER), &mut sent).expect_err("refused");
-        assert_eq!((failure.word(), failure.to_fault().reason), ("assertion", Reason::InvalidArgument));
+        assert_eq!((failure.label(), failure.to_fault().reason), ("assertion", Reason::InvalidArgument));
     }
 }
 
@@ -180,7 +180,7 @@ fn a_token_that_does_not_hold_is_not_made_up_for_by_a_certificate() {
             headers.append(name, HeaderValue::from_str(text).expect("a value"));
         }
         let failure = gate.enter(Some(ADMIN), &mut headers).expect_err("refused");
-        assert_eq!(failure.word(), word);
+        assert_eq!(failure.label(), word);
         let fault = failure.to_fault();
         assert!(fault.reason == Reason::Unauthenticated && fault.refused_token);
     }
@@ -193,14 +193,14 @@ fn a_token_that_does_not_hold_is_not_made_up_for_by_a_certificate() {
 #[test]
 fn no_rule_is_advised_for_a_call_outside_the_scope_of_its_token() {
     let bearer = Gate::new().bearer("shop.Orders/Get");
-    let advice = |path| listener::lines_to_allow(&bearer, &"w".parse().unwrap(), path);
+    let advice = |path| advice::policy_to_allow(&bearer, &"w".parse().unwrap(), path);
     assert!(advice("shop.Orders/Get").is_some());
     assert_eq!(advice("shop.Orders/Put"), None);
 }
 
 #[test]
 fn the_advised_policy_declares_a_workload_only_if_there_is_none() {
-    let advice = |caller: &Caller| listener::lines_to_allow(caller, &"w".parse().unwrap(), GREET).unwrap();
+    let advice = |caller: &Caller| advice::policy_to_allow(caller, &"w".parse().unwrap(), GREET).unwrap();
     let user = |name: Option<&str>| {
         let connection = Connection::clone(&connection(None)).of_user(LocalUser { uid: 7, operator: false });
         let mut caller = Caller::of(Principal::Anonymous, connection.address);
@@ -208,7 +208,7 @@ fn the_advised_policy_declares_a_workload_only_if_there_is_none() {
         caller
     };
     let as_workload = |mut caller: Caller| {
-        caller.act_as(&"c".parse().unwrap(), &"shop".parse().unwrap());
+        caller.set_workload(&"c".parse().unwrap(), &"shop".parse().unwrap());
         caller
     };
     let rule =
@@ -310,11 +310,11 @@ fn users_of_this_host_are_known_by_their_number() {
     let gate = Gate::with_rules("[{methods: [p2p.v1.ClusterService/ListNodes], allow: ['uid:1000', admin]}]");
     let local = |id: Option<&str>, uid: u32, operator: bool| {
         let connection = Arc::new(connection(id).as_ref().clone().of_user(LocalUser { uid, operator }));
-        let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
-        evidence::authenticate(
+        let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
+        authenticate::read_credentials(
             &connection,
             &mut HeaderMap::new(),
-            reading,
+            finder,
             &gate.coordinator.verifier,
             Instant::now(),
             || NOW,

@@ -10,7 +10,7 @@ use crate::{
         tests::{Coordinator, NOW},
     },
 };
-use http::HeaderValue;
+use http::{HeaderValue, header::AUTHORIZATION};
 use p2p_config::Config;
 use p2p_core::policy::Requester;
 use proptest::{
@@ -370,7 +370,7 @@ impl Scenario {
             caller = enter(provider, connect(Some(self.entry)), &mut headers, false);
             admitted &= admits(provider, &caller);
         }
-        let seen = String::from_utf8_lossy(caller.header().unwrap_or_default()).into_owned();
+        let seen = String::from_utf8_lossy(caller.principal_header().unwrap_or_default()).into_owned();
         (admitted.then_some(seen), explained)
     }
 }

@@ -1,40 +1,53 @@
-//! What is special about callers that come through a listener.
+//! Tells a refused caller of a user service what would admit it. Nothing here decides about a call.
 
-use super::Caller;
-use http::{HeaderName, HeaderValue};
+use super::{Caller, connection::Via};
 use p2p_config::Listener;
 use p2p_core::{
-    ClusterId, NodeId, Principal,
-    policy::{InterfaceGlob, Policy},
+    NodeId, Principal,
+    policy::{Decision, InterfaceGlob, Policy, Requester},
 };
-use std::sync::Arc;
 
-/// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
-pub const NAMESPACE: HeaderName = HeaderName::from_static("p2p-namespace");
-
-/// Set by callers that use a full name: the namespace that it begins with. Unlike [`NAMESPACE`], any release may ignore it.
-pub const EXPECTED_NAMESPACE: HeaderName = HeaderName::from_static("p2p-expected-namespace");
-
-/// The SPIFFE id under which services see `workload`.
-pub(super) fn workload_header(cluster: &ClusterId, workload: &NodeId) -> Option<HeaderValue> {
-    HeaderValue::try_from(format!("spiffe://{cluster}/workload/{workload}")).ok()
+/// The advice in the error of a caller whom `decision` denies. A workload gets no advice here, since the log of its listener has
+/// it. A user of this host is told to become a workload, and not to be listed under the certificate of its node.
+pub(super) fn for_denied_call(
+    caller: &Caller,
+    requester: &Requester<'_>,
+    decision: &Decision,
+    policy: Option<&Policy>,
+    path: &str,
+) -> Option<String> {
+    if requester.workload.is_some() {
+        return None;
+    }
+    match requester.principal {
+        Principal::Anonymous => {
+            let uid = requester.uid?;
+            if let Some(via) = &caller.connection.via
+                && let Some(command) = command_to_allow_local(caller, via, policy, path)
+            {
+                return Some(format!("an admin can allow it with `{command}`"));
+            }
+            let advice = "make the user a workload with `p2pctl policy allow`";
+            if policy.is_some() {
+                return Some(advice.to_owned());
+            }
+            Some(format!("{advice}, or without a policy list uid:{uid} in `access`"))
+        }
+        // No rule makes up for what the token itself lacks.
+        Principal::Token(_) if !requester.in_scope || !requester.subject_vouched => None,
+        Principal::Token(_) | Principal::Certificate(_) => {
+            if requester.uid.is_some() || !decision.is_unlisted() {
+                return None;
+            }
+            let command = command_to_allow_credentials(caller, policy, path)?;
+            Some(format!("`{command}` would admit it"))
+        }
+    }
 }
 
-/// The listener that has accepted a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Via {
-    pub(super) listener: Arc<Listener>,
-    pub(super) node: NodeId,
-    /// Its workload as services see it, unless the connection has lost its rights.
-    pub(super) workload: Option<HeaderValue>,
-    /// The bridge of its container, unless the connection has lost its rights.
-    pub(super) bridge: Option<Arc<str>>,
-    /// Whether only callers that a rule names are admitted, as for TCP and HTTP services.
-    pub(super) needs_rule: bool,
-}
-
-/// The command that lets `caller` call `path`. There is none for a token, or a path that a shell would interpret.
-pub(super) fn command_to_allow(
+/// The command that admits the Unix user or workload of `caller` to `path`. `None` for a caller with a token, and for a path that
+/// a shell would interpret.
+pub(super) fn command_to_allow_local(
     caller: &Caller,
     via: &Via,
     policy: Option<&Policy>,
@@ -68,11 +81,7 @@ fn can_name_workload_after(user: &str, policy: Option<&Policy>) -> bool {
 }
 
 /// The command that admits a token's subject or a certificate to `path`.
-pub(super) fn command_to_allow_caller(
-    caller: &Caller,
-    policy: Option<&Policy>,
-    path: &str,
-) -> Option<String> {
+fn command_to_allow_credentials(caller: &Caller, policy: Option<&Policy>, path: &str) -> Option<String> {
     let name = caller.name();
     // Names may also have `:` and `@`, which need no quotes.
     if !is_shell_word(&name.replace([':', '@'], "")) {
@@ -82,7 +91,8 @@ pub(super) fn command_to_allow_caller(
     Some(format!("p2pctl policy allow {target} --caller {name}"))
 }
 
-/// The service of `path`, or the method if that has a rule of its own.
+/// What a command should allow: the whole service of `path`, or only the method if a rule of its own would override the
+/// service's rule.
 fn target_to_allow<'a>(policy: Option<&Policy>, path: &'a str) -> Option<&'a str> {
     if !is_shell_word(path) {
         return None;
@@ -95,7 +105,7 @@ fn target_to_allow<'a>(policy: Option<&Policy>, path: &'a str) -> Option<&'a str
 }
 
 /// What admits the containers on `bridge`, which `policy` does not name, at a `listener` of `node`.
-pub(super) fn advice_for_bridge(
+pub(super) fn for_bridge(
     bridge: &str,
     listener: &Listener,
     node: &NodeId,
@@ -129,7 +139,7 @@ fn is_shell_word(text: &str) -> bool {
 }
 
 /// A policy, on one line, that would let `caller`, who came through a listener of `node`, call `path`.
-pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Option<String> {
+pub(super) fn policy_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Option<String> {
     // No rule widens the scope of a token.
     if caller.token().is_some_and(|token| !token.scope.matches(path)) {
         return None;
