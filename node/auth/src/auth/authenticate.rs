@@ -6,7 +6,7 @@
 //! 2. The caller that a forwarding node asserts in `p2p-principal`.
 //! 3. What the connection has proved: a certificate, a Unix user, a container's bridge, or the workload of a listener.
 //!
-//! [`Auth::authenticate_at`] has the steps, and the functions after it follow in the order in which they run.
+//! [`Auth::authenticate_at`] has the steps, and [`read_credentials`] applies this order.
 
 use super::{
     Auth,

@@ -34,7 +34,8 @@ pub struct Caller {
     /// When the request arrived.
     pub arrived: Instant,
     pub(super) presented: Option<PresentedToken>,
-    /// The workload of a local user or container, or the one that a forwarding node claims. It counts for user services only.
+    /// The workload of a local user or container, or the one that a forwarding node claims. A claimed workload counts for
+    /// user services only.
     pub(super) workload: Option<NodeId>,
     /// The name that services find in `p2p-principal`; `None` for an anonymous caller.
     pub(super) principal_header: Option<HeaderValue>,

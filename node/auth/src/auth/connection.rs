@@ -121,12 +121,12 @@ impl Connection {
         Self { certificate: Some(Arc::new(certificate)), ..Self::new(address, principal) }
     }
 
-    /// Lets the node that has opened it prove renewed certificates in `session`.
+    /// Lets a client with a certificate prove renewed certificates in `session`.
     pub fn with_session(self, session: Arc<Session>) -> Self {
         Self { session: Some(session), ..self }
     }
 
-    /// Its session, if another node has opened it.
+    /// Its session, if the client has presented a certificate.
     pub fn session(&self) -> Option<&Session> {
         self.session.as_deref()
     }

@@ -24,9 +24,11 @@ pub(super) enum Admitted {
 /// Which changes of the rules can end an open call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recheck {
-    /// For gRPC: a new policy. The call outlasts a reload of the node's `access`, and the removal of the policy.
+    /// For gRPC: a new policy. A node's `access` was released with the rule that a reload ends no open gRPC call, and a cluster
+    /// without a policy keeps that rule.
     OnNewPolicy,
-    /// For TCP and HTTP: any change of the policy, and a reload of the node's `access`.
+    /// For TCP and HTTP: any change of the policy, and a reload of the node's `access`. A denied client could otherwise go on
+    /// using its open connection.
     OnAnyChange,
 }
 

@@ -1,6 +1,7 @@
 //! Decides who may call a built-in method. `enforce.rs` does that for user services.
 //!
-//! If a rule of the node's `access:` matches the method, that rule alone decides. Otherwise any of these grants admits:
+//! If a rule of the node's `access:` matches the method, that rule alone decides; only the methods that register a service also
+//! count each other's rules. Without a rule, any of these grants admits:
 //!
 //! | grant | who | which methods |
 //! |---|---|---|
@@ -125,7 +126,8 @@ pub(super) struct Call<'a> {
 impl<'a> Call<'a> {
     fn new(caller: &'a Caller, access: Access, path: &'a str) -> Self {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
-        // A stolen node could assert anybody, so built-in services go by credentials that this node has verified.
+        // A stolen node could assert anybody, so built-in services go by credentials that this node has verified. The node itself
+        // asks only about those; a program that embeds it may pass a user's method to `Auth::authorize` with any class.
         let principal = if is_reserved(service) { caller.proven() } else { &caller.principal };
         // For the same reason, a workload that another node claims does not count here.
         let workload = if caller.forwarded_by.is_none() { caller.workload() } else { None };

@@ -1,5 +1,5 @@
-//! The methods of [`Gossip`] that concern revocations. Each sends a command to the gossip task, which owns the revocation logs, and
-//! waits for the task's response.
+//! The methods of [`Gossip`] that concern revocations. The gossip task owns the revocation logs, so most of them send a
+//! command to that task, and wait for its response.
 
 use super::{
     command::{Command, Enforced, Revoke},
@@ -69,7 +69,8 @@ impl Gossip {
         answer.await.map_err(|_stopped| stopped())
     }
 
-    /// Enforces the segments in a frame from `peer` before returning.
+    /// Enforces the segments in a frame from `peer` before returning. A coordinator pushes a new revocation this way, so that it
+    /// can report which members have enforced it.
     ///
     /// # Errors
     ///

@@ -42,7 +42,7 @@ pub struct Subchannel<'a> {
 pub struct Picker<'a> {
     /// Its method.
     pub method: &'a MethodState,
-    /// Whether it is unary or a stream. Despite its name, this is not a workload of the policy.
+    /// Whether it is unary, a stream, or unknown for lack of a schema. Despite its name, this is not a workload of the policy.
     pub workload: CallKind,
     /// The time until its deadline.
     pub timeout: Option<Duration>,
@@ -91,7 +91,8 @@ impl<'a> Picker<'a> {
         // The remaining rules compare the pick with the cheapest candidate.
         let to_beat = selection.cost_to_beat(&pick);
         let cheapest = selection.cheapest_eligible(&pick, to_beat, rng);
-        // Claimed before rule 4, so the pick's probe is used up even if that rule sends the call elsewhere.
+        // A pick that may only seem to be at fault gets probes, too. Rule 4 can still take such a call, which merely delays the
+        // next probe.
         let is_probe = is_in_doubt(&pick.state) && selection.claim_probe(pick.index);
 
         // 4. If even the cheapest endpoint is overloaded, an ejected endpoint that the round robin has skipped gets the call.
@@ -101,7 +102,7 @@ impl<'a> Picker<'a> {
             return Some(ejected);
         }
 
-        // 5. The pick keeps the call as a probe of a doubt, or because no candidate is cheaper.
+        // 5. The pick keeps the call as that probe, or because no candidate is cheaper.
         if is_probe || selection.pick_is_as_cheap(&pick, to_beat, cheapest) {
             return Some(pick.index);
         }

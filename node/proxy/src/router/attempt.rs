@@ -135,8 +135,9 @@ impl Attempt {
         }
     }
 
-    /// Lets an HTTP request on `connection` outlast a short outage, as it would on a direct connection.
-    pub(super) fn guard(&mut self, connection: &Liveness) {
+    /// Lets an HTTP request on `connection` outlast a short outage, as it would on a direct connection: the connection
+    /// stays open even if its node is declared down. Does nothing for other calls.
+    pub(super) fn survive_outage_if_http(&mut self, connection: &Liveness) {
         if self.rules.carries_http {
             self.outage_guard = Some(connection.guard());
         }

@@ -153,8 +153,8 @@ impl Call<'_> {
         self.caller.forwarded_by.is_none()
     }
 
-    /// Closes this node's connections to HTTP servers whose clients have gone. Entry nodes name those clients in the `headers`
-    /// of later requests.
+    /// Closes this node's connections to HTTP servers whose clients have gone. A server connection is never shared between
+    /// clients, since a server may tie a login to it. Entry nodes name the clients that have gone in the `headers` of later requests.
     fn read_close_notices(&self, headers: &HeaderMap) {
         if self.method.protocol().rules().carries_http
             && let Some(entry_node) = &self.caller.forwarded_by
@@ -245,6 +245,7 @@ impl Call<'_> {
         request: &mut Resendable,
         attempts: &mut Attempts,
     ) -> OutboundRequest {
+        // The copy tells the server, in `grpc-previous-rpc-attempts`, how many earlier attempts it may have processed.
         let mut copy = request.take(attempts.processed());
         if self.method.protocol().rules().carries_http && !self.endpoints.is_local(endpoint) {
             let provider = &self.endpoints.get(endpoint).node;
@@ -328,7 +329,9 @@ impl Call<'_> {
         }
     }
 
-    /// The response of a provider whose `reported` failure is a busy instance, for which the call may wait.
+    /// At a provider whose instances are all busy, turns that `reported` failure into an offer to wait, if the call's route has a
+    /// queue. The entry node keeps the request, and presents a *ticket*: a claim to this provider's next free slot. Once the slot is
+    /// reserved, the entry node sends the call again. `queue/mod.rs` describes that protocol.
     fn offer_ticket(&self, reported: &mut Option<Failed>) -> Option<(Response<Body>, NodeId)> {
         if !self.queues || self.is_entry() {
             return None;

@@ -287,7 +287,7 @@ impl Call<'_> {
                 OutboundRequest::Streaming(_) => stream.oversized(),
                 OutboundRequest::Complete(mut complete) => {
                     self.commit(complete.headers_mut(), stream.0.liveness(), sent, now);
-                    attempt.guard(stream.0.liveness());
+                    attempt.survive_outage_if_http(stream.0.liveness());
                     let packed = Packed::of(&complete);
                     // Only the packed form, which is smaller, is kept during the wait.
                     drop(complete);
@@ -320,7 +320,8 @@ impl Call<'_> {
         let is_complete = matches!(request, OutboundRequest::Complete(_));
         match self.method.info.streaming {
             StreamingKind::Unary => pool.stream_for_call(&endpoint.node, endpoint.address, now),
-            // Most calls without a schema are unary, but any may be a watch.
+            // Most calls without a schema are unary, but any may be a watch that never ends. A peer stream takes such a call only
+            // while half of its slots are free, and only if this node has opened it and can therefore detect its failure.
             StreamingKind::Unspecified if is_complete => {
                 let stream = pool.stream_for_call(&endpoint.node, endpoint.address, now)?;
                 if stream.0.takes_lasting_calls() { Some(stream) } else { None }
@@ -350,8 +351,7 @@ impl Call<'_> {
         };
         pool.streams().sent(Way::Passthrough);
         self.commit(request.headers_mut(), connection.liveness(), sent, Instant::now());
-        // An HTTP request keeps the connection from being given up during a short outage.
-        attempt.guard(connection.liveness());
+        attempt.survive_outage_if_http(connection.liveness());
         let Ok(pending) = connection.as_ref().send(request) else {
             // The connection may have run out of stream ids, which nothing else would notice.
             pool.discard(&connection);

@@ -417,6 +417,7 @@ pub(in crate::server) async fn serve_local(
         () = drain::connection(&mut shutdown) => return Ok(()),
     };
     let http2 = stream.first() == HTTP2_START;
+    // Many clients send the socket's path as `:authority`, which h2 would refuse.
     let stream = Tap::through(stream, Authority::new(http2));
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
     speak_http(server, Proven::new(stream, http2, connection, live), permit, shutdown).await
@@ -467,8 +468,8 @@ where
     // In HTTP/1 every head has a deadline, which begins between two calls; in HTTP/2 only the preface has one.
     let http1_calls = if http2 { None } else { Some(calls.clone()) };
     let (stream, heads) = limit_reads(server, stream, &live, &permit, http1_calls);
-    // A full node closes the connections of anonymous clients to make room. A client with a local identity has no credentials
-    // either, so binding them would make it look anonymous.
+    // A full node closes the connections of anonymous clients to make room. Admission takes a connection for
+    // anonymous if its bound credentials are empty. Those of a client with a local identity are empty, too, so they stay unbound.
     if !connection.has_local_identity() {
         permit.bind_credentials(&live);
     }

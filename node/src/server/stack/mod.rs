@@ -104,7 +104,7 @@ fn run_inner_layers(
         .call(request)
 }
 
-/// Whether another node has forwarded a call of a user service.
+/// Whether another node calls a user service, as when it forwards a call.
 fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
     let method = exchange.stack.registry().find(exchange.request.uri().path());
     let is_from_node = exchange.connection.peer().is_some();

@@ -295,6 +295,8 @@ pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Author
         }
         Target::Http(_) => authorize_http(exchange, &caller)?,
         Target::Grpc(None) | Target::Unlisted(_) => {
+            // An entry node wants to resume a TCP connection that was parked during a restart, but its service has gone. The
+            // error for an unknown method would make that node try again; this error makes it close the connection.
             if exchange.is_claim() && caller.forwarded_by.is_some() {
                 return Err(resume::unknown_claim());
             }

@@ -168,7 +168,7 @@ impl Upstream {
         self.metrics.call_failed("busy");
     }
 
-    /// Counts a call as in flight, unless the process is barred by its health check or has no slot for it. Free slots belong to
+    /// Counts a call as in flight, unless the process is fenced off by its health check or has no slot for it. Free slots belong to
     /// the tickets that wait, whose calls then bring them as `reserved`.
     pub(crate) fn take_slot(
         self: &Arc<Self>,

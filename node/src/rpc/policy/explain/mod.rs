@@ -67,7 +67,8 @@ pub(super) async fn explain(
     Ok(ExplainResponse { principal: who.to_string(), ..response })
 }
 
-/// Passes the question to the first live node of a `workload` that does not run here. `None` if no such node responds.
+/// Passes the question to the first live node of a `workload` that does not run here. `None` if there is no such node, or it
+/// does not respond.
 async fn ask_workload_node(parts: &Parts, workload: &Workload, path: &MethodPath) -> Option<ExplainResponse> {
     let view = parts.gossip.view().borrow().clone();
     let (node, _) =
@@ -84,8 +85,9 @@ async fn ask_workload_node(parts: &Parts, workload: &Workload, path: &MethodPath
     Some(ExplainResponse { node_id: node.to_string(), principal, reason, ..response })
 }
 
-/// The fallback of [`ask_workload_node`]: simulates the workload's call here, and gives as the reason what the policy alone would
-/// decide at the workload's own nodes.
+/// The fallback of [`ask_workload_node`]. The verdict, route and endpoints are those of a call by the workload at this node, where
+/// it does not run. That verdict alone would mislead, so the reason says what the policy would decide at one of the workload's
+/// own nodes, if that node has no `access` rules.
 async fn estimate_from_policy(
     parts: &Parts,
     policy: &Policy,

@@ -9,7 +9,7 @@
 //!
 //! A young connection is spared, unless its address has many others at the same stage. So ten thousand clients that stall, at
 //! whatever stage, do not keep out one that works. A new client is refused only if all other connections still wait for their
-//! first response, belong to members, or serve authenticated callers. Each node may have only a few connections: beyond that, a
+//! first response, have a certificate, or serve authenticated callers. Each node may have only a few connections: beyond that, a
 //! new connection replaces one of the same node.
 //!
 //! `calls` counts the calls of each connection, and defends against HTTP/2 Rapid Reset.
@@ -178,7 +178,7 @@ impl Permit {
     /// Gives admission the connection's credentials, by which it tells an anonymous client from an authenticated one. `live` also
     /// learns of the tokens that the client presents later.
     ///
-    /// Also limits the connections of a node. A member's connection is never closed to make room, so one stolen certificate could
+    /// Also limits the connections of a node. A connection with a certificate is never closed to make room, so one stolen certificate could
     /// otherwise take all places.
     pub(in crate::server) fn bind_credentials(&self, live: &LiveConnection) {
         self.entry.live.get_or_init(|| live.clone());

@@ -137,7 +137,7 @@ impl<'a> Controlled<'a> {
         }
     }
 
-    /// Its current state. The caller bounds the wait for a rate limit.
+    /// The service's current state. The connection waits out the node's rate limit, so a caller with a deadline adds a timeout.
     pub(in crate::commands::services) async fn fetch(&self) -> Result<ServiceInfo, CallError> {
         match self.node {
             Some(node) => {
