@@ -31,7 +31,7 @@ use std::{net::IpAddr, sync::Arc, time::Instant};
 const LOG_TARGET: &str = "p2p_node::auth";
 
 impl Auth {
-    /// Determines the caller, and removes the token and the headers that only nodes may set.
+    /// Determines the caller, and removes the token and the headers by which a node asserts a caller.
     ///
     /// # Errors
     ///

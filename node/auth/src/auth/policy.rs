@@ -126,8 +126,8 @@ pub(super) struct Call<'a> {
 impl<'a> Call<'a> {
     fn new(caller: &'a Caller, access: Access, path: &'a str) -> Self {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
-        // A stolen node could assert anybody, so built-in services go by credentials that this node has verified. The node itself
-        // asks only about those; a program that embeds it may pass a user's method to `Auth::authorize` with any class.
+        // A stolen node could assert anybody, so built-in services go by credentials that this node has verified. Only a program
+        // that embeds a node reaches the `else`, by passing a user's method to `Auth::authorize` with a class of its choice.
         let principal = if is_reserved(service) { caller.proven() } else { &caller.principal };
         // For the same reason, a workload that another node claims does not count here.
         let workload = if caller.forwarded_by.is_none() { caller.workload() } else { None };
@@ -153,7 +153,8 @@ impl<'a> Call<'a> {
     }
 
     fn is_in_access_class(&self) -> bool {
-        // The operator of a worker counts as that node, but must not speak for it towards other nodes.
+        // At the local socket, the node's operator has the node's own principal, which would pass this class. Its methods, such as
+        // gossip, are only for other nodes.
         if self.access == Access::Node && self.user.is_some() {
             return false;
         }

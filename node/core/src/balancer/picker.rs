@@ -46,7 +46,7 @@ pub struct Picker<'a> {
     pub workload: CallKind,
     /// The time until its deadline.
     pub timeout: Option<Duration>,
-    /// The number of endpoints.
+    /// How many endpoints there are at this node, in its zone and elsewhere.
     pub tiers: Tiers,
     /// Whose turn it is.
     pub rotation: &'a Rotation,
@@ -239,7 +239,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
         if candidate.gate != Gate::Free || candidate.seems_hung {
             return None;
         }
-        // The history of a pick that hangs stays as good as it was, so a candidate need not match that history.
+        // The history of a pick that hangs stays as good as it was, so any healthy candidate may take its call.
         if !pick.state.seems_hung && !candidate.history.may_replace(&pick.state.history, self.now, wait_max) {
             return None;
         }
@@ -262,7 +262,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
         advantage
     }
 
-    /// Whether calls are about to time out even at the cheapest healthy endpoint. More calls would then fail there than at an
+    /// Whether calls are about to time out even at the cheapest available endpoint. More calls would then fail there than at an
     /// ejected endpoint.
     fn is_overloaded(&self, lowest_cost: Cost) -> bool {
         let Some(timeout) = self.call.timeout else { return false };

@@ -19,7 +19,7 @@
 //! A rule gives each client a budget of its own, unless it is `shared`: then all its clients draw on one.
 //! A client's own budget is charged before shared ones, so that a client over its limit takes nothing from others.
 //!
-//! `tower_governor` provides the key extraction. The responses are our own, made from governor's state: its own truncate
+//! `tower_governor` provides the trait for key extraction. The responses are our own, made from governor's state: its own truncate
 //! `Retry-After` to 0 and do not support gRPC. The limiter, too, is governor's own, with the system's monotonic clock: the one
 //! that `tower_governor` builds reads the processor's counter, whose calibration takes a quarter of a node's startup time.
 
@@ -159,7 +159,8 @@ pub fn client_address(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Extracts the client from the [`Caller`] that authentication attached to the request.
+/// [`Client::of`] as a key extractor of `tower_governor`: takes the client from the [`Caller`] that authentication attached to the
+/// request. A program that embeds a node can key a governor layer of its own by it.
 #[derive(Clone, Copy, Debug)]
 pub struct ByClient;
 
@@ -252,8 +253,8 @@ impl<C: Clock + Clone> Limits<C> {
         self.failures.limit_to(config.authentication_failures_max);
     }
 
-    /// Counts a call of `caller` as in progress until the slot is dropped. `weight` is how it counts for a client that is neither
-    /// a stranger nor an admin.
+    /// Counts a call of `caller` as in progress until the slot is dropped. `weight` is the kind of call. An ordinary call,
+    /// [`Weight::Client`], counts against other limits if it comes from an anonymous client, an admin or a node.
     ///
     /// # Errors
     ///
@@ -505,7 +506,7 @@ fn is_identified_health_watch(class: RateClass, path: &str, caller: &Caller) -> 
     class == RateClass::Health && path == HEALTH_WATCH && is_identified(caller)
 }
 
-/// Whether `caller` is a workload, or has credentials.
+/// Whether `caller` is a workload, or has credentials. A Unix user who is no workload does not count.
 fn is_identified(caller: &Caller) -> bool {
     caller.principal != Principal::Anonymous || caller.workload().is_some()
 }

@@ -11,6 +11,8 @@
 //! | broke, and nothing of a response was passed on | if idempotent; only once if the server itself has cut it | yes |
 //! | got UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if idempotent, after that time | yes |
 //! | got any other response | no | |
+//!
+//! If a new connection to a silent process works, the fault was the old connection's, and the process is not overloaded.
 
 use super::{
     Router,

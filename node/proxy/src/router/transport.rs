@@ -155,7 +155,8 @@ impl Call<'_> {
         } else if self.endpoints.rank(index) == Rank::Eligible
             || self.reserved_at() == Some(&self.endpoints.get(index).node)
         {
-            // That node has no instance in the subset, and would refuse a call for it. Or it has reserved a slot in any subset.
+            // `Eligible` means that the node's instances are in another subset, so it would refuse a call for the drawn one. A node
+            // with a reservation may likewise have reserved its slot in any subset.
             headers.insert(SUBSET, ANY_SUBSET);
         }
     }
@@ -434,7 +435,8 @@ fn lost(endpoint: &Endpoint, error: &dyn std::error::Error) -> Box<AttemptError>
     AttemptError::new(RetryReason::Lost, fault)
 }
 
-/// Corrects the node named in a response: this node knows which one responded, whatever the header claims.
+/// Corrects the node named in a response: this node knows which one responded, whatever the header claims. A missing header
+/// stays missing, because that marks a refusal by the node itself.
 fn name_server<B>(mut response: Response<B>, node: &NodeId) -> Response<B> {
     if let Some(named) = response.headers_mut().get_mut(SERVED_BY)
         && *named != *node.as_str()

@@ -1,7 +1,8 @@
 //! The life of a connection.
 //!
 //! Each way in has its own start: [`serve`] at the node's port, [`serve_plain`] without TLS, [`serve_tunnel`] through a relay,
-//! and [`serve_local`] at the Unix socket. Each identifies the client, and hands the [`Proven`] connection to [`speak_http`].
+//! and [`serve_local`] at the Unix socket. Once its client is identified, each hands the [`Proven`] connection to
+//! [`speak_http`].
 
 use super::{
     admission::{CallCounter, Permit},
@@ -450,7 +451,8 @@ fn connection_of<S>(tls: &TlsStream<S>, peer: SocketAddr) -> Result<Connection, 
     Ok(Connection::with_certificate(peer.ip(), certificate))
 }
 
-/// Serves HTTP until the client is done, the node drains, or the client's certificate has expired.
+/// Serves HTTP until the client is done, a request's head is late, or one of the [`Ends`] closes the connection: a drain, the idle
+/// timeout, admission, or credentials that expire or are revoked.
 async fn speak_http<S>(
     server: &Arc<Server>,
     Proven { stream, http2, connection, live, ingress }: Proven<S>,
@@ -469,7 +471,8 @@ where
     let http1_calls = if http2 { None } else { Some(calls.clone()) };
     let (stream, heads) = limit_reads(server, stream, &live, &permit, http1_calls);
     // A full node closes the connections of anonymous clients to make room. Admission takes a connection for
-    // anonymous if its bound credentials are empty. Those of a client with a local identity are empty, too, so they stay unbound.
+    // anonymous if its bound credentials are empty. Those of a client with a local identity are empty, too, so they stay unbound,
+    // and that client is spared.
     if !connection.has_local_identity() {
         permit.bind_credentials(&live);
     }

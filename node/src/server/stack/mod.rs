@@ -104,7 +104,8 @@ fn run_inner_layers(
         .call(request)
 }
 
-/// Whether another node calls a user service, as when it forwards a call.
+/// Whether another node calls a user service, as when it forwards a call. A method that is not in the registry yet counts
+/// as a user's.
 fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
     let method = exchange.stack.registry().find(exchange.request.uri().path());
     let is_from_node = exchange.connection.peer().is_some();
@@ -317,6 +318,7 @@ impl Stack {
         self.router.insight()
     }
 
+    /// Creates the identity of a new HTTP client connection, by which providers keep server connections for that client.
     pub(super) fn client_connection(&self) -> Arc<ClientConnection> {
         ClientConnection::new(self.router.clone())
     }

@@ -58,6 +58,7 @@ pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
     // Any web page can make a browser call a listener, so such a request loses the rights of the browser's user.
     if connection.listener().is_some() {
         // A browser does not mark its requests to an address of the LAN, so any of those may come from a page.
+        // A listener's `hosts` exempt names only for HTTP services, never for the node's own endpoints.
         let exempt_hosts: &[String] = &[];
         let names_the_lan = !is_grpc && host::lan_name(connection, request, exempt_hosts).is_some();
         if names_the_lan || web::may_come_from_a_page(request) {

@@ -102,7 +102,7 @@ impl Steering {
             if let Some(location) = layout.locate(key, subset, is_healthy) {
                 plan.pin_to(location);
             }
-            // The circuit breaker takes the errors of one key for one bad request. If the key is the entry node, all calls
+            // The circuit breaker counts the errors of one key as one error. If the key is the entry node, all calls
             // from there have the same key, and their errors would never eject an instance.
             if !route.hashes_on_entry_node() {
                 plan.key = Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
@@ -190,7 +190,8 @@ impl Steering {
 
     /// Whether this node is the only healthy provider of some method, and all such methods are TCP services. Such a node is
     /// typically the host of a database. When it stops, it lets the requests from its own host finish before it leaves the cluster,
-    /// because the servers that handle those requests may need that database.
+    /// because the servers that handle those requests may need that database. For that, it pauses its HTTP and gRPC listeners early.
+    /// The only provider of an HTTP or gRPC method must not do so: its requests cannot move elsewhere, and may need those listeners.
     pub(super) fn is_needed_only_for_tcp(&self) -> bool {
         let table = self.registry.table();
         let mut is_needed = false;
