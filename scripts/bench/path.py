@@ -10,6 +10,7 @@ import subprocess
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -96,17 +97,20 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
         with_token = proxy_pairs.with_token(guarded, packaged(guarded, cores=tested))
         haproxy = proxy_pairs.rival("haproxy", home, port, tested)
         envoys = envoy.pair(arguments.envoy, home, port, "grpc", tested) if arguments.envoy else None
+        nginx = proxy_pairs.rival("nginx", home, port, tested)
+        # At the TLS port, the rivals get the same requests as the nodes. They pass the token on without checking it.
+        same_requests = partial(replace, headers=with_token.headers)
         pairs = {
             f"haproxy{AT_LISTENER}": haproxy.at_listener(),
             WORKLOAD: with_token.at_listener(),
-            **({f"Envoy{AT_LISTENER}": envoys.at_listener(), "Envoy": envoys} if envoys else {}),
+            **({f"Envoy{AT_LISTENER}": envoys.at_listener(), "Envoy": same_requests(envoys)} if envoys else {}),
             TOKEN: with_token,
             PACKAGE: packaged(home, cores=tested),
-            "haproxy": haproxy,
+            "haproxy": same_requests(haproxy),
             f"{PACKAGE}, no schema": packaged(cluster(), cores=tested, schema=False),
             f"{PACKAGE}, not pinned": packaged(cluster(), cores=None),
             "`cargo build --release`": proxy_pairs.nodes(cluster(), port, tested),
-            "nginx": proxy_pairs.rival("nginx", home, port, tested),
+            "nginx": same_requests(nginx),
         }
         for number in range(arguments.rounds):
             peak: dict[str, float] = {}
