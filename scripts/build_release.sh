@@ -42,7 +42,7 @@ done
 if [ "$build" = yes ] && [ $optimize = no ]; then
     set --
     [ $profile = debug ] || set -- --release
-    cargo build "$@" --locked -p p2p-node -p p2pctl --bins
+    cargo build "$@" --locked -p p2p-node -p p2pctl --features p2p-node/mimalloc --bins
 fi
 bin=${CARGO_TARGET_DIR:-target}/$profile
 node=$bin/p2p-node

@@ -7,11 +7,19 @@ use p2p_node::{
 };
 use std::{io::Write as _, process::ExitCode};
 
+/// mimalloc serves the many small allocations of a call faster than glibc does.
+#[cfg(feature = "mimalloc")]
+#[global_allocator]
+static ALLOCATOR: p2p_heap::SplitAllocator<mimalloc::MiMalloc> =
+    p2p_heap::SplitAllocator::new(mimalloc::MiMalloc);
+
 fn main() -> ExitCode {
     // Debian gives every process huge pages, of which a node would use only a part. A kernel without them has nothing to turn off.
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
     p2p_heap::fix_thresholds();
+    #[cfg(feature = "mimalloc")]
+    p2p_heap::also_trim_with(|| mimalloc::collect(true));
     p2p_transport::tls::install_as_default();
     let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());
     let file = app::named_config_file(arguments.config, arguments.sets, arguments.join.as_ref());

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness import released
-from harness.process import ROOT
+from harness.process import ROOT, run
 
 # The crates that have examples, by their folder.
 WITH_EXAMPLES = {"node": "p2p-node", "node/client": "p2p-client"}
@@ -36,3 +36,11 @@ def test_programs_of_the_latest_release_compile():
     (workspace / "Cargo.toml").write_text(manifest.replace('{ path = "', f'{{ path = "{ROOT}/'))
     shutil.copy(Path(ROOT, "Cargo.lock"), workspace)
     released.cargo(workspace, "check", "--workspace", "--bins", "--examples")
+
+
+@pytest.mark.compiles
+def test_a_program_that_embeds_a_node_gets_no_mimalloc():
+    """Cargo allows one version of it in a build, so ours would displace the program's own."""
+    crates = run("cargo", "tree", "--locked", "--package=p2p-node", "--edges=normal", "--prefix=none", cwd=ROOT)
+    assert "p2p-heap" in crates
+    assert "mimalloc" not in crates

@@ -1,5 +1,26 @@
-//! The project's only `unsafe` code: the declarations of two functions of glibc, which neither `nix` nor `rustix` wraps.
-//! The daemon's `main` calls one, and `node/src/app/trim.rs` decides when to call the other.
+//! The project's only `unsafe` code: how the daemon allocates memory, and how a node returns free memory to the kernel.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `lib` | two functions of glibc, which neither `nix` nor `rustix` wraps; `node/src/app/trim.rs` decides when to trim |
+//! | `split` | the daemon's global allocator |
+
+mod split;
+
+#[doc(hidden)]
+pub use split::SplitAllocator;
+
+use std::sync::OnceLock;
+
+/// Returns the free pages of a second allocator to the kernel.
+static OTHER_TRIM: OnceLock<fn()> = OnceLock::new();
+
+/// Has [`trim`] also call `other`. The daemon passes mimalloc's function this way, so that a program that embeds a node needs no
+/// mimalloc.
+#[doc(hidden)]
+pub fn also_trim_with(other: fn()) {
+    OTHER_TRIM.get_or_init(|| other);
+}
 
 /// Makes glibc return blocks of 1 MiB or more to the kernel when they are freed. Does nothing without glibc.
 ///
@@ -23,8 +44,7 @@ pub fn fix_thresholds() {
     }
 }
 
-/// Returns the free pages of all threads' arenas to the kernel. Blocks, and locks one arena at a time. Does nothing without
-/// glibc.
+/// Returns the free pages of all threads' arenas to the kernel. Blocks, and locks one arena at a time.
 #[doc(hidden)]
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -34,5 +54,8 @@ pub fn trim() {
             safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
         }
         malloc_trim(0);
+    }
+    if let Some(other) = OTHER_TRIM.get() {
+        other();
     }
 }

@@ -1,7 +1,7 @@
 //! When the node returns free memory to the kernel.
 //!
-//! glibc gives each thread an arena, and shrinks that only from its end. Left alone, every call thread would keep the most that
-//! slow readers have ever made it buffer.
+//! Buffers come from glibc, which gives each thread an arena, and shrinks that only from its end. Left alone, every call thread
+//! would keep the most that slow readers have ever made it buffer.
 
 use p2p_runtime::telemetry::resident_bytes;
 use p2p_transport::flow::Budget;
