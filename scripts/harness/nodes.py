@@ -26,7 +26,8 @@ Settings = Mapping[str, Any] | None
 def binaries(build: bool, *cargo_arguments: str) -> str:
     """Returns the folder of the release binaries, after building them if `build`."""
     if build:
-        command = ["cargo", "build", "--release", "--locked", "-pp2p-node", "-pp2pctl", "-pp2p-traffic"]
+        packages = ["-pp2p-node", "-pp2pctl", "-pp2p-traffic"]
+        command = ["cargo", "build", "--release", "--locked", *packages, "--features=p2p-node/mimalloc"]
         if subprocess.run([*command, *cargo_arguments], cwd=ROOT).returncode != 0:
             raise Trouble("the build failed")
     return str(TARGET / "release")
