@@ -242,6 +242,13 @@ def test_a_stalled_http_body_takes_little_beyond_the_budget(new_cluster, directi
     assert size < limit
 
 
+def test_an_idle_node_reserves_little_memory(new_cluster):
+    """`ulimit -d` and `ulimit -v` count what is reserved, even if it is never used."""
+    node = new_cluster("node", call_threads=THREADS).start("node")
+    wait_for(node.ready, "it is ready")
+    assert memory(node, "VmData") < 256 * MIB
+
+
 def test_the_memory_of_large_messages_is_returned(new_cluster, stack):
     upstream, port = free_ports(2)
     echo = {"Put": grpc.unary_unary_rpc_method_handler(lambda message, _context: message)}
