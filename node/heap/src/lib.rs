@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 /// Returns the free pages of a second allocator to the kernel.
 static OTHER_TRIM: OnceLock<fn()> = OnceLock::new();
 
-/// Has [`trim`] also call `other`. The daemon passes mimalloc's function this way, so that a program that embeds a node needs no
+/// Has [`trim`] and [`trim_this_thread`] call `other`. The daemon passes mimalloc's function this way, so that a program that embeds a node needs no
 /// mimalloc.
 #[doc(hidden)]
 pub fn also_trim_with(other: fn()) {
@@ -55,6 +55,12 @@ pub fn trim() {
         }
         malloc_trim(0);
     }
+    trim_this_thread();
+}
+
+/// Returns the free pages that the second allocator keeps for the calling thread, which no other thread can do.
+#[doc(hidden)]
+pub fn trim_this_thread() {
     if let Some(other) = OTHER_TRIM.get() {
         other();
     }

@@ -81,7 +81,7 @@ impl Node {
             tokio::spawn(follow_cluster(router.registry().clone(), gossip.pool().clone(), gossip.view())),
             tokio::spawn(publish::follow_services(publisher.clone())),
             tokio::spawn(forget_idle(limits.clone(), gossip.pool().clone())),
-            tokio::spawn(super::trim::keep_heap_small()),
+            tokio::spawn(super::trim::keep_heap_small(parts.server.call_threads())),
             tokio::spawn(upkeep::watch_files(publisher.clone())),
         ]
         .into_iter()

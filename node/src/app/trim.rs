@@ -1,12 +1,14 @@
 //! When the node returns free memory to the kernel.
 //!
 //! Buffers come from glibc, which gives each thread an arena, and shrinks that only from its end. Left alone, every call thread
-//! would keep the most that slow readers have ever made it buffer.
+//! would keep the most that slow readers have ever made it buffer. Small blocks come from mimalloc, which keeps free pages for
+//! each thread until that thread returns them.
 
 use p2p_runtime::telemetry::resident_bytes;
 use p2p_transport::flow::Budget;
 use std::time::Duration;
 use tokio::{
+    runtime::Handle,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
@@ -16,10 +18,17 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time between two trims.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Trims the heap for ever, on a thread that serves no calls.
-pub(super) async fn keep_heap_small() {
+/// Trims the heap for ever. The slow part, glibc's, runs on a thread that serves no calls.
+pub(super) async fn keep_heap_small(call_threads: Vec<Handle>) {
     loop {
-        timeout(INTERVAL, much_may_be_free(Budget::global())).await.ok();
+        let is_under_load = timeout(INTERVAL, much_may_be_free(Budget::global())).await.is_ok();
+        // Under load, the threads would need their pages again at once.
+        if !is_under_load {
+            p2p_heap::trim_this_thread();
+            for thread in &call_threads {
+                thread.spawn(async { p2p_heap::trim_this_thread() });
+            }
+        }
         spawn_blocking(p2p_heap::trim).await.ok();
     }
 }
@@ -37,5 +46,31 @@ async fn much_may_be_free(budget: &Budget) {
         if fallen + grown > budget.size() / 4 {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{cell::Cell, thread};
+    use tokio::runtime::Builder;
+
+    thread_local! {
+        static IS_TRIMMED: Cell<bool> = const { Cell::new(false) };
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_call_thread_returns_its_own_pages() {
+        p2p_heap::also_trim_with(|| IS_TRIMMED.set(true));
+        let runtime = Builder::new_current_thread().enable_time().build().unwrap();
+        tokio::spawn(keep_heap_small(vec![runtime.handle().clone()]));
+        sleep(INTERVAL * 2).await;
+
+        // The runtime runs the tasks that wait for it before it looks at its timers.
+        let call_thread = thread::spawn(move || {
+            runtime.block_on(async { sleep(PAUSE).await });
+            IS_TRIMMED.get()
+        });
+        assert!(call_thread.join().unwrap());
     }
 }

@@ -298,6 +298,11 @@ impl Server {
         });
     }
 
+    /// The runtime of each call thread.
+    pub(crate) fn call_threads(&self) -> Vec<Handle> {
+        self.threads.handles()
+    }
+
     /// Admits a connection from `address`, which may be `exempt` from the limit per address, and lets a call thread `serve` it.
     /// The connection counts as that thread's load until `serve` drops the guard. Returns the thread's runtime, or `None` if a
     /// limit has refused the connection.

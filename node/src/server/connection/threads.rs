@@ -69,6 +69,11 @@ impl CallThreads {
         self.main.as_ref()
     }
 
+    /// The threads' runtimes.
+    pub(in crate::server) fn handles(&self) -> Vec<Handle> {
+        self.threads.iter().map(|(thread, _)| thread.clone()).collect()
+    }
+
     /// The metrics of the threads' runtimes and of the current one.
     pub(crate) fn runtimes(&self) -> Vec<RuntimeMetrics> {
         self.threads.iter().map(|(thread, _)| thread.metrics()).chain([Handle::current().metrics()]).collect()
