@@ -94,6 +94,23 @@ def test_an_alarm_needs_a_fault_of_its_subject(subject, is_alert, start, end, is
     assert any(alarms.violations()) != is_sound
 
 
+@pytest.mark.parametrize(
+    ("alert", "end", "is_sound"),
+    [
+        ("P2pMethodFails", 255, True),
+        ("P2pServiceFlaps", 255, True),
+        ("P2pMethodFails", 270, False),
+        ("P2pServiceFails", 255, False),
+    ],
+)
+def test_an_alert_may_outlast_its_fault_by_the_range_of_its_rule(alert, end, is_sound):
+    alarms = Alarms(Ledger(), [], None)
+    alarms.sampled_at = time.monotonic()
+    alarms.faults.append(Fault(("db.orders",), 100, 200))
+    alarms.seen.append(Alarm(alert, "db.orders", True, "", 210, end))
+    assert any(alarms.violations()) != is_sound
+
+
 @pytest.mark.parametrize(("starts", "is_sound"), [([10, 50], False), ([10, 110, 150], True)])
 def test_a_false_finding_must_not_recur(starts, is_sound):
     alarms = Alarms(Ledger(), [], None)

@@ -23,6 +23,8 @@ ALERT_DELAY = 15
 # A minute of the alerts' rules then still has two scrapes.
 SPEED = 6
 SECONDS = {"m": 60, "h": 3600, "d": 86400}
+# The rules of these alerts look back five minutes, so they outlast repeated outages of a service by that long.
+LOOKBACK = dict.fromkeys(("P2pMethodFails", "P2pServiceFlaps"), 5 * SECONDS["m"] / SPEED)
 
 
 def speed_up(rules: str) -> str:
@@ -81,7 +83,8 @@ class Alarms:
         for alert in json.loads(self.prometheus.run("curl -fsS http://127.0.0.1:9090/api/v1/alerts"))["data"]["alerts"]:
             if alert["state"] == "firing":
                 labels = alert["labels"]
-                subject = labels.get("service") or labels.get("node_id", "")
+                service = labels.get("service") or labels.get("method", "").partition("/")[0]
+                subject = service or labels.get("node_id", "")
                 yield Alarm(labels["alertname"], subject, True, alert["annotations"]["summary"])
 
     def record(self, alarms: list[Alarm]) -> None:
@@ -121,7 +124,7 @@ class Alarms:
 
     def is_due(self, alarm: Alarm) -> bool:
         """Whether it was brief, or a fault explains it. A finding may flicker once; an alert may not."""
-        delay = TIMEOUT + ALERT_DELAY * alarm.is_alert
+        delay = LOOKBACK.get(alarm.kind, TIMEOUT) + ALERT_DELAY * alarm.is_alert
         until = -math.inf if alarm.is_alert else alarm.start + TIMEOUT
         for fault in self.faults:
             if alarm.subject in ("", *fault.subjects) and fault.start <= max(until, alarm.start):
