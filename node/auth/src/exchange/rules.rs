@@ -9,6 +9,8 @@ use std::fmt;
 pub enum Mismatch {
     /// No rule of the token's issuer has its audience.
     Audience,
+    /// The caller chose an audience that the token does not have.
+    ChosenAudience,
     /// Rules have its issuer and audience, but other claims differ.
     Claims {
         /// The number of the rule with the fewest differences, from 1.
@@ -22,6 +24,7 @@ impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Audience => f.write_str("claim aud: no rule of this issuer has that audience"),
+            Self::ChosenAudience => f.write_str("claim aud: the ID token lacks the audience of --audience"),
             Self::Claims { rule, differences } => write!(f, "rule {rule}: {}", differences.join("; ")),
         }
     }
@@ -36,6 +39,9 @@ pub fn find_rule<'a>(
     let mut audiences = claims.audiences();
     if let Some(chosen) = audience {
         audiences.retain(|audience| *audience == chosen);
+        if audiences.is_empty() {
+            return Err(Mismatch::ChosenAudience);
+        }
     }
     let mut closest = Mismatch::Audience;
     let mut fewest = usize::MAX;

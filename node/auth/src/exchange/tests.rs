@@ -119,7 +119,8 @@ fn a_mismatch_names_the_claim() {
         let found = outcome(changes, None).unwrap_err();
         assert!(found.contains(why), "{found}");
     }
-    assert!(outcome(json!({}), Some("smoke")).is_err(), "the caller cannot choose an audience that it lacks");
+    let found = outcome(json!({}), Some("smoke")).expect_err("the token lacks that audience");
+    assert!(found.contains("lacks the audience of --audience"), "{found}");
 }
 
 #[test]
