@@ -21,14 +21,20 @@ pytestmark = pytest.mark.namespaces
 NEW = "tcp flags & (syn | ack) == syn"
 
 
-def drop(*matches):
+def drop(*matches, verdict="drop"):
     run("nft", "add table ip wall; add chain ip wall input { type filter hook input priority 0; }")
     for match in matches:
-        run("nft", f"add rule ip wall input {match} drop")
+        run("nft", f"add rule ip wall input {match} {verdict}")
 
 
 def repair():
     run("nft", "delete table ip wall")
+
+
+def ports_connected_to(node):
+    """The local ports of the connections to `node`, as a set for nft."""
+    sockets = run("ss", "-Htn", "state", "established", f"dport = :{node.port}")
+    return "{ " + ", ".join(line.split()[2].rpartition(":")[2] for line in sockets.splitlines()) + " }"
 
 
 def doctor(cluster):
@@ -120,6 +126,18 @@ def test_a_new_connection_moves_from_a_vanished_provider_to_another(new_cluster,
     assert {lost.received.get() for _ in range(lost.received.qsize())} == {b"early"}
 
 
+def test_a_new_connection_survives_pooled_ones_that_have_died_unnoticed(new_cluster, stack):
+    pair = Pair(new_cluster("entry", "provider"))
+    feed = Feed(stack, b"x")
+    port = pair.offer("db", feed.port)
+    with connect(stack, port, b"old") as first, connect(stack, port, b"old") as second:
+        assert first.recv(1) and second.recv(1)
+    assert [feed.ended.get(timeout=PATIENCE) for _ in range(2)] == [b"old", b"old"]
+    drop(f"tcp sport {ports_connected_to(pair.provider)}", verdict="reject with tcp reset")
+    assert connect(stack, port, b"new").recv(1)
+    assert [feed.received.get() for _ in range(feed.received.qsize())] == [b"old", b"old", b"new"]
+
+
 class LaptopAndServer(Pair):
     """The entry node is outbound-only, and the provider is its relay."""
 
@@ -134,9 +152,8 @@ def test_both_ends_of_a_forgotten_connection_are_reset(new_cluster, stack):
     port = pair.offer("db", feed.port)
     old = connect(stack, port, b"old")
     assert old.recv(1)
-    sockets = run("ss", "-Htn", "state", "established", f"dport = :{pair.provider.port}")
-    ports = ", ".join(line.split()[2].rpartition(":")[2] for line in sockets.splitlines())
-    drop(f"tcp sport {{ {ports} }}", f"tcp dport {{ {ports} }}")
+    ports = ports_connected_to(pair.provider)
+    drop(f"tcp sport {ports}", f"tcp dport {ports}")
     # The keepalive alone takes 75 s at one end, and twice that at the other.
     deadline = time.monotonic() + 45
     old.settimeout(45)

@@ -1,7 +1,8 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
 use crate::{
-    Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, PeerStream, Place, forgotten::RECOVERY_GRACE,
+    Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, PeerStream, Place,
+    forgotten::RECOVERY_GRACE, slots::is_in_use,
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_core::{
@@ -191,6 +192,12 @@ impl PeerPool {
         for slot in self.slots.matching(|key, _| key.place.0 == connection.node) {
             slot.remove(connection.as_ref());
         }
+    }
+
+    /// Drops the unused connections for TCP streams to `node`, after one has broken. What has cut off one has probably cut off
+    /// the others, and nothing probes them.
+    pub fn discard_unused(&self, node: &NodeId) {
+        self.slots.remove(|key, slot| key.node() == node && key.class.carries_tcp() && !is_in_use(slot));
     }
 
     /// [`Self::stream`] for a call: a peer that does not respond is reported as unreachable.

@@ -196,7 +196,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn is_in_use(slot: &PeerSlot) -> bool {
+pub(crate) fn is_in_use(slot: &PeerSlot) -> bool {
     slot.is_dialling() || slot.has(PeerConnection::is_held)
 }
 

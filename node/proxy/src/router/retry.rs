@@ -6,6 +6,7 @@
 //! | was not sent, or provably not processed | yes | no |
 //! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
 //! | is a TCP connection that a silent node has yet to accept | the same | no |
+//! | is a TCP connection that broke before it was accepted | yes | no |
 //! | waits for a node that has stopped responding, or is suspect | if idempotent: beside it, at a healthy endpoint | no |
 //! | waits for a process that does not respond, and far longer than usual | the same, except for HTTP | yes, unless a new connection to it works |
 //! | broke, and nothing of a response was passed on | if idempotent; only once if the server itself has cut it | yes |
@@ -122,7 +123,7 @@ impl Call<'_> {
                 // A retry takes the place of the failed attempt.
                 Event::Failed(failed) => {
                     let failed_at = failed.endpoint;
-                    let reason = failed.error.reason;
+                    let reason = self.reason_to_retry(&failed, &request);
                     self.note_for_queue(&failed, &mut attempts);
                     failures.record(failed, &mut attempts);
                     if !request.rewind() {
@@ -185,6 +186,16 @@ impl Call<'_> {
             return Movable::UntilAccepted;
         }
         if self.idempotent && request.is_complete() { Movable::Always } else { Movable::UntilSent }
+    }
+
+    /// Why the `failed` attempt may be repeated. A TCP connection that broke before it was accepted has sent no byte to a
+    /// server. A pooled connection to its node may have died unnoticed, where a direct client would have opened a new one.
+    fn reason_to_retry(&self, failed: &Failed, request: &Resendable) -> RetryReason {
+        let reason = failed.error.reason;
+        if reason == RetryReason::Lost && self.movable(request) == Movable::UntilAccepted {
+            return RetryReason::Closed;
+        }
+        reason
     }
 
     /// Asks the balancer for the endpoint of the first attempt, unless a slot is reserved, and enters that in `attempts`.

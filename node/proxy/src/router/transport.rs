@@ -380,6 +380,7 @@ impl Call<'_> {
             Err(error) => {
                 // The connection broke after the call was sent, which counts against the provider as a broken response does.
                 attempt.broke(&error);
+                pool.discard_unused(node);
                 Err(lost(endpoint, &error))
             }
         }
