@@ -35,6 +35,8 @@ PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operatin
 LASTING = (*STREAMS, "poll")
 # databases.md promises that TCP connections survive it.
 OUTAGE = 15
+# How long an expired connection stays open, with the tunnels in it (design/identity.md).
+LAST_CALLS = 10
 Operation = Callable[[Company, Random], None]
 OPERATIONS: dict[str, Operation] = {}
 
@@ -435,7 +437,7 @@ def short_outage(company: Company, random: Random) -> None:
         return company.entry_of(request) == host.name and (not is_open_tcp or "TimeoutError" in request.error)
 
     def may_expire(request: Request) -> bool:
-        is_cut_off = company.entry_of(request) == host.name and request.opened < start + 2 * OUTAGE
+        is_cut_off = company.entry_of(request) == host.name and request.opened < start + 2 * OUTAGE + LAST_CALLS
         return is_cut_off and request.kind in LASTING and any(company.may_pass(request, it) for it in expiring)
 
     start = time.monotonic()
