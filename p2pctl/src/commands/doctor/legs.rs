@@ -5,6 +5,9 @@ use p2p_core::stats::findings::{self, first_few};
 use p2p_proto::v1::{ExamineResponse, Leg, MemberState};
 use std::collections::BTreeMap;
 
+/// Why it matters that a running member cannot be dialled. A stateful firewall lets its open connections go on.
+const NEW_CONNECTIONS_FAIL: &str = "calls of its services fail whenever they need a new connection";
+
 /// One node's view of the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seen<'a> {
@@ -48,19 +51,32 @@ pub(super) fn broken(seen: &[Seen<'_>], coordinators: &[&str]) -> Vec<Finding> {
         let (relayed, silent): (Vec<_>, Vec<_>) =
             not_direct.into_iter().partition(|(_, leg)| !leg.via.is_empty());
         let examined = seen.iter().any(|seen| seen.by == member);
-        findings.extend(unreached(member, &silent, &reached_by, examined, coordinators.contains(&member)));
-        findings.extend(detoured(member, &relayed));
+        let witnesses = Witnesses { silent: &silent, relayed: &relayed, reached_by: &reached_by };
+        findings.extend(unreached(member, witnesses, examined, coordinators.contains(&member)));
+        // If the member's port is closed to all, the relay has only an old connection, and `unreached` names its users.
+        if silent.is_empty() || !reached_by.is_empty() {
+            findings.extend(detoured(member, &relayed));
+        }
         findings.extend(held_for_dead(member, &answered, seen));
     }
     findings
 }
 
-/// Reports a `member` that does not answer the nodes in `silent`, not even through a relay. The nodes in `reached_by` report no
-/// such problem. `examined` says whether the member has answered p2pctl itself.
+/// The examined nodes, by how they reach one member.
+#[derive(Clone, Copy)]
+struct Witnesses<'a> {
+    /// Those that it does not answer, not even through a relay.
+    silent: &'a [(&'a str, &'a Leg)],
+    /// Those that it answers only through a relay.
+    relayed: &'a [(&'a str, &'a Leg)],
+    /// Those that report no problem.
+    reached_by: &'a [&'a str],
+}
+
+/// Reports a `member` that some nodes cannot reach at all. `examined` says whether the member has answered p2pctl itself.
 fn unreached(
     member: &str,
-    silent: &[(&str, &Leg)],
-    reached_by: &[&str],
+    Witnesses { silent, relayed, reached_by }: Witnesses<'_>,
     examined: bool,
     is_coordinator: bool,
 ) -> Option<Finding> {
@@ -72,7 +88,12 @@ fn unreached(
     let at = if address.is_empty() { String::new() } else { format!(" at {address}") };
     let by = names(silent);
     let considered_alive = silent.iter().all(|(_, leg)| leg.state() == MemberState::Alive);
-    let (what, why) = if reached_by.is_empty() {
+    let (what, why) = if reached_by.is_empty() && !relayed.is_empty() {
+        (
+            format!("{by} cannot reach it{at} ({reason}), and {} only through a relay", names(relayed)),
+            NEW_CONNECTIONS_FAIL,
+        )
+    } else if reached_by.is_empty() {
         let state = match (examined, considered_alive) {
             (true, _) => "it runs, but ",
             (false, true) => "it is still considered alive, but ",
@@ -80,7 +101,11 @@ fn unreached(
         };
         (
             format!("{state}none of the examined nodes ({by}) can reach it{at}: {reason}"),
-            "services that only it provides cannot be called",
+            if examined || considered_alive {
+                NEW_CONNECTIONS_FAIL
+            } else {
+                "services that only it provides cannot be called"
+            },
         )
     } else {
         (
@@ -106,8 +131,8 @@ fn unreached(
             "check the routes and firewalls from {by} to its port; or on its host, set advertise_addresses, and restart it"
         )
     } else if reached_by.is_empty() {
-        "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config unset advertise_addresses` and \
-         `p2pctl config set outbound_only true`; then restart it"
+        "open the port in its firewall and security group; or on its host, set advertise_addresses (behind NAT, \
+         `p2pctl config unset advertise_addresses` and `p2pctl config set outbound_only true`), and restart it"
             .to_owned()
     } else {
         format!(
@@ -245,6 +270,19 @@ mod tests {
         let nowhere = [Leg { address: String::new(), ..leg("w-1", "no address", MemberState::Down) }];
         let found = broken(&[seen("c", &nowhere)]);
         assert_eq!(found[0].what, "none of the examined nodes (c) can reach it: no address");
+    }
+
+    #[test]
+    fn calls_are_not_said_to_work_through_a_relay_if_the_port_is_closed_to_all() {
+        let silent = [leg("w-1", "silent", MemberState::Alive)];
+        let relayed = [Leg { via: "c".into(), ..leg("w-1", "no direct connection", MemberState::Alive) }];
+        let seen = |by, legs| Seen { by, at: "", legs };
+        let [found] = &broken(&[seen("c", &silent), seen("w-2", &relayed)])[..] else {
+            panic!("not one finding")
+        };
+        assert_eq!(found.what, "c cannot reach it at 10.0.0.7:8001 (silent), and w-2 only through a relay");
+        assert!(found.fix.starts_with("open the port"), "{}", found.fix);
+        assert_eq!(broken(&[seen("w-2", &relayed)])[0].check, "relayed_leg");
     }
 
     #[test]
