@@ -6,6 +6,7 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import pytest
@@ -31,10 +32,11 @@ def repair():
     run("nft", "delete table ip wall")
 
 
-def ports_connected_to(node):
-    """The local ports of the connections to `node`, as a set for nft."""
-    sockets = run("ss", "-Htn", "state", "established", f"dport = :{node.port}")
-    return "{ " + ", ".join(line.split()[2].rpartition(":")[2] for line in sockets.splitlines()) + " }"
+def ports_to_provider(pair):
+    """The local ports of the entry node's connections to the provider, as a set for nft."""
+    sockets = run("ss", "-Htnp", "state", "established", f"dport = :{pair.provider.port}").splitlines()
+    ports = [line.split()[2].rpartition(":")[2] for line in sockets if f"pid={pair.entry.pid}," in line]
+    return "{ " + ", ".join(ports) + " }"
 
 
 def doctor(cluster):
@@ -133,7 +135,7 @@ def test_a_new_connection_survives_pooled_ones_that_have_died_unnoticed(new_clus
     with connect(stack, port, b"old") as first, connect(stack, port, b"old") as second:
         assert first.recv(1) and second.recv(1)
     assert [feed.ended.get(timeout=PATIENCE) for _ in range(2)] == [b"old", b"old"]
-    drop(f"tcp sport {ports_connected_to(pair.provider)}", verdict="reject with tcp reset")
+    drop(f"tcp sport {ports_to_provider(pair)}", verdict="reject with tcp reset")
     assert connect(stack, port, b"new").recv(1)
     assert [feed.received.get() for _ in range(feed.received.qsize())] == [b"old", b"old", b"new"]
 
@@ -152,7 +154,7 @@ def test_both_ends_of_a_forgotten_connection_are_reset(new_cluster, stack):
     port = pair.offer("db", feed.port)
     old = connect(stack, port, b"old")
     assert old.recv(1)
-    ports = ports_connected_to(pair.provider)
+    ports = ports_to_provider(pair)
     drop(f"tcp sport {ports}", f"tcp dport {ports}")
     # The keepalive alone takes 75 s at one end, and twice that at the other.
     deadline = time.monotonic() + 45
@@ -162,3 +164,39 @@ def test_both_ends_of_a_forgotten_connection_are_reset(new_cluster, stack):
             pass
     assert feed.ended.get(timeout=max(deadline - time.monotonic(), 1)) == b"old"
     assert connect(stack, port, b"new").recv(1)
+
+
+class PairWithRelay(Pair):
+    """Without call threads, so that the relay's one connection to the provider serves every tunnel for calls."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.entry, self.provider, self.relay = (
+            cluster.start(name, settings={"call_threads": 0}).await_ready() for name in ("entry", "provider", "relay")
+        )
+
+    def echo(self, at):
+        return self.cluster.p2pctl("rpc", "call", "p2p.v1.SystemService/Echo", "{}", "--node=provider", at=at.address)
+
+
+def test_an_old_connection_of_a_relay_hides_no_closed_port(new_cluster, stack):
+    pair = PairWithRelay(new_cluster("entry", "provider", "relay"))
+    feed = Feed(stack, b"x")
+    port = pair.offer("db", feed.port)
+    old = connect(stack, port, b"old")
+    assert old.recv(1)
+    await_alive([pair.entry, pair.provider, pair.relay])
+    pair.echo(at=pair.relay)
+    ports = ports_to_provider(pair)
+    drop(f"tcp sport {ports}", f"tcp dport {ports}", f"tcp dport {pair.provider.port} {NEW}")
+    # The keepalive alone takes 75 s at one end, and twice that at the other.
+    deadline = time.monotonic() + 65
+    connect(stack, port, b"new")
+    status = partial(pair.cluster.attempt, "cluster", "status")
+    wait_for(lambda: "entry cannot connect to it" in status().stdout, "the finding", 45, 1)
+    pair.echo(at=pair.entry)
+    old.settimeout(deadline - time.monotonic())
+    with pytest.raises(ConnectionResetError):
+        while old.recv(99):
+            pass
+    assert feed.ended.get(timeout=max(deadline - time.monotonic(), 1)) == b"old"

@@ -98,13 +98,14 @@ impl ClosedPorts {
 
 #[doc(hidden)]
 impl PeerPool {
-    /// A new connection to a member, which stays out of the pool. An open one says nothing about a stateful firewall.
+    /// A new connection to a member, which stays out of the pool. An open one says nothing about a stateful firewall, and
+    /// neither does a tunnel over the open connections of a relay. So it is dialled as for a TCP stream, with legs of its own.
     pub async fn connect_anew(
         self: &Arc<Self>,
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, DialError> {
-        self.reach(DIAL_TIMEOUT, &(node.clone(), address), &Class::Calls, Paths::Any).await
+        self.reach(DIAL_TIMEOUT, &(node.clone(), address), &Class::Transfers, Paths::Any).await
     }
 
     /// The members whose dials have failed for [`CLOSED_AFTER`], each with the latest error. It is up to date only while

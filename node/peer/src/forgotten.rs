@@ -18,7 +18,7 @@ pub const PING_FEATURE: &str = "ping-connections";
 pub(crate) const RECOVERY_GRACE: Duration = Duration::from_secs(10);
 /// The shortest wait for a response. An outage may have been noticed late, and the backoff after one of 15 s is as long.
 const PING_TIMEOUT_MIN: Duration = Duration::from_secs(16);
-/// How long a new connection is tried. A longer outage ends the connections anyway (`departures`).
+/// How long a new direct connection is tried. No connection needs to survive a longer outage.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -51,14 +51,21 @@ impl PeerPool {
         }
     }
 
-    /// Waits until a new connection to `place` works, and then has both nodes ping their connections with each other. A ping
+    /// Waits until a new connection to `place` works, or the outage is a long one, and then has both nodes ping their connections with each other. A ping
     /// during the outage would be lost, and its backoff would stall an idle stream.
     async fn test_link(self: &Arc<Self>, place: &Place) {
-        let (node, _) = place;
+        let (node, address) = place;
         let began = Instant::now();
-        let Ok(Some(connection)) = timeout(OUTAGE_MAX, self.await_direct_path(place)).await else { return };
-        // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
-        let ping_timeout = began.elapsed() + RECOVERY_GRACE;
+        let (connection, ping_timeout) = match timeout(OUTAGE_MAX, self.await_direct_path(place)).await {
+            // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
+            Ok(Some(direct)) => (direct, began.elapsed() + RECOVERY_GRACE),
+            Ok(None) => return,
+            // The direct path stays dead. If a relay reaches the peer, `departures` does not end its connections.
+            Err(_elapsed) => {
+                let Ok(relayed) = self.get(node, *address).await else { return };
+                (relayed, PING_TIMEOUT_MIN)
+            }
+        };
         self.ping_connections(node, ping_timeout);
 
         let has_feature =

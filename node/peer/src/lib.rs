@@ -325,6 +325,8 @@ impl PeerPool {
             result = Err(DialError::stalled(*address));
         }
         match &result {
+            // A tunnel for calls shares its legs, which may be older than a firewall's rule.
+            Ok(connection) if connection.via().is_some() && !class.carries_tcp() => {}
             Ok(_) => self.closed_ports.record_success(node),
             // The other kinds of dial may not have tried a relay.
             Err(error) if paths == Paths::Any => {

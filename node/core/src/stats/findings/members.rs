@@ -70,7 +70,7 @@ pub fn of_closed_port(node: &str, coordinator: &str, error: &str) -> Finding {
     Kind::NodeUnreachable.finding(
         node,
         format!("it is alive, but {coordinator} cannot connect to it: {error}"),
-        "calls of its services may fail, and its own calls and problems are in no report",
+        "calls of its services may fail, and its own calls and problems may be in no report",
         "open the port in its firewall and security group, or on its host set advertise_addresses; behind NAT, set \
          outbound_only instead, and use a relay"
             .to_owned(),
