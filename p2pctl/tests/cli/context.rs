@@ -67,6 +67,7 @@ fn add_saves_the_given_files_and_no_token() {
         &[
             "context add dana --ca shop/ca_cert.pem",
             "context add dana --endpoint 10.0.0.1:8001",
+            "context add dana --endpoint 10.0.0.1:8001 --ca dana.token",
             &format!("{add} --token a.b.c"),
             &format!("{add} --token -"),
             &format!("{add} --token @missing.token"),

@@ -7,6 +7,7 @@ use crate::{
     session::{Session, TokenSource},
 };
 use clap::Args;
+use p2p_node::identity::pem;
 use std::path::{self, Path, PathBuf};
 
 /// Saves an endpoint and the paths of credential files as a context
@@ -79,6 +80,11 @@ fn context_of(name: &str, session: &Session<'_>) -> Result<Context, Failure> {
             .hint("Pass --token @FILE, or leave out --token and unset P2PCTL_TOKEN"));
         }
     };
+    for file in [&global.ca, &global.cert].into_iter().flatten() {
+        if let Err(reason) = pem::certificates(&session.read(file)?) {
+            return Err(Failure::usage(format!("{}: {reason}", file.display())));
+        }
+    }
     session.connect_options()?;
     Ok(context)
 }
