@@ -5,9 +5,6 @@ use p2p_core::stats::findings::{self, first_few};
 use p2p_proto::v1::{ExamineResponse, Leg, MemberState};
 use std::collections::BTreeMap;
 
-/// Why it matters that a running member cannot be dialled. A stateful firewall lets its open connections go on.
-const NEW_CONNECTIONS_FAIL: &str = "calls of its services fail whenever they need a new connection";
-
 /// One node's view of the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seen<'a> {
@@ -53,8 +50,8 @@ pub(super) fn broken(seen: &[Seen<'_>], coordinators: &[&str]) -> Vec<Finding> {
         let examined = seen.iter().any(|seen| seen.by == member);
         let witnesses = Witnesses { silent: &silent, relayed: &relayed, reached_by: &reached_by };
         findings.extend(unreached(member, witnesses, examined, coordinators.contains(&member)));
-        // If the member's port is closed to all, the relay has only an old connection, and `unreached` names its users.
-        if silent.is_empty() || !reached_by.is_empty() {
+        // Where some nodes find no relay, the others may have one only over an old connection. `unreached` names them.
+        if silent.is_empty() {
             findings.extend(detoured(member, &relayed));
         }
         findings.extend(held_for_dead(member, &answered, seen));
@@ -88,30 +85,29 @@ fn unreached(
     let at = if address.is_empty() { String::new() } else { format!(" at {address}") };
     let by = names(silent);
     let considered_alive = silent.iter().all(|(_, leg)| leg.state() == MemberState::Alive);
-    let (what, why) = if reached_by.is_empty() && !relayed.is_empty() {
-        (
-            format!("{by} cannot reach it{at} ({reason}), and {} only through a relay", names(relayed)),
-            NEW_CONNECTIONS_FAIL,
-        )
-    } else if reached_by.is_empty() {
+    let what = if reached_by.is_empty() && relayed.is_empty() {
         let state = match (examined, considered_alive) {
             (true, _) => "it runs, but ",
             (false, true) => "it is still considered alive, but ",
             (false, false) => "",
         };
-        (
-            format!("{state}none of the examined nodes ({by}) can reach it{at}: {reason}"),
-            if examined || considered_alive {
-                NEW_CONNECTIONS_FAIL
-            } else {
-                "services that only it provides cannot be called"
-            },
-        )
+        format!("{state}none of the examined nodes ({by}) can reach it{at}: {reason}")
     } else {
-        (
-            format!("{by} cannot reach it{at} ({reason}); no such problem at {}", first_few(reached_by)),
-            "calls from one to the other fail; and if more such connections break, each side considers the other down",
+        let mut others: Vec<String> = reached_by.iter().map(ToString::to_string).collect();
+        others.extend(relayed.iter().map(|(by, leg)| format!("{by} (via {})", leg.via)));
+        // Only the node that p2pctl asks first opens new connections.
+        format!(
+            "{by} cannot reach it{at} ({reason}); {} can, but perhaps only over old connections",
+            first_few(others)
         )
+    };
+    let why = if !reached_by.is_empty() {
+        "calls from one to the other fail whenever they need a new connection; and if more such connections break, each \
+         side considers the other down"
+    } else if examined || considered_alive {
+        "calls of its services fail whenever they need a new connection"
+    } else {
+        "services that only it provides cannot be called"
     };
     let fix = if leg.stalls {
         format!(
@@ -136,8 +132,8 @@ fn unreached(
             .to_owned()
     } else {
         format!(
-            "on the host of {}, run `nc -vz {}`: check firewalls and routes between the two, or set advertise_addresses of \
-             {member} to an address that all nodes can reach",
+            "on the host of {}, run `nc -vz {}`: open the port in the firewall and security group of {member}, check the routes \
+             between the two, or set advertise_addresses of {member} to an address that all nodes can reach",
             silent.first().map_or("", |(by, _)| by),
             address.rsplit_once(':').map_or(address.clone(), |(host, port)| {
                 format!("{} {port}", host.trim_matches(['[', ']']))
@@ -247,7 +243,7 @@ mod tests {
         assert_eq!(found.len(), 1);
         assert_eq!(
             found[0].what,
-            "c, w-2 cannot reach it at 10.0.0.7:8001 (no answer in time); no such problem at w-3"
+            "c, w-2 cannot reach it at 10.0.0.7:8001 (no answer in time); w-3 can, but perhaps only over old connections"
         );
         assert!(found[0].fix.contains("on the host of c, run `nc -vz 10.0.0.7 8001`"), "{}", found[0].fix);
 
@@ -280,7 +276,10 @@ mod tests {
         let [found] = &broken(&[seen("c", &silent), seen("w-2", &relayed)])[..] else {
             panic!("not one finding")
         };
-        assert_eq!(found.what, "c cannot reach it at 10.0.0.7:8001 (silent), and w-2 only through a relay");
+        assert_eq!(
+            found.what,
+            "c cannot reach it at 10.0.0.7:8001 (silent); w-2 (via c) can, but perhaps only over old connections"
+        );
         assert!(found.fix.starts_with("open the port"), "{}", found.fix);
         assert_eq!(broken(&[seen("w-2", &relayed)])[0].check, "relayed_leg");
     }
