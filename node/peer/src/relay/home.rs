@@ -2,10 +2,10 @@
 
 use super::{
     TUNNEL_ID, Tunnel,
-    path::direct,
+    path::{dialable_address, direct},
     tunnel::{self, pipe},
 };
-use crate::{Class, PeerConnection, PeerPool};
+use crate::{Class, DIAL_TIMEOUT, Paths, PeerConnection, PeerPool};
 use futures_util::{
     StreamExt as _,
     stream::{FuturesUnordered, select_all},
@@ -19,7 +19,7 @@ use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use rand::seq::IteratorRandom as _;
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{interval, sleep, timeout},
 };
 use tonic::{Status, Streaming};
@@ -36,6 +36,8 @@ const CHECK_SOON: Duration = Duration::from_secs(5);
 const CHECK_LATER: Duration = Duration::from_secs(300);
 /// The number of members that one check asks to dial this node.
 const ASKED: usize = 3;
+/// The most checks of other nodes that this one dials at a time. A member chooses its address, and could flood a host otherwise.
+const DIAL_BACKS_MAX: usize = 16;
 /// The most tunnels that are being accepted from one relay at a time, so that it cannot make this node hold more.
 const ACCEPTING_MAX: usize = 256;
 
@@ -47,6 +49,16 @@ pub(crate) struct Reachability {
     home_count: Gauge,
     /// 1 while the members that were asked cannot dial this node.
     undialable: Gauge,
+    dial_backs: DialBacks,
+}
+
+#[derive(Debug)]
+struct DialBacks(Semaphore);
+
+impl Default for DialBacks {
+    fn default() -> Self {
+        Self(Semaphore::new(DIAL_BACKS_MAX))
+    }
 }
 
 impl Reachability {
@@ -202,10 +214,18 @@ async fn accept(pool: &Arc<PeerPool>, relay: PeerConnection, offered: IncomingTu
     }
 }
 
-/// Whether `node` responds to a probe over a direct connection.
+/// Whether `node` responds to a probe over a new direct connection. An open one says nothing about a stateful firewall.
 pub(super) async fn dial_back(pool: &Arc<PeerPool>, node: &NodeId) -> bool {
-    let probe = async { Some(direct(pool, node, &Class::Calls).await.ok()?.as_ref().probe().await) };
-    timeout(REQUEST_TIMEOUT, probe).await == Ok(Some(true))
+    let Some(address) = dialable_address(&pool.view.borrow(), node) else { return false };
+    let place = (node.clone(), address);
+    let _permit = pool.relays.reachability.dial_backs.0.acquire().await;
+    let probe = async {
+        match pool.reach(DIAL_TIMEOUT, &place, &Class::Calls, Paths::Direct).await {
+            Ok(connection) => connection.as_ref().probe().await,
+            Err(_) => false,
+        }
+    };
+    timeout(REQUEST_TIMEOUT, probe).await == Ok(true)
 }
 
 /// Whether one of a few members reaches this node; `None` if none responds.

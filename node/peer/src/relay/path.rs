@@ -589,7 +589,7 @@ pub(super) async fn direct(
 }
 
 /// The address of `node`, unless it is unknown or outbound-only.
-fn dialable_address(view: &View, node: &NodeId) -> Option<SocketAddr> {
+pub(super) fn dialable_address(view: &View, node: &NodeId) -> Option<SocketAddr> {
     let address = view.members.get(node)?.address?;
     if address == OUTBOUND_ONLY { None } else { Some(address) }
 }

@@ -1,6 +1,6 @@
-//! The long timers of relays, in virtual time.
+//! The long timers of relays, in virtual time, and the check whether a node can be dialled.
 
-use super::pool;
+use super::{accepting, pool};
 use futures_util::{StreamExt as _, stream};
 use p2p_core::{
     Epoch, NodeId,
@@ -73,4 +73,23 @@ async fn a_dialable_node_notices_a_later_firewall() {
         timeout_at(start + Duration::from_secs(seconds), &mut checks).await.unwrap_err();
         assert_eq!(pool.is_undialable(), expected, "after {seconds} s");
     }
+}
+
+#[tokio::test]
+async fn an_open_connection_does_not_prove_that_a_node_can_be_dialled() {
+    let directory = tempfile::tempdir().unwrap();
+    let pool = pool(directory.path(), 8);
+    let advertise = |address| {
+        let (node, member) = outbound_only(&"c".parse().unwrap());
+        let member = MemberView { address: Some(address), ..member };
+        pool.view.send_replace(Arc::new([(node.clone(), member)].into_iter().collect()));
+        node
+    };
+    let (open, _serving) = accepting(&pool).await;
+    assert!(pool.dial_back(&advertise(open)).await);
+
+    let (closed, _serving) = accepting(&pool).await;
+    let node = advertise(closed);
+    let _only_connection = pool.get(&node, closed).await.unwrap();
+    assert!(!pool.dial_back(&node).await);
 }
