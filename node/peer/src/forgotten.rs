@@ -51,8 +51,8 @@ impl PeerPool {
         }
     }
 
-    /// Waits until a new connection to `place` works, or the outage is a long one, and then has both nodes ping their connections with each other. A ping
-    /// during the outage would be lost, and its backoff would stall an idle stream.
+    /// Waits until a new connection to `place` works, or the outage is a long one, and then has both nodes ping their
+    /// connections with each other. A ping during a short outage would be lost, and its backoff would stall an idle stream.
     async fn test_link(self: &Arc<Self>, place: &Place) {
         let (node, address) = place;
         let began = Instant::now();
