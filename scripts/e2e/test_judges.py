@@ -63,7 +63,10 @@ def test_a_crash_excuses_only_what_was_in_flight_or_has_no_other_way(crashed, ki
     company = Company(Ledger())
     company.providers = {it: [company.primary, company.standby] for it in company.providers}
     request = Request("web-1", "shop", kind, "brief", "", "reset", start, start, start, start + 2)
-    assert company.is_lost_in_crash(request, hosts[crashed], 100) == is_excused
+    at_the_crash = company.as_it_is()
+    company.primary, company.standby = company.standby, company.primary
+    company.providers["shop-api"].pop()
+    assert at_the_crash.is_lost_in_crash(request, hosts[crashed], 100) == is_excused
 
 
 def test_a_silent_client_hangs():

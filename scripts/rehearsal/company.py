@@ -8,6 +8,7 @@ watch-1        Prometheus without secrets, whose alerts are judged
 office         no node: another Prometheus, and clients of `services connect`, with tokens
 """
 
+import copy
 import functools
 import itertools
 import json
@@ -251,6 +252,13 @@ class Company:
 
     def has_outlived_token(self, request: Request) -> bool:
         return request.host == self.office.name and request.is_on_stream and request.end - request.opened > 600
+
+    def as_it_is(self) -> "Company":
+        """A copy that keeps today's hosts and roles. Requests are judged at the end, when the standby may have been promoted."""
+        frozen = copy.copy(self)
+        frozen.nodes = dict(self.nodes)
+        frozen.providers = {service: list(hosts) for service, hosts in self.providers.items()}
+        return frozen
 
     def entry_of(self, request: Request) -> str:
         return "web-1" if request.host in (self.office.name, self.laptop.name) else request.host

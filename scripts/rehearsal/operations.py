@@ -49,13 +49,16 @@ def operation(function: Operation) -> Operation:
 @contextmanager
 def crash_of(company: Company, host: Host) -> Iterator[None]:
     company.ledger.note(f"  {host.name} crashes")
-    now = time.monotonic()
+    now, then = time.monotonic(), company.as_it_is()
+    detour = Window("a relay may be the first to reach a node that returns", lambda _: True)
     with (
-        company.ledger.tolerating("a node on the way has crashed", lambda it: company.is_lost_in_crash(it, host, now)),
+        company.ledger.tolerating("a node on the way has crashed", lambda it: then.is_lost_in_crash(it, host, now)),
         company.alarms.fault(host.name, *company.providers),
     ):
         yield
         company.settle()
+    detour.close()
+    company.detours.append(detour)
 
 
 def await_renewal(host: Host) -> None:
@@ -216,10 +219,11 @@ def is_resumed(company: Company, request: Request) -> bool:
 def restart(company: Company, host: Host) -> None:
     ledger = company.ledger
     ledger.note(f"  {host.name} restarts")
+    then = company.as_it_is()
     with (
-        ledger.tolerating(PORTS_PAUSE, lambda it: company.entry_of(it) == host.name and not is_resumed(company, it)),
+        ledger.tolerating(PORTS_PAUSE, lambda it: then.entry_of(it) == host.name and not is_resumed(then, it)),
         ledger.tolerating(
-            ENDS_WITH_NODE, lambda it: it.kind in LASTING and company.may_pass(it, host) and not is_resumed(company, it)
+            ENDS_WITH_NODE, lambda it: it.kind in LASTING and then.may_pass(it, host) and not is_resumed(then, it)
         ),
     ):
         host.restart_node()
@@ -253,6 +257,8 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
     ):
         list(pool.map(Host.restart_node, company.nodes.values()))
         company.settle()
+    # A relay may be the first to reach a node that returns, also for a connection that was opened long before.
+    company.detours.append(Window("resumed", lambda it: is_resumed(company, it), start=0, end=time.monotonic()))
     for host in company.nodes.values():
         expect(host.metrics()["p2p_tcp_restart_resets_total"], 0, f"connections that {host.name} has reset")
     # What such a client wrote was dropped. Its node rightly reports that for 15 minutes, or until it restarts.
@@ -438,9 +444,9 @@ def short_outage(company: Company, random: Random) -> None:
 
     def may_expire(request: Request) -> bool:
         is_cut_off = company.entry_of(request) == host.name and request.opened < start + 2 * OUTAGE + LAST_CALLS
-        return is_cut_off and request.kind in LASTING and any(company.may_pass(request, it) for it in expiring)
+        return is_cut_off and request.kind in LASTING and any(then.may_pass(request, it) for it in expiring)
 
-    start = time.monotonic()
+    start, then = time.monotonic(), company.as_it_is()
     company.ledger.may_fail.append(
         Window("a certificate expires in an outage (databases.md)", may_expire, end=start + CERTIFICATE_TTL)
     )
