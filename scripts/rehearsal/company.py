@@ -254,7 +254,7 @@ class Company:
         return request.host == self.office.name and request.is_on_stream and request.end - request.opened > 600
 
     def as_it_is(self) -> "Company":
-        """A copy that keeps today's hosts and roles. Requests are judged at the end, when the standby may have been promoted."""
+        """A copy that keeps the present hosts and roles, because requests are judged only at the end."""
         frozen = copy.copy(self)
         frozen.nodes = dict(self.nodes)
         frozen.providers = {service: list(hosts) for service, hosts in self.providers.items()}
