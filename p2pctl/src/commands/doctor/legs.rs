@@ -62,11 +62,11 @@ pub(super) fn broken(seen: &[Seen<'_>], coordinators: &[&str]) -> Vec<Finding> {
 /// The examined nodes, by how they reach one member.
 #[derive(Clone, Copy)]
 struct Witnesses<'a> {
-    /// Those that it does not answer, not even through a relay.
+    /// The nodes that the member does not answer, not even through a relay.
     silent: &'a [(&'a str, &'a Leg)],
-    /// Those that it answers only through a relay.
+    /// The nodes that the member answers only through a relay.
     relayed: &'a [(&'a str, &'a Leg)],
-    /// Those that report no problem.
+    /// The nodes that report no problem with the member.
     reached_by: &'a [&'a str],
 }
 
