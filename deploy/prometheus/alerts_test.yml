@@ -259,7 +259,7 @@ tests:
               action: "Run `p2pctl doctor` to see which, and why."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeimpaired
 
-  # scripts/e2e/test_pages.py generates crash loops and single outages.
+  # scripts/e2e/test_alerts.py generates crash loops and single outages.
   - name: a server that keeps crashing pages once
     interval: 1m
     input_series:
