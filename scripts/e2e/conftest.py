@@ -17,7 +17,7 @@ from harness.host import Host, prepare_hosts
 from harness.nodes import Cluster
 from harness.process import ROOT
 
-from .support.node_pair import Pair
+from .support.node_pair import Pair, start_pair
 
 # grpcio reads these when it is imported.
 os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR")
@@ -96,7 +96,7 @@ def new_cluster(binaries: Path, stack: ExitStack, request: pytest.FixtureRequest
 
 @pytest.fixture
 def pair(new_cluster: Callable[..., Cluster]) -> Pair:
-    return Pair(new_cluster("entry", "provider"))
+    return start_pair(new_cluster("entry", "provider"))
 
 
 @pytest.fixture

@@ -15,6 +15,8 @@ import pytest
 
 from harness.process import PATIENCE, free_ports, wait_for
 
+from .support.mesh import Mesh
+
 APP = """
 import itertools, os, signal, threading, time
 release, numbers = os.environ["RELEASE"], itertools.count(1)
@@ -57,33 +59,33 @@ while not is_open():
 """
 
 
-class Site:
+class Gunicorns(Mesh):
     """The coordinator c with a listener for `api`, and a gunicorn for each `HOST-INSTANCE` of `servers`."""
 
     def __init__(self, new_cluster, stack, *servers, check=("--health-url=/up",), release="good"):
         hosts = sorted({server[0] for server in servers} - {"c"})
-        self.cluster, self.stack = new_cluster("c", *hosts), stack
+        super().__init__(new_cluster("c", *hosts))
+        self.stack = stack
         Path("app.py").write_text(APP)
         Path("restart.py").write_text(RESTART)
         self.port, *ports = free_ports(1 + len(servers))
         listeners = [{"listen": self.port, "service": "api", "protocol": "http"}]
-        nodes = {"c": self.cluster.start("c", settings={"listeners": listeners}).await_ready()}
-        nodes |= {host: self.cluster.start(host) for host in hosts}
+        self.start("c", {"listeners": listeners})
+        for host in hosts:
+            self.start(host)
         for server, port in zip(servers, ports, strict=True):
             Path(f"{server}.port").write_text(str(port))
             stack.callback(self.kill, Path(f"{server}.pid").resolve())
-            self.restart(server, release)
+            self.install(server, release)
             host, instance = server.split("-")
-            flags = [f"--upstream=http://127.0.0.1:{port}", "--protocol=http", f"--instance={instance}", *check]
-            self.cluster.p2pctl("services", "register", "api", *flags, at=nodes[host].await_ready().address)
-        wait_for(lambda: [it["state"] for it in self.providers()] == ["serving"] * len(servers), "all serve")
-        self.cluster.p2pctl("policy", "allow", "api", "--workload=app", f"--user={os.geteuid()}", "--nodes=c")
+            self.register(host, "api", port, "http", f"--instance={instance}", *check)
+        self.await_instances("c", "api", len(servers))
+        self.allow("api", ["c"])
 
     def providers(self):
-        items = json.loads(self.cluster.p2pctl("services", "list", "-ojson"))["items"]
-        return items[0]["providers"] if items else []
+        return self.instances("c", "api")
 
-    def restart(self, server, release):
+    def install(self, server, release):
         subprocess.run([sys.executable, "restart.py", server, release], check=True)
 
     def kill(self, pid_file):
@@ -127,7 +129,7 @@ HOSTS = ["a-default", "b-default", "d-default"]
     ids=["crashes", "cannot-load", "returns-500"],
 )
 def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, stack, release, check, why):
-    site = Site(new_cluster, stack, *HOSTS, check=check)
+    site = Gunicorns(new_cluster, stack, *HOSTS, check=check)
     site.load()
     said, restarted = site.deploy(1, release)
     assert restarted == HOSTS[:1] and why in said
@@ -141,14 +143,14 @@ def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, 
 
 @pytest.mark.parametrize(("release", "pause"), [("returns-500", 0.15), ("calls-hang", 0.03)])
 def test_a_bad_release_reaches_one_host_even_if_few_of_its_calls_end(new_cluster, stack, release, pause):
-    site = Site(new_cluster, stack, *HOSTS)
+    site = Gunicorns(new_cluster, stack, *HOSTS)
     site.load(pause, timeout=1)
     said, restarted = site.deploy(1, release)
     assert restarted == HOSTS[:1] and "calls have failed" in said
 
 
 def test_without_traffic_the_last_check_finds_a_crash_or_a_hang(new_cluster, stack):
-    site = Site(new_cluster, stack, *HOSTS[:2], check=["--health-url=/up", "--health-interval=1h"])
+    site = Gunicorns(new_cluster, stack, *HOSTS[:2], check=["--health-url=/up", "--health-interval=1h"])
     said, restarted = site.deploy(1, "crashes", "-ojson")
     report = json.loads(said.partition("\n}")[0] + "}")
     assert restarted == HOSTS[:1] and (report["deployed"], report["failed"]) == ([], [{"node_id": "a"}])
@@ -163,8 +165,8 @@ def test_without_traffic_the_last_check_finds_a_crash_or_a_hang(new_cluster, sta
 
 @pytest.mark.parametrize("servers", [HOSTS[:2], ["c-blue", "c-green"]], ids=["hosts", "replicas"])
 def test_a_fix_goes_first_to_the_instance_whose_calls_fail(new_cluster, stack, servers):
-    site = Site(new_cluster, stack, *servers)
-    site.restart(servers[1], "returns-500")
+    site = Gunicorns(new_cluster, stack, *servers)
+    site.install(servers[1], "returns-500")
     failures = site.load()
     wait_for(lambda: "calls fail with" in site.providers()[1].get("ejection", ""), "the ejection", pause=0.3)
     assert site.deploy(0, "good", "--min-healthy=1s", server="{node}-{instance}")[1] == servers[::-1]
@@ -172,7 +174,7 @@ def test_a_fix_goes_first_to_the_instance_whose_calls_fail(new_cluster, stack, s
 
 
 def test_replicas_on_one_host_are_deployed_one_at_a_time(new_cluster, stack):
-    site = Site(new_cluster, stack, "a-blue", "a-default")
+    site = Gunicorns(new_cluster, stack, "a-blue", "a-default")
     assert "put {instance} in the command" in site.deploy(1, "good")[0]
     failures = site.load()
     said, restarted = site.deploy(0, "good", "--min-healthy=1s", server="a-{instance}")
@@ -180,7 +182,7 @@ def test_replicas_on_one_host_are_deployed_one_at_a_time(new_cluster, stack):
 
 
 def test_the_last_good_server_is_kept_if_the_host_before_fails_during_its_drain(new_cluster, stack):
-    site = Site(new_cluster, stack, *HOSTS[:2])
+    site = Gunicorns(new_cluster, stack, *HOSTS[:2])
     site.load()
     Path("restarted").write_text("")
     command = ["services", "deploy", "api", "--all", "--min-healthy=1s", "--"]
@@ -196,7 +198,7 @@ def test_the_last_good_server_is_kept_if_the_host_before_fails_during_its_drain(
 @pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.release)])
 @pytest.mark.parametrize("release", ["flaky", "idle"])
 def test_good_releases_raise_no_alarm(new_cluster, stack, release, count):
-    site = Site(new_cluster, stack, *HOSTS, release=release)
+    site = Gunicorns(new_cluster, stack, *HOSTS, release=release)
     if release == "flaky":
         site.load()
     for _ in range(count):

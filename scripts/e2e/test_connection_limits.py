@@ -2,44 +2,28 @@
 
 import json
 import socket
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from harness.process import PATIENCE, run, wait_for
 
+from .support.mesh import Mesh
 from .support.node_pair import Pair
-from .support.web_server import serve
+from .support.server import serve_http
 
 LIMIT = 30
 
 
-class SmallPair(Pair):
-    def __init__(self, cluster, socket_path):
-        self.cluster = cluster
-        settings = {"connections_max": LIMIT, "listen_socket": str(socket_path)}
-        self.entry = cluster.start("entry", settings=settings).await_ready()
-        self.provider = self.start("provider")
-
-
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
 def test_the_log_the_list_and_doctor_name_the_limit(new_cluster, binaries, stack, protocol):
-    finish = threading.Event()
-
-    class Slow(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response_only(200)
-            self.send_header("content-length", 1)
-            self.end_headers()
-            finish.wait(2 * PATIENCE)
-
     cluster = new_cluster("entry", "provider")
     socket_path = Path(cluster.directory, "node.sock")
-    pair = SmallPair(cluster, socket_path)
-    port = pair.offer("slow", serve(stack, ThreadingHTTPServer, Slow), protocol)
-    stack.callback(finish.set)
+    mesh = Mesh(cluster)
+    entry = mesh.start("entry", {"connections_max": LIMIT, "listen_socket": str(socket_path)})
+    pair = Pair(mesh, entry, mesh.start("provider"))
+    server = serve_http(stack, lambda request: request.respond_without_end({"content-length": "1"}))
+    port = pair.offer("slow", server, protocol)
 
     def is_served():
         try:

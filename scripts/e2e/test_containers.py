@@ -4,23 +4,19 @@ import json
 import os
 import signal
 import socket
-import socketserver
 import subprocess
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from http.client import HTTPConnection, HTTPException
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-import grpc
 import pytest
 
 from harness import namespaces
 from harness.process import ROOT, Trouble, run, wait_for
-from harness.service_manager import ServiceManager
 
-from .support.echo import Echo, connect, echoes
+from .support.echo_client import connect, echoes
+from .support.mesh import Mesh
+from .support.server import serve_grpc, serve_http, serve_tcp
 
 TCP, HTTP, GRPC = 15432, 18080, 18000
 # As host-gateway is: on no project's own bridge.
@@ -91,52 +87,38 @@ def as_workload(name):
     return [True, (200, name), (200, name)]
 
 
-class Web(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-
-    def do_GET(self):
-        caller = self.headers.get("p2p-principal", "").encode()
-        self.send_response_only(200)
-        self.send_header("content-length", str(len(caller)))
-        self.end_headers()
-        self.wfile.write(caller)
+def name_the_caller(request):
+    request.respond(200, request.headers.get("p2p-principal", "").encode())
 
 
-class Site:
+def name_the_grpc_caller(_message, context):
+    return dict(context.invocation_metadata())["p2p-principal"].encode()
+
+
+class ContainerHost(Mesh):
     """The host `web` with its listeners, and the coordinator `c` with a server of each protocol."""
 
     def __init__(self, new_cluster, stack, listeners=LISTENERS):
         namespaces.create_bridge()
         network("docker0", 17)
-        socketserver.ThreadingTCPServer.daemon_threads = True
-        for server in socketserver.ThreadingTCPServer(("", 7000), Echo), ThreadingHTTPServer(("", 7001), Web):
-            threading.Thread(target=server.serve_forever, daemon=True).start()
-        who = grpc.unary_unary_rpc_method_handler(
-            lambda _, it: dict(it.invocation_metadata())["p2p-principal"].encode()
-        )
-        self.server = grpc.server(
-            ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("shop.Who", {"Ask": who})]
-        )
-        self.server.add_insecure_port("127.0.0.1:7002")
-        self.server.start()
-        self.cluster = new_cluster("c", "web", "old")
+        super().__init__(new_cluster("c", "web", "old"))
+        db = serve_tcp(stack)
+        api = serve_http(stack, name_the_caller, keeps_alive=True)
+        who = serve_grpc(stack, {"shop.Who/Ask": name_the_grpc_caller})
         services = [
-            {"name": "db", "upstream": "tcp://127.0.0.1:7000"},
-            {"name": "api", "upstream": "http://127.0.0.1:7001", "protocol": "http"},
-            {"name": "shop.Who", "upstream": "http://127.0.0.1:7002"},
+            {"name": "db", "upstream": f"tcp://127.0.0.1:{db}"},
+            {"name": "api", "upstream": f"http://127.0.0.1:{api}", "protocol": "http"},
+            {"name": "shop.Who", "upstream": f"http://127.0.0.1:{who}"},
         ]
-        self.coordinator = self.cluster.start("c", settings={"services": services}).await_ready()
-        self.manager = stack.enter_context(closing(ServiceManager()))
-        settings = {"listeners": listeners, "register_remote_upstreams": True}
-        self.web = self.cluster.start("web", settings=settings, before=self.manager.environment)
-        wait_for(
-            lambda: self.web.ready() and self.at_web("services list").stdout.count(" serving") == 3, "the services"
-        )
+        self.start("c", {"services": services})
+        self.web = self.start_managed(stack, "web", {"listeners": listeners, "register_remote_upstreams": True})
+        for service in SERVICES:
+            self.await_state("web", service)
 
     def at_web(self, line):
         return self.cluster.attempt(*line.split(), at=self.web.address)
 
-    def allow(self, workload, *flags, nodes="web"):
+    def admit(self, workload, *flags, nodes="web"):
         for service in SERVICES:
             self.cluster.p2pctl("policy", "allow", service, f"--workload={workload}", f"--nodes={nodes}", *flags)
 
@@ -146,14 +128,14 @@ class Site:
 
 @pytest.fixture
 def site(new_cluster, stack):
-    return lambda *arguments: Site(new_cluster, stack, *arguments)
+    return lambda *arguments: ContainerHost(new_cluster, stack, *arguments)
 
 
 @pytest.mark.namespaces
 def test_each_project_is_its_own_workload_whatever_its_subnet(site):
     site = site()
-    site.allow("shop", "--interface=br-shop*")
-    site.allow("wiki", "--interface=br-wiki", "--user=0")
+    site.admit("shop", "--interface=br-shop*")
+    site.admit("wiki", "--interface=br-wiki", "--user=0")
     for names in ["br-shop", "br-wiki", "br-shop-db"], ["br-wiki", "br-shop-db", "br-shop"]:
         for number, name in enumerate(names, 18):
             network(name, number)
@@ -169,7 +151,7 @@ def test_each_project_is_its_own_workload_whatever_its_subnet(site):
 @pytest.mark.namespaces
 def test_a_rule_against_ipv6_locks_out_no_ipv4_container(site):
     site = site()
-    site.allow("shop", "--interface=br-shop")
+    site.admit("shop", "--interface=br-shop")
     network("br-shop", 18)
     for kind in "prohibit", "blackhole":
         run("ip", "-6", "rule", "add", kind)
@@ -179,8 +161,8 @@ def test_a_rule_against_ipv6_locks_out_no_ipv4_container(site):
 @pytest.mark.namespaces
 def test_a_stranger_is_reset_even_with_a_token_and_an_open_rule(site):
     site = site([*LISTENERS, {"listen": "172.18.0.1:15433", "service": "db"}])
-    site.allow("all", "--interface=br-*")
-    site.allow("elsewhere", "--interface=docker0", nodes="c")
+    site.admit("all", "--interface=br-*")
+    site.admit("elsewhere", "--interface=docker0", nodes="c")
     for service in SERVICES:
         site.cluster.p2pctl("policy", "allow", service, "--caller=anonymous", "--caller=token")
     token = site.cluster.p2pctl("token", "issue", "--subject=ann", "--scope=*")
@@ -235,7 +217,7 @@ def test_the_advice_for_a_refused_bridge_admits_it(site):
 @pytest.mark.namespaces
 def test_a_web_page_gets_no_rights_of_a_container_or_a_user(site):
     site = site()
-    site.allow("shop", "--interface=br-shop", "--user=0")
+    site.admit("shop", "--interface=br-shop", "--user=0")
     network("br-shop", 18)
     for machine in "br-shop", None:
         for headers in {"origin": "https://evil.example"}, {"sec_fetch_site": "cross-site"}, {"host": "evil.example"}:
@@ -251,12 +233,12 @@ def test_a_web_page_gets_no_rights_of_a_container_or_a_user(site):
 @pytest.mark.namespaces
 def test_connections_of_a_bridge_last_exactly_as_long_as_its_rights(site):
     site = site()
-    site.allow("shop", "--interface=br-shop")
+    site.admit("shop", "--interface=br-shop")
     network("br-shop", 18)
     session = connect("br-shop", HOST, TCP)
     assert echoes(session)
     site.at_web("config reload").check_returncode()
-    site.manager.restart(site.web)
+    site.restart("web")
     assert echoes(session)
 
     kept_alive = connect("br-shop", HOST, GRPC)
@@ -270,12 +252,10 @@ def test_connections_of_a_bridge_last_exactly_as_long_as_its_rights(site):
     assert echoes(session)
 
     # The workload loses its bridge while the node is away.
-    site.web.forget_connection()
-    site.manager.stop_for_restart(site.web)
-    with suppress(Trouble):
-        site.cluster.p2pctl("policy", "rollback")
-    assert "br-other" in site.cluster.p2pctl("policy", "get")
-    site.manager.start_again(site.web)
+    with site.away("web"):
+        with suppress(Trouble):
+            site.cluster.p2pctl("policy", "rollback")
+        assert "br-other" in site.cluster.p2pctl("policy", "get")
     site.web.await_ready()
     assert not echoes(session)
 
@@ -283,7 +263,7 @@ def test_connections_of_a_bridge_last_exactly_as_long_as_its_rights(site):
 @pytest.mark.namespaces
 def test_widening_a_listener_keeps_its_connections_until_it_is_removed(site):
     site = site([{"listen": TCP, "service": "db"}])
-    site.allow("shop", "--interface=br-shop", "--user=0")
+    site.admit("shop", "--interface=br-shop", "--user=0")
     network("br-shop", 18)
     session = connect(None, "127.0.0.1", TCP)
     assert echoes(session)
@@ -293,7 +273,7 @@ def test_widening_a_listener_keeps_its_connections_until_it_is_removed(site):
     assert echoes(session) and echoes(connect("br-shop", HOST, TCP)) and echoes(connect(None, "127.0.0.1", TCP))
     with pytest.raises(OSError, match="in use"):
         socket.create_server(("127.0.0.1", TCP))
-    site.manager.restart(site.web)
+    site.restart("web")
     assert echoes(session)
     refused = site.at_web(f"listeners remove --listen {TCP} --file web.yaml")
     assert refused.returncode == 1 and f"--listen 0.0.0.0:{TCP}" in refused.stderr and echoes(session)

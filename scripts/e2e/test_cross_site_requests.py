@@ -2,12 +2,11 @@
 
 import json
 import os
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from harness.browser import Browser
 from harness.process import free_ports, run
 
-from .support.web_server import serve
+from .support.server import serve_http
 
 LOAD_IMAGE = """const image = new Image();
 image.referrerPolicy = arguments[1];
@@ -18,14 +17,11 @@ return new Promise((done) => { image.onload = image.onerror = () => done() })"""
 def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
     seen = []
 
-    class Site(BaseHTTPRequestHandler):
-        def do_GET(self):
-            seen.append(self.path)
-            self.send_response(200)
-            self.send_header("content-type", "text/html")
-            self.end_headers()
+    def show_page(request):
+        seen.append(request.path)
+        request.respond(200, headers={"content-type": "text/html"})
 
-    upstream, (port,) = serve(stack, ThreadingHTTPServer, Site), free_ports(1)
+    upstream, (port,) = serve_http(stack, show_page), free_ports(1)
     cluster = new_cluster("c")
     service = {"name": "shop-api", "protocol": "http", "upstream": f"http://127.0.0.1:{upstream}"}
     cluster.start("c", settings={"services": [service], "policy_listener_ports": [port]}).await_ready()

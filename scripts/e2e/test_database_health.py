@@ -7,8 +7,7 @@ import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -21,7 +20,7 @@ from harness import servers
 from harness.process import PATIENCE, free_ports, wait_for
 
 from .support.findings import findings
-from .support.web_server import serve
+from .support.server import serve_http
 
 OFTEN = "--health-interval=200ms"
 
@@ -66,7 +65,7 @@ def register(pair, scheme, port, *flags):
 
 def open_to_clients(pair):
     pair.awaits("db", "serving")
-    pair.cluster.p2pctl("policy", "allow", "db", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
+    pair.allow("db")
     return pair.listen("db")
 
 
@@ -102,19 +101,14 @@ def await_checks(pair, count):
     """Waits for that many checks of another service, which has the shortest interval."""
     seen = []
 
-    class Counter(BaseHTTPRequestHandler):
-        def do_GET(self):
-            seen.append(1)
-            self.send_response_only(204)
-            self.end_headers()
+    def count_check(request):
+        seen.append(1)
+        request.respond(204)
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Counter) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        flags = "--protocol=http", "--health-url=/", "--health-interval=100ms"
-        pair.services("register", "ticks", f"--upstream=http://127.0.0.1:{server.server_port}", *flags)
+    with ExitStack() as stack:
+        pair.register("ticks", serve_http(stack, count_check), "http", "--health-url=/", "--health-interval=100ms")
         wait_for(lambda: len(seen) >= count, f"{count} checks", 4 * PATIENCE, pause=0.2)
         pair.services("deregister", "ticks", "--yes")
-        server.shutdown()
 
 
 @pytest.mark.parametrize("scheme", [*list(STARTS)[:-1], pytest.param("amqp", marks=pytest.mark.release)])
@@ -228,14 +222,12 @@ def test_a_deploy_refuses_no_client_while_redis_loads(pair, stack):
     listener = open_to_clients(pair)
     pair.route({"methods": ["db/*"], "queue_timeout": "60s"})
 
-    class Restart(BaseHTTPRequestHandler):
-        def do_GET(self):
-            running.pop().stop()
-            running.append(redis_server(pair.cluster, stack, port, *slow))
-            with redis.Redis(port=port, retry=Retry(NoBackoff(), 0)) as direct, pytest.raises(redis.BusyLoadingError):
-                direct.get("key-1")
-            self.send_response_only(204)
-            self.end_headers()
+    def restart_redis(request):
+        running.pop().stop()
+        running.append(redis_server(pair.cluster, stack, port, *slow))
+        with redis.Redis(port=port, retry=Retry(NoBackoff(), 0)) as direct, pytest.raises(redis.BusyLoadingError):
+            direct.get("key-1")
+        request.respond(204)
 
     done = threading.Event()
 
@@ -246,7 +238,7 @@ def test_a_deploy_refuses_no_client_while_redis_loads(pair, stack):
 
     clients = stack.enter_context(ThreadPoolExecutor()).submit(load)
     stack.callback(done.set)
-    restart = "curl", "-fsS", f"http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Restart)}/"
+    restart = "curl", "-fsS", f"http://127.0.0.1:{serve_http(stack, restart_redis)}/"
     deploy = [*pair.cluster.as_admin(pair.provider.address), "services", "deploy", "db", "--min-healthy=1s", "--"]
     said = subprocess.run([*deploy, *restart], capture_output=True, text=True, timeout=90)
     done.set()
@@ -257,14 +249,9 @@ def test_a_deploy_refuses_no_client_while_redis_loads(pair, stack):
 def test_a_health_url_decides_who_is_primary_and_a_hang_closes_no_connection(pair, stack):
     (port,) = free_ports(1)
     server = postgres(pair.cluster, stack, port)
-    status = [200]
-
-    class Role(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response_only(status[0])
-            self.end_headers()
-
-    url = f"--health-url=http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Role)}/primary"
+    status = 200
+    role = serve_http(stack, lambda request: request.respond(status))
+    url = f"--health-url=http://127.0.0.1:{role}/primary"
     register(pair, "postgres", port, OFTEN, "--health-timeout=1s", url)
     listener = open_to_clients(pair)
     session = stack.enter_context(psycopg.connect(host="127.0.0.1", port=listener, user="shop", dbname="postgres"))
@@ -273,7 +260,7 @@ def test_a_health_url_decides_who_is_primary_and_a_hang_closes_no_connection(pai
         wait_for(lambda: pair.provider.metric(missed) >= 5, "five checks time out", pause=0.2)
     assert session.execute("select 1").fetchone() == (1,)
 
-    status[0] = 503
+    status = 503
     wait_for(lambda: "HTTP 503" in upstream(pair)["problem"], "it is a standby", pause=0.2)
     with pytest.raises(psycopg.OperationalError):
         session.execute("select pg_sleep(10)")
@@ -281,12 +268,8 @@ def test_a_health_url_decides_who_is_primary_and_a_hang_closes_no_connection(pai
 
 @pytest.mark.parametrize(("status", "may_stand_by"), [(401, False), (403, False), (503, True)])
 def test_a_health_url_that_wants_a_login_is_no_standbys(pair, stack, status, may_stand_by):
-    class Refusal(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response_only(status)
-            self.end_headers()
-
-    said = register(pair, "http", serve(stack, ThreadingHTTPServer, Refusal), "--protocol=http", "--health-url=/up")
+    server = serve_http(stack, lambda request: request.respond(status))
+    said = register(pair, "http", server, "--protocol=http", "--health-url=/up")
     assert f"HTTP {status}" in said and ("--standby" in said) == may_stand_by
 
 

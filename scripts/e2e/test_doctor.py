@@ -12,18 +12,20 @@ import pytest
 
 from harness.process import wait_for
 
+from .support.mesh import OUTBOUND_ONLY, Mesh
+
 SO_ATTACH_FILTER = 26
 
 
 @pytest.fixture
 def site(new_cluster):
     """A coordinator that relays for the outbound-only workers w and x."""
-    cluster = new_cluster("c", "w", "x", rate_limit_enabled=False)
-    nodes = {"c": cluster.start("c", settings={"ssl_ca_key_file": cluster.key("ca")}).await_ready()}
+    mesh = Mesh(new_cluster("c", "w", "x", rate_limit_enabled=False))
+    coordinator = mesh.start("c", {"ssl_ca_key_file": mesh.cluster.key("ca")})
     for name in "wx":
-        nodes[name] = cluster.start(name, settings={"outbound_only": True, "advertise_addresses": []}).await_ready()
-    wait_for(lambda: list(nodes["c"].states().values()) == ["alive"] * 3, "all meet")
-    return cluster, nodes
+        mesh.start(name, OUTBOUND_ONLY)
+    wait_for(lambda: list(coordinator.states().values()) == ["alive"] * 3, "all meet")
+    return mesh
 
 
 def issue(cluster, *flags, subject="ci"):
@@ -40,12 +42,11 @@ def checks(done):
 
 
 def test_doctor_examines_outbound_only_nodes_with_a_token_and_otherwise_names_them(site):
-    cluster, _ = site
+    cluster = site.cluster
     token = issue(cluster, "--view")
     wait_for(lambda: "refused" not in with_token(cluster, token, "doctor").stdout, "all know the signing key")
     assert not checks(with_token(cluster, token, "doctor -ojson"))
-    path = Path("w.yaml")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"prot": 8001}))
+    site.configure("w", prot=8001)
     assert [subject for subject, _ in checks(with_token(cluster, token, "doctor -ojson"))] == ["w"]
 
     as_admin = cluster.attempt("doctor", "-ojson")
@@ -54,7 +55,7 @@ def test_doctor_examines_outbound_only_nodes_with_a_token_and_otherwise_names_th
 
 
 def test_doctor_lists_a_dead_node_once(site):
-    cluster, nodes = site
+    cluster, nodes = site.cluster, site.nodes
     nodes["w"].child.kill()
     wait_for(lambda: nodes["c"].states()["w"] == "down", "w is down", 60)
     assert checks(cluster.attempt("doctor", "-ojson")) == [("w", "node_down")]
@@ -78,7 +79,7 @@ def test_doctor_blames_no_list_of_coordinators_for_one_that_is_down(new_cluster)
 
 
 def test_status_says_that_a_deployer_sees_no_services(site):
-    cluster, _ = site
+    cluster = site.cluster
     token = issue(cluster, "--deploy=api")
     shown = with_token(cluster, token, "cluster status").stdout
     assert "members are healthy" in shown and "services were not examined: that takes a token with --view" in shown
@@ -87,7 +88,7 @@ def test_status_says_that_a_deployer_sees_no_services(site):
 
 
 def test_doctor_reports_its_own_token_only_on_request(site):
-    cluster, _ = site
+    cluster = site.cluster
     token = issue(cluster, "--view", "--ttl=8d")
     ending = ("your token", "token_expiry")
     assert ending in checks(with_token(cluster, token, "doctor -ojson --expires-within=9d"))
@@ -98,7 +99,7 @@ def test_doctor_reports_its_own_token_only_on_request(site):
 
 
 def test_apply_warns_when_it_replaces_the_version_of_somebody_else(site):
-    cluster, _ = site
+    cluster = site.cluster
     token = issue(cluster, "--policy", subject="git")
 
     def merge(comment, flags=""):
@@ -116,7 +117,7 @@ def test_apply_warns_when_it_replaces_the_version_of_somebody_else(site):
 
 
 def test_a_job_with_an_empty_secret_is_sent_for_its_token(site):
-    cluster, _ = site
+    cluster = site.cluster
     said = with_token(cluster, "", "services deploy api --all -- true").stderr
     assert "P2PCTL_TOKEN" in said and "certs issue" not in said
 
@@ -135,7 +136,7 @@ def test_without_the_first_coordinator_a_deployer_is_sent_to_the_hosts_socket(ne
 
 
 def test_a_context_may_name_files_in_the_home_directory(site):
-    cluster, _ = site
+    cluster = site.cluster
     Path("my.token").write_text(issue(cluster, "--view"))
     context = {"name": "shop", "endpoint": cluster.seed, "ca": "~/certs/ca_cert.pem", "token": "~/my.token"}
     path = Path("p2pctl/config.yaml")

@@ -34,8 +34,6 @@ def test_large_messages_arrive_on_new_connections(pair):
     echo = build_echo()
     port = free_ports(1)[0]
     pair.cluster.run("kestrel", [*echo, "serve", str(port)]).await_port(port)
-    pair.services("register", "shop.Files", f"--upstream=http://127.0.0.1:{port}")
-    pair.awaits("shop.Files", "serving")
-    pair.cluster.p2pctl("policy", "allow", "shop.Files", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
-    for target in port, *[pair.listen()] * 20:
+    listener = pair.offer("shop.Files", port, "grpc")
+    for target in port, *[listener] * 20:
         assert run(*echo, "call", str(target), *SIZES).splitlines() == ["intact"] * len(SIZES)

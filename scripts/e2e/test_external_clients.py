@@ -6,7 +6,6 @@ import re
 import signal
 import sys
 import time
-from concurrent import futures
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +14,8 @@ import pytest
 
 from harness import servers
 from harness.process import ROOT, run, wait_for
+
+from .support.server import serve_grpc
 
 PAGE = Path(ROOT, "docs/calling.md").read_text()
 NAME = "mesh.shop.example"
@@ -79,7 +80,7 @@ def client(request, tmp_path, stack):
 
 
 def serve_prices(stack):
-    """Returns a list that gets the entry node of each call."""
+    """Returns its port, and a list that gets the entry node of each call."""
     entered = []
 
     def ask(_request, context):
@@ -88,12 +89,7 @@ def serve_prices(stack):
         time.sleep(0.02)
         return b""
 
-    prices = grpc.method_handlers_generic_handler("shop.Prices", {"Ask": grpc.unary_unary_rpc_method_handler(ask)})
-    server = grpc.server(futures.ThreadPoolExecutor(10), [prices])
-    server.add_insecure_port("127.0.0.1:50051")
-    server.start()
-    stack.callback(server.stop, 0)
-    return entered
+    return serve_grpc(stack, {"shop.Prices/Ask": ask}, workers=10), entered
 
 
 def start_cluster(new_cluster, tmp_path, stack):
@@ -101,8 +97,8 @@ def start_cluster(new_cluster, tmp_path, stack):
     cluster = new_cluster("provider", *ENTRIES)
     Path("hosts").write_text("".join(f"{ip} {NAME}\n" for ip in ENTRIES.values()))
     run("mount", "--bind", "hosts", "/etc/hosts")
-    entered = serve_prices(stack)
-    service = {"name": "shop.Prices", "upstream": "http://127.0.0.1:50051"}
+    port, entered = serve_prices(stack)
+    service = {"name": "shop.Prices", "upstream": f"http://127.0.0.1:{port}"}
     wait_for(cluster.start("provider", settings={"services": [service]}).ready, "the provider is ready")
     cluster.p2pctl("policy", "allow", "shop.Prices", "--caller=till", "--providers=provider")
     os.environ["TOKEN"] = cluster.p2pctl("token", "issue", "--subject=till", "--scope=shop.Prices/*", "--ttl=30d")

@@ -5,10 +5,7 @@ import os
 import shlex
 import signal
 import socket
-import socketserver
 import subprocess
-import sys
-import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,18 +13,18 @@ import pytest
 
 from harness.process import PATIENCE, free_ports, is_open, wait_for
 
-from .support.echo import Echo, echoes
+from .support.echo_client import echoes
 from .support.findings import await_findings, findings, get
+from .support.server import (
+    serve_files,
+    serve_tcp,
+)
 
 
 @pytest.fixture
 def database(pair, stack):
     """The port of a listener for the TCP service db, which the workload app may call."""
-    server = stack.enter_context(socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo))
-    server.daemon_threads = True
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    stack.callback(server.shutdown)
-    return pair.offer("db", server.server_address[1])
+    return pair.offer("db", serve_tcp(stack))
 
 
 def serves(port):
@@ -43,9 +40,7 @@ def fix_of(cluster, check):
 
 
 def test_a_listener_that_refuses_every_host_name_is_a_finding(pair):
-    [server] = free_ports(1)
-    pair.cluster.run("web", [sys.executable, "-m", "http.server", "--bind=127.0.0.1", str(server)])
-    port = pair.offer("api", server, "http")
+    port = pair.offer("api", serve_files(pair.cluster), "http")
     assert [get(port, "/", Host="shop.example") for _ in range(2)] == [403] * 2
     assert findings(pair.provider) == set()
     assert get(port, "/", Host="shop.example") == 403

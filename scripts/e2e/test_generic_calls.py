@@ -23,7 +23,6 @@ import struct
 import subprocess
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +35,8 @@ from harness import released
 from harness.nodes import Cluster, Node
 from harness.process import ROOT, Process, free_ports, run, wait_for
 from harness.servers import install_from_conda
+
+from .support.server import serve_grpc
 
 PROTO = """
 syntax = "proto3";
@@ -104,8 +105,8 @@ def node(cluster):
 
 
 @pytest.fixture
-def mirror(cluster, node, monkeypatch):
-    """Starts a service that returns its request, or fails with its metadata as a status detail. Yields the requests."""
+def mirror(cluster, node, monkeypatch, stack):
+    """A service that returns its request, or fails with its metadata as a status detail. Returns the requests."""
     Path("mirror.proto").write_text(PROTO)
     released.protoc("-I.", "--python_out=.", "mirror.proto")
     monkeypatch.syspath_prepend(cluster.directory)
@@ -121,16 +122,12 @@ def mirror(cluster, node, monkeypatch):
         context.set_trailing_metadata([("grpc-status-details-bin", b"\x08\x05\x1a" + bytes([len(detail)]) + detail)])
         context.abort(grpc.StatusCode.NOT_FOUND, "no")
 
-    methods = {"Echo": grpc.unary_unary_rpc_method_handler(echo), "Fail": grpc.unary_unary_rpc_method_handler(fail)}
-    server = grpc.server(ThreadPoolExecutor(2), [grpc.method_handlers_generic_handler("mirror.Mirror", methods)])
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
+    port = serve_grpc(stack, {"mirror.Mirror/Echo": echo, "mirror.Mirror/Fail": fail})
     cluster.p2pctl(
         "services", "register", f"--proto={cluster.directory}/mirror.proto", f"--upstream=http://127.0.0.1:{port}"
     )
     wait_for(lambda: "result" in post(node, request("Echo", {}).encode()), "the mirror serves")
-    yield received
-    server.stop(0)
+    return received
 
 
 def test_json_agrees_with_protobuf_and_yaml_with_pyyaml(node, mirror):

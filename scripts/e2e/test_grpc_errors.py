@@ -3,13 +3,14 @@
 import json
 import socket
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import grpc
 import pytest
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+
+from .support.server import serve_grpc
 
 PROTO = """\
 syntax = "proto3";
@@ -23,15 +24,6 @@ service Orders {
 
 def field(number, content):
     return bytes([number << 3 | 2, len(content)]) + content
-
-
-def start_server(stack, place):
-    handlers = {"Place": grpc.unary_unary_rpc_method_handler(place)}
-    server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("shop.Orders", handlers)])
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    stack.callback(server.stop, 0)
-    return port
 
 
 def register(pair, port):
@@ -48,7 +40,7 @@ def test_call_and_broadcast_show_the_details_of_an_error(pair, stack):
         context.set_trailing_metadata([("grpc-status-details-bin", b"\x08\x03" + field(3, detail))])
         context.abort(grpc.StatusCode.INVALID_ARGUMENT, "invalid order")
 
-    register(pair, start_server(stack, place))
+    register(pair, serve_grpc(stack, {"shop.Orders/Place": place}))
     plain = pair.cluster.attempt("rpc", "call", "shop.Orders/Place")
     assert plain.returncode == 67 and '"field": "sku"' in plain.stderr and "\x1b" not in plain.stderr
     called = json.loads(pair.cluster.attempt("rpc", "call", "shop.Orders/Place", "-o", "json").stderr)
@@ -118,7 +110,7 @@ def test_a_broadcast_repeats_no_call_that_its_route_forbids_to_repeat(pair, stac
             forwarder.cut()
         return b""
 
-    forwarder = Forwarder(stack, start_server(stack, place))
+    forwarder = Forwarder(stack, serve_grpc(stack, {"shop.Orders/Place": place}))
     register(pair, forwarder.port)
     pair.cluster.apply('routes: [{methods: ["shop.Orders/*"], idempotent: false}]\n')
     assert pair.cluster.attempt("rpc", "broadcast", "shop.Orders/Place").returncode == 1

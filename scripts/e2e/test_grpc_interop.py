@@ -1,6 +1,5 @@
 """The interoperability client and server of grpc-go."""
 
-import os
 import tempfile
 from pathlib import Path
 
@@ -60,11 +59,6 @@ def test_grpc_interop_cases_pass_as_they_do_directly(pair):
             build(Path(work))
     port = free_ports(1)[0]
     pair.cluster.run("interop", [PROGRAMS / "server", f"--port={port}"]).await_port(port)
-    pair.services("register", "grpc.testing.*", f"--upstream=http://127.0.0.1:{port}")
-    pair.awaits("grpc.testing.*", "serving")
-    pair.cluster.p2pctl(
-        "policy", "allow", "grpc.testing.*", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry"
-    )
-    for target in port, pair.listen():
+    for target in port, pair.offer("grpc.testing.*", port, "grpc"):
         for case in CASES:
             run(PROGRAMS / "client", "--server_host=127.0.0.1", f"--server_port={target}", f"--test_case={case}")

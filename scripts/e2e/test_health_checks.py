@@ -5,9 +5,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 from urllib.request import urlopen
 
 import psycopg
@@ -16,7 +14,8 @@ import pytest
 from harness import servers
 from harness.process import free_ports, wait_for
 
-from .support.web_server import serve, stats
+from .support.findings import stats
+from .support.server import hang_up, respond_as_the_path_says, serve, serve_http, serve_tcp
 
 
 def test_postgresql_has_no_errors_under_tls_or_when_queries_are_cancelled(pair, stack):
@@ -30,17 +29,15 @@ def test_postgresql_has_no_errors_under_tls_or_when_queries_are_cancelled(pair, 
 
 
 def test_a_dead_server_behind_a_published_port_is_avoided_and_named(pair, stack):
-    class Greeter(BaseRequestHandler):
-        def handle(self):
-            with suppress(OSError):
-                self.request.sendall(b"hello")
+    def greet(connection):
+        connection.sendall(b"hello")
 
     def is_greeted():
         with socket.create_connection(("127.0.0.1", port), 10) as connection:
             return connection.recv(5) == b"hello"
 
-    port = pair.offer("db.orders", serve(stack, ThreadingTCPServer, Greeter))
-    dead = serve(stack, ThreadingTCPServer, BaseRequestHandler)
+    port = pair.offer("db.orders", serve_tcp(stack, greet))
+    dead = serve_tcp(stack, hang_up)
     pair.services("register", "db.orders", "--instance=dead", f"--upstream=tcp://127.0.0.1:{dead}")
     assert 160 <= sum(is_greeted() for _ in range(200)) < 200
 
@@ -53,22 +50,20 @@ def test_a_dead_server_behind_a_published_port_is_avoided_and_named(pair, stack)
 
 
 def test_an_idle_connection_of_a_pool_does_not_vouch_for_a_dead_server(pair, stack):
-    class Greeter(BaseRequestHandler):
-        greeting = b"hello"
+    greeting = b"hello"
 
-        def handle(self):
-            with suppress(OSError):
-                self.request.sendall(self.greeting)
+    def greet(connection):
+        connection.sendall(greeting)
 
     def has_failed():
         with socket.create_connection(("127.0.0.1", port), 10) as connection:
             assert connection.recv(1) == b""
         return any(row["errors"] for row in stats(pair)["rows"])
 
-    port = pair.offer("db.orders", serve(stack, ThreadingTCPServer, Greeter))
+    port = pair.offer("db.orders", serve_tcp(stack, greet))
     pooled = stack.enter_context(socket.create_connection(("127.0.0.1", port), 10))
     assert pooled.recv(6, socket.MSG_WAITALL) == b"hello"
-    Greeter.greeting = b""
+    greeting = b""
     wait_for(has_failed, "an error", pause=0.5)
 
 
@@ -105,12 +100,8 @@ def test_a_stopped_server_is_one_finding_and_the_exit_code_follows_the_verdict(p
 
 @pytest.mark.parametrize("standby", [False, True])
 def test_only_a_declared_standby_may_fail_its_check(new_cluster, stack, standby):
-    class Status(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response(int(self.path[1:]))
-            self.end_headers()
-
-    api = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{serve(stack, HTTPServer, Status)}"}
+    port = serve_http(stack, respond_as_the_path_says)
+    api = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{port}"}
     services = [api | {"instance": f"i{it}", "health_url": f"/{it}", "standby": standby} for it in (200, 503)]
     node = new_cluster("host", services=services).start("host").await_ready()
     findings = json.loads(node.get("/health?stats")[1])["stats"]["findings"]

@@ -5,66 +5,41 @@ import signal
 import socket
 import threading
 import time
-from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 from urllib.request import urlopen
 
 import pytest
 
 from harness.process import PATIENCE, Trouble, wait_for
 
-from .support.web_server import serve
+from .support.echo_client import echoes
+from .support.server import serve_http, serve_tcp
 
 
-class Web:
-    """A web server whose path /up the test controls."""
+class HealthPage:
+    """The path /up of a web server, with the `status`, the `delay` and the required `host` that the test sets."""
 
     def __init__(self, stack):
         self.status, self.delay, self.host = 200, 0, None
-        web = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self):
-                status = 200
-                if self.path == "/up":
-                    time.sleep(web.delay)
-                    status = web.status if web.host in (None, self.headers["host"]) else 400
-                with suppress(OSError):
-                    self.send_response_only(status)
-                    self.end_headers()
-
-        self.port = serve(stack, ThreadingHTTPServer, Handler)
+        self.port = serve_http(stack, self.respond)
         self.url = f"--health-url=http://127.0.0.1:{self.port}/up"
 
-
-class Echo(BaseRequestHandler):
-    def handle(self):
-        with suppress(OSError):
-            while data := self.request.recv(1):
-                self.request.sendall(data)
-
-
-def echoes(client):
-    with suppress(ConnectionError):
-        client.sendall(b"x")
-        return client.recv(1) == b"x"
-    return False
+    def respond(self, request):
+        if request.path != "/up":
+            request.respond(200)
+            return
+        time.sleep(self.delay)
+        request.respond(self.status if self.host in (None, request.headers["host"]) else 400)
 
 
 def await_finding(pair, text):
     wait_for(lambda: text in pair.cluster.attempt("doctor", "-ojson").stdout, text, pause=0.5)
 
 
-def register(pair, name, port, *flags):
-    pair.services("register", name, f"--upstream=http://127.0.0.1:{port}", "--protocol=http", *flags)
-
-
 @pytest.mark.parametrize("fences", [True, False])
 def test_only_a_fence_resets_connections_for_a_failed_check(pair, stack, fences):
-    web = Web(stack)
+    web = HealthPage(stack)
     flags = [web.url, "--health-interval=200ms", *([] if fences else ["--no-fence"])]
-    port = pair.offer("bus", serve(stack, ThreadingTCPServer, Echo), "tcp", *flags)
+    port = pair.offer("bus", serve_tcp(stack), "tcp", *flags)
     client = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
     assert echoes(client)
     web.status = 503
@@ -74,8 +49,8 @@ def test_only_a_fence_resets_connections_for_a_failed_check(pair, stack, fences)
 
 
 def test_without_a_fence_a_failing_instance_is_no_standby(pair, stack):
-    good, bad = Web(stack), Web(stack)
-    port = serve(stack, ThreadingTCPServer, Echo)
+    good, bad = HealthPage(stack), HealthPage(stack)
+    port = serve_tcp(stack)
     pair.offer("bus", port, "tcp", good.url, "--no-fence")
     bad.status = 503
     line = ["services", "register", "bus", "--instance=new", f"--upstream=tcp://127.0.0.1:{port}", bad.url]
@@ -88,38 +63,38 @@ def test_without_a_fence_a_failing_instance_is_no_standby(pair, stack):
 
 
 def test_a_slow_check_passes_with_the_timeout_that_its_finding_suggests(pair, stack):
-    web = Web(stack)
+    web = HealthPage(stack)
     port = pair.offer("web", web.port, "http", "--health-url=/up", "--health-interval=200ms")
     web.delay = 2.2
     await_finding(pair, "--health-timeout")
-    register(pair, "web", web.port, "--health-url=/up", "--health-timeout=5s")
+    pair.register("web", web.port, "http", "--health-url=/up", "--health-timeout=5s")
     pair.provider = pair.restart(pair.provider, signal.SIGTERM)
     pair.awaits("web", "serving")
     assert urlopen(f"http://127.0.0.1:{port}/").status == 200
 
 
 def test_a_server_that_checks_host_passes_with_the_name_that_its_finding_suggests(pair, stack):
-    web = Web(stack)
+    web = HealthPage(stack)
     web.host = "shop.example"
-    register(pair, "web", web.port, "--health-url=/up")
+    pair.register("web", web.port, "http", "--health-url=/up")
     await_finding(pair, "--health-host")
     assert "standby" not in pair.cluster.attempt("doctor").stdout
-    register(pair, "web", web.port, "--health-url=/up", "--health-host=shop.example")
+    pair.register("web", web.port, "http", "--health-url=/up", "--health-host=shop.example")
     pair.awaits("web", "serving")
 
 
 def test_a_redirected_check_is_named_and_not_taken_for_a_standby(pair, stack):
-    web = Web(stack)
+    web = HealthPage(stack)
     web.status = 301
-    register(pair, "web", web.port, "--health-url=/up")
+    pair.register("web", web.port, "http", "--health-url=/up")
     await_finding(pair, "exempt the health path")
     report = pair.cluster.attempt("doctor", "-ojson").stdout
     assert "HTTP 301 (a redirect)" in report and "standby" not in report
 
 
 def test_a_service_moves_into_the_configuration_without_a_failed_call(pair, stack):
-    web = Web(stack)
-    port = pair.offer("web", web.port, "http")
+    server = serve_http(stack)
+    port = pair.offer("web", server, "http")
     done, statuses = threading.Event(), []
 
     def call():
@@ -130,7 +105,7 @@ def test_a_service_moves_into_the_configuration_without_a_failed_call(pair, stac
     caller = threading.Thread(target=call)
     caller.start()
     stack.callback(done.set)
-    entry = {"name": "web", "upstream": f"http://127.0.0.1:{web.port}", "protocol": "http"}
+    entry = {"name": "web", "upstream": f"http://127.0.0.1:{server}", "protocol": "http"}
     reload = ["--file=provider.yaml", "--reload"]
     pair.cluster.p2pctl("config", "set", "services", json.dumps([entry]), *reload, at=pair.provider.address)
     assert "goes on providing it" in pair.services("deregister", "web", "--yes")

@@ -6,9 +6,7 @@ import socket
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import pytest
 
@@ -16,8 +14,9 @@ from harness import namespaces
 from harness.nodes import await_alive
 from harness.process import PATIENCE, free_ports, run, wait_for
 
-from .support.node_pair import Pair
-from .support.web_server import serve
+from .support.mesh import OUTBOUND_ONLY, Mesh
+from .support.node_pair import Pair, start_pair
+from .support.server import serve_tcp
 
 pytestmark = pytest.mark.namespaces
 
@@ -89,24 +88,18 @@ class Feed:
 
     def __init__(self, stack, name):
         self.received, self.ended = queue.SimpleQueue(), queue.SimpleQueue()
-        feed = self
+        self.name = name
+        self.port = serve_tcp(stack, self.send)
 
-        class Handler(BaseRequestHandler):
-            def handle(self):
-                with suppress(OSError):
-                    if request := self.request.recv(99):
-                        feed.received.put(request)
-                        try:
-                            while True:
-                                self.request.sendall(name)
-                                time.sleep(0.5)
-                        finally:
-                            feed.ended.put(request)
-
-        class Server(ThreadingTCPServer):
-            daemon_threads = True
-
-        self.port = serve(stack, Server, Handler)
+    def send(self, connection):
+        if request := connection.recv(99):
+            self.received.put(request)
+            try:
+                while True:
+                    connection.sendall(self.name)
+                    time.sleep(0.5)
+            finally:
+                self.ended.put(request)
 
 
 def connect(stack, port, request):
@@ -116,12 +109,12 @@ def connect(stack, port, request):
 
 
 def test_a_new_connection_moves_from_a_vanished_provider_to_another(new_cluster, stack):
-    pair = Pair(new_cluster("entry", "provider", "other"))
+    pair = start_pair(new_cluster("entry", "provider", "other"))
     lost, kept = Feed(stack, b"l"), Feed(stack, b"k")
     port = pair.offer("db", lost.port)
-    flags = f"--upstream=tcp://127.0.0.1:{kept.port}", "--protocol=tcp"
     pair.cluster.p2pctl("policy", "allow", "db", "--providers=other")
-    pair.cluster.p2pctl("services", "register", "db", *flags, at=pair.start("other").address)
+    pair.mesh.start("other")
+    pair.mesh.register("other", "db", kept.port)
     wait_for(lambda: {connect(stack, port, b"early").recv(1) for _ in range(4)} == {b"l", b"k"}, "both serve")
     drop(f"tcp dport {pair.provider.port}")
     clients = [connect(stack, port, b"%d" % number) for number in range(4)]
@@ -132,7 +125,7 @@ def test_a_new_connection_moves_from_a_vanished_provider_to_another(new_cluster,
 
 
 def test_a_new_connection_survives_pooled_ones_that_have_died_unnoticed(new_cluster, stack):
-    pair = Pair(new_cluster("entry", "provider"))
+    pair = start_pair(new_cluster("entry", "provider"))
     feed = Feed(stack, b"x")
     port = pair.offer("db", feed.port)
     with connect(stack, port, b"old") as first, connect(stack, port, b"old") as second:
@@ -166,16 +159,11 @@ def test_a_post_survives_an_outage_although_a_relay_takes_over(hosts):
         assert caught.result()
 
 
-class LaptopAndServer(Pair):
-    """The entry node is outbound-only, and the provider is its relay."""
-
-    def __init__(self, cluster):
-        self.cluster, self.provider = cluster, cluster.start("server").await_ready()
-        self.entry = cluster.start("laptop", settings={"outbound_only": True, "advertise_addresses": []}).await_ready()
-
-
 def test_both_ends_of_a_forgotten_connection_are_reset(new_cluster, stack):
-    pair = LaptopAndServer(new_cluster("server", "laptop"))
+    mesh = Mesh(new_cluster("server", "laptop"))
+    # The provider is also the relay of the entry node.
+    server = mesh.start("server")
+    pair = Pair(mesh, entry=mesh.start("laptop", OUTBOUND_ONLY), provider=server)
     feed = Feed(stack, b"x")
     port = pair.offer("db", feed.port)
     old = connect(stack, port, b"old")
@@ -192,27 +180,19 @@ def test_both_ends_of_a_forgotten_connection_are_reset(new_cluster, stack):
     assert connect(stack, port, b"new").recv(1)
 
 
-class PairWithRelay(Pair):
-    """Without call threads, so that the relay's one connection to the provider serves every tunnel for calls."""
-
-    def __init__(self, cluster):
-        self.cluster = cluster
-        self.entry, self.provider, self.relay = (
-            cluster.start(name, settings={"call_threads": 0}).await_ready() for name in ("entry", "provider", "relay")
-        )
-
-    def echo(self, at):
-        return self.cluster.p2pctl("rpc", "call", "p2p.v1.SystemService/Echo", "{}", "--node=provider", at=at.address)
-
-
 def test_an_old_connection_of_a_relay_hides_no_closed_port(new_cluster, stack):
-    pair = PairWithRelay(new_cluster("entry", "provider", "relay"))
+    def echo_provider(at):
+        pair.mesh.p2pctl(at, "rpc", "call", "p2p.v1.SystemService/Echo", "{}", "--node=provider")
+
+    # Without call threads, the relay's one connection to the provider serves every tunnel for calls.
+    pair = start_pair(new_cluster("entry", "provider", "relay", call_threads=0))
+    relay = pair.mesh.start("relay")
     feed = Feed(stack, b"x")
     port = pair.offer("db", feed.port)
     old = connect(stack, port, b"old")
     assert old.recv(1)
-    await_alive([pair.entry, pair.provider, pair.relay])
-    pair.echo(at=pair.relay)
+    await_alive([pair.entry, pair.provider, relay])
+    echo_provider(at="relay")
     ports = ports_to_provider(pair)
     drop(f"tcp sport {ports}", f"tcp dport {ports}", f"tcp dport {pair.provider.port} {NEW}")
     # The keepalive alone takes 75 s at one end, and twice that at the other.
@@ -220,7 +200,7 @@ def test_an_old_connection_of_a_relay_hides_no_closed_port(new_cluster, stack):
     connect(stack, port, b"new")
     status = partial(pair.cluster.attempt, "cluster", "status")
     wait_for(lambda: "entry cannot connect to it" in status().stdout, "the finding", 45, 1)
-    pair.echo(at=pair.entry)
+    echo_provider(at="entry")
     old.settimeout(deadline - time.monotonic())
     with pytest.raises(ConnectionResetError):
         while old.recv(99):

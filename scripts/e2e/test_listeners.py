@@ -22,7 +22,7 @@ from harness import servers
 from harness.nodes import program
 from harness.process import free_ports, run, wait_for
 
-from .support.node_pair import Pair
+from .support.node_pair import start_pair
 
 POLICY = f"""workloads:
   app: {{nodes: [entry], user: {os.geteuid()}}}
@@ -37,7 +37,7 @@ NAMESPACES = ["staging", "production"]
 def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_cluster, released_binaries):
     servers.install_etcd()
     cluster = new_cluster("entry", "provider", "old")
-    pair = Pair(cluster)
+    pair = start_pair(cluster)
     old = cluster.start("old", program(released_binaries, "p2p-node")).await_ready()
     cluster.apply(POLICY)
     ports = {namespace: pair.listen("--namespace", namespace) for namespace in NAMESPACES}

@@ -2,19 +2,17 @@
 
 import json
 import socket
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import pytest
 
 from harness.process import PATIENCE, free_ports, is_open, wait_for
 
-from .support.web_server import serve
+from .support.server import serve_tcp
 
 
-class Greeter(BaseRequestHandler):
-    def handle(self):
-        self.request.sendall(b"hello")
-        self.request.sendall(self.request.recv(1))
+def greet(connection):
+    connection.sendall(b"hello")
+    connection.sendall(connection.recv(1))
 
 
 def greeting(host, port):
@@ -23,7 +21,7 @@ def greeting(host, port):
 
 
 def test_a_listener_accepts_both_addresses_and_counts_them_together(pair, stack):
-    port = pair.offer("db", serve(stack, ThreadingTCPServer, Greeter))
+    port = pair.offer("db", serve_tcp(stack, greet))
     for host in "127.0.0.1", "::1":
         assert stack.enter_context(socket.create_connection((host, port), PATIENCE)).recv(5) == b"hello"
     listed = json.loads(pair.cluster.p2pctl("listeners", "list", "-ojson"))["items"]
@@ -31,7 +29,7 @@ def test_a_listener_accepts_both_addresses_and_counts_them_together(pair, stack)
 
 
 def test_a_connection_at_the_ipv6_address_outlasts_a_widening(pair, stack):
-    port = pair.offer("db", serve(stack, ThreadingTCPServer, Greeter))
+    port = pair.offer("db", serve_tcp(stack, greet))
     with socket.create_connection(("::1", port), PATIENCE) as client:
         assert client.recv(5) == b"hello"
         file = f"--file={pair.cluster.directory}/entry.yaml"
@@ -67,7 +65,7 @@ def test_another_program_keeps_its_ipv6_address_until_a_reload_finds_it_free(new
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_services_connect_accepts_both_addresses(pair, stack, host):
-    pair.offer("db", serve(stack, ThreadingTCPServer, Greeter))
+    pair.offer("db", serve_tcp(stack, greet))
     pair.cluster.p2pctl("policy", "allow", "db", "--caller=admin")
     (port,) = free_ports(1)
     command = [*pair.cluster.as_admin(), "services", "connect", "db", f"--listen=localhost:{port}"]

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -12,6 +11,8 @@ import pytest
 
 from harness.browser import Browser
 from harness.process import ROOT, wait_for
+
+from .support.server import serve
 
 BUILD = ["scripts/build_site.sh"]
 CHECK = ["scripts/checks/check_docs.sh", "--links-only"]
@@ -119,13 +120,9 @@ def test_the_site_shows_linked_source_files(run_with, target):
 
 def test_the_site_can_be_searched_and_read_on_a_phone(target, stack):
     subprocess.check_call(BUILD, cwd=ROOT)
-    server = stack.enter_context(
-        ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=target))
-    )
-    threading.Thread(target=server.serve_forever).start()
-    stack.callback(server.shutdown)
+    port = serve(stack, ThreadingHTTPServer, partial(SimpleHTTPRequestHandler, directory=target))
     # Below a path, as on GitHub Pages.
-    site = f"http://127.0.0.1:{server.server_port}/site"
+    site = f"http://127.0.0.1:{port}/site"
     browser = stack.enter_context(Browser())
     browser.look(PHONE, 800, phone=True)
 

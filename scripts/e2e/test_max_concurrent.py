@@ -1,19 +1,14 @@
 """Calls that wait for busy instances are served in the order of their arrival, at whichever node they have entered."""
 
 import http.client
-import json
-import os
 import queue
 import signal
 import socket
 import struct
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 import grpc
 import pytest
@@ -21,102 +16,82 @@ import pytest
 from harness.process import PATIENCE, free_ports, is_open, wait_for
 
 from .support.long_link import long_link_to
-from .support.web_server import serve
+from .support.mesh import Mesh
+from .support.server import Gate, serve_grpc, serve_http, serve_tcp
 
 SERVICE = "shop.Work"
 SCHEMA = 'syntax = "proto3"; package shop; message M {} service Work { rpc Do(M) returns (M); }'
 
 
-class Server:
-    """Serves `protocol`. It notes the name in each request, and responds once the test lets it."""
+class Instance(Gate):
+    """A server for `protocol`. It notes the name in each request, and responds once the test lets it."""
 
-    def __init__(self, stack, protocol, status=204):
-        self.names, self.gate = queue.Queue(), threading.Semaphore(0)
+    def __init__(self, stack, protocol, status):
+        super().__init__(stack)
+        self.status = status
         # For each TCP client that has sent nothing, the number of names that the test has not taken by then.
         self.silent = queue.Queue()
-        work, names, silent = self.work, self.names, self.silent
-
-        class Web(BaseHTTPRequestHandler):
-            def do_POST(self):
-                self.rfile.read(int(self.headers["content-length"]))
-                work(self.path[1:])
-                self.send_response_only(status)
-                self.end_headers()
-
-        class Lines(StreamRequestHandler):
-            def handle(self):
-                if name := self.rfile.readline().strip():
-                    self.wfile.write(work(name.decode()))
-                else:
-                    silent.put(names.qsize())
-
         if protocol == "grpc":
-            methods = {"Do": grpc.unary_unary_rpc_method_handler(lambda name, _: work(name.decode()))}
-            server = grpc.server(ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler(SERVICE, methods)])
-            self.port = server.add_insecure_port("127.0.0.1:0")
-            server.start()
-            stack.callback(server.stop, 0)
+            self.port = serve_grpc(stack, {f"{SERVICE}/Do": self.on_call})
         elif protocol == "http":
-            self.port = serve(stack, ThreadingHTTPServer, Web)
+            self.port = serve_http(stack, self.on_request)
         else:
-            self.port = serve(stack, ThreadingTCPServer, Lines)
-        stack.callback(self.open)
+            self.port = serve_tcp(stack, self.on_connection)
 
-    def work(self, name):
-        self.names.put(name)
-        self.gate.acquire(timeout=2 * PATIENCE)
+    def on_call(self, name, _context):
+        self.hold(name.decode())
         return b"done"
 
-    def open(self):
-        self.gate.release(10_000)
+    def on_request(self, request):
+        self.hold(request.path.removeprefix("/"))
+        request.respond(self.status)
 
-    def next(self):
-        return self.names.get(timeout=PATIENCE)
+    def on_connection(self, connection):
+        with connection.makefile("rb") as lines:
+            name = lines.readline().strip()
+        if name:
+            self.hold(name.decode())
+            connection.sendall(b"done")
+        else:
+            self.silent.put(self.arrivals.qsize())
 
 
-class Site:
+class QueueMesh(Mesh):
     """Nodes that each have a listener for the service, whose route has a queue. `far` is behind a long link."""
 
     def __init__(self, new_cluster, stack, protocol, names, binaries=None, far=None):
-        self.cluster, self.stack, self.protocol = new_cluster(*names, rate_limit_metrics_requests=0), stack, protocol
-        self.ports, self.nodes = dict(zip(names, free_ports(len(names)), strict=True)), {}
+        super().__init__(new_cluster(*names, rate_limit_metrics_requests=0))
+        self.stack, self.protocol = stack, protocol
+        self.ports = dict(zip(names, free_ports(len(names)), strict=True))
         for name, port in self.ports.items():
-            listener = {"listen": port} | ({} if protocol == "grpc" else {"service": SERVICE, "protocol": protocol})
-            settings, (own_port,) = {"listeners": [listener]}, free_ports(1)
+            listener = {"listen": port}
+            if protocol != "grpc":
+                listener |= {"service": SERVICE, "protocol": protocol}
+            settings = {"listeners": [listener]}
+            [own_port] = free_ports(1)
             if name == far:
                 settings["advertise_addresses"] = [f"127.0.0.1:{long_link_to(stack, own_port)}"]
-            node = self.cluster.start(name, port=own_port, settings=settings, binary=(binaries or {}).get(name))
-            self.nodes[name] = node.await_ready()
+            self.start(name, settings, (binaries or {}).get(name), own_port)
         self.pool = ThreadPoolExecutor(200)
         stack.callback(self.pool.shutdown, wait=False)
-        self.instances = 0
+        self.offered = 0
 
     def offer(self, host, *flags, status=204):
-        server = Server(self.stack, self.protocol, status)
-        Path("work.proto").write_text(SCHEMA)
-        scheme = "tcp" if self.protocol == "tcp" else "http"
-        kind = "--proto=work.proto" if self.protocol == "grpc" else f"--protocol={self.protocol}"
-        flags = [f"--upstream={scheme}://127.0.0.1:{server.port}", kind, "--max-concurrent=1", *flags]
-        self.cluster.p2pctl("services", "register", SERVICE, *flags, at=self.nodes[host].address)
-        self.instances += 1
+        """Adds an instance that takes one call at a time."""
+        server = Instance(self.stack, self.protocol, status)
+        if self.protocol == "grpc":
+            Path("work.proto").write_text(SCHEMA)
+            flags = "--proto=work.proto", *flags
+        self.register(host, SERVICE, server.port, self.protocol, "--max-concurrent=1", *flags)
+        self.offered += 1
         return server
 
     def open(self, callers=None, **route):
-        nodes = ",".join(callers or self.nodes)
-        workload = "--workload=app", f"--user={os.geteuid()}", f"--nodes={nodes}"
-        self.cluster.p2pctl("policy", "allow", SERVICE, *workload, f"--providers={','.join(self.nodes)}")
-        document = self.cluster.p2pctl("policy", "get").partition("\nroutes:")[0]
-        routes = [{"methods": [f"{SERVICE}/*"], "queue_timeout": "60s"} | route]
-        self.cluster.apply(f"{document}\nroutes: {json.dumps(routes)}\n")
+        """Admits the callers, by default at all nodes. Keywords are keys of the route."""
+        self.allow(SERVICE, callers or self.nodes, f"--providers={','.join(self.nodes)}")
+        self.route({"methods": [f"{SERVICE}/*"], "queue_timeout": "60s"} | route)
         for name in self.nodes:
-            wait_for(lambda name=name: self.states(name) == ["serving"] * self.instances, f"{name} knows all")
-
-    def providers(self, at):
-        items = json.loads(self.cluster.p2pctl("services", "list", "-ojson", at=self.nodes[at].address))["items"]
-        return items[0]["providers"] if items else []
-
-    def states(self, at):
-        return [provider["state"] for provider in self.providers(at)]
+            self.await_instances(name, SERVICE, self.offered)
 
     def call(self, entry, name):
         """Returns a future of whether the call has succeeded."""
@@ -158,7 +133,7 @@ def failures(node):
 
 @pytest.mark.parametrize("protocol", ["grpc", "http", "tcp"])
 def test_a_busy_node_does_not_starve_the_others(new_cluster, stack, protocol):
-    site = Site(new_cluster, stack, protocol, ["a", "b", "w"])
+    site = QueueMesh(new_cluster, stack, protocol, ["a", "b", "w"])
     server = site.offer("w")
     site.open()
     calls = [site.call("w", "first")]
@@ -171,7 +146,7 @@ def test_a_busy_node_does_not_starve_the_others(new_cluster, stack, protocol):
     while not {"0", "1"} <= served:
         assert site.queued() > 14
         time.sleep(0.1)
-        server.gate.release()
+        server.let_pass()
         served.add(server.next())
     server.open()
     assert all(call.result() for call in calls)
@@ -179,19 +154,19 @@ def test_a_busy_node_does_not_starve_the_others(new_cluster, stack, protocol):
 
 
 def test_a_backlog_beyond_the_tickets_is_served_by_all_instances(new_cluster, stack):
-    site = Site(new_cluster, stack, "http", ["a", "w", "x"])
+    site = QueueMesh(new_cluster, stack, "http", ["a", "w", "x"])
     servers = [site.offer("w"), site.offer("x")]
     site.open()
     calls = [site.call("a", str(number)) for number in range(150)]
     site.await_queued(148)
     servers[1].open()
-    wait_for(lambda: servers[1].names.qsize() == 149, "no call stays behind the long one")
+    wait_for(lambda: servers[1].arrivals.qsize() == 149, "no call stays behind the long one")
     servers[0].open()
     assert all(call.result() for call in calls)
 
 
 def test_a_call_waits_for_the_healthy_instance_instead_of_an_ejected_one(new_cluster, stack):
-    site = Site(new_cluster, stack, "http", ["a", "w", "x"])
+    site = QueueMesh(new_cluster, stack, "http", ["a", "w", "x"])
     healthy, broken = site.offer("w"), site.offer("x", status=500)
     broken.open()
     site.open()
@@ -205,29 +180,29 @@ def test_a_call_waits_for_the_healthy_instance_instead_of_an_ejected_one(new_clu
         assert len(calls) < 100, "the ejected instance gets the calls"
         for _ in range(3):
             calls.append(site.call("a", "call"))
-            wait_for(lambda: pending() == healthy.names.qsize() + site.queued(), "each call has ended or waits")
-        if healthy.names.qsize():
+            wait_for(lambda: pending() == healthy.arrivals.qsize() + site.queued(), "each call has ended or waits")
+        if healthy.arrivals.qsize():
             healthy.next()
-            healthy.gate.release()
-    assert site.providers("a")[1]["ejection"]
+            healthy.let_pass()
+    assert site.instances("a", SERVICE)[1]["ejection"]
     waiting = [call for call in calls if not call.done()]
     healthy.open()
     assert all(call.result() for call in waiting)
 
 
 def test_a_waiting_call_keeps_to_the_subsets_of_its_route(new_cluster, stack):
-    site = Site(new_cluster, stack, "http", ["a", "w"])
+    site = QueueMesh(new_cluster, stack, "http", ["a", "w"])
     blue, green = (site.offer("w", f"--instance={it}", f"--label=color={it}") for it in ("blue", "green"))
     site.open(split=[{"labels": {"color": "blue"}, "weight": 1}, {"labels": {"color": "green"}, "weight": 0}])
     calls = [site.call("a", "first")]
     blue.next()
     calls += site.line_up("awa")
     blue.open()
-    assert all(call.result() for call in calls) and green.names.empty()
+    assert all(call.result() for call in calls) and green.arrivals.empty()
 
 
 def test_no_waiting_call_is_sent_to_a_provider_that_has_vanished(new_cluster, stack):
-    site = Site(new_cluster, stack, "http", ["a", "w", "x"])
+    site = QueueMesh(new_cluster, stack, "http", ["a", "w", "x"])
     servers = [site.offer("w"), site.offer("x")]
     site.open()
     site.call("a", "first"), site.call("a", "second")
@@ -242,7 +217,7 @@ def test_no_waiting_call_is_sent_to_a_provider_that_has_vanished(new_cluster, st
 
 
 def test_a_call_fails_as_busy_although_another_provider_is_unreachable(new_cluster, stack):
-    site = Site(new_cluster, stack, "grpc", ["a", "w", "x"])
+    site = QueueMesh(new_cluster, stack, "grpc", ["a", "w", "x"])
     server, _ = site.offer("w"), site.offer("x")
     site.open(queue_timeout="1s")
     first = site.call("w", "first")
@@ -259,7 +234,7 @@ def test_a_call_fails_as_busy_although_another_provider_is_unreachable(new_clust
 
 
 def test_a_ticket_needs_the_rights_of_its_call_and_an_unused_slot_comes_back(new_cluster, stack):
-    site = Site(new_cluster, stack, "grpc", ["a", "w", "x"])
+    site = QueueMesh(new_cluster, stack, "grpc", ["a", "w", "x"])
     site.offer("w").open()
     site.open(callers=["a"])
 
@@ -283,7 +258,7 @@ def test_a_ticket_needs_the_rights_of_its_call_and_an_unused_slot_comes_back(new
 @pytest.mark.parametrize("protocol", ["grpc", "http"])
 @pytest.mark.parametrize("entry", ["a", "w"])
 def test_a_stopping_node_serves_the_calls_that_wait_for_a_busy_instance(new_cluster, stack, protocol, entry):
-    site = Site(new_cluster, stack, protocol, ["c", "a", "w"])
+    site = QueueMesh(new_cluster, stack, protocol, ["c", "a", "w"])
     server = site.offer("w")
     site.open()
     node = site.nodes[entry]
@@ -293,7 +268,7 @@ def test_a_stopping_node_serves_the_calls_that_wait_for_a_busy_instance(new_clus
     wait_for(lambda: not node.ready(), "the stop has begun")
     # The first step of the stop waits only for the first call, so these two wait into the last step.
     calls = site.line_up([entry, entry])
-    server.gate.release()
+    server.let_pass()
     assert first.result()
     wait_for(lambda: not is_open(node.port), "the node has stopped accepting")
     server.open()
@@ -301,7 +276,7 @@ def test_a_stopping_node_serves_the_calls_that_wait_for_a_busy_instance(new_clus
 
 
 def test_a_large_upload_waits_for_a_busy_instance(new_cluster, stack):
-    site = Site(new_cluster, stack, "http", ["a", "w"], far="w")
+    site = QueueMesh(new_cluster, stack, "http", ["a", "w"], far="w")
     server = site.offer("w")
     site.open()
     first = site.call("a", "first")
@@ -313,7 +288,7 @@ def test_a_large_upload_waits_for_a_busy_instance(new_cluster, stack):
 
 
 def test_a_busy_instance_asks_an_http_client_to_retry(new_cluster, stack):
-    site = Site(new_cluster, stack, "http", ["a", "w"])
+    site = QueueMesh(new_cluster, stack, "http", ["a", "w"])
     server = site.offer("w")
     site.open(queue_timeout="100ms")
     site.call("a", "first")
@@ -326,7 +301,7 @@ def test_a_busy_instance_asks_an_http_client_to_retry(new_cluster, stack):
 
 @pytest.mark.parametrize("entry", ["a", "w"])
 def test_tcp_clients_that_have_left_without_a_byte_hold_up_no_other(new_cluster, stack, entry):
-    site = Site(new_cluster, stack, "tcp", ["a", "b", "w"])
+    site = QueueMesh(new_cluster, stack, "tcp", ["a", "b", "w"])
     server = site.offer("w", "--health=none")
     site.open()
     calls = [site.call("a", "first")]
@@ -349,7 +324,7 @@ def test_tcp_clients_that_have_left_without_a_byte_hold_up_no_other(new_cluster,
 
 @pytest.mark.parametrize("older", ["a", "w"])
 def test_no_call_fails_beside_nodes_of_the_latest_release(new_cluster, stack, released_binaries, older):
-    site = Site(new_cluster, stack, "http", ["c", "a", "b", "w", "x"], {older: released_binaries / "p2p-node"})
+    site = QueueMesh(new_cluster, stack, "http", ["c", "a", "b", "w", "x"], {older: released_binaries / "p2p-node"})
     servers = [site.offer("w"), site.offer("x")]
     site.open()
     calls = [site.call(entry, "first") for entry in "ab"]

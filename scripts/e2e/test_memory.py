@@ -4,7 +4,6 @@ import asyncio
 import resource
 import socket
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
@@ -14,6 +13,9 @@ import pytest
 
 from harness.process import PATIENCE, ROOT, free_ports, run, wait_for
 from harness.released import TARGET
+
+from .support.mesh import Mesh
+from .support.server import serve_grpc
 
 MIB = 1 << 20
 BUDGET = 64 * MIB
@@ -147,9 +149,10 @@ def start_nodes(cluster, protocol, upstream, port, other_listeners=()):
     url = f"{'tcp' if protocol == 'tcp' else 'http'}://127.0.0.1:{upstream}"
     service = {"name": name, "upstream": url, "protocol": protocol, "health": "none"}
     listener = {"listen": port} | ({} if protocol == "grpc" else {"service": name, "protocol": protocol})
-    entry = cluster.start("entry", settings={"listeners": [listener | {"workload": "app"}, *other_listeners]})
-    provider = cluster.start("provider", settings={"services": [service]})
-    wait_for(lambda: entry.ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
+    mesh = Mesh(cluster)
+    entry = mesh.start("entry", {"listeners": [listener | {"workload": "app"}, *other_listeners]})
+    provider = mesh.start("provider", {"services": [service]})
+    mesh.await_state("entry", name)
     cluster.apply('workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
     return entry, provider
 
@@ -250,17 +253,14 @@ def test_an_idle_node_reserves_little_memory(new_cluster):
 
 
 def test_the_memory_of_large_messages_is_returned(new_cluster, stack):
-    upstream, port = free_ports(2)
-    echo = {"Put": grpc.unary_unary_rpc_method_handler(lambda message, _context: message)}
-    server = grpc.server(ThreadPoolExecutor(), [grpc.method_handlers_generic_handler("shop.Files", echo)])
-    server.add_insecure_port(f"127.0.0.1:{upstream}")
-    server.start()
-    stack.callback(server.stop, None)
+    [port] = free_ports(1)
+    upstream = serve_grpc(stack, {"shop.Files/Put": lambda message, _context: message})
     cluster = new_cluster("node", call_threads=THREADS)
     service = {"name": "shop.Files", "upstream": f"http://127.0.0.1:{upstream}", "health": "tcp", "reflection": False}
     listener = {"listen": port, "workload": "app"}
-    node = cluster.start("node", settings={"services": [service], "listeners": [listener]})
-    wait_for(lambda: node.ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
+    mesh = Mesh(cluster)
+    node = mesh.start("node", {"services": [service], "listeners": [listener]})
+    mesh.await_state("node", "shop.Files")
     cluster.apply('workloads: {app: {nodes: [node]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
 
     # Connect's messages are buffered whole, and each connection has a thread of its own.

@@ -2,12 +2,10 @@
 
 import signal
 import socket
-import socketserver
 import subprocess
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -16,25 +14,21 @@ from harness.nodes import await_alive
 from harness.process import PATIENCE, wait_for
 
 from .support.findings import await_findings, findings, get
-from .support.web_server import serve
+from .support.server import serve_http, serve_tcp
 
 
-class Web(BaseHTTPRequestHandler):
-    def do_GET(self):
-        time.sleep(1.1 if self.path == "/slow" else 0)
-        self.send_response_only({"/missing": 404, "/broken": 500}.get(self.path, 200))
-        self.send_header("content-type", "text/event-stream" if self.path == "/events" else "text/plain")
-        self.end_headers()
-        if self.path == "/events":
-            self.rfile.read()
+def respond(request):
+    if request.path == "/events":
+        request.respond_without_end({"content-type": "text/event-stream"})
+        return
+    if request.path == "/slow":
+        time.sleep(1.1)
+    request.respond({"/missing": 404, "/broken": 500}.get(request.path, 200))
 
 
-class Echo(socketserver.BaseRequestHandler):
-    def handle(self):
-        # The node's health check resets its connection.
-        with suppress(ConnectionResetError):
-            while data := self.request.recv(99):
-                self.request.sendall(2 * data)
+def echo_twice(connection):
+    while data := connection.recv(99):
+        connection.sendall(2 * data)
 
 
 def total(node, name, labels=""):
@@ -54,7 +48,7 @@ def open_events(port):
 
 
 def test_latency_has_requests_but_no_streams(pair, stack):
-    port = pair.offer("api", serve(stack, ThreadingHTTPServer, Web), "http")
+    port = pair.offer("api", serve_http(stack, respond), "http")
     open_events(port).close()
     assert get(port, "/slow") == 200
     for node, at in (pair.entry, "entry"), (pair.provider, "provider"):
@@ -66,7 +60,7 @@ def test_latency_has_requests_but_no_streams(pair, stack):
 
 
 def test_a_call_is_a_success_if_its_caller_was_served(pair, stack):
-    port = pair.offer("api", serve(stack, ThreadingHTTPServer, Web), "http")
+    port = pair.offer("api", serve_http(stack, respond), "http")
     open_events(port).close()
     assert [get(port, path) for path in ("/", "/missing", "/broken")] == [200, 404, 500]
     assert get(port, "/", **{"p2p-authorization": "Bearer wrong"}) == 401
@@ -79,7 +73,7 @@ def test_a_call_is_a_success_if_its_caller_was_served(pair, stack):
 
 
 def test_bytes_count_while_their_connection_is_open(pair, stack):
-    port = pair.offer("db", serve(stack, socketserver.ThreadingTCPServer, Echo))
+    port = pair.offer("db", serve_tcp(stack, echo_twice))
     with socket.create_connection(("127.0.0.1", port)) as client:
         client.sendall(b"query")
         await_metric(pair.entry, "p2p_service_tcp_bytes_total", 'service="db",direction="response"', 10)
@@ -87,7 +81,7 @@ def test_bytes_count_while_their_connection_is_open(pair, stack):
 
 
 def test_a_drained_instance_is_not_among_the_healthy(pair, stack):
-    pair.offer("api", serve(stack, ThreadingHTTPServer, Web), "http")
+    pair.offer("api", serve_http(stack, respond), "http")
     for verb, drained in ("drain", 1), ("enable", 0):
         pair.services(verb, "api")
         await_metric(pair.provider, "p2p_service_healthy_instances", 'service="api"', 1 - drained)
@@ -95,7 +89,7 @@ def test_a_drained_instance_is_not_among_the_healthy(pair, stack):
 
 
 def test_a_stream_that_stays_open_ends_a_failure(pair, stack):
-    port = pair.offer("api", serve(stack, ThreadingHTTPServer, Web), "http")
+    port = pair.offer("api", serve_http(stack, respond), "http")
     assert [get(port, "/broken") for _ in range(3)] == [500] * 3
     await_findings(pair.provider, ("service_failing", "api"))
     with closing(open_events(port)):
@@ -104,7 +98,7 @@ def test_a_stream_that_stays_open_ends_a_failure(pair, stack):
 
 def test_a_node_that_reaches_nobody_blames_no_service(new_cluster, stack):
     cluster = new_cluster("c", "w1", "w2")
-    service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve(stack, socketserver.ThreadingTCPServer, Echo)}"}
+    service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve_tcp(stack)}"}
     nodes = [cluster.start("c"), cluster.start("w1", settings={"services": [service]}), cluster.start("w2")]
     await_alive(nodes)
     nodes[1].stop(signal.SIGKILL)

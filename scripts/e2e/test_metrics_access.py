@@ -9,14 +9,13 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 from harness.browser import Browser
 from harness.nodes import await_alive
 from harness.process import PATIENCE, free_ports, wait_for
 
 from .support.findings import findings, get
-from .support.web_server import serve
+from .support.server import serve_http
 
 SCRAPES = ["/prometheus/targets", "/metrics", "/metrics?node=c", "/metrics?node=nat"]
 
@@ -46,14 +45,12 @@ def test_metrics_users_may_scrape_and_do_nothing_else(new_cluster):
 def test_a_hung_http_server_is_a_finding_until_it_responds(pair, stack):
     done = threading.Event()
 
-    class Hanging(BaseHTTPRequestHandler):
-        def do_GET(self):
-            if self.path == "/poll":
-                done.wait()
-            self.send_response_only(204)
-            self.end_headers()
+    def hang_at_poll(request):
+        if request.path == "/poll":
+            done.wait()
+        request.respond(204)
 
-    server = serve(stack, ThreadingHTTPServer, Hanging)
+    server = serve_http(stack, hang_at_poll)
     stack.callback(done.set)
     ports = [pair.offer("checked", server, "http", "--health-url=/")]
     ports += [pair.offer(name, server, "http") for name in ("plain", "polled")]
@@ -89,8 +86,7 @@ def test_a_listener_that_drops_data_is_a_finding(pair, stack):
 
 
 def test_the_page_marks_a_denied_caller(pair, stack):
-    server = serve(stack, ThreadingHTTPServer, SimpleHTTPRequestHandler)
-    port = pair.offer("files", server, "http")
+    port = pair.offer("files", serve_http(stack), "http")
     scopes = ["--scope=p2p.v1.ClusterService/*", "--scope=p2p.v1.InsightService/GetStats"]
     token = pair.cluster.p2pctl("token", "issue", "--subject=viewer", *scopes)
     edges = "return [...document.querySelectorAll('#graph .denied')].map(it => it.textContent)"

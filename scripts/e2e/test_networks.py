@@ -3,7 +3,6 @@
 import json
 import socket
 from pathlib import Path
-from socketserver import ThreadingTCPServer
 
 import pytest
 
@@ -11,8 +10,8 @@ from harness import namespaces
 from harness.nodes import await_alive
 from harness.process import run, wait_for
 
-from .support.echo import Echo, connect, echoes
-from .support.web_server import serve
+from .support.echo_client import connect, echoes
+from .support.server import serve_tcp
 
 HUB = f"{namespaces.SUBNET}.254"
 
@@ -68,8 +67,7 @@ def test_an_outbound_only_host_follows_a_new_lease_on_its_lan(new_cluster, stack
     namespaces.on("office", "ip addr add 10.9.0.2/24 dev wg0", "ip link set wg0 up")
     seed = f"{'10.9.0.1' if has_vpn else HUB}:8001"
     cluster = new_cluster("hub", "office", bind_address="0.0.0.0")
-    ThreadingTCPServer.daemon_threads = True
-    service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve(stack, ThreadingTCPServer, Echo)}"}
+    service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve_tcp(stack)}"}
     hub = cluster.start("hub", port=8001, settings={"advertise_addresses": [seed], "services": [service]}).await_ready()
     cluster.p2pctl("policy", "allow", "db", "--workload=app", "--user=0", "--nodes=office", "--providers=hub")
     settings = {"outbound_only": True, "advertise_addresses": [], "coordinator_addresses": [seed]}

@@ -7,19 +7,18 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from harness.process import free_ports, wait_for
-from harness.service_manager import ServiceManager
 
 from .support.load import load
-from .support.web_server import serve
+from .support.mesh import OUTBOUND_ONLY, Mesh
+from .support.server import serve_http
 
 # Less than shutdown_grace, so a request that waits for a long poll fails.
 TIMEOUT = 9
@@ -36,12 +35,12 @@ def post_once(port, path="/", timeout=TIMEOUT, verb="POST"):
         return post(connection, path, verb)
 
 
-class Shop:
+class Shop(Mesh):
     """hub provides the TCP service db.orders, and app provides api. Each node has listeners for both."""
 
     def __init__(self, new_cluster, stack, restarted, is_relayed=False):
-        self.cluster = new_cluster("hub", "app", "web")
-        self.manager = stack.enter_context(closing(ServiceManager()))
+        """Only the node `restarted` runs under a service manager."""
+        super().__init__(new_cluster("hub", "app", "web"))
         self.polled = threading.Event()
         self.api = dict(zip(["hub", "app", "web"], free_ports(3), strict=True))
         self.db = dict(zip(self.api, free_ports(3), strict=True))
@@ -52,65 +51,49 @@ class Shop:
             "web": {"relay_enabled": False},
         }
         if is_relayed:
-            settings["app"] |= {"outbound_only": True, "advertise_addresses": []}
-        self.nodes = {}
+            settings["app"] |= OUTBOUND_ONLY
         for name, own in settings.items():
             own["listeners"] = [
                 {"listen": self.api[name], "service": "api", "protocol": "http"},
                 {"listen": self.db[name], "service": "db.orders"},
             ]
-            before = self.manager.environment if name == restarted else []
-            self.nodes[name] = self.cluster.start(name, settings=own, before=before).await_ready()
-        self.restart = partial(self.manager.restart, self.nodes[restarted])
+            if name == restarted:
+                self.start_managed(stack, name, own)
+            else:
+                self.start(name, own)
         workloads = f'workloads: {{shop: {{nodes: ["*"], user: {os.geteuid()}}}}}'
         self.cluster.apply(f'{workloads}\naccess: [{{methods: ["*"], allow: ["workload:shop"]}}]')
         wait_for(lambda: all(post_once(it, "/checkout")[0] == 200 for it in self.api.values()), "a checkout")
 
     def serve(self, stack, host):
-        shop = self
+        """Starts the application, whose own calls go to the listeners of `host`. Returns its port."""
 
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
+        def respond(request):
+            if request.path == "/poll":
+                self.polled.set()
+                request.await_close()
+                return
+            if request.path == "/checkout":
+                time.sleep(0.3)
+                post_once(self.db[host])
+            if request.path == "/report":
+                time.sleep(6)
+            if request.path == "/nested":
+                time.sleep(0.3)
+                assert post_once(self.api[host])[0] == 200
+            request.respond(200)
 
-            def do_POST(self):
-                self.rfile.read(int(self.headers.get("content-length", 0)))
-                if self.path == "/poll":
-                    shop.polled.set()
-                    self.rfile.read()
-                    return
-                if self.path == "/checkout":
-                    time.sleep(0.3)
-                    post_once(shop.db[host])
-                if self.path == "/report":
-                    time.sleep(6)
-                if self.path == "/nested":
-                    time.sleep(0.3)
-                    assert post_once(shop.api[host])[0] == 200
-                self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
-
-            def do_GET(self):
-                self.do_POST()
-
-            def handle(self):
-                with suppress(ConnectionResetError):
-                    super().handle()
-
-        return serve(stack, ThreadingHTTPServer, Handler)
+        return serve_http(stack, respond, keeps_alive=True)
 
     def add_to_hub(self, stack, name):
         """Has the database's host provide an HTTP service, too. Returns the port of its listener at web."""
-        upstream = f"--upstream=http://127.0.0.1:{self.serve(stack, 'hub')}"
-        self.cluster.p2pctl("services", "register", name, upstream, "--protocol=http")
-        port = free_ports(1)[0]
-        listener = name, "--protocol=http", f"--listen={port}", "--file=web.yaml"
-        self.cluster.p2pctl("listeners", "add", *listener, at=self.nodes["web"].address)
+        self.register("hub", name, self.serve(stack, "hub"), "http")
+        port = self.listen("web", name, "--protocol=http")
         wait_for(lambda: post_once(port)[0] == 200, f"{name} serves")
         return port
 
     def route_to_blue(self, name):
-        with open("policy.yaml", "a") as policy:
-            policy.write(f"\nroutes: [{{methods: [{name}/*], split: [{{labels: {{release: blue}}, weight: 1}}]}}]")
-        self.cluster.p2pctl("policy", "apply", "policy.yaml")
+        self.route({"methods": [f"{name}/*"], "split": [{"labels": {"release": "blue"}, "weight": 1}]})
 
     def poll(self, node, verb="POST"):
         response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60, verb)
@@ -122,7 +105,7 @@ class Shop:
 def test_a_request_reaches_its_database_while_the_node_restarts(new_cluster, stack, is_relayed):
     shop = Shop(new_cluster, stack, "app", is_relayed)
     with load([partial(post_once, shop.api[it], "/checkout") for it in ("app", "app", "web", "web")]):
-        shop.restart()
+        shop.restart("app")
 
 
 @pytest.mark.parametrize("provides_api", [False, True])
@@ -131,7 +114,7 @@ def test_a_request_from_the_databases_host_reaches_it_while_that_node_restarts(n
     if provides_api:
         shop.add_to_hub(stack, "api")
     with load([partial(post_once, shop.api[it], "/checkout") for it in ("hub", "hub", "web")]):
-        shop.restart()
+        shop.restart("hub")
 
 
 @pytest.mark.parametrize("has_idle_twin", [False, True])
@@ -140,11 +123,10 @@ def test_the_only_server_beside_a_database_calls_others_while_the_node_restarts(
     port = shop.add_to_hub(stack, "reports")
     if has_idle_twin:
         shop.cluster.p2pctl("config", "set", "labels", "{release: blue}", "--file=hub.yaml", "--reload")
-        twin = "reports", f"--upstream=http://127.0.0.1:{shop.serve(stack, 'app')}", "--protocol=http"
-        shop.cluster.p2pctl("services", "register", *twin, at=shop.nodes["app"].address)
+        shop.register("app", "reports", shop.serve(stack, "app"), "http")
         shop.route_to_blue("reports")
     with load([partial(post_once, port, "/nested")] * 3):
-        shop.restart()
+        shop.restart("hub")
 
 
 @pytest.mark.parametrize(("restarted", "is_relayed"), [("web", False), ("app", True), ("hub", True)])
@@ -152,14 +134,12 @@ def test_a_long_poll_holds_up_no_other_request(new_cluster, stack, restarted, is
     shop = Shop(new_cluster, stack, restarted, is_relayed)
     shop.poll("web")
     with load([partial(post_once, port) for port in (*shop.api.values(), *shop.db.values())], pause=0.2):
-        shop.restart()
+        shop.restart(restarted)
 
 
 def test_a_stop_waits_for_a_get_that_a_route_forbids_to_repeat(new_cluster, stack):
     shop = Shop(new_cluster, stack, "web")
-    with open("policy.yaml", "a") as policy:
-        policy.write("\nroutes: [{methods: [api/GET], idempotent: false}]")
-    shop.cluster.p2pctl("policy", "apply", "policy.yaml")
+    shop.route({"methods": ["api/GET"], "idempotent": False})
     shop.nodes["web"].child.terminate()
     wait_for(lambda: not shop.nodes["web"].ready(), "the stop has begun")
     assert post_once(shop.api["web"], "/report", verb="GET") == (200, b"")
@@ -169,13 +149,13 @@ def test_a_client_that_pauses_between_requests_loses_none(new_cluster, stack):
     shop = Shop(new_cluster, stack, "web")
     connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(10)]
     with load([partial(post, it) for it in connections], pause=1.5):
-        shop.restart()
+        shop.restart("web")
 
 
 def test_a_client_of_http_1_0_is_told_to_close_and_nothing_else(new_cluster, stack):
     shop = Shop(new_cluster, stack, "web")
     with socket.create_connection(("127.0.0.1", shop.api["web"]), TIMEOUT) as client, ThreadPoolExecutor() as pool:
-        restart = pool.submit(shop.restart)
+        restart = pool.submit(shop.restart, "web")
         head = b""
         while b"close" not in head:
             client.sendall(b"POST / HTTP/1.0\r\nhost: localhost\r\nconnection: keep-alive\r\ncontent-length: 0\r\n\r\n")
@@ -214,30 +194,26 @@ def test_a_drain_can_end_a_long_poll(new_cluster, stack, verb):
 
 def test_a_drain_beside_an_instance_of_another_subset_fails_no_upload(new_cluster, stack):
     shop = Shop(new_cluster, stack, "app")
-    services = partial(shop.cluster.p2pctl, "services")
     for host in "hub", "app":
-        blue = f"--upstream=http://127.0.0.1:{shop.serve(stack, host)}", "--instance=blue", "--label=release=blue"
-        services("register", "api", "--protocol=http", *blue, at=shop.nodes[host].address)
+        shop.register(host, "api", shop.serve(stack, host), "http", "--instance=blue", "--label=release=blue")
     shop.route_to_blue("api")
     wait_for(lambda: post_once(shop.api["web"])[0] == 200, "blue serves")
     connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(4)]
     # Too large to be sent again.
     with load([partial(post, it, body=bytes(400_000)) for it in connections], pause=0):
         for verb in ["drain", "enable"] * 10:
-            services(verb, "api", "--instance=blue", at=shop.nodes["app"].address)
+            shop.p2pctl("app", "services", verb, "api", "--instance=blue")
 
 
 def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_stop(new_cluster, stack):
-    cluster = new_cluster("entry", *"abcdef")
+    mesh = Mesh(new_cluster("entry", *"abcdef"))
     server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     port = free_ports(1)[0]
     listener = {"listen": port, "service": "api", "protocol": "http"}
     service = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{server.getsockname()[1]}"}
-    relay = cluster.start("entry", settings={"listeners": [listener], "services": [service | {"health": "tcp"}]})
-    relay.await_ready()
-    workload = "--workload=app", f"--user={os.geteuid()}", "--nodes=entry"
-    cluster.p2pctl("policy", "allow", "api", *workload, "--providers=entry")
-    nodes = [cluster.start(it, settings={"outbound_only": True, "advertise_addresses": []}) for it in "abcdef"]
+    relay = mesh.start("entry", {"listeners": [listener], "services": [service | {"health": "tcp"}]})
+    mesh.allow("api", ["entry"], "--providers=entry")
+    nodes = [mesh.cluster.start(it, settings=OUTBOUND_ONLY) for it in "abcdef"]
     wait_for(lambda: relay.metric("p2p_relay_tunnels") >= 15, "tunnels between all", pause=0.5)
     # An unanswered request keeps the relay in its first step, until half of the nodes are frozen.
     with closing(HTTPConnection("127.0.0.1", port)) as client:

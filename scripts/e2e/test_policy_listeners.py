@@ -11,7 +11,7 @@ import pytest
 
 from harness.process import free_ports, wait_for
 
-from .support.tcp_site import ACCESS, WORKLOADS, Site, assert_carries, assert_reset
+from .support.tcp_mesh import ACCESS, WORKLOADS, TcpMesh, assert_carries, assert_reset
 
 ALL_PORTS = {"policy_listener_ports": ["1024-65535"]}
 
@@ -19,7 +19,7 @@ ALL_PORTS = {"policy_listener_ports": ["1024-65535"]}
 @pytest.fixture
 def site(new_cluster):
     with ExitStack() as stack:
-        site = Site(new_cluster, stack)
+        site = TcpMesh(new_cluster, stack)
         for name in site.nodes:
             site.configure(name, **ALL_PORTS)
             site.p2pctl(name, "config", "reload")
@@ -31,7 +31,7 @@ def declare(site, *entries):
     site.apply(f"{ACCESS}listeners: {json.dumps(listeners)}\n")
 
 
-def declare_in_vain(site: Site, *entries: tuple[str, int], service: str = "db") -> subprocess.CompletedProcess[str]:
+def declare_in_vain(site: TcpMesh, *entries: tuple[str, int], service: str = "db") -> subprocess.CompletedProcess[str]:
     """Applies listeners of which a node cannot open one."""
     declared = [{"service": service, "listen": port, "nodes": [node]} for node, port in entries]
     Path("next.yaml").write_text(f"{WORKLOADS}{ACCESS}listeners: {json.dumps(declared)}\n")
@@ -157,7 +157,7 @@ def test_a_port_that_the_host_does_not_give_up_is_a_finding_for_that_host_alone(
     wait_for(lambda: all(it["open"] for it in listeners(site)), "the node opens the port again")
 
 
-def test_only_a_change_of_its_own_entry_lets_a_listener_try_a_taken_port_again(site: Site) -> None:
+def test_only_a_change_of_its_own_entry_lets_a_listener_try_a_taken_port_again(site: TcpMesh) -> None:
     busy, other = free_ports(2)
     with socket.create_server(("127.0.0.1", busy)):
         declare_in_vain(site, ("hub", busy))
@@ -167,7 +167,7 @@ def test_only_a_change_of_its_own_entry_lets_a_listener_try_a_taken_port_again(s
     assert [it["open"] for it in listeners(site, "hub")] == [True]
 
 
-def test_a_port_in_time_wait_is_not_another_programs(site: Site) -> None:
+def test_a_port_in_time_wait_is_not_another_programs(site: TcpMesh) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)):
@@ -176,14 +176,14 @@ def test_a_port_in_time_wait_is_not_another_programs(site: Site) -> None:
     assert all(it["open"] for it in listeners(site))
 
 
-def test_a_node_that_has_opted_out_does_not_count(site: Site) -> None:
+def test_a_node_that_has_opted_out_does_not_count(site: TcpMesh) -> None:
     site.configure("entry", policy_listener_ports=[])
     site.p2pctl("entry", "config", "reload")
     declare(site, ("entry", site.server.getsockname()[1]))
     assert [it["from_policy"] for it in listeners(site)] == [False]
 
 
-def test_the_port_of_a_health_url_is_no_listener(site: Site) -> None:
+def test_the_port_of_a_health_url_is_no_listener(site: TcpMesh) -> None:
     health, upstream, declared = free_ports(3)
     register = ["services", "register", "cache", "--upstream", f"tcp://127.0.0.1:{upstream}", "--health-url"]
     site.p2pctl("entry", *register, f"http://127.0.0.1:{health}/up?key=k")
@@ -193,7 +193,7 @@ def test_the_port_of_a_health_url_is_no_listener(site: Site) -> None:
     assert "the health URL is one of this node's own listeners" in refusal.stderr
 
 
-def test_the_previous_release_is_named_and_starts_with_the_stored_ports(site: Site, released_binaries: Path) -> None:
+def test_the_previous_release_is_named_and_starts_with_the_stored_ports(site: TcpMesh, released_binaries: Path) -> None:
     first, second = free_ports(2)
     with socket.create_server(("127.0.0.1", first)):
         declare_in_vain(site, ("entry", first))

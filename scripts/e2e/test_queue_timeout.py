@@ -10,10 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import grpc
 import psycopg
@@ -22,8 +19,9 @@ import pytest
 from harness import servers
 from harness.process import PATIENCE, Trouble, free_ports, is_open, wait_for
 
-from .support.node_pair import Pair
-from .support.web_server import serve, stats
+from .support.findings import stats
+from .support.node_pair import start_pair
+from .support.server import Gate, hang_up, respond_as_the_path_says, serve_grpc, serve_http, serve_tcp
 
 QUEUED = {"methods": ["*"], "queue_timeout": "60s"}
 # Appends each request's size to a file, so that a test sees what has reached the server, and how often.
@@ -54,7 +52,7 @@ server.wait_for_termination()
 """
 
 
-class Server:
+class ServerProcess:
     """A process that can be stopped and started again on its port."""
 
     def __init__(self, pair, stack, name, command, stop_signal=signal.SIGTERM):
@@ -75,7 +73,7 @@ class Server:
         self.process.stop(self.stop_signal)
 
 
-class Database(Server):
+class Database(ServerProcess):
     def is_ready(self):
         """PostgreSQL opens its port before it takes clients, so `systemctl restart` waits for this, too."""
         try:
@@ -87,16 +85,13 @@ class Database(Server):
 def gunicorn(pair, stack):
     Path("web.py").write_text(WEB)
     command = [sys.executable, "-m", "gunicorn", "--bind=127.0.0.1:PORT", "--no-control-socket", "web:app"]
-    server = Server(pair, stack, "web", command)
+    server = ServerProcess(pair, stack, "web", command)
     return server, pair.offer("web", server.port, "http")
 
 
 def grpc_server(pair, stack):
-    server = Server(pair, stack, "shop.Prices", [sys.executable, "-c", PRICES, "PORT"])
-    pair.services("register", server.name, f"--upstream=http://127.0.0.1:{server.port}")
-    pair.awaits(server.name, "serving")
-    pair.cluster.p2pctl("policy", "allow", server.name, "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
-    channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{pair.listen()}"))
+    server = ServerProcess(pair, stack, "shop.Prices", [sys.executable, "-c", PRICES, "PORT"])
+    channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{pair.offer(server.name, server.port, 'grpc')}"))
     return server, channel.unary_unary("/shop.Prices/Ask")
 
 
@@ -163,7 +158,7 @@ def test_ten_deploys_of_each_only_server_fail_no_call(pair, stack, pool):
 def test_a_request_waits_for_a_server_that_was_not_drained(pair, stack, pool, health):
     """Without checks, the entry node never hears that the server is gone, and sends the request until it is taken."""
     web, port = gunicorn(pair, stack)
-    pair.services("register", "web", f"--upstream=http://127.0.0.1:{web.port}", "--protocol=http", f"--health={health}")
+    pair.register("web", web.port, "http", f"--health={health}")
     pair.route(QUEUED)
     web.stop()
     sizes = [0, 4, 30_000]
@@ -197,7 +192,7 @@ def test_a_wait_ends_with_its_timeout_a_disabled_service_or_lost_access(pair, st
 
 
 def test_a_stopping_entry_node_refuses_and_logs_the_calls_that_still_wait(new_cluster, stack, pool):
-    pair = Pair(new_cluster("entry", "provider", shutdown_grace="1s"))
+    pair = start_pair(new_cluster("entry", "provider", shutdown_grace="1s"))
     web, port = gunicorn(pair, stack)
     tcp_port = pair.offer("raw", web.port)
     pair.route(QUEUED)
@@ -213,7 +208,7 @@ def test_a_stopping_entry_node_refuses_and_logs_the_calls_that_still_wait(new_cl
 
 
 def test_a_full_queue_leaves_the_client_room_for_other_services(new_cluster, stack, pool):
-    pair = Pair(new_cluster("entry", "provider", calls_max=16, calls_per_client_max=4))
+    pair = start_pair(new_cluster("entry", "provider", calls_max=16, calls_per_client_max=4))
     web, port = gunicorn(pair, stack)
     other = pair.offer("other", web.port, "http")
     pair.route(QUEUED)
@@ -229,7 +224,7 @@ def test_a_full_queue_leaves_the_client_room_for_other_services(new_cluster, sta
 
 def test_large_waiting_calls_stay_within_the_budget_and_block_no_other_on_their_channel(new_cluster, stack):
     budget = 32 << 20
-    pair = Pair(new_cluster("entry", "provider", buffer_max_bytes=budget))
+    pair = start_pair(new_cluster("entry", "provider", buffer_max_bytes=budget))
     prices, ask = grpc_server(pair, stack)
     pair.services("register", prices.name, f"--upstream=http://127.0.0.1:{prices.port}", "--namespace=other")
     pair.cluster.p2pctl("policy", "allow", f"other.{prices.name}", "--workload=app", "--providers=provider")
@@ -259,16 +254,14 @@ def test_calls_wait_for_a_host_whose_node_starts_before_its_servers(pair, stack,
 
 @pytest.mark.parametrize("stopped", ["entry", "provider"])
 def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stopped):
-    pair = Pair(new_cluster("entry", "provider", shutdown_grace="10m"))
+    pair = start_pair(new_cluster("entry", "provider", shutdown_grace="10m"))
     jobs, arrived = queue.Queue(), threading.Semaphore(0)
 
-    class Polled(BaseHTTPRequestHandler):
-        def do_POST(self):
-            arrived.release()
-            self.send_response_only(jobs.get())
-            self.end_headers()
+    def await_job(request):
+        arrived.release()
+        request.respond(jobs.get())
 
-    port = pair.offer("jobs", serve(stack, ThreadingHTTPServer, Polled), "http")
+    port = pair.offer("jobs", serve_http(stack, await_job), "http")
     stack.callback(jobs.put, 204)
     pair.route({"methods": ["jobs/POST"], "long_poll": True})
     jobs.put(204)
@@ -285,30 +278,25 @@ def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stoppe
     assert poll.exception() or poll.result() >= 500
 
 
-class GatedServer:
-    """A web server with two places, which responds to a request once the test lets it."""
+class BusyService(Gate):
+    """The HTTP service `web` with two places. It notes the size of each request, and responds once the test lets it."""
 
     def __init__(self, pair, stack):
-        self.sizes = sizes = queue.Queue()
-        self.gate = gate = threading.Semaphore(0)
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self):
-                sizes.put(len(self.rfile.read(int(self.headers["content-length"]))))
-                gate.acquire(timeout=2 * PATIENCE)
-                self.send_response_only(400 if "p2p-queued" in self.headers else 204)
-                self.end_headers()
-
-        self.port = pair.offer("web", serve(stack, ThreadingHTTPServer, Handler), "http", "--max-concurrent=2")
+        super().__init__(stack)
+        self.port = pair.offer("web", serve_http(stack, self.on_request), "http", "--max-concurrent=2")
         pair.cluster.p2pctl("policy", "allow", "web", "--workload=near", f"--user={os.geteuid()}", "--nodes=provider")
         pair.route(QUEUED)
 
+    def on_request(self, request):
+        self.hold(len(request.body))
+        request.respond(400 if "p2p-queued" in request.headers else 204)
+
     def received(self, count):
-        return [self.sizes.get(timeout=PATIENCE) for _ in range(count)]
+        return [self.next() for _ in range(count)]
 
 
 def test_a_backlog_waits_for_a_busy_server_at_every_entry_node(pair, stack, pool):
-    web = GatedServer(pair, stack)
+    web = BusyService(pair, stack)
     other_entry = pair.reversed().listen("web")
     pair.services("drain", "web")
     sizes = [4, 200_000, 3_000_000] * 3
@@ -320,52 +308,52 @@ def test_a_backlog_waits_for_a_busy_server_at_every_entry_node(pair, stack, pool
     await_queued(pair.entry, 8)
     await_queued(pair.provider, 1)
     assert "overloaded" not in str(stats(pair))
-    web.gate.release(11)
+    web.let_pass(11)
     assert [it.result() for it in requests] == [204] * 11
     assert sorted(first + web.received(9)) == sorted(sizes + [200_001] * 2)
 
 
 def test_a_call_waits_for_a_busy_server_without_a_finding(pair, stack, pool):
-    web = GatedServer(pair, stack)
+    web = BusyService(pair, stack)
     requests = [pool.submit(post, web.port) for _ in range(2)]
     web.received(2)
     requests.append(pool.submit(post, web.port))
     await_queued(pair.entry, 1)
     assert "overloaded" not in str(stats(pair))
-    web.gate.release(3)
+    web.let_pass(3)
     assert [it.result() for it in requests] == [204] * 3
 
 
 def test_a_busy_server_without_a_queue_timeout_sheds_its_load(pair, stack, pool):
-    web = GatedServer(pair, stack)
+    web = BusyService(pair, stack)
     pair.route()
     requests = [pool.submit(post, web.port) for _ in range(2)]
     web.received(2)
     assert pool.submit(post, web.port).result(PATIENCE / 2) == 503
     assert "overloaded" in str(stats(pair))
-    web.gate.release(2)
+    web.let_pass(2)
     assert [it.result() for it in requests] == [204] * 2
 
 
 @pytest.mark.release
 def test_a_line_that_does_not_empty_for_a_minute_is_a_finding(pair, stack, pool):
-    web = GatedServer(pair, stack)
+    web = BusyService(pair, stack)
     requests = [pool.submit(post, web.port) for _ in range(6)]
     # One call ends, and another comes, every five seconds.
     began = time.monotonic()
     while "overloaded" not in str(stats(pair)):
         assert time.monotonic() - began < 90
         requests.append(pool.submit(post, web.port))
-        web.gate.release()
+        web.let_pass()
         time.sleep(5)
     assert time.monotonic() - began >= 60 and "have been waiting at entry" in str(stats(pair))
-    web.gate.release(6)
+    web.let_pass(6)
     assert {it.result() for it in requests} == {204}
     assert "overloaded" not in str(stats(pair))
 
 
 def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair, stack):
-    web = GatedServer(pair, stack)
+    web = BusyService(pair, stack)
     pair.services("drain", "web")
     for length, sent in (0, 0), (60_000, 60_000), (1 << 20, 1 << 20), (1 << 20, 500_000):
         with socket.create_connection(("127.0.0.1", web.port), PATIENCE) as client:
@@ -380,8 +368,8 @@ def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair
     labels = '{kind="service_failing",service="web"}'
     wait_for(lambda: pair.entry.metrics().get(f"p2p_findings{labels}"), "a finding", 2 * PATIENCE, 1)
     pair.services("enable", "web")
-    web.gate.release()
-    assert post(web.port) == 204 and web.received(1) == [4] and web.sizes.empty()
+    web.let_pass()
+    assert post(web.port) == 204 and web.received(1) == [4] and web.arrivals.empty()
 
 
 def test_doctor_advises_to_enable_a_drained_server_that_is_down(pair):
@@ -396,14 +384,12 @@ def test_enable_waits_for_the_server_behind_a_published_port(pair, stack, is_dra
     has_started = threading.Event()
     accepted = []
 
-    class Published(BaseRequestHandler):
-        def handle(self):
-            if has_started.is_set():
-                accepted.append(self)
-                with suppress(OSError):
-                    self.request.recv(1)
+    def published_port(connection):
+        if has_started.is_set():
+            accepted.append(connection)
+            connection.recv(1)
 
-    port = serve(stack, ThreadingTCPServer, Published)
+    port = serve_tcp(stack, published_port)
     pair.offer("cache", port)
     if is_drained:
         pair.services("drain", "cache", "--wait=0")
@@ -418,12 +404,7 @@ def test_enable_waits_for_the_server_behind_a_published_port(pair, stack, is_dra
 
 
 def test_enable_accepts_only_a_standby_that_listens_beside_an_active_instance(pair, stack):
-    class Status(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response_only(int(self.path[1:]))
-            self.end_headers()
-
-    port = serve(stack, ThreadingHTTPServer, Status)
+    port = serve_http(stack, respond_as_the_path_says)
 
     def deploy(upstream):
         check = f"--health-url=http://127.0.0.1:{port}/503"
@@ -437,24 +418,24 @@ def test_enable_accepts_only_a_standby_that_listens_beside_an_active_instance(pa
     pair.offer("db", port)
     assert "on standby on this node, 0 calls in flight; its health check answers HTTP 503" in deploy(port)
     with pytest.raises(Trouble, match="its port"):
-        deploy(serve(stack, ThreadingTCPServer, BaseRequestHandler))
+        deploy(serve_tcp(stack, hang_up))
 
 
 def test_a_long_poll_ends_like_a_stream_instead_of_at_the_default_timeout(new_cluster, stack):
-    pair = Pair(new_cluster("entry", "provider", rpc_default_timeout="2s"))
+    pair = start_pair(new_cluster("entry", "provider", rpc_default_timeout="2s"))
     arrived, done = threading.Semaphore(0), threading.Event()
     stack.callback(done.set)
-    hold = grpc.unary_unary_rpc_method_handler(lambda message, _: arrived.release() or (done.wait() and message))
-    server = grpc.server(ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler("jobs.Queue", {"Poll": hold})])
-    upstream = f"--upstream=http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    server.start()
-    stack.callback(server.stop, None)
+
+    def hold(message, _context):
+        arrived.release()
+        done.wait()
+        return message
+
+    server = serve_grpc(stack, {"jobs.Queue/Poll": hold})
     Path("q.proto").write_text('syntax = "proto3"; package jobs; message M {} service Queue {rpc Poll(M) returns (M);}')
-    pair.services("register", "jobs.Queue", upstream, "--proto=q.proto", "--stream-idle-timeout=5s")
-    pair.awaits("jobs.Queue", "serving")
-    pair.cluster.p2pctl("policy", "allow", "jobs.Queue", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
+    port = pair.offer("jobs.Queue", server, "grpc", "--proto=q.proto", "--stream-idle-timeout=5s")
     pair.route({"methods": ["*"], "long_poll": True})
-    poll = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{pair.listen()}")).unary_unary("/jobs.Queue/Poll")
+    poll = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{port}")).unary_unary("/jobs.Queue/Poll")
     assert "stream_idle_timeout" in poll.future(b"").details() and arrived.acquire()
 
     call = poll.future(b"")

@@ -4,8 +4,6 @@ import json
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from queue import SimpleQueue
 from urllib.error import HTTPError
@@ -20,10 +18,10 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from harness.process import free_ports, wait_for
 from harness.servers import GRPC_JS, TOOLS, install_from_npm
-from harness.service_manager import ServiceManager
 
 from .support.load import load
-from .support.web_server import serve
+from .support.mesh import Mesh
+from .support.server import serve_http
 
 SERVICES = ["pay.Cards", "pay.Refunds"]
 NODE_SERVER = """
@@ -43,7 +41,7 @@ message Order {
 """
 
 
-class Server(reflection_pb2_grpc.ServerReflectionServicer):
+class PayServer(reflection_pb2_grpc.ServerReflectionServicer):
     """Responds with its name. Its reflection cannot deliver the imports of the `broken` services."""
 
     def __init__(self, stack, name, port=None, broken=(), is_busy=False):
@@ -84,23 +82,18 @@ class Server(reflection_pb2_grpc.ServerReflectionServicer):
         return {"file_descriptor_response": {"file_descriptor_proto": [file.SerializeToString()]}}
 
 
-class Shop:
-    """A node with a listener, and a further node for each list of services."""
+class PayMesh(Mesh):
+    """`entry` with a listener and a channel to it, and the nodes w0, w1 and so on, one for each list of services."""
 
     def __init__(self, new_cluster, stack, *providers):
-        self.stack = stack
-        self.port = free_ports(1)[0]
         names = [f"w{number}" for number in range(len(providers))]
-        cluster = new_cluster("entry", *names)
-        self.manager = stack.enter_context(closing(ServiceManager()))
-        listeners = [{"listen": self.port, "workload": "app"}]
-        self.entry = cluster.start("entry", settings={"listeners": listeners}, before=self.manager.environment)
-        self.entry.await_ready()
-        cluster.apply('workloads: {app: {nodes: ["*"]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
-        self.providers = [
-            cluster.start(name, settings={"services": services})
-            for name, services in zip(names, providers, strict=True)
-        ]
+        super().__init__(new_cluster("entry", *names))
+        self.stack = stack
+        [self.port] = free_ports(1)
+        self.start_managed(stack, "entry", {"listeners": [{"listen": self.port, "workload": "app"}]})
+        self.cluster.apply('workloads: {app: {nodes: ["*"]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]')
+        for name, services in zip(names, providers, strict=True):
+            self.start(name, {"services": services})
         self.channel = self.connect()
 
     def connect(self, **config):
@@ -116,26 +109,26 @@ class Shop:
         wait_for(lambda: self.responders(service) == set(names), f"{service} is served by {names}", pause=0.1)
 
     def methods(self):
-        return self.entry.cluster.p2pctl("rpc", "list")
+        return self.cluster.p2pctl("rpc", "list")
 
 
 @pytest.mark.parametrize("name", ["pay.Cards", "pay.*"])
 def test_a_release_with_incomplete_reflection_takes_its_turns(new_cluster, stack, name):
-    old = Server(stack, "old")
-    replaced = Server(stack, "old")
-    shop = Shop(new_cluster, stack, old.entry(name), replaced.entry(name))
-    shop.providers[1].await_output("upstream is serving")
+    old = PayServer(stack, "old")
+    replaced = PayServer(stack, "old")
+    shop = PayMesh(new_cluster, stack, old.entry(name), replaced.entry(name))
+    shop.nodes["w1"].await_output("upstream is serving")
     replaced.server.stop(0).wait()
-    Server(stack, "new", replaced.port, broken=["pay.Cards"])
-    shop.providers[1].await_output('does not provide "validate.proto"')
+    PayServer(stack, "new", replaced.port, broken=["pay.Cards"])
+    shop.nodes["w1"].await_output('does not provide "validate.proto"')
     shop.awaits("pay.Cards", "old", "new")
     old.server.stop(0)
     shop.awaits("pay.Cards", "new")
 
 
 def test_a_server_that_is_too_busy_to_describe_itself_serves_and_is_asked_again(new_cluster, stack):
-    server = Server(stack, "busy", is_busy=True)
-    shop = Shop(new_cluster, stack, server.entry("pay.Cards"))
+    server = PayServer(stack, "busy", is_busy=True)
+    shop = PayMesh(new_cluster, stack, server.entry("pay.Cards"))
     shop.awaits("pay.Cards", "busy")
     assert "pay.Cards/Do" not in shop.methods()
     server.is_busy = False
@@ -156,11 +149,11 @@ def test_node_js_gets_its_schema_although_it_declares_no_imports(pair):
 
 @pytest.mark.parametrize("broken", [[], SERVICES])
 def test_under_a_pattern_not_serving_stops_only_the_service_that_says_it(new_cluster, stack, broken):
-    sick = Server(stack, "sick", broken=broken)
-    shop = Shop(new_cluster, stack, sick.entry("pay.*"), Server(stack, "well").entry("pay.*"))
+    sick = PayServer(stack, "sick", broken=broken)
+    shop = PayMesh(new_cluster, stack, sick.entry("pay.*"), PayServer(stack, "well").entry("pay.*"))
     shop.awaits("pay.Cards", "sick", "well")
     sick.health.set("pay.Cards", health_pb2.HealthCheckResponse.NOT_SERVING)
-    shop.providers[0].await_output("a service of an upstream is not serving")
+    shop.nodes["w0"].await_output("a service of an upstream is not serving")
     shop.awaits("pay.Cards", "well")
     shop.awaits("pay.Refunds", "sick", "well")
     sick.health.set("pay.Cards", health_pb2.HealthCheckResponse.SERVING)
@@ -169,28 +162,26 @@ def test_under_a_pattern_not_serving_stops_only_the_service_that_says_it(new_clu
 
 @pytest.mark.parametrize("service", ["", "pay.Cards"])
 def test_a_client_that_checks_health_outlasts_a_restart_of_either_node(new_cluster, stack, service):
-    server = Server(stack, "")
-    shop = Shop(new_cluster, stack, server.entry("pay.Cards"))
+    server = PayServer(stack, "")
+    shop = PayMesh(new_cluster, stack, server.entry("pay.Cards"))
     shop.awaits("pay.Cards", "")
     channel = shop.connect(loadBalancingConfig=[{"round_robin": {}}], healthCheckConfig={"serviceName": service})
     with load([lambda: (200, channel.unary_unary("/pay.Cards/Do")(b"", timeout=30))], pause=0.005):
-        shop.manager.restart(shop.entry)
-        provider = shop.providers[0]
-        provider.stop()
-        settings = {"services": server.entry("pay.Cards")}
-        wait_for(provider.cluster.start(provider.name, port=provider.port, settings=settings).ready, "its return")
+        shop.restart("entry")
+        shop.nodes["w0"].stop()
+        shop.start_again("w0")
 
 
 def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, stack):
     statuses = SimpleQueue()
     asked = threading.Semaphore(0)
 
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self):
-            if self.path == "/healthz":
-                asked.release()
-            self.send_response(statuses.get() if self.path == "/healthz" else 200)
-            self.end_headers()
+    def respond(request):
+        if request.path == "/healthz":
+            asked.release()
+            request.respond(statuses.get())
+        else:
+            request.respond(200)
 
     def after(check):
         """The status of a request once the node has seen this result, as its next check shows."""
@@ -201,23 +192,22 @@ def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, st
         except HTTPError as error:
             return error.code
 
-    server = serve(stack, ThreadingHTTPServer, Handler)
+    server = serve_http(stack, respond)
     stack.callback(statuses.put, 200)
     port = pair.offer("api", server, "http")
-    upstream = f"--upstream=http://127.0.0.1:{server}"
     statuses.put(200)
-    pair.services("register", "api", "--protocol=http", upstream, "--health-url=/healthz", "--health-interval=100ms")
+    pair.register("api", server, "http", "--health-url=/healthz", "--health-interval=100ms")
     assert asked.acquire(timeout=30) and asked.acquire(timeout=30)
     assert [after(it) for it in (500, 503, 200, 500, 500, 500)] == [200] * 5 + [503]
 
 
 def test_a_reset_for_a_protocol_error_is_logged_and_counted(new_cluster, stack):
-    shop = Shop(new_cluster, stack)
+    shop = PayMesh(new_cluster, stack)
     client = h2.connection.H2Connection()
     client.initiate_connection()
     pseudo = {":method": "POST", ":scheme": "http", ":path": "/rpc", ":authority": "localhost"}
     client.send_headers(1, [*pseudo.items(), ("content-length", "1")])
     client.send_data(1, b"more than one byte", end_stream=True)
     stack.enter_context(socket.create_connection(("127.0.0.1", shop.port))).sendall(client.data_to_send())
-    shop.entry.await_output("violates HTTP/2")
-    assert shop.entry.metric("p2p_stream_protocol_errors_total") == 1
+    shop.nodes["entry"].await_output("violates HTTP/2")
+    assert shop.nodes["entry"].metric("p2p_stream_protocol_errors_total") == 1

@@ -14,7 +14,7 @@ import pytest
 
 from harness import servers
 
-from .support.web_server import serve
+from .support.server import serve
 
 PIPES = {"stdin": subprocess.DEVNULL, "capture_output": True}
 

@@ -6,15 +6,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from harness.process import free_ports, wait_for
 
-from .support.tcp_site import ACCESS, TIMEOUT, Site, assert_carries, assert_reset, read, stalled
-from .support.web_server import serve
+from .support.server import serve_http
+from .support.tcp_mesh import ACCESS, TIMEOUT, TcpMesh, assert_carries, assert_reset, read, stalled
 
 RESETS = "p2p_tcp_restart_resets_total"
 
@@ -26,19 +25,15 @@ def post_during_restart(site, front, back, work):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", site.nodes[front].port)) != 0
 
-    class Orders(BaseHTTPRequestHandler):
-        def do_POST(self):
-            wait_for(is_closed, "the cut-over")
-            work()
-            self.send_response_only(204)
-            self.end_headers()
+    def take_order(request):
+        wait_for(is_closed, "the cut-over")
+        work()
+        request.respond(204)
 
-    upstream = f"http://127.0.0.1:{serve(site.stack, ThreadingHTTPServer, Orders)}"
-    site.p2pctl(back, "services", "register", "web", "--protocol=http", "--upstream", upstream)
+    site.register(back, "web", serve_http(site.stack, take_order), "http")
     site.apply(ACCESS.replace('"db/*"', '"db/*", "web/*"'))
     wait_for(lambda: "web" in site.p2pctl(front, "services", "list"), "the service")
-    port = free_ports(1)[0]
-    site.p2pctl(front, "listeners", "add", "web", f"--listen={port}", f"--file={front}.yaml")
+    port = site.listen(front, "web")
     with ThreadPoolExecutor() as pool, closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as client:
         restart = pool.submit(site.restart, front)
         wait_for(lambda: site.nodes[back].states()[front] == "left", "the leave")
@@ -48,7 +43,7 @@ def post_during_restart(site, front, back, work):
 
 
 def test_the_last_request_of_the_only_relay_reaches_its_database(new_cluster, stack):
-    site = Site(new_cluster, stack, is_relayed=True)
+    site = TcpMesh(new_cluster, stack, is_relayed=True)
     connections = [site.connect()]
 
     def query():
@@ -61,14 +56,8 @@ def test_the_last_request_of_the_only_relay_reaches_its_database(new_cluster, st
 
 
 def test_an_outbound_only_node_that_leaves_hears_that_its_relay_is_back(new_cluster, stack):
-    class Web(BaseHTTPRequestHandler):
-        def do_POST(self):
-            self.send_response_only(204)
-            self.end_headers()
-
-    site = Site(new_cluster, stack, is_relayed=True)
-    upstream = f"http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Web)}"
-    site.p2pctl("provider", "services", "register", "web", "--protocol=http", "--upstream", upstream)
+    site = TcpMesh(new_cluster, stack, is_relayed=True)
+    site.register("provider", "web", serve_http(stack, lambda request: request.respond(204)), "http")
     site.apply(ACCESS.replace('"db/*"', '"db/*", "web/*"'))
     port = free_ports(1)[0]
     listeners = [{"listen": port, "service": "web", "protocol": "http"}]
@@ -86,7 +75,7 @@ def test_an_outbound_only_node_that_leaves_hears_that_its_relay_is_back(new_clus
 
 
 def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
-    site = Site(new_cluster, stack, access_log="access.log")
+    site = TcpMesh(new_cluster, stack, access_log="access.log")
     transfers = [stalled(site, is_upload) for is_upload in (True, False)]
     post_during_restart(site, "entry", "provider", lambda: threading.Event().wait(3))
     assert Path("access.log").read_text().count("DETACHED") == len(transfers)
@@ -97,7 +86,7 @@ def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
 @pytest.mark.parametrize("is_rollback", [False, True])
 def test_a_connection_that_waits_for_its_relay_goes_to_the_next_process(new_cluster, stack, request, is_rollback):
     binary = request.getfixturevalue("released_binaries") / "p2p-node" if is_rollback else None
-    site = Site(new_cluster, stack, is_relayed=True, shutdown_grace="4s")
+    site = TcpMesh(new_cluster, stack, is_relayed=True, shutdown_grace="4s")
     attached = site.connect()
     with site.away("hub"):
         waiting = stack.enter_context(socket.create_connection(("127.0.0.1", site.port), TIMEOUT))
@@ -111,7 +100,7 @@ def test_a_connection_that_waits_for_its_relay_goes_to_the_next_process(new_clus
 
 @pytest.mark.parametrize("cause", ["did not detach in time", "listener has changed"])
 def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, cause):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     client, _ = site.connect()
     if "listener" in cause:
         site.configure("entry", listeners=[])

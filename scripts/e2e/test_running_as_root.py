@@ -11,7 +11,7 @@ import pytest
 
 from harness.process import Trouble, run, wait_for
 
-from .support.node_pair import Pair
+from .support.node_pair import start_pair
 
 USER = 65534
 PRECIOUS = b"only root may change this\n"
@@ -131,7 +131,7 @@ def test_a_node_does_not_connect_to_itself_at_the_port_of_a_stopped_server(new_c
     def attempts():
         return int(run("nstat", "-asz", "TcpActiveOpens").split()[2])
 
-    pair = Pair(new_cluster("entry", "provider"))
+    pair = start_pair(new_cluster("entry", "provider"))
     with socket.create_server(("127.0.0.1", SERVER_PORT)):
         listener = pair.offer("db", SERVER_PORT, protocol, "--health-interval=100ms")
     # Each attempt at the server's port now gets that port as its own.

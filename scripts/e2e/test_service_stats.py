@@ -7,8 +7,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,25 +17,20 @@ from harness.browser import Browser
 from harness.nodes import Cluster, Node
 from harness.process import run, wait_for
 
+from .support.server import serve_grpc
+
 SERVICE, BROKEN, SLOW = "shop.Stock", "provider/b", "batch"
 SECRET = "a-secret-of-the-caller"
 
 
-@contextmanager
-def instance(is_broken: bool) -> Iterator[int]:
-
+def serve_instance(stack: ExitStack, is_broken: bool) -> int:
     def get(request: bytes, context: Any) -> bytes:
         if is_broken:
             context.abort(grpc.StatusCode.INTERNAL, SECRET)
         time.sleep(0.8 if SLOW.encode() in request else 0)
         return b""
 
-    handler = grpc.method_handlers_generic_handler(SERVICE, {"Get": grpc.unary_unary_rpc_method_handler(get)})
-    server = grpc.server(ThreadPoolExecutor(8), [handler])
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    yield port
-    server.stop(0)
+    return serve_grpc(stack, {f"{SERVICE}/Get": get})
 
 
 @contextmanager
@@ -113,7 +107,7 @@ def check_page(cluster: Cluster, node: Node) -> None:
 def test_every_view_names_a_broken_instance_and_a_slow_caller(new_cluster, stack):
     names = ["coordinator", "entry", "provider", "bystander"]
     cluster = new_cluster(*names)
-    upstreams = {name: f"http://127.0.0.1:{stack.enter_context(instance(name == 'b'))}" for name in "abc"}
+    upstreams = {name: f"http://127.0.0.1:{serve_instance(stack, is_broken=name == 'b')}" for name in "abc"}
     services = [{"name": SERVICE, "instance": name, "upstream": url} for name, url in upstreams.items()]
     nodes = {name: cluster.start(name, settings={"services": services if name == "provider" else []}) for name in names}
     for node in nodes.values():

@@ -13,7 +13,7 @@ import pytest
 from harness.host import DISK
 from harness.process import ROOT, wait_for
 
-from .support.tcp_site import TIMEOUT, Site
+from .support.tcp_mesh import TIMEOUT, TcpMesh
 
 UNIT = Path("/etc/systemd/system/p2p-node.service")
 
@@ -173,7 +173,7 @@ def test_the_advice_leads_through_a_first_and_a_second_try(binaries, tmp_path):
 
 @pytest.mark.parametrize("mistake", [{"ssl_key_file": "lost.pem"}, {"no_such_key": 1}])
 def test_clients_of_a_node_that_cannot_start_are_refused(new_cluster, stack, mistake):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     with site.away("entry"):
         site.configure("entry", **mistake)
     assert site.nodes["entry"].child.wait(TIMEOUT) != 0

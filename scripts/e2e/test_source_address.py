@@ -3,16 +3,13 @@
 import json
 import signal
 import socket
-from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import grpc
 import pytest
 
 from harness import namespaces, servers
 from harness.process import run, wait_for
 
-from .support.web_server import serve
+from .support.server import serve_grpc, serve_http
 
 pytestmark = pytest.mark.namespaces
 
@@ -120,11 +117,7 @@ def test_pooled_connections_follow_the_address_of_the_host(register, stack):
         peers.append(context.peer().split(":")[1])
         return SERVING
 
-    health = {"Check": grpc.unary_unary_rpc_method_handler(check)}
-    server = grpc.server(ThreadPoolExecutor(2), [grpc.method_handlers_generic_handler("grpc.health.v1.Health", health)])
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    stack.callback(server.stop, 0)
+    port = serve_grpc(stack, {"grpc.health.v1.Health/Check": check})
     notes = register("shop.Orders", f"--upstream=http://127.0.0.1:{port}", "--health-interval=100ms")
     assert "as 127.0.0.1, and may trust them as local" in notes and peers[-1] == "127.0.0.1"
 
@@ -138,15 +131,10 @@ def test_pooled_connections_follow_the_address_of_the_host(register, stack):
 
 
 def test_a_server_that_the_host_has_no_source_for_is_unhealthy(register, stack):
-    class Healthy(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response_only(200)
-            self.end_headers()
-
     run("ip", "address", "add", "10.7.0.5/32", "dev", "lo")
     port = stack.enter_context(socket.create_server(("::1", 0), family=socket.AF_INET6)).getsockname()[1]
     upstream = f"--upstream=tcp://[::1]:{port}"
-    url = f"--health-url=http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Healthy)}/"
+    url = f"--health-url=http://127.0.0.1:{serve_http(stack)}/"
     assert "no global or unique local IPv6 address" in register("db", upstream)
     assert "no global or unique local IPv6 address" in register("checked", upstream, url)
     assert "let it listen on 127.0.0.1" in register("named", f"--upstream=tcp://localhost:{port}")

@@ -2,15 +2,15 @@
 
 import json
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
 import grpc
 import pytest
 
 from harness.process import free_ports
-from harness.service_manager import ServiceManager
+
+from .support.mesh import Mesh
+from .support.server import serve_grpc
 
 CHANNELS = 140
 OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
@@ -19,18 +19,8 @@ OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 @pytest.fixture
 def listener(pair, stack):
     """The address at which this user reaches a gRPC server."""
-    handlers = {"Ask": grpc.unary_unary_rpc_method_handler(lambda request, _: request)}
-    server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("shop.Prices", handlers)])
-    port = free_ports(1)[0]
-    server.add_insecure_port(f"127.0.0.1:{port}")
-    server.start()
-    stack.callback(server.stop, 0)
-    pair.services("register", "shop.Prices", f"--upstream=http://127.0.0.1:{port}")
-    pair.awaits("shop.Prices", "serving")
-    pair.cluster.p2pctl(
-        "policy", "allow", "shop.Prices", "--workload=app", f"--user={Path().stat().st_uid}", "--nodes=entry"
-    )
-    return f"127.0.0.1:{pair.listen()}"
+    server = serve_grpc(stack, {"shop.Prices/Ask": lambda message, _context: message})
+    return f"127.0.0.1:{pair.offer('shop.Prices', server, 'grpc')}"
 
 
 def test_all_channels_of_a_workload_may_watch_health(pair, listener, stack):
@@ -53,8 +43,7 @@ def test_a_call_that_looks_like_a_pages_is_refused_with_its_header(listener, hea
 
 def test_an_address_as_server_name_and_a_removed_listener_log_no_warning(new_cluster, stack):
     cluster = new_cluster("c")
-    manager = stack.enter_context(closing(ServiceManager()))
-    node = cluster.start("c", before=manager.environment).await_ready()
+    node = Mesh(cluster).start_managed(stack, "c")
     client = ["openssl", "s_client", "-connect", node.address, "-servername", "127.0.0.1"]
     subprocess.run(client, stdin=subprocess.DEVNULL, capture_output=True, check=True)
     for port in free_ports(8):

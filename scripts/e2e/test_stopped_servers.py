@@ -3,7 +3,6 @@
 import socket
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,7 +13,7 @@ import pytest
 
 from harness.process import PATIENCE, free_ports, wait_for
 
-from .support.web_server import serve
+from .support.server import serve, serve_grpc
 
 REQUESTS = 100
 BODY = b"x" * 8000
@@ -99,16 +98,12 @@ def test_a_disabled_instance_is_not_tried(pair):
 def start_reports(new_cluster, stack, get, instances):
     """Starts two providers, each with `instances` that have one worker. Returns a third node, and its method."""
 
-    def handler(service, method, function):
-        return grpc.method_handlers_generic_handler(service, {method: grpc.unary_unary_rpc_method_handler(function)})
-
     def instance(number):
-        health = handler("grpc.health.v1.Health", "Check", lambda *_: b"\x08\x01")
-        reports = handler("shop.Reports", "Get", lambda request, context: request and get(context))
-        server = grpc.server(ThreadPoolExecutor(1), [health, reports])
-        upstream = f"http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-        server.start()
-        stack.callback(server.stop, None)
+        methods = {
+            "grpc.health.v1.Health/Check": lambda *_: b"\x08\x01",
+            "shop.Reports/Get": lambda request, context: request and get(context),
+        }
+        upstream = f"http://127.0.0.1:{serve_grpc(stack, methods, workers=1)}"
         return {"name": "shop.Reports", "instance": f"i{number}", "upstream": upstream, "proto": ["reports.proto"]}
 
     def has_reached_all():

@@ -2,7 +2,6 @@
 
 import socket
 import struct
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -11,8 +10,8 @@ import pytest
 
 from harness.process import free_ports, wait_for
 
-from .support.tcp_site import TIMEOUT, Site, Transfer, assert_carries, assert_reset, read, stalled
-from .support.web_server import serve
+from .support.server import serve_http
+from .support.tcp_mesh import TIMEOUT, TcpMesh, Transfer, assert_carries, assert_reset, read, stalled
 
 
 def reset(connection):
@@ -34,7 +33,7 @@ def reset(connection):
     ids=["entry", "provider", "both", "one_host", "relay", "relayed_provider", "all"],
 )
 def test_every_byte_arrives_once_and_in_order(new_cluster, stack, restarted, layout):
-    site = Site(new_cluster, stack, **layout)
+    site = TcpMesh(new_cluster, stack, **layout)
     idle = site.connect()
     half_closed = [site.connect(), site.connect()[::-1]]
     for ended, _ in half_closed:
@@ -58,7 +57,7 @@ def test_every_byte_arrives_once_and_in_order(new_cluster, stack, restarted, lay
 
 @pytest.mark.parametrize(("restarted", "is_relayed"), [("provider", False), ("hub", True)])
 def test_a_restart_is_quiet_and_adds_no_connection(new_cluster, stack, restarted, is_relayed):
-    site = Site(new_cluster, stack, is_relayed, access_log="access.log")
+    site = TcpMesh(new_cluster, stack, is_relayed, access_log="access.log")
     client, server = site.connect()
     site.restart(restarted)
     assert_carries(client, server)
@@ -74,7 +73,7 @@ def test_a_restart_is_quiet_and_adds_no_connection(new_cluster, stack, restarted
 
 def test_no_limit_refuses_a_connection_that_was_admitted(new_cluster, stack):
     limit = [{"methods": ["db/*"], "requests": 1, "burst": 20}]
-    site = Site(new_cluster, stack, service={"health": "none", "max_concurrent": 20}, rate_limit_overrides=limit)
+    site = TcpMesh(new_cluster, stack, service={"health": "none", "max_concurrent": 20}, rate_limit_overrides=limit)
     connections = [site.connect() for _ in range(20)]
     site.restart("provider")
     for connection in connections:
@@ -85,7 +84,7 @@ def test_no_limit_refuses_a_connection_that_was_admitted(new_cluster, stack):
 
 
 def test_more_connections_than_one_batch_are_resumed(new_cluster, stack):
-    site = Site(new_cluster, stack, provider="entry")
+    site = TcpMesh(new_cluster, stack, provider="entry")
     connections = [site.connect() for _ in range(150)]
     site.restart("entry")
     for number, (client, _) in enumerate(connections):
@@ -95,7 +94,7 @@ def test_more_connections_than_one_batch_are_resumed(new_cluster, stack):
 
 @pytest.mark.parametrize("restarted", ["entry", "provider"])
 def test_a_program_that_resets_meanwhile_ends_nothing_cleanly(new_cluster, stack, restarted):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     quiet = [site.connect(), site.connect()[::-1]]
     written_to = [site.connect(), site.connect()[::-1]]
     with site.away(restarted):
@@ -108,7 +107,7 @@ def test_a_program_that_resets_meanwhile_ends_nothing_cleanly(new_cluster, stack
 
 @pytest.mark.parametrize("change", ["policy", "eviction", "listener", "upstream", "removal"])
 def test_what_is_taken_away_meanwhile_carries_nothing_more(new_cluster, stack, change):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     client, server = site.connect()
     restarted = "entry" if change in ("listener", "policy") else "provider"
     with site.away(restarted):
@@ -130,7 +129,7 @@ def test_what_is_taken_away_meanwhile_carries_nothing_more(new_cluster, stack, c
 
 
 def test_a_drained_instance_resumes_until_its_streams_are_ended(new_cluster, stack):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     client, server = site.connect()
     site.p2pctl("provider", "services", "drain", "db", "--wait=0s")
     site.restart("provider", "entry")
@@ -142,7 +141,7 @@ def test_a_drained_instance_resumes_until_its_streams_are_ended(new_cluster, sta
 
 
 def test_a_server_that_has_closed_its_port_keeps_its_sessions(new_cluster, stack):
-    site = Site(new_cluster, stack, service={"health": "tcp"})
+    site = TcpMesh(new_cluster, stack, service={"health": "tcp"})
     client, server = site.connect()
     site.server.close()
     site.restart("provider")
@@ -150,27 +149,22 @@ def test_a_server_that_has_closed_its_port_keeps_its_sessions(new_cluster, stack
 
 
 def test_a_primary_that_is_demoted_meanwhile_gets_nothing_more(new_cluster, stack):
-    statuses = [200]
-
-    class Role(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response_only(statuses[-1])
-            self.end_headers()
-
-    url = f"http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Role)}/primary"
-    site = Site(new_cluster, stack, service={"health_url": url})
+    status = 200
+    role = serve_http(stack, lambda request: request.respond(status))
+    url = f"http://127.0.0.1:{role}/primary"
+    site = TcpMesh(new_cluster, stack, service={"health_url": url})
     client, server = site.connect()
     site.restart("provider")
     assert_carries(client, server)
     with site.away("provider"):
         client.sendall(b"late")
-        statuses.append(503)
+        status = 503
     assert_reset(client, server)
 
 
 @pytest.mark.parametrize("stopped", ["entry", "provider"])
 def test_a_stop_parks_nothing(new_cluster, stack, stopped):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     client, server = site.connect()
     site.nodes[stopped].stop()
     for connection in client, server:
@@ -179,7 +173,7 @@ def test_a_stop_parks_nothing(new_cluster, stack, stopped):
 
 
 def test_nobody_waits_for_a_node_that_does_not_return(new_cluster, stack):
-    sites = {name: Site(new_cluster, stack) for name in ("entry", "provider")}
+    sites = {name: TcpMesh(new_cluster, stack) for name in ("entry", "provider")}
     connections = [end for site in sites.values() for end in site.connect()]
     for name, site in sites.items():
         site.managers[name].stop_for_restart(site.nodes[name])
@@ -191,14 +185,14 @@ def test_nobody_waits_for_a_node_that_does_not_return(new_cluster, stack):
 
 @pytest.mark.parametrize("old", ["entry", "provider"])
 def test_a_peer_of_the_latest_release_resumes_a_connection(new_cluster, stack, released_binaries, old):
-    site = Site(new_cluster, stack, old={old: str(released_binaries / "p2p-node")})
+    site = TcpMesh(new_cluster, stack, old={old: str(released_binaries / "p2p-node")})
     client, server = site.connect()
     site.restart("provider" if old == "entry" else "entry")
     assert_carries(client, server)
 
 
 def test_a_rollback_delivers_what_was_sent_meanwhile(new_cluster, stack, released_binaries):
-    site = Site(new_cluster, stack)
+    site = TcpMesh(new_cluster, stack)
     client, server = site.connect()
     with site.away("provider", released_binaries / "p2p-node"):
         client.sendall(b"late")
@@ -208,7 +202,7 @@ def test_a_rollback_delivers_what_was_sent_meanwhile(new_cluster, stack, release
 
 @pytest.mark.parametrize("is_entry_old", [False, True])
 def test_a_client_cannot_ask_for_resumption(new_cluster, stack, released_binaries, is_entry_old):
-    site = Site(new_cluster, stack, old={"entry": str(released_binaries / "p2p-node")} if is_entry_old else None)
+    site = TcpMesh(new_cluster, stack, old={"entry": str(released_binaries / "p2p-node")} if is_entry_old else None)
     token = site.cluster.p2pctl("token", "issue", "--subject=ann", "--scope=db/*")
     metadata = [("authorization", f"Bearer {token}"), ("p2p-tcp-resume", "1")]
     tls = grpc.ssl_channel_credentials(Path(site.cluster.certificate("ca")).read_bytes())

@@ -15,6 +15,10 @@ from harness.process import ROOT, free_ports, is_open, wait_for
 from harness.servers import TOOLS, install_from_npm
 
 from .support.issuers import CA, GITHUB, GITLAB, SHA, Mock, Provider
+from .support.mesh import Mesh
+from .support.server import (
+    serve_files,
+)
 
 BLOCKS = re.findall(r"^```yaml\n(.*?)^```", Path(ROOT, "docs/deploys.md").read_text(), re.MULTILINE | re.DOTALL)
 DOCUMENTS = [yaml.safe_load(block) for block in BLOCKS]
@@ -31,24 +35,24 @@ def rule_for(issuer, **changes):
     return trust | {"subject": "ci-shop", "deploy": ["shop-api"]} | changes
 
 
-class Site:
+class CiMesh(Mesh):
     """A coordinator, and two workers that provide shop-api. Jobs have no context and no admin's files."""
 
     def __init__(self, new_cluster):
-        self.cluster = new_cluster("c1", "w1", "w2")
+        super().__init__(new_cluster("c1", "w1", "w2"))
 
-    def start(self, *rules, before=()):
+    def start_coordinator(self, *rules, before=()):
         if rules:
             self.write_rules(rules)
         settings = {"audit_log": "c1.audit", "ssl_ca_key_file": self.cluster.key("ca")}
-        self.c1 = self.cluster.start("c1", settings=settings, before=before).await_ready()
+        self.c1 = self.start("c1", settings, before=before)
 
     def start_workers(self):
-        [port] = free_ports(1)
-        self.cluster.run("web", [sys.executable, "-m", "http.server", "--bind=127.0.0.1", str(port)])
+        port = serve_files(self.cluster)
         service = {"name": "shop-api", "upstream": f"http://127.0.0.1:{port}", "protocol": "http"}
-        self.w1, _ = (self.cluster.start(name, settings={"services": [service]}) for name in ("w1", "w2"))
-        wait_for(lambda: self.cluster.p2pctl("services", "list", "-ojson").count('"serving"') >= 3, "two providers")
+        self.w1 = self.start("w1", {"services": [service]})
+        self.start("w2", {"services": [service]})
+        self.await_instances("c1", "shop-api", 2)
 
     def write_rules(self, rules):
         Path("c1.d").mkdir(mode=0o755, exist_ok=True)
@@ -79,7 +83,7 @@ class Site:
 
 @pytest.fixture
 def site(new_cluster):
-    return Site(new_cluster)
+    return CiMesh(new_cluster)
 
 
 def github_job(site, issuer):
@@ -107,7 +111,7 @@ def gitlab_job(site, issuer):
 def test_the_manuals_job_deploys_and_other_jobs_are_refused(site, stack, index, claims, run_job, run):
     issuer = Mock(stack, claims)
     [rule] = documented("token_exchange")[index]
-    site.start(rule | {"issuer": issuer.url, "ca_file": os.path.abspath(CA)})
+    site.start_coordinator(rule | {"issuer": issuer.url, "ca_file": os.path.abspath(CA)})
     assert issuer.paths == [], "a start asks no issuer"
     site.start_workers()
     Path("ssh").write_text('#!/bin/sh\necho "$1" >>restarted; env >>environment\n')
@@ -143,7 +147,7 @@ def test_the_manuals_job_deploys_and_other_jobs_are_refused(site, stack, index, 
 
 def test_tokens_that_no_rule_vouches_for_are_refused(site, stack):
     github, other, unknown = (Mock(stack, GITHUB) for _ in range(3))
-    site.start()
+    site.start_coordinator()
     assert "no token_exchange rule" in site.refusal(github.sign())
     pinned = {"sub": GITHUB["sub"], "repository_id": "34"}
     assert site.reload(rule_for(github, claims=pinned), rule_for(other, audience="other")).returncode == 0
@@ -175,7 +179,7 @@ def test_tokens_that_no_rule_vouches_for_are_refused(site, stack):
 
 def test_a_worker_gets_no_id_token_and_exchanges_none(site, stack):
     github = Mock(stack, GITHUB)
-    site.start(rule_for(github))
+    site.start_coordinator(rule_for(github))
     site.start_workers()
     assert "was not sent" in site.refusal(github.sign(), at=site.w1.address)
     assert "was not sent" in site.refusal(github.sign(), at=f"http://{site.c1.address}")
@@ -200,7 +204,7 @@ def test_keys_from_a_bad_document_are_not_used(site, stack, discovery, keys, why
     github = Mock(stack, GITHUB)
     github.discovery |= discovery
     github.keys += keys
-    site.start(rule_for(github))
+    site.start_coordinator(rule_for(github))
     assert why in site.refusal(github.sign(), code=5)
 
 
@@ -210,7 +214,7 @@ def test_keys_come_through_the_proxy_and_are_verified_by_the_systems_cas(site, s
     proxy = [sys.executable, f"{ROOT}/scripts/samples/connect_proxy.py", str(port), "ci:secret"]
     variables = [f"https_proxy=http://ci:secret@127.0.0.1:{port}", f"SSL_CERT_FILE={CA}", "HTTPS_PROXY="]
     unset = [f"--unset={name}" for name in ("no_proxy", "NO_PROXY", "SSL_CERT_DIR")]
-    site.start(rule_for(github, ca_file=None), before=["env", *unset, *variables])
+    site.start_coordinator(rule_for(github, ca_file=None), before=["env", *unset, *variables])
     assert "secret" not in site.refusal(github.sign(), code=5)
     site.cluster.run("proxy", proxy)
     wait_for(lambda: is_open(port), "the proxy listens")
@@ -220,7 +224,7 @@ def test_keys_come_through_the_proxy_and_are_verified_by_the_systems_cas(site, s
 def test_an_issuer_in_no_proxy_is_asked_directly(site, stack):
     github = Mock(stack, GITHUB)
     variables = "https_proxy=http://127.0.0.1:1", "no_proxy=10.0.0.0/8 127.0.0.0/8", "NO_PROXY=other.example"
-    site.start(rule_for(github), before=["env", *variables])
+    site.start_coordinator(rule_for(github), before=["env", *variables])
     assert site.exchange(github.sign()).returncode == 0
 
 
@@ -229,7 +233,7 @@ def test_a_key_with_a_sign_byte_and_padding_works(site, stack):
     [key] = jenkins.keys
     modulus = base64.urlsafe_b64decode(key["n"] + "==")
     key["n"] = base64.b64encode(b"\0" + modulus).decode()
-    site.start(rule_for(jenkins))
+    site.start_coordinator(rule_for(jenkins))
     assert site.exchange(jenkins.sign()).returncode == 0
 
 
@@ -237,7 +241,7 @@ def test_trouble_with_the_issuers_ca_is_named_without_a_path(site, stack):
     untrusted, unreadable = Mock(stack, GITHUB), Mock(stack, GITHUB)
     Path("private-name.pem").write_text(Path(CA).read_text())
     other_ca = rule_for(untrusted, ca_file=site.cluster.certificate("ca"))
-    site.start(other_ca, rule_for(unreadable, ca_file=os.path.abspath("private-name.pem")))
+    site.start_coordinator(other_ca, rule_for(unreadable, ca_file=os.path.abspath("private-name.pem")))
     assert "is from a CA that the coordinator does not trust" in site.refusal(untrusted.sign(), code=5)
     os.remove("private-name.pem")
     assert "private-name" not in site.refusal(unreadable.sign(), code=5)
@@ -248,7 +252,7 @@ def test_trouble_with_the_issuers_ca_is_named_without_a_path(site, stack):
 def test_refusals_show_the_whole_subject_and_count_as_failed_authentications(site, stack):
     github = Mock(stack, GITHUB)
     site.cluster.settings["authentication_failures_max"] = 2
-    site.start(rule_for(github))
+    site.start_coordinator(rule_for(github))
     workflow = "job_workflow_ref:acme/flows/.github/workflows/deploy.yml@refs/heads/main"
     for subject in f"repo:acme/shop:environment:prod:{workflow}", "repo:acme/shop:ref:refs/heads/fix#12":
         assert subject in site.refusal(github.sign(sub=subject))
@@ -261,7 +265,7 @@ def test_refusals_show_the_whole_subject_and_count_as_failed_authentications(sit
 def test_the_rules_in_force_are_listed_with_their_files(site, stack):
     github = Mock(stack, GITHUB)
     site.cluster.settings["token_exchange"] = [rule_for(github, subject="main")]
-    site.start(rule_for(github))
+    site.start_coordinator(rule_for(github))
 
     def listed():
         items = json.loads(site.cluster.p2pctl("token", "rules", "-ojson"))["items"]
@@ -279,7 +283,7 @@ def test_a_real_provider_rotates_its_key_and_goes_down(site):
     install_from_npm(TOOLS / "oidc", ["oidc-provider@9.17.0"])
     provider = Provider(site.cluster)
     provider.start()
-    site.start(rule_for(provider, claims={"sub": "pipeline"}))
+    site.start_coordinator(rule_for(provider, claims={"sub": "pipeline"}))
     first = provider.id_token("pipeline")
     assert site.exchange(first).returncode == 0
     assert 'sub "intern"' in site.refusal(provider.id_token("intern"))
@@ -295,12 +299,12 @@ def test_a_real_provider_rotates_its_key_and_goes_down(site):
     site.c1.child.terminate()
     site.c1.child.wait()
     site.cluster.seed = ""
-    site.start()
+    site.start_coordinator()
     assert "Connection refused" in site.refusal(second, code=5)
 
 
 def test_doctor_reports_a_join_token_until_its_advice_is_followed(site):
-    site.start()
+    site.start_coordinator()
     site.cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=100", "--ttl=10d")
 
     def found(*flags):

@@ -6,7 +6,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPSConnection
@@ -18,6 +17,11 @@ import pytest
 
 from harness.process import free_ports, wait_for
 
+from .support.mesh import Mesh
+from .support.server import (
+    serve_files,
+)
+
 FLAGS = {"view": "--view", "deploy": "--deploy shop-api", "policy": "--policy"}
 LINES = Path(__file__).with_name("rights.txt").read_text().splitlines()[1:]
 TABLE = {method: set(rights) for method, *rights in map(str.split, LINES)}
@@ -26,20 +30,19 @@ DRAINING, DISABLED = b"\x10\x02", b"\x10\x03"
 REGISTRY = "p2p.v1.RegistryService"
 
 
-class Team:
+class Team(Mesh):
     """A coordinator, and a worker that provides shop-api and billing."""
 
     def __init__(self, new_cluster, binary=None, **settings):
-        self.cluster = cluster = new_cluster("c1", "w1", rate_limit_enabled=False)
-        [self.port] = free_ports(1)
-        cluster.run("web", [sys.executable, "-m", "http.server", "--bind=127.0.0.1", str(self.port)])
+        cluster = new_cluster("c1", "w1", rate_limit_enabled=False)
+        super().__init__(cluster)
+        self.port = serve_files(cluster)
         upstream = {"upstream": f"http://127.0.0.1:{self.port}", "protocol": "http"}
         self.socket = f"unix:{cluster.directory}/w1.sock"
         settings |= {"services": [upstream | {"name": it} for it in ("shop-api", "billing")]}
         settings |= {"audit_log": "w1.audit", "listen_socket": self.socket.removeprefix("unix:")}
-        self.c1 = cluster.start("c1", settings={"audit_log": "c1.audit", "ssl_ca_key_file": cluster.key("ca")})
-        self.c1.await_ready()
-        self.w1 = cluster.start("w1", binary, settings=settings)
+        self.c1 = self.start("c1", {"audit_log": "c1.audit", "ssl_ca_key_file": cluster.key("ca")})
+        self.w1 = self.start("w1", settings, binary)
         cluster.await_serving(2)
 
     def issue(self, flags):

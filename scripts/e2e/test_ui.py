@@ -11,7 +11,7 @@ import pytest
 from harness.browser import Browser
 from harness.process import wait_for
 
-from .support.node_pair import Pair
+from .support.node_pair import start_pair
 
 # Makes the page's requests for a path never end, or fail.
 BREAK = """const [path, how] = arguments;
@@ -59,11 +59,11 @@ def test_the_page_leads_with_an_outage_and_its_fix(pair, stack, tmp_path):
 
 def test_the_page_shows_the_services_of_lost_hosts(new_cluster, stack):
     cluster = new_cluster("entry", "provider", "spare")
-    pair = Pair(cluster)
-    spare = pair.start("spare")
+    pair = start_pair(cluster)
+    spare = pair.mesh.start("spare")
     port = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
     for node in pair.provider, spare:
-        cluster.p2pctl("services", "register", "db.orders", f"--upstream=tcp://127.0.0.1:{port}", at=node.address)
+        pair.mesh.register(node.name, "db.orders", port)
     token = cluster.p2pctl("token", "issue", "--subject=oncall", "--view")
     browser = stack.enter_context(Browser())
     shows = partial(await_texts, browser)
@@ -78,7 +78,7 @@ def test_the_page_shows_the_services_of_lost_hosts(new_cluster, stack):
     shows("#health.healthy ~ #seen", "entry")
     assert browser.text("#health") is None
 
-    spare = pair.start("spare", spare.port)
+    spare = pair.mesh.start_again("spare")
     shows("#services .alive", "2 of 2")
     spare.stop(signal.SIGKILL)
     shows("#problems", "Fix: start its host")

@@ -41,7 +41,7 @@ from harness.nodes import Cluster, Node
 from harness.process import PATIENCE, ROOT, Trouble, expect, free_ports, run, wait_for
 from harness.service_manager import ServiceManager
 
-from .support.tcp_site import assert_carries
+from .support.tcp_mesh import assert_carries
 
 LIB = Path(ROOT, "scripts/lib")
 SERVER = Path(ROOT, "scripts/samples/stock_server.py")

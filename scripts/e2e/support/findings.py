@@ -19,3 +19,7 @@ def findings(node):
 
 def await_findings(node, *wanted):
     wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * PATIENCE, pause=1)
+
+
+def stats(pair):
+    return json.loads(pair.entry.get("/health?stats")[1])["stats"]

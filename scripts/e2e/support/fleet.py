@@ -6,15 +6,16 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
 
 from harness.nodes import Cluster, Settings
 from harness.process import PATIENCE, free_ports, wait_for
 
-from .web_server import serve
+from .mesh import Mesh
+from .server import Request, serve_http
 
 POLICY = f"""\
 workloads: {{app: {{nodes: [c], user: {os.geteuid()}}}}}
@@ -34,7 +35,8 @@ class Fleet:
         spares: Sequence[str] = (),
     ) -> None:
         """`binary` is that of the coordinator. The `spares` get certificates, but are not started."""
-        self.cluster = new_cluster("c", *hosts, *spares, rate_limit_enabled=False)
+        self.mesh = Mesh(new_cluster("c", *hosts, *spares, rate_limit_enabled=False))
+        self.cluster, self.nodes = self.mesh.cluster, self.mesh.nodes
         self.stack, self.is_broken = stack, False
         self.restarted: list[str] = []
         # These hosts pass their health check, but fail their calls.
@@ -44,7 +46,7 @@ class Fleet:
         self.ports: dict[str, int] = {}
         [self.port] = free_ports(1)
         listeners = [{"listen": self.port, "service": "api", "protocol": "http"}]
-        self.nodes = {"c": self.cluster.start("c", binary, settings={"listeners": listeners}).await_ready()}
+        self.mesh.start("c", {"listeners": listeners}, binary)
         for host in hosts:
             self.add(host)
         self.cluster.apply(POLICY)
@@ -53,37 +55,30 @@ class Fleet:
 
     def add(self, host: str, binary: Path | None = None, settings: Settings = None) -> None:
         self.back_at[host] = 0
-        self.ports[host] = serve(self.stack, ThreadingHTTPServer, self.handler(host))
-        self.nodes[host] = self.cluster.start(host, binary, settings=settings).await_ready()
+        self.ports[host] = serve_http(self.stack, partial(self.respond, host))
+        self.mesh.start(host, settings, binary)
         self.register(host)
 
-    def handler(self, host: str) -> type[BaseHTTPRequestHandler]:
-        fleet = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self) -> None:
-                status = 200 if time.monotonic() > fleet.back_at[host] else 503
-                if self.path == "/" and host in fleet.failing:
-                    status = 500
-                if self.path.startswith("/restart/"):
-                    fleet.restarted.append(self.path[-1])
-                    fleet.back_at[self.path[-1]] = time.monotonic() + (999 if fleet.is_broken else 0.3)
-                    status = 200
-                self.send_response_only(status)
-                self.send_header("content-length", "1000" if self.path == "/download" else "0")
-                self.end_headers()
-                if self.path == "/download":
-                    with suppress(OSError):
-                        self.rfile.read(1)
-
-        return Handler
+    def respond(self, host: str, request: Request) -> None:
+        if request.path.startswith("/restart/"):
+            restarted = request.path.removeprefix("/restart/")
+            self.restarted.append(restarted)
+            self.back_at[restarted] = time.monotonic() + (999 if self.is_broken else 0.3)
+            request.respond(200)
+        elif request.path == "/" and host in self.failing:
+            request.respond(500)
+        elif time.monotonic() <= self.back_at[host]:
+            request.respond(503)
+        elif request.path == "/download":
+            request.respond_without_end({"content-length": "1000"})
+        else:
+            request.respond(200)
 
     def services(self, host: str, *arguments: str) -> str:
-        return self.cluster.p2pctl("services", *arguments, at=self.nodes[host].address)
+        return self.mesh.p2pctl(host, "services", *arguments)
 
     def register(self, host: str, *flags: str) -> None:
-        upstream = f"--upstream=http://127.0.0.1:{self.ports[host]}"
-        self.services(host, "register", "api", upstream, "--protocol=http", "--health-url=/up", *flags)
+        self.mesh.register(host, "api", self.ports[host], "http", "--health-url=/up", *flags)
 
     def awaits(self, providers: str) -> None:
         """Waits until the coordinator lists these providers, as `services list` prints them."""

@@ -5,9 +5,8 @@ import socket
 import threading
 import time
 from contextlib import ExitStack, suppress
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 
-from .web_server import serve
+from .server import serve_tcp
 
 ONE_WAY = 0.01
 
@@ -35,15 +34,11 @@ def copy_with_delay(source: socket.socket, sink: socket.socket) -> None:
 def long_link_to(stack: ExitStack, port: int) -> int:
     """Returns a port that leads to `port`."""
 
-    class Link(BaseRequestHandler):
-        def handle(self) -> None:
-            with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as far:
-                for end in self.request, far:
-                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                threading.Thread(target=copy_with_delay, args=(far, self.request), daemon=True).start()
-                copy_with_delay(self.request, far)
+    def forward(near: socket.socket) -> None:
+        with socket.create_connection(("127.0.0.1", port)) as far:
+            for end in near, far:
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            threading.Thread(target=copy_with_delay, args=(far, near), daemon=True).start()
+            copy_with_delay(near, far)
 
-    class Server(ThreadingTCPServer):
-        daemon_threads = True
-
-    return int(serve(stack, Server, Link))
+    return serve_tcp(stack, forward)

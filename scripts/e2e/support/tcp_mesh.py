@@ -4,18 +4,20 @@ import hashlib
 import json
 import os
 import random
-import re
 import socket
 import threading
 import time
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
-from pathlib import Path
+from contextlib import ExitStack, suppress
+from typing import Any
 
 import pytest
 
-from harness.process import free_ports, wait_for
-from harness.service_manager import ServiceManager
+from harness.nodes import Cluster
+from harness.process import free_ports
+
+from .mesh import OUTBOUND_ONLY, Mesh
 
 # Longer than a socket stays parked.
 TIMEOUT = 60
@@ -24,38 +26,41 @@ WORKLOADS += 'providers: [{services: ["*"], nodes: ["*"]}]\n'
 ACCESS = 'access: [{methods: ["db/*"], allow: ["workload:app", token]}]\n'
 
 
-class Site:
+class TcpMesh(Mesh):
     """`entry` has a listener for db, which `provider` provides. `hub` is the coordinator, and a relay."""
 
-    def __init__(self, new_cluster, stack, is_relayed=False, provider="provider", old=None, service=None, **settings):
+    def __init__(
+        self,
+        new_cluster: Callable[..., Cluster],
+        stack: ExitStack,
+        is_relayed: bool = False,
+        provider: str = "provider",
+        old: Mapping[str, str] | None = None,
+        service: dict[str, object] | None = None,
+        **settings: object,
+    ) -> None:
+        """`old` has the binaries of some nodes, and `service` further keys of db. `settings` apply to all nodes."""
+        super().__init__(new_cluster("hub", "entry", "provider", **settings))
         self.stack = stack
-        self.cluster = new_cluster("hub", "entry", "provider", **settings)
         self.server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024))
         self.server.settimeout(TIMEOUT)
         self.port = free_ports(1)[0]
         self.service = {"name": "db", "upstream": f"tcp://127.0.0.1:{self.server.getsockname()[1]}"}
-        own = {"hub": {}, "entry": {"listeners": [{"listen": self.port, "service": "db"}]}, "provider": {}}
+        listeners = [{"listen": self.port, "service": "db"}]
+        own: dict[str, dict[str, object]] = {"hub": {}, "entry": {"listeners": listeners}, "provider": {}}
         own[provider]["services"] = [self.service | (service or {"health": "none"})]
         if is_relayed:
             own["entry"]["relay_enabled"] = False
-            own["provider"] |= {"outbound_only": True, "advertise_addresses": []}
-        self.nodes = {}
-        self.managers = {}
-        for name, settings in own.items():
-            manager = self.managers[name] = stack.enter_context(closing(ServiceManager(f"{name}.notify")))
-            binary = (old or {}).get(name)
-            self.nodes[name] = self.cluster.start(name, binary, settings=settings, before=manager.environment)
-            self.nodes[name].await_ready()
+            own["provider"] |= OUTBOUND_ONLY
+        for name in own:
+            self.start_managed(stack, name, own[name], (old or {}).get(name))
         self.apply(ACCESS)
-        wait_for(lambda: "serving" in self.p2pctl("entry", "services", "list"), "the service")
+        self.await_state("entry", "db")
 
-    def p2pctl(self, node, *arguments):
-        return self.cluster.p2pctl(*arguments, at=self.nodes[node].address)
-
-    def apply(self, access):
+    def apply(self, access: str) -> None:
         self.cluster.apply(WORKLOADS + access)
 
-    def connect(self):
+    def connect(self) -> tuple[socket.socket, socket.socket]:
         """The client's socket and the server's."""
         client = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
         client.sendall(b"?")
@@ -67,43 +72,22 @@ class Site:
                 if server.recv(1):
                     return client, server
 
-    def restart(self, *names):
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda name: self.managers[name].restart(self.nodes[name]), names))
-
-    @contextmanager
-    def away(self, name, binary=None):
-        """The time between two processes of a node."""
-        node = self.nodes[name]
-        node.forget_connection()
-        self.managers[name].stop_for_restart(node)
-        yield
-        self.managers[name].start_again(node, binary)
-
-    def configure(self, name, **settings):
-        path = Path(f"{name}.yaml")
-        path.write_text(json.dumps(json.loads(path.read_text()) | settings))
-
-    def complaints(self):
-        logs = (Path(node.log).read_text() for node in self.nodes.values())
-        return [line for log in logs for line in re.findall(r".* (?:WARN|ERROR) .*", log)]
-
-    def stats(self):
+    def stats(self) -> Any:
         return json.loads(self.p2pctl("entry", "services", "stats", "-o", "json"))["items"][0]
 
 
-def assert_carries(client, server):
+def assert_carries(client: socket.socket, server: socket.socket) -> None:
     for sender, receiver in (client, server), (server, client):
         sender.sendall(b"ping")
         assert read(receiver, 4) == b"ping"
 
 
-def read(connection, length):
+def read(connection: socket.socket, length: int) -> bytes:
     with connection.makefile("rb") as file:
         return file.read(length)
 
 
-def assert_reset(*connections):
+def assert_reset(*connections: socket.socket) -> None:
     for connection in connections:
         with pytest.raises(ConnectionResetError):
             connection.recv(1)
@@ -112,14 +96,14 @@ def assert_reset(*connections):
 class Transfer:
     """Sends bytes that do not repeat until `finish`. A stalled receiver reads nothing before that."""
 
-    def __init__(self, sender, receiver, is_stalled=False):
+    def __init__(self, sender: socket.socket, receiver: socket.socket, is_stalled: bool = False) -> None:
         self.is_ending = threading.Event()
         self.progress = 0
         pool = ThreadPoolExecutor(2)
         self.sent = pool.submit(self.send, sender)
         self.received = pool.submit(self.receive, receiver, is_stalled)
 
-    def send(self, sender):
+    def send(self, sender: socket.socket) -> bytes:
         digest = hashlib.sha1()
         block = random.randbytes(100_003)
         while not self.is_ending.is_set():
@@ -130,7 +114,7 @@ class Transfer:
         sender.shutdown(socket.SHUT_WR)
         return digest.digest()
 
-    def receive(self, receiver, is_stalled):
+    def receive(self, receiver: socket.socket, is_stalled: bool) -> bytes:
         if is_stalled:
             self.is_ending.wait()
         digest = hashlib.sha1()
@@ -138,19 +122,20 @@ class Transfer:
             digest.update(data)
         return digest.digest()
 
-    def await_stall(self):
+    def await_stall(self) -> None:
         before = -1
         while before != (before := self.progress):
             time.sleep(0.3)
 
-    def finish(self):
+    def finish(self) -> None:
         self.is_ending.set()
         assert self.received.result() == self.sent.result()
 
 
-def stalled(site, is_upload):
+def stalled(site: TcpMesh, is_upload: bool) -> Transfer:
     client, server = site.connect()
-    transfer = Transfer(*((client, server) if is_upload else (server, client)), is_stalled=True)
+    sender, receiver = (client, server) if is_upload else (server, client)
+    transfer = Transfer(sender, receiver, is_stalled=True)
     site.stack.callback(transfer.is_ending.set)
     transfer.await_stall()
     return transfer

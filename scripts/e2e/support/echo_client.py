@@ -1,8 +1,7 @@
-"""An echo server, and its clients in other network namespaces."""
+"""Clients of an echo server, also in other network namespaces."""
 
 import ctypes
 import socket
-import socketserver
 from contextlib import contextmanager, suppress
 
 
@@ -28,10 +27,3 @@ def echoes(connection):
         connection.sendall(b"ping")
         return connection.recv(4) == b"ping"
     return False
-
-
-class Echo(socketserver.BaseRequestHandler):
-    def handle(self):
-        with suppress(OSError):
-            while data := self.request.recv(100):
-                self.request.sendall(data)
