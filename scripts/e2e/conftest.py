@@ -5,6 +5,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,11 @@ import pytest
 from harness import namespaces, released, servers
 from harness.host import Host, prepare_hosts
 from harness.nodes import Cluster
-from harness.process import ROOT
+from harness.process import ROOT, wait_for
 
 from .support.node_pair import Pair, start_pair
+from .support.on_host import create_token
+from .support.server import serve_tcp
 
 # grpcio reads these when it is imported.
 os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR")
@@ -100,6 +103,20 @@ def pair(new_cluster: Callable[..., Cluster]) -> Pair:
 
 
 @pytest.fixture
+def database(pair: Pair, stack: ExitStack) -> int:
+    """The port of a listener for the TCP service db, which the workload app may call."""
+    return pair.offer("db", serve_tcp(stack))
+
+
+@pytest.fixture
+def pool(stack: ExitStack) -> ThreadPoolExecutor:
+    """For calls that run beside the test, whose end does not wait for them."""
+    executor = ThreadPoolExecutor(16)
+    stack.callback(executor.shutdown, wait=False)
+    return executor
+
+
+@pytest.fixture
 def network(binaries: Path, stack: ExitStack) -> None:
     """A folder, users and a bridge for hosts. Needs root, and `namespaces`."""
     if namespaces.is_inside():
@@ -126,6 +143,25 @@ def hosts(network: None, stack: ExitStack) -> Callable[..., list[Host]]:
         return made
 
     return create
+
+
+@pytest.fixture
+def add_host(network: None, stack: ExitStack) -> Callable[..., Host]:
+    """Adds one host, which joins at `coordinator`, or starts a cluster without one."""
+    hosts: list[Host] = []
+
+    def add(name: str, coordinator: Host | None = None, role: str = "worker") -> Host:
+        host = Host(name, len(hosts) + 1)
+        hosts.append(host)
+        stack.callback(host.power_off)
+        (host.folder / "passphrase").write_text("correct horse battery staple")
+        how = f"join {create_token(coordinator, f'--role {role} --node {name}')}" if coordinator else "init"
+        host.run(f"p2pctl {how} --node {name} --advertise {host.address}")
+        host.start_node()
+        wait_for(lambda: all(name in it.members() for it in hosts if "node" in it.processes), f"{name} is known")
+        return host
+
+    return add
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Generated outages of one service, and the pages that the shipped rules make of them."""
+"""The shipped alert rules, on generated outages of one service."""
 
 import json
 import random

@@ -1,7 +1,10 @@
-"""A node at `connections_max` names that limit, and its operator can still reach it."""
+"""A node at `connections_max`, or at its limit of open files, stays reachable."""
 
+import http.client
+import http.server
 import json
 import socket
+import ssl
 from pathlib import Path
 
 import pytest
@@ -13,6 +16,11 @@ from .support.node_pair import Pair
 from .support.server import serve_http
 
 LIMIT = 30
+
+
+@pytest.fixture
+def cluster(new_cluster):
+    return new_cluster("entry", "limited", rate_limit_enabled=False)
 
 
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
@@ -44,3 +52,13 @@ def test_the_log_the_list_and_doctor_name_the_limit(new_cluster, binaries, stack
         return json.loads(cluster.attempt("doctor", "-ojson", at=pair.provider.address).stdout)["items"]
 
     wait_for(lambda: "connections_max" in json.dumps(findings()), "doctor names the limit", pause=0.5)
+
+
+def test_idle_connections_do_not_use_up_open_files(cluster):
+    node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"]).await_ready()
+    assert node.metric("process_max_fds") == 256, "the soft limit"
+    anonymous = ssl.create_default_context(cafile=cluster.certificate("ca"))
+    idle = [http.client.HTTPSConnection("127.0.0.1", node.port, timeout=10, context=anonymous) for _ in range(300)]
+    for connection in idle:
+        connection.request("GET", "/livez")
+        assert connection.getresponse().read() == b'{"status":"alive"}', "a request beside many idle connections"

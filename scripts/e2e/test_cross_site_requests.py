@@ -1,17 +1,28 @@
-"""A browser sends no Fetch Metadata to a listener's name. Pages of other sites still get none of its user's rights."""
+"""Pages of other sites get none of the rights that a listener gives to the browser's user."""
 
 import json
 import os
 
+import grpc
+import pytest
+
 from harness.browser import Browser
 from harness.process import free_ports, run
 
-from .support.server import serve_http
+from .support.server import serve_grpc, serve_http
 
 LOAD_IMAGE = """const image = new Image();
 image.referrerPolicy = arguments[1];
 image.src = arguments[0];
 return new Promise((done) => { image.onload = image.onerror = () => done() })"""
+OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+
+
+@pytest.fixture
+def listener(pair, stack):
+    """The address at which this user reaches a gRPC server."""
+    server = serve_grpc(stack, {"shop.Prices/Ask": lambda message, _context: message})
+    return f"127.0.0.1:{pair.offer('shop.Prices', server, 'grpc')}"
 
 
 def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
@@ -55,3 +66,12 @@ def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
 
     run("curl", "-fsS", "--noproxy", "*", "-H", "host: shop.example", f"http://127.128.0.1:{port}/public")
     assert seen[-1] == "/public"
+
+
+@pytest.mark.parametrize("header", ["origin", "sec-fetch-site"])
+def test_a_call_that_looks_like_a_pages_is_refused_with_its_header(listener, header):
+    with grpc.insecure_channel(listener, OPTIONS) as channel:
+        ask = channel.unary_unary("/shop.Prices/Ask")
+        refused = ask.future(b"", timeout=10, metadata=[(header, "https://shop.example")])
+        assert (refused.code(), f"`{header}`" in refused.details()) == (grpc.StatusCode.UNAUTHENTICATED, True)
+        assert ask(b"tea", timeout=10) == b"tea"

@@ -1,40 +1,23 @@
-"""A check says what it has left out, and advice leads somewhere."""
+"""`p2pctl doctor` and `cluster status` name what is wrong, and what they have not examined."""
 
-import ctypes
 import json
-import os
-import socket
-import struct
+import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from harness.process import wait_for
+from harness.process import ROOT, free_ports, wait_for
 
-from .support.mesh import OUTBOUND_ONLY, Mesh
+from .support.on_host import doctor_checks, doctor_findings, follow
+from .support.tokens import issue, start_with_outbound_workers, with_token
 
-SO_ATTACH_FILTER = 26
+UNIT = Path("/etc/systemd/system/p2p-node.service")
 
 
 @pytest.fixture
 def site(new_cluster):
-    """A coordinator that relays for the outbound-only workers w and x."""
-    mesh = Mesh(new_cluster("c", "w", "x", rate_limit_enabled=False))
-    coordinator = mesh.start("c", {"ssl_ca_key_file": mesh.cluster.key("ca")})
-    for name in "wx":
-        mesh.start(name, OUTBOUND_ONLY)
-    wait_for(lambda: list(coordinator.states().values()) == ["alive"] * 3, "all meet")
-    return mesh
-
-
-def issue(cluster, *flags, subject="ci"):
-    return cluster.p2pctl("token", "issue", f"--subject={subject}", *flags)
-
-
-def with_token(cluster, token, line, at=None):
-    command = ["p2pctl", f"--endpoint={at or cluster.seed}", "--ca=certs/ca_cert.pem", *line.split()]
-    return subprocess.run(command, env=os.environ | {"P2PCTL_TOKEN": token}, capture_output=True, text=True, timeout=60)
+    return start_with_outbound_workers(new_cluster)
 
 
 def checks(done):
@@ -98,63 +81,71 @@ def test_doctor_reports_its_own_token_only_on_request(site):
     assert ending not in checks(with_token(cluster, daily, "doctor -ojson --expires-within=7d"))
 
 
-def test_apply_warns_when_it_replaces_the_version_of_somebody_else(site):
-    cluster = site.cluster
-    token = issue(cluster, "--policy", subject="git")
-
-    def merge(comment, flags=""):
-        rules = "access: [{methods: [api/*], allow: [dana, erin]}]\nproviders: [{services: [api], nodes: [w1]}]"
-        Path("git.yaml").write_text(f"# {comment}\n{rules}\n")
-        done = with_token(cluster, token, f"policy apply git.yaml {flags}")
-        assert done.returncode == 0, done.stderr
-        return done.stderr
-
-    assert "this replaces" not in merge("first") + merge("second")
-    cluster.p2pctl("policy", "disallow", "api", "--caller=dana")
-    assert "warning: this replaces version 3, which spiffe://bench/admin/admin has made" in merge("third")
-    cluster.p2pctl("policy", "disallow", "api", "--caller=dana")
-    assert "this replaces" not in merge("fourth", "--base-version=5")
+@pytest.mark.namespaces
+def test_doctor_names_a_unit_that_keeps_no_connections(hosts):
+    [host] = hosts("c")
+    current = Path(ROOT, "deploy/systemd", UNIT.name).read_text()
+    UNIT.parent.mkdir(parents=True, exist_ok=True)
+    for text in current.replace("RestartKillSignal", "#RestartKillSignal"), current:
+        UNIT.write_text(text)
+        assert ("lacks RestartKillSignal" in host.attempt("p2pctl doctor").stdout) == (text != current)
 
 
-def test_a_job_with_an_empty_secret_is_sent_for_its_token(site):
-    cluster = site.cluster
-    said = with_token(cluster, "", "services deploy api --all -- true").stderr
-    assert "P2PCTL_TOKEN" in said and "certs issue" not in said
+@pytest.mark.namespaces
+def test_a_node_that_is_cut_off_blames_nobody_else(add_host):
+    first = add_host("c-1")
+    for name in "w-1", "w-2":
+        add_host(name, first)
+    first.run("ip route add blackhole 0.0.0.0/0")
+    first.run(f"ip route flush to match {first.address} scope link")
+    wait_for(lambda: first.members()["w-1"]["state"] == "down", "w-1 seems down", 60, pause=0.5)
+    assert doctor_checks(first)[0] == "cut_off"
+    assert "forget" not in first.attempt("p2pctl doctor").stdout
 
 
-def test_without_the_first_coordinator_a_deployer_is_sent_to_the_hosts_socket(new_cluster):
-    cluster = new_cluster("c", "w")
-    coordinator = cluster.start("c", settings={"ssl_ca_key_file": cluster.key("ca")}).await_ready()
-    worker = cluster.start("w").await_ready()
-    token = issue(cluster, "--deploy=api")
-    assert "at its socket" not in with_token(cluster, token, "services drain api --node=nobody").stderr
-    coordinator.stop()
-    for at in coordinator.address, worker.address:
-        for line in "services drain api --node=w", "services deploy api --all -- true":
-            assert "at its socket, without a token" in with_token(cluster, token, line, at).stderr
-    assert "at its socket" in cluster.attempt("services", "drain", "api", "--node=w", at=worker.address).stderr
+@pytest.mark.namespaces
+def test_the_package_is_told_from_an_installation_by_hand(add_host):
+    host = add_host("c-1")
+    for folder in "/usr/bin", "/lib/systemd", "/usr/local/bin":
+        layer = f"/run/layer{folder.replace('/', '-')}"
+        options = f"lowerdir={folder},upperdir={layer}/upper,workdir={layer}/work"
+        follow(host, [f"mkdir -p {layer}/upper {layer}/work && mount -t overlay -o{options} none {folder}"])
+    follow(host, ["touch /usr/local/bin/p2p-node"])
+    assert "installation" not in doctor_checks(host)
+    follow(host, ["mkdir -p /lib/systemd/system && touch /usr/bin/p2p-node /lib/systemd/system/p2p-node.service"])
+    (fix,) = [finding["fix"] for finding in doctor_findings(host) if finding["check"] == "installation"]
+    follow(host, [re.search("`(rm [^&]*)", fix)[1]])
+    assert "installation" not in doctor_checks(host)
 
 
-def test_a_context_may_name_files_in_the_home_directory(site):
-    cluster = site.cluster
-    Path("my.token").write_text(issue(cluster, "--view"))
-    context = {"name": "shop", "endpoint": cluster.seed, "ca": "~/certs/ca_cert.pem", "token": "~/my.token"}
-    path = Path("p2pctl/config.yaml")
-    path.write_text(json.dumps({"contexts": [context]}))
-    for line in "context use shop", "cluster nodes":
-        subprocess.check_call(["p2pctl", *line.split()], env=os.environ | {"HOME": os.getcwd()}, cwd="/")
-    assert "~/my.token" in path.read_text()
+def test_doctor_says_when_its_list_is_cut(new_cluster):
+    names = ["entry", "second", "third"]
+    cluster = new_cluster(*names)
+    [closed] = free_ports(1)
+    for name in names:
+        services = [{"name": f"{name}{number}", "upstream": f"tcp://127.0.0.1:{closed}"} for number in range(100)]
+        cluster.start(name, settings={"services": services}).await_ready()
+    wait_for(lambda: "only the 256 most urgent" in cluster.attempt("doctor").stderr, "doctor names its limit")
 
 
-def test_a_seed_that_vanishes_during_a_handshake_is_dialled_again_soon(new_cluster, stack):
-    seed = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-    # Well below the 30 s that a handshake may take at a busy host.
-    seed.settimeout(20)
-    address = f"127.0.0.1:{seed.getsockname()[1]}"
-    new_cluster("c", "w").start("w", settings={"coordinator_addresses": [address]})
-    first = stack.enter_context(seed.accept()[0])
-    assert first.recv(1)
-    # A classic BPF program of one instruction, `ret #0`, drops every packet.
-    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
-    first.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
-    stack.enter_context(seed.accept()[0])
+def test_doctor_reports_a_join_token_until_its_advice_is_followed(site):
+    site.cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=100", "--ttl=10d")
+
+    def found(*flags):
+        items = json.loads(site.cluster.attempt("doctor", "-ojson", *flags).stdout)["items"]
+        return [item for item in items if item["check"] == "join_token_expiry"]
+
+    assert found() == found("--expires-within=9d") == []
+    [finding] = found("--expires-within=14d")
+    command = finding["fix"].split("`")[1].replace("p2pctl", " ".join(site.cluster.as_admin()))
+    assert subprocess.call(command, shell=True, timeout=90) == 0
+    assert found("--expires-within=14d") == []
+
+
+def test_doctor_examines_a_node_at_an_address_that_its_certificate_lacks(new_cluster):
+    cluster = new_cluster("c", "moved")
+    first = cluster.start("c")
+    cluster.start("moved", settings={"bind_address": "127.0.0.2", "advertise_addresses": []})
+    wait_for(lambda: first.ready() and first.states().get("moved") == "alive", "it joins", pause=0.2)
+    items = json.loads(cluster.attempt("doctor", "-ojson", at=first.address).stdout)["items"]
+    assert [it for it in items if it["check"] not in ("open_files", "ca_backup")] == []

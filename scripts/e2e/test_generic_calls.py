@@ -1,28 +1,12 @@
-"""Checks what operators save and type against programs that others wrote.
-
-json         JSON calls agree with protobuf's json_format, in both directions; -o yaml reads back with PyYAML
-rpc          /rpc takes a body as editors save it, and carries metadata and status details to and from grpcio
-first steps  generate_certs.sh, a coordinator with its files in the working directory and worker.yaml, in either order
-company CA   an intermediate by openssl issues, joins and signs tokens; curl trusts only the root
-TLS          the versions, ciphers and protocols that openssl can negotiate; curl with a client certificate
-grpcurl      lists and calls by reflection, over TLS and over the node's socket
-open files   more idle connections than the hard limit allows
-traces       a collector that requires a client certificate, and asks for a pause
-"""
+"""Calls without generated stubs: JSON at /rpc, `p2pctl rpc call` and grpcurl."""
 
 import base64
 import http.client
 import http.server
 import json
 import math
-import os
 import random
-import shutil
-import ssl
 import struct
-import subprocess
-import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -32,8 +16,8 @@ import yaml
 from google.protobuf import json_format
 
 from harness import released
-from harness.nodes import Cluster, Node
-from harness.process import ROOT, Process, free_ports, run, wait_for
+from harness.nodes import Node
+from harness.process import run, wait_for
 from harness.servers import install_from_conda
 
 from .support.server import serve_grpc
@@ -96,7 +80,7 @@ def request(method: str, params: object) -> str:
 
 @pytest.fixture
 def cluster(new_cluster):
-    return new_cluster("entry", "traced", "limited", rate_limit_enabled=False)
+    return new_cluster("entry", rate_limit_enabled=False)
 
 
 @pytest.fixture
@@ -173,118 +157,6 @@ def test_bodies_and_tokens_are_read_as_editors_save_them(node, mirror):
     assert "entry" in node.cluster.p2pctl(f"--token=@{saved}", "cluster", "nodes"), "a token as it is saved"
 
 
-def start(cluster: Cluster, folder: Path, config: str, *settings: str) -> tuple[Process, str]:
-    """Starts a node in `folder`, and returns it with its address."""
-    port = free_ports(1)[0]
-    flags = [f"--set={setting}" for setting in (f"port={port}", "bind_address=127.0.0.1", *settings)]
-    node = cluster.run(f"node-{port}", ["env", "-C", folder, "p2p-node", "--config", config, *flags])
-    node.await_output("listening")
-    return node, f"127.0.0.1:{port}"
-
-
-def as_admin(folder: Path, address: str, *arguments: str) -> str:
-    identity = ["--ca=certs/ca_cert.pem", "--cert=certs/admin_cert.pem", "--key=certs/admin_key.pem"]
-    return run("p2pctl", "--endpoint", address, *identity, *arguments, cwd=folder)
-
-
-@pytest.mark.parametrize("script_first", [True, False])
-@pytest.mark.parametrize("generate", ["bash scripts/generate_certs.sh", "p2pctl certs generate"])
-def test_the_first_steps_form_a_cluster_in_either_order(cluster, generate, script_first):
-    folder = Path(cluster.directory, "clone")
-    shutil.copytree(Path(ROOT, "config"), folder / "config")
-    (folder / "scripts").mkdir()
-    # It is run through bash: a child of another thread may still hold the copy open, which fails an exec with ETXTBSY.
-    shutil.copy(Path(ROOT, "scripts/generate_certs.sh"), folder / "scripts")
-    (folder / "coordinator.yaml").write_text(
-        "node_id: coordinator-1\ncoordinator_mode: true\nstate_directory: data/coordinator\n"
-        "ssl_cert_file: coordinator_cert.pem\nssl_key_file: coordinator_key.pem\n"
-    )
-    if script_first:
-        run(*generate.split(), cwd=folder)
-    _, seed = start(cluster, folder, "coordinator.yaml")
-    if not script_first:
-        run(*generate.split(), cwd=folder)
-    _, worker = start(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
-    nodes = ["p2pctl", "--context=p2p-core", f"--endpoint={worker}", "cluster", "nodes"]
-    wait_for(lambda: "coordinator-1" in run(*nodes), "one cluster", pause=0.2)
-    assert len(list(folder.rglob("ca_key.pem"))) == 1
-
-
-def test_generate_replaces_only_its_own_copy_of_the_worker(cluster):
-    folder = Path(cluster.directory, "clone")
-    folder.mkdir()
-    generate = ["p2pctl", "certs", "generate"]
-    key = folder / "certs/worker_key.pem"
-    run(*generate, "--out=.", cwd=folder)
-    for _ in range(2):
-        run(*generate, "--force", cwd=folder)
-        assert key.read_text() == (folder / key.name).read_text()
-        assert key.stat().st_mode & 0o777 == 0o600
-    other = subprocess.run([*generate, "--out=.", "--force", "--cluster-id=other"], cwd=folder, capture_output=True)
-    assert b"Leave out --cluster-id" in other.stderr
-    shutil.copy(cluster.certificate("ca"), folder / "certs")
-    foreign = key.read_text()
-    said = subprocess.run([*generate, "--force"], cwd=folder, capture_output=True, text=True, check=True).stderr
-    assert "another ca_cert.pem" in said
-    assert key.read_text() == foreign
-
-
-def test_an_intermediate_of_openssl_enrols_renews_and_signs_tokens(cluster):
-    folder = Path(cluster.directory, "company")
-    (folder / "certs").mkdir(parents=True)
-    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -addext keyUsage=keyCertSign -subj"
-    root = f"{new} /DC=com/DC=example/CN=Root -keyout root.key -out root.pem"
-    issuer = (
-        f"{new} /DC=com/DC=example/CN=P2P -keyout certs/ca_key.pem -out certs/ca_cert.pem -CA root.pem -CAkey root.key"
-    )
-    run("sh", "-c", f"({root} && {issuer} && p2pctl certs generate --days 7) 2>&1", cwd=folder)
-    _, seed = start(cluster, folder, f"{ROOT}/config/coordinator.yaml", "enrolled_certificate_ttl=10s")
-    (folder / "token").write_text(as_admin(folder, seed, "cluster", "join-token", "create", "--node=new"))
-    (folder / "new.yaml").write_text("node_id: new\njoin_token_file: token\nssl_cert_file: new/cert.pem\n")
-    _, joined = start(cluster, folder, "new.yaml", "ssl_key_file=new/key.pem")
-    first = (folder / "new/cert.pem").read_text()
-    wait_for(lambda: (folder / "new/cert.pem").read_text() != first, "a renewal", 30, 0.2)
-    token = as_admin(folder, seed, "token", "issue", "--subject", "curl", "--scope", "p2p.v1.ClusterService/*")
-    for address in seed, joined:
-        curl = [
-            "curl",
-            "-sS",
-            "--fail",
-            "--noproxy",
-            "*",
-            "--cacert",
-            "root.pem",
-            "-H",
-            f"authorization: Bearer {token}",
-        ]
-        nodes = json.loads(run(*curl, f"https://{address}/cluster/nodes", cwd=folder))
-        assert len(nodes["items"]) == 2, "members"
-
-
-def test_openssl_and_curl_negotiate_only_sound_tls(node):
-    cluster = node.cluster
-    ca = cluster.certificate("ca")
-    client = ["openssl", "s_client", "-connect", node.address, "-CAfile", ca, "-verify_return_error"]
-    for options, wanted in {
-        "-tls1_2": "New, TLSv1.2",
-        "-tls1_3": "New, TLSv1.3",
-        # At a higher security level, openssl itself would refuse. This text is for an alert that it receives.
-        "-tls1_1 -cipher DEFAULT@SECLEVEL=0": "SSL alert number",
-        "-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA": "alert handshake failure",
-        "-alpn h2,http/1.1": "ALPN protocol: h2",
-        "-alpn http/1.1": "ALPN protocol: http/1.1",
-        "-verify_hostname localhost": "Verified peername: localhost",
-    }.items():
-        done = subprocess.run([*client, *options.split()], input=b"", capture_output=True, timeout=30)
-        assert wanted.encode() in done.stdout + done.stderr, f"openssl s_client {options} prints {wanted!r}"
-    curl = ["curl", "-sS", "--noproxy", "*", "--cacert", ca, "-o", os.devnull, "-w", "%{http_code} %{http_version}"]
-    admin = ["--cert", cluster.certificate("admin"), "--key", cluster.key("admin")]
-    for version in "1.1", "2":
-        command = [*curl, f"--http{version}", f"https://{node.address}/cluster/nodes"]
-        assert run(*command) == f"401 {version}", "curl without a certificate"
-        assert run(*command, *admin) == f"200 {version}", "curl as the admin"
-
-
 def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
     install_from_conda("grpcurl", "grpcurl")
     cluster = node.cluster
@@ -293,47 +165,3 @@ def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
         assert "mirror.Mirror" in run("grpcurl", *target, "list").split(), f"list at {target[-1]}"
         response = run("grpcurl", "-d", '{"text": "tea"}', *target, "mirror.Mirror/Echo")
         assert json.loads(response) == {"text": "tea"}, f"a call at {target[-1]}"
-
-
-def test_idle_connections_do_not_use_up_open_files(cluster):
-    node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"]).await_ready()
-    assert node.metric("process_max_fds") == 256, "the soft limit"
-    anonymous = ssl.create_default_context(cafile=cluster.certificate("ca"))
-    idle = [http.client.HTTPSConnection("127.0.0.1", node.port, timeout=10, context=anonymous) for _ in range(300)]
-    for connection in idle:
-        connection.request("GET", "/livez")
-        assert connection.getresponse().read() == b'{"status":"alive"}', "a request beside many idle connections"
-
-
-def test_traces_reach_a_collector_that_wants_a_certificate_and_a_pause(cluster):
-    arrivals: list[float] = []
-
-    class Collector(http.server.BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            self.rfile.read(int(self.headers["content-length"]))
-            arrivals.append(time.monotonic())
-            self.send_response(429 if len(arrivals) == 1 else 200)
-            self.send_header("Retry-After", "3")
-            self.send_header("Content-Length", "0")
-            self.end_headers()
-
-        def log_message(self, *_: Any) -> None:
-            pass
-
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=cluster.certificate("ca"))
-    tls.verify_mode = ssl.CERT_REQUIRED
-    tls.load_cert_chain(cluster.certificate("entry"), cluster.key("entry"))
-    server = http.server.HTTPServer(("127.0.0.1", 0), Collector)
-    server.socket = tls.wrap_socket(server.socket, server_side=True)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    variables = {
-        "ENDPOINT": f"https://localhost:{server.server_port}",
-        "CERTIFICATE": cluster.certificate("ca"),
-        "CLIENT_CERTIFICATE": cluster.certificate("admin"),
-        "CLIENT_KEY": cluster.key("admin"),
-    }
-    node = cluster.start("traced", before=["env", *(f"OTEL_EXPORTER_OTLP_{k}={v}" for k, v in variables.items())])
-    node.await_ready()
-    node.states()
-    wait_for(lambda: node.metric("p2p_trace_spans_total", '{result="exported"}'), "spans are exported", 30, 0.5)
-    assert arrivals[1] - arrivals[0] >= 3, "Retry-After is honoured"

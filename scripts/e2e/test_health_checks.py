@@ -1,4 +1,4 @@
-"""A healthy server looks healthy, and a dead one does not."""
+"""Health checks and failed calls: a healthy server looks healthy, and a dead one does not."""
 
 import json
 import socket
@@ -6,13 +6,15 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from queue import SimpleQueue
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import psycopg
 import pytest
 
 from harness import servers
-from harness.process import free_ports, wait_for
+from harness.process import wait_for
 
 from .support.findings import stats
 from .support.server import hang_up, respond_as_the_path_says, serve, serve_http, serve_tcp
@@ -87,17 +89,6 @@ def test_a_slow_request_that_keeps_the_check_waiting_runs_once(pair, stack):
     assert len(exports) == 1
 
 
-def test_a_stopped_server_is_one_finding_and_the_exit_code_follows_the_verdict(pair):
-    assert pair.cluster.attempt("cluster", "status").returncode == 0
-    pair.services("register", "db.cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}")
-    pair.awaits("db.cache", "not_serving")
-    status = pair.cluster.attempt("cluster", "status")
-    assert (status.returncode, "degraded" in status.stdout) == (6, True)
-    findings = json.loads(pair.cluster.attempt("doctor", "-ojson").stdout)["items"]
-    assert [it["check"] for it in findings if it["subject"] == "db.cache"] == ["no_provider"]
-    assert json.loads(pair.entry.get("/health")[1])["status"] == "healthy"
-
-
 @pytest.mark.parametrize("standby", [False, True])
 def test_only_a_declared_standby_may_fail_its_check(new_cluster, stack, standby):
     port = serve_http(stack, respond_as_the_path_says)
@@ -126,3 +117,32 @@ def test_requests_wait_for_the_only_worker_while_its_check_times_out(pair, stack
     wait_for(lambda: response.done() or any(it["in_flight"] for it in stats(pair)["rows"]), "the request", pause=0.5)
     is_free.set()
     assert response.result().status == 200
+
+
+def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, stack):
+    statuses = SimpleQueue()
+    asked = threading.Semaphore(0)
+
+    def respond(request):
+        if request.path == "/healthz":
+            asked.release()
+            request.respond(statuses.get())
+        else:
+            request.respond(200)
+
+    def after(check):
+        """The status of a request once the node has seen this result, as its next check shows."""
+        statuses.put(check)
+        assert asked.acquire(timeout=30)
+        try:
+            return urlopen(f"http://127.0.0.1:{port}/").status
+        except HTTPError as error:
+            return error.code
+
+    server = serve_http(stack, respond)
+    stack.callback(statuses.put, 200)
+    port = pair.offer("api", server, "http")
+    statuses.put(200)
+    pair.register("api", server, "http", "--health-url=/healthz", "--health-interval=100ms")
+    assert asked.acquire(timeout=30) and asked.acquire(timeout=30)
+    assert [after(it) for it in (500, 503, 200, 500, 500, 500)] == [200] * 5 + [503]

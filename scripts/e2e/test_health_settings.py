@@ -1,9 +1,7 @@
-"""`health_timeout`, `health_host` and `fence: false`, and moving a registration into the configuration."""
+"""`health_timeout`, `health_host`, `fence: false` and a redirected check, with the findings that name them."""
 
-import json
 import signal
 import socket
-import threading
 import time
 from urllib.request import urlopen
 
@@ -90,32 +88,3 @@ def test_a_redirected_check_is_named_and_not_taken_for_a_standby(pair, stack):
     await_finding(pair, "exempt the health path")
     report = pair.cluster.attempt("doctor", "-ojson").stdout
     assert "HTTP 301 (a redirect)" in report and "standby" not in report
-
-
-def test_a_service_moves_into_the_configuration_without_a_failed_call(pair, stack):
-    server = serve_http(stack)
-    port = pair.offer("web", server, "http")
-    done, statuses = threading.Event(), []
-
-    def call():
-        while not done.wait(0.01):
-            statuses.append(None)
-            statuses[-1] = urlopen(f"http://127.0.0.1:{port}/").status
-
-    caller = threading.Thread(target=call)
-    caller.start()
-    stack.callback(done.set)
-    entry = {"name": "web", "upstream": f"http://127.0.0.1:{server}", "protocol": "http"}
-    reload = ["--file=provider.yaml", "--reload"]
-    pair.cluster.p2pctl("config", "set", "services", json.dumps([entry]), *reload, at=pair.provider.address)
-    assert "goes on providing it" in pair.services("deregister", "web", "--yes")
-    count = len(statuses)
-    wait_for(lambda: len(statuses) > count + 20 or not caller.is_alive(), "further calls")
-    done.set()
-    caller.join()
-    assert set(statuses) == {200}
-
-    with pytest.raises(Trouble, match="is in the configuration"):
-        pair.services("deregister", "web", "--yes")
-    pair.cluster.p2pctl("config", "unset", "services", *reload, at=pair.provider.address)
-    pair.awaits("web", None)

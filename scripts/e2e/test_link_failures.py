@@ -1,6 +1,5 @@
-"""A closed port is reported, and a dead link strands no TCP client. Each test has a firewall on its own loopback."""
+"""A dead link between two nodes strands no client. Each test has a firewall in its own network."""
 
-import json
 import queue
 import socket
 import sys
@@ -12,25 +11,14 @@ import pytest
 
 from harness import namespaces
 from harness.nodes import await_alive
-from harness.process import PATIENCE, free_ports, run, wait_for
+from harness.process import PATIENCE, run, wait_for
 
+from .support.firewall import NEW, drop, repair
 from .support.mesh import OUTBOUND_ONLY, Mesh
 from .support.node_pair import Pair, start_pair
 from .support.server import serve_tcp
 
 pytestmark = pytest.mark.namespaces
-
-NEW = "tcp flags & (syn | ack) == syn"
-
-
-def drop(*matches, verdict="drop"):
-    run("nft", "add table ip wall; add chain ip wall input { type filter hook input priority 0; }")
-    for match in matches:
-        run("nft", f"add rule ip wall input {match} {verdict}")
-
-
-def repair():
-    run("nft", "delete table ip wall")
 
 
 def ports_to_provider(pair):
@@ -38,49 +26,6 @@ def ports_to_provider(pair):
     sockets = run("ss", "-Htnp", "state", "established", f"dport = :{pair.provider.port}").splitlines()
     ports = [line.split()[2].rpartition(":")[2] for line in sockets if f"pid={pair.entry.pid}," in line]
     return "{ " + ", ".join(ports) + " }"
-
-
-def doctor(cluster):
-    return json.loads(cluster.attempt("doctor", "-ojson").stdout)["items"]
-
-
-def test_closed_ports_are_findings_about_their_own_nodes(new_cluster):
-    def findings():
-        stats = json.loads(coordinator.get("/health?stats")[1])["stats"]
-        return {(it["check"], it["subject"]) for it in stats["findings"]}
-
-    cluster, ports = new_cluster("c", "v", "w"), free_ports(2)
-    coordinator = cluster.start("c").await_ready()
-    drop(*(f"tcp dport {port}" for port in ports))
-    workers = [cluster.start(name, port=port) for name, port in zip("vw", ports, strict=True)]
-    wait_for(lambda: findings() == {("node_unreachable", name) for name in "vw"}, "both findings", pause=1)
-    assert cluster.attempt("cluster", "status").returncode == 6
-    gauge = '{kind="node_unreachable",service=""}'
-    wait_for(lambda: coordinator.metric("p2p_findings", gauge) == 2, "the metric", pause=1)
-    found = [it for it in doctor(cluster) if it["check"] != "ca_backup"]
-    assert [it["subject"] for it in found] == ["v", "w"] and all("open the port" in it["fix"] for it in found)
-    workers[0].await_output("other nodes cannot connect to this one")
-    repair()
-    wait_for(lambda: "node_unreachable" not in str(findings()), "the findings end", pause=1)
-
-
-def test_doctor_finds_a_firewall_that_lets_open_connections_pass(new_cluster):
-    cluster = new_cluster("c", "w")
-    nodes = [cluster.start(name).await_ready() for name in "cw"]
-    await_alive(nodes)
-    assert not [it for it in doctor(cluster) if it["subject"] == "w"]
-    drop(f"tcp dport {nodes[1].port} {NEW}")
-    [finding] = [it for it in doctor(cluster) if it["subject"] == "w"]
-    assert finding["check"] == "unreachable_leg" and "firewall" in finding["what"] and "MTU" not in str(finding)
-
-
-def test_a_rule_that_cuts_the_idle_connection_of_a_coordinator_becomes_a_finding(new_cluster):
-    cluster = new_cluster("c", "w")
-    nodes = [cluster.start(name).await_ready() for name in "cw"]
-    await_alive(nodes)
-    assert "missing" not in cluster.p2pctl("cluster", "status")
-    drop(f"tcp dport {nodes[1].port}")
-    wait_for(lambda: "c cannot connect to it" in cluster.attempt("cluster", "status").stdout, "the finding", 45, 1)
 
 
 class Feed:

@@ -1,4 +1,4 @@
-"""Calls that wait for busy instances are served in the order of their arrival, at whichever node they have entered."""
+"""Calls that wait for instances at their `max_concurrent` are served in order, wherever they have entered."""
 
 import http.client
 import queue

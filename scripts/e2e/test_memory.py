@@ -11,8 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import PATIENCE, ROOT, free_ports, run, wait_for
-from harness.released import TARGET
+from harness.process import PATIENCE, free_ports, wait_for
 
 from .support.mesh import Mesh
 from .support.server import serve_grpc
@@ -270,11 +269,3 @@ def test_the_memory_of_large_messages_is_returned(new_cluster, stack):
         client.request("POST", "/shop.Files/Put", message, {"content-type": "application/proto"})
         assert client.getresponse().read() == message
     wait_for(lambda: memory(node, "RssAnon") < 48 * MIB, "the heap shrinks", 15)
-
-
-@pytest.mark.release
-def test_a_round_that_is_spread_out_finds_a_failure_at_the_last_member(script, binaries, tmp_path):
-    run("cargo", "build", "--locked", "--workspace", "--bin=p2p-crowd", "--bin=p2p-echo", cwd=ROOT)
-    for program in binaries / "p2p-node", binaries / "p2pctl", TARGET / "debug/p2p-crowd", TARGET / "debug/p2p-echo":
-        (tmp_path / program.name).symlink_to(program)
-    script("bench/scale.py", "--only=findings", "--members=400", "--binaries", tmp_path)

@@ -1,29 +1,16 @@
-"""What the metrics, findings and logs tell somebody who is on call."""
+"""What the metrics count."""
 
-import signal
 import socket
-import subprocess
-import time
-from contextlib import closing
-from http.client import HTTPConnection
-from pathlib import Path
 
+import h2.connection
 import pytest
 
-from harness.nodes import await_alive
-from harness.process import PATIENCE, wait_for
+from harness.process import wait_for
 
-from .support.findings import await_findings, findings, get
+from .support.pages import open_events, respond_by_path
+from .support.pay import PayMesh
 from .support.server import serve_http, serve_tcp
-
-
-def respond(request):
-    if request.path == "/events":
-        request.respond_without_end({"content-type": "text/event-stream"})
-        return
-    if request.path == "/slow":
-        time.sleep(1.1)
-    request.respond({"/missing": 404, "/broken": 500}.get(request.path, 200))
+from .support.web_client import get
 
 
 def echo_twice(connection):
@@ -40,15 +27,8 @@ def await_metric(node, name, labels, value):
     wait_for(lambda: total(node, name, labels) == value, f"{name} {labels} is {value}", pause=0.2)
 
 
-def open_events(port):
-    client = HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
-    client.request("GET", "/events")
-    assert client.getresponse().status == 200
-    return client
-
-
 def test_latency_has_requests_but_no_streams(pair, stack):
-    port = pair.offer("api", serve_http(stack, respond), "http")
+    port = pair.offer("api", serve_http(stack, respond_by_path), "http")
     open_events(port).close()
     assert get(port, "/slow") == 200
     for node, at in (pair.entry, "entry"), (pair.provider, "provider"):
@@ -60,7 +40,7 @@ def test_latency_has_requests_but_no_streams(pair, stack):
 
 
 def test_a_call_is_a_success_if_its_caller_was_served(pair, stack):
-    port = pair.offer("api", serve_http(stack, respond), "http")
+    port = pair.offer("api", serve_http(stack, respond_by_path), "http")
     open_events(port).close()
     assert [get(port, path) for path in ("/", "/missing", "/broken")] == [200, 404, 500]
     assert get(port, "/", **{"p2p-authorization": "Bearer wrong"}) == 401
@@ -81,46 +61,20 @@ def test_bytes_count_while_their_connection_is_open(pair, stack):
 
 
 def test_a_drained_instance_is_not_among_the_healthy(pair, stack):
-    pair.offer("api", serve_http(stack, respond), "http")
+    pair.offer("api", serve_http(stack, respond_by_path), "http")
     for verb, drained in ("drain", 1), ("enable", 0):
         pair.services(verb, "api")
         await_metric(pair.provider, "p2p_service_healthy_instances", 'service="api"', 1 - drained)
         assert total(pair.provider, "p2p_upstream_drained", 'service="api"') == drained
 
 
-def test_a_stream_that_stays_open_ends_a_failure(pair, stack):
-    port = pair.offer("api", serve_http(stack, respond), "http")
-    assert [get(port, "/broken") for _ in range(3)] == [500] * 3
-    await_findings(pair.provider, ("service_failing", "api"))
-    with closing(open_events(port)):
-        wait_for(lambda: not findings(pair.provider), "it is over before the failures are forgotten", 40, pause=1)
-
-
-def test_a_node_that_reaches_nobody_blames_no_service(new_cluster, stack):
-    cluster = new_cluster("c", "w1", "w2")
-    service = {"name": "db", "upstream": f"tcp://127.0.0.1:{serve_tcp(stack)}"}
-    nodes = [cluster.start("c"), cluster.start("w1", settings={"services": [service]}), cluster.start("w2")]
-    await_alive(nodes)
-    nodes[1].stop(signal.SIGKILL)
-    await_findings(nodes[0], ("no_provider", "db"), ("node_down", "w1"))
-    nodes[2].stop(signal.SIGKILL)
-    await_findings(nodes[0], ("cut_off", "c"), ("node_down", "w1"), ("node_down", "w2"))
-
-
-def test_a_refused_token_is_logged_once_with_its_subject(pair):
-    token = pair.cluster.p2pctl("token", "issue", "--subject=billing", "--scope=p2p.v1.ClusterService/ListNodes")
-    pair.cluster.p2pctl("token", "revoke", "--subject=billing")
-    for refused in [token] * 3 + [token[:-8] + "A" * 8]:
-        assert pair.entry.get("/cluster/nodes", refused)[0] == 401
-    log = Path(pair.entry.log)
-    wait_for(lambda: "the signature was not made" in log.read_text(), "the last refusal is logged")
-    revoked, forged = (line for line in log.read_text().splitlines() if "authentication failed" in line)
-    assert "WARN" in revoked and "billing" in revoked and "revoked" in revoked
-    assert "billing" not in forged and token not in log.read_text()
-
-
-def test_a_refused_certificate_is_logged(pair, new_cluster):
-    other = new_cluster("c")
-    identity = ["--cert", other.certificate("admin"), "--key", other.key("admin")]
-    assert subprocess.call(["curl", "-sk", *identity, f"https://{pair.entry.address}/health"]) != 0
-    wait_for(lambda: "authentication failed" in Path(pair.entry.log).read_text(), "the refusal is logged")
+def test_a_reset_for_a_protocol_error_is_logged_and_counted(new_cluster, stack):
+    shop = PayMesh(new_cluster, stack)
+    client = h2.connection.H2Connection()
+    client.initiate_connection()
+    pseudo = {":method": "POST", ":scheme": "http", ":path": "/rpc", ":authority": "localhost"}
+    client.send_headers(1, [*pseudo.items(), ("content-length", "1")])
+    client.send_data(1, b"more than one byte", end_stream=True)
+    stack.enter_context(socket.create_connection(("127.0.0.1", shop.port))).sendall(client.data_to_send())
+    shop.nodes["entry"].await_output("violates HTTP/2")
+    assert shop.nodes["entry"].metric("p2p_stream_protocol_errors_total") == 1

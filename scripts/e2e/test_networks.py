@@ -1,7 +1,9 @@
 """A node that cannot find or reach the others says why, and one whose address changes follows it."""
 
+import ctypes
 import json
 import socket
+import struct
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from .support.echo_client import connect, echoes
 from .support.server import serve_tcp
 
 HUB = f"{namespaces.SUBNET}.254"
+SO_ATTACH_FILTER = 26
 
 
 def doctor(cluster, node):
@@ -81,3 +84,17 @@ def test_an_outbound_only_host_follows_a_new_lease_on_its_lan(new_cluster, stack
         with pytest.raises(ConnectionResetError):
             connection.recv(1)
     wait_for(lambda: local_address() == address, "the new address is used", 60, 0.5)
+
+
+def test_a_seed_that_vanishes_during_a_handshake_is_dialled_again_soon(new_cluster, stack):
+    seed = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    # Well below the 30 s that a handshake may take at a busy host.
+    seed.settimeout(20)
+    address = f"127.0.0.1:{seed.getsockname()[1]}"
+    new_cluster("c", "w").start("w", settings={"coordinator_addresses": [address]})
+    first = stack.enter_context(seed.accept()[0])
+    assert first.recv(1)
+    # A classic BPF program of one instruction, `ret #0`, drops every packet.
+    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+    first.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
+    stack.enter_context(seed.accept()[0])

@@ -1,15 +1,11 @@
-"""Calls that wait for a service's only server (`queue_timeout`), and long polls, for which nothing waits."""
+"""Calls wait for a service's only server while it is drained, down or busy (`queue_timeout`)."""
 
-import http.client
-import json
 import os
-import queue
 import signal
 import socket
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
@@ -17,11 +13,12 @@ import psycopg
 import pytest
 
 from harness import servers
-from harness.process import PATIENCE, Trouble, free_ports, is_open, wait_for
+from harness.process import PATIENCE, free_ports, is_open, wait_for
 
 from .support.findings import stats
 from .support.node_pair import start_pair
-from .support.server import Gate, hang_up, respond_as_the_path_says, serve_grpc, serve_http, serve_tcp
+from .support.server import Gate, serve_http
+from .support.web_client import post
 
 QUEUED = {"methods": ["*"], "queue_timeout": "60s"}
 # Appends each request's size to a file, so that a test sees what has reached the server, and how often.
@@ -100,15 +97,6 @@ def postgresql(pair, stack):
     return server, pair.offer("db", server.port)
 
 
-def post(port, size=4):
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=2 * PATIENCE)
-    try:
-        connection.request("POST", "/", bytes(size))
-        return connection.getresponse().status
-    finally:
-        connection.close()
-
-
 def query(port):
     with psycopg.connect(host="127.0.0.1", port=port, user="shop", dbname="postgres") as connection:
         return connection.execute("select 1").fetchone() == (1,)
@@ -116,13 +104,6 @@ def query(port):
 
 def await_queued(node, count):
     wait_for(lambda: node.metric("p2p_calls_queued") == count, f"{count} calls wait", pause=0.2)
-
-
-@pytest.fixture
-def pool(stack):
-    executor = ThreadPoolExecutor(16)
-    stack.callback(executor.shutdown, wait=False)
-    return executor
 
 
 def test_ten_deploys_of_each_only_server_fail_no_call(pair, stack, pool):
@@ -252,32 +233,6 @@ def test_calls_wait_for_a_host_whose_node_starts_before_its_servers(pair, stack,
     assert (request.result(), call.result()) == (204, b"")
 
 
-@pytest.mark.parametrize("stopped", ["entry", "provider"])
-def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stopped):
-    pair = start_pair(new_cluster("entry", "provider", shutdown_grace="10m"))
-    jobs, arrived = queue.Queue(), threading.Semaphore(0)
-
-    def await_job(request):
-        arrived.release()
-        request.respond(jobs.get())
-
-    port = pair.offer("jobs", serve_http(stack, await_job), "http")
-    stack.callback(jobs.put, 204)
-    pair.route({"methods": ["jobs/POST"], "long_poll": True})
-    jobs.put(204)
-    assert post(port) == 204 and arrived.acquire()
-    stats = json.loads(pair.cluster.p2pctl("services", "stats", "jobs", "-ojson"))["items"]
-    assert [row["calls"] for row in stats if row["by"] == "service"] == [1]
-    assert {value for name, value in pair.entry.metrics().items() if "duration" in name and "jobs" in name} == {0}
-
-    poll = pool.submit(post, port)
-    assert arrived.acquire(timeout=PATIENCE)
-    node = getattr(pair, stopped)
-    node.child.terminate()
-    assert node.child.wait(PATIENCE) == 0
-    assert poll.exception() or poll.result() >= 500
-
-
 class BusyService(Gate):
     """The HTTP service `web` with two places. It notes the size of each request, and responds once the test lets it."""
 
@@ -370,75 +325,3 @@ def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair
     pair.services("enable", "web")
     web.let_pass()
     assert post(web.port) == 204 and web.received(1) == [4] and web.arrivals.empty()
-
-
-def test_doctor_advises_to_enable_a_drained_server_that_is_down(pair):
-    pair.services("register", "cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}", "--lease=1d")
-    pair.services("drain", "cache", "--wait=0")
-    advice = "`p2pctl services enable cache --instance default` at provider"
-    wait_for(lambda: advice in pair.cluster.attempt("doctor", "-ojson").stdout, "the advice", pause=0.5)
-
-
-@pytest.mark.parametrize("is_drained", [True, False])
-def test_enable_waits_for_the_server_behind_a_published_port(pair, stack, is_drained):
-    has_started = threading.Event()
-    accepted = []
-
-    def published_port(connection):
-        if has_started.is_set():
-            accepted.append(connection)
-            connection.recv(1)
-
-    port = serve_tcp(stack, published_port)
-    pair.offer("cache", port)
-    if is_drained:
-        pair.services("drain", "cache", "--wait=0")
-    for _ in range(2):
-        with pytest.raises(Trouble, match="published port"):
-            pair.services("enable", "cache", "--wait=2s")
-        # As a pipeline begins its second attempt.
-        assert "not_serving" in pair.services("register", "cache", f"--upstream=tcp://127.0.0.1:{port}")
-    has_started.set()
-    pair.services("enable", "cache", "--wait=20s")
-    assert accepted
-
-
-def test_enable_accepts_only_a_standby_that_listens_beside_an_active_instance(pair, stack):
-    port = serve_http(stack, respond_as_the_path_says)
-
-    def deploy(upstream):
-        check = f"--health-url=http://127.0.0.1:{port}/503"
-        pair.services("register", "db", "--instance=replica", f"--upstream=tcp://127.0.0.1:{upstream}", check)
-        pair.services("drain", "db", "--instance=replica", "--wait=0")
-        enable = ["services", "enable", "db", "--instance=replica", "--wait=4s"]
-        return pair.cluster.p2pctl(*enable, at=pair.provider.address)
-
-    with pytest.raises(Trouble, match="no other instance serves"):
-        deploy(port)
-    pair.offer("db", port)
-    assert "on standby on this node, 0 calls in flight; its health check answers HTTP 503" in deploy(port)
-    with pytest.raises(Trouble, match="its port"):
-        deploy(serve_tcp(stack, hang_up))
-
-
-def test_a_long_poll_ends_like_a_stream_instead_of_at_the_default_timeout(new_cluster, stack):
-    pair = start_pair(new_cluster("entry", "provider", rpc_default_timeout="2s"))
-    arrived, done = threading.Semaphore(0), threading.Event()
-    stack.callback(done.set)
-
-    def hold(message, _context):
-        arrived.release()
-        done.wait()
-        return message
-
-    server = serve_grpc(stack, {"jobs.Queue/Poll": hold})
-    Path("q.proto").write_text('syntax = "proto3"; package jobs; message M {} service Queue {rpc Poll(M) returns (M);}')
-    port = pair.offer("jobs.Queue", server, "grpc", "--proto=q.proto", "--stream-idle-timeout=5s")
-    pair.route({"methods": ["*"], "long_poll": True})
-    poll = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{port}")).unary_unary("/jobs.Queue/Poll")
-    assert "stream_idle_timeout" in poll.future(b"").details() and arrived.acquire()
-
-    call = poll.future(b"")
-    assert arrived.acquire(timeout=PATIENCE)
-    pair.cluster.p2pctl("policy", "disallow", "jobs.Queue", "--workload=app")
-    assert call.code() == grpc.StatusCode.PERMISSION_DENIED

@@ -1,8 +1,8 @@
-"""Behind NAT, a restart is as quiet as on a LAN."""
+"""A relay restarts or stops as quietly as a node on a LAN."""
 
 import signal
 import socket
-import threading
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
@@ -12,34 +12,17 @@ import pytest
 
 from harness.process import free_ports, wait_for
 
+from .support.mesh import OUTBOUND_ONLY, Mesh
 from .support.server import serve_http
-from .support.tcp_mesh import ACCESS, TIMEOUT, TcpMesh, assert_carries, assert_reset, read, stalled
-
-RESETS = "p2p_tcp_restart_resets_total"
-
-
-def post_during_restart(site, front, back, work):
-    """Restarts `front` with a POST to `back`, whose server does its `work` once `front` has stopped accepting."""
-
-    def is_closed():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", site.nodes[front].port)) != 0
-
-    def take_order(request):
-        wait_for(is_closed, "the cut-over")
-        work()
-        request.respond(204)
-
-    site.register(back, "web", serve_http(site.stack, take_order), "http")
-    site.apply(ACCESS.replace('"db/*"', '"db/*", "web/*"'))
-    wait_for(lambda: "web" in site.p2pctl(front, "services", "list"), "the service")
-    port = site.listen(front, "web")
-    with ThreadPoolExecutor() as pool, closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as client:
-        restart = pool.submit(site.restart, front)
-        wait_for(lambda: site.nodes[back].states()[front] == "left", "the leave")
-        client.request("POST", "/")
-        assert client.getresponse().status == 204
-        restart.result()
+from .support.tcp_mesh import (
+    ACCESS,
+    RESETS,
+    TIMEOUT,
+    TcpMesh,
+    assert_carries,
+    post_during_restart,
+    read,
+)
 
 
 def test_the_last_request_of_the_only_relay_reaches_its_database(new_cluster, stack):
@@ -74,15 +57,6 @@ def test_an_outbound_only_node_that_leaves_hears_that_its_relay_is_back(new_clus
         restart.result()
 
 
-def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
-    site = TcpMesh(new_cluster, stack, access_log="access.log")
-    transfers = [stalled(site, is_upload) for is_upload in (True, False)]
-    post_during_restart(site, "entry", "provider", lambda: threading.Event().wait(3))
-    assert Path("access.log").read_text().count("DETACHED") == len(transfers)
-    for transfer in transfers:
-        transfer.finish()
-
-
 @pytest.mark.parametrize("is_rollback", [False, True])
 def test_a_connection_that_waits_for_its_relay_goes_to_the_next_process(new_cluster, stack, request, is_rollback):
     binary = request.getfixturevalue("released_binaries") / "p2p-node" if is_rollback else None
@@ -98,17 +72,29 @@ def test_a_connection_that_waits_for_its_relay_goes_to_the_next_process(new_clus
     assert site.nodes["entry"].metric(RESETS) == 0
 
 
-@pytest.mark.parametrize("cause", ["did not detach in time", "listener has changed"])
-def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, cause):
-    site = TcpMesh(new_cluster, stack)
-    client, _ = site.connect()
-    if "listener" in cause:
-        site.configure("entry", listeners=[])
-    else:
-        site.nodes["provider"].child.send_signal(signal.SIGSTOP)
-    site.restart("entry")
-    assert_reset(client)
-    wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", pause=1)
-    # Either process may be the one that logs it.
-    assert cause in Path(site.nodes["entry"].log).read_text()
-    assert len([line for line in site.complaints() if "resets TCP" in line or "connection has failed" in line]) == 1
+def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_stop(new_cluster, stack):
+    mesh = Mesh(new_cluster("entry", *"abcdef"))
+    server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    port = free_ports(1)[0]
+    listener = {"listen": port, "service": "api", "protocol": "http"}
+    service = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{server.getsockname()[1]}"}
+    relay = mesh.start("entry", {"listeners": [listener], "services": [service | {"health": "tcp"}]})
+    mesh.allow("api", ["entry"], "--providers=entry")
+    nodes = [mesh.cluster.start(it, settings=OUTBOUND_ONLY) for it in "abcdef"]
+    wait_for(lambda: relay.metric("p2p_relay_tunnels") >= 15, "tunnels between all", pause=0.5)
+    # An unanswered request keeps the relay in its first step, until half of the nodes are frozen.
+    with closing(HTTPConnection("127.0.0.1", port)) as client:
+        client.request("POST", "/")
+        wait_for(lambda: relay.metric("p2p_upstream_calls_in_flight", '{service="api"}'), "the request", pause=0.2)
+        relay.child.terminate()
+        # Meanwhile it asks the nodes for their calls.
+        with pytest.raises(subprocess.TimeoutExpired):
+            relay.child.wait(3)
+        for node in nodes[::2]:
+            node.child.send_signal(signal.SIGSTOP)
+    for node in nodes[1::2]:
+        node.await_output('to="left"')
+    for node in nodes[::2]:
+        node.child.send_signal(signal.SIGCONT)
+    assert relay.child.wait(30) == 0
+    assert "did not finish" not in Path(relay.log).read_text()

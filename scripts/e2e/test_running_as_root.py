@@ -1,7 +1,7 @@
-"""A node does no damage to its own host: to the files of root, or to the ports of its servers."""
+"""Root's commands on a host: they leave files to their owner, follow no user's link, and get true advice."""
 
 import os
-import socket
+import shutil
 import stat
 import subprocess
 from contextlib import suppress
@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import Trouble, run, wait_for
+from harness.process import ROOT, Trouble, run, wait_for
 
-from .support.node_pair import start_pair
+from .support.by_hand import coordinator
+from .support.on_host import refusal
 
 USER = 65534
 PRECIOUS = b"only root may change this\n"
-SERVER_PORT = 50_000
 
 
 def precious(name):
@@ -105,65 +105,39 @@ def test_a_run_as_root_creates_the_directory_of_the_units_socket(new_cluster):
 
 
 @pytest.mark.namespaces
-def test_the_check_refuses_a_full_disk_on_which_the_node_goes_on(new_cluster, stack):
-    def check():
-        return subprocess.run(["p2p-node", "--config", "c.yaml", "--check"], capture_output=True, text=True)
-
-    cluster = new_cluster("c")
-    run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=512k,mode=700", "tmpfs", "c")
-    stack.callback(run, "umount", "--lazy", Path("c").resolve())
-    node = cluster.start("c").await_ready()
-    assert check().returncode == 0
-    with suppress(OSError):
-        Path("c/filler").write_bytes(bytes(1 << 20))
-    refused = check()
-    assert (refused.returncode, f"the disk of {Path('c').resolve()} is full" in refused.stderr) == (78, True)
-    cluster.p2pctl("config", "reload")
-    node.stop()
-    assert cluster.start("c").child.wait(30) == 1
-    Path("c/filler").unlink()
-    assert check().returncode == 0
+def test_root_on_a_worker_gets_advice_that_helps(hosts):
+    first, worker = hosts("c", "w")
+    first.run("p2pctl policy default allow")
+    register = f"p2pctl services register db --upstream tcp://{worker.address}:5432"
+    said = refusal(worker, register)
+    assert "not on loopback" in said and "--cert" not in said
+    worker.run(said.split("`")[1])
+    worker.run(register)
+    assert "admits nobody at a listener" in worker.attempt("p2pctl policy who db").stderr
+    said = refusal(worker, "p2pctl policy allow db --caller admin")
+    assert "on a coordinator's host" in said and "CA certificate" not in said
 
 
 @pytest.mark.namespaces
-@pytest.mark.parametrize("protocol", ["tcp", "http"])
-def test_a_node_does_not_connect_to_itself_at_the_port_of_a_stopped_server(new_cluster, protocol):
-    def attempts():
-        return int(run("nstat", "-asz", "TcpActiveOpens").split()[2])
-
-    pair = start_pair(new_cluster("entry", "provider"))
-    with socket.create_server(("127.0.0.1", SERVER_PORT)):
-        listener = pair.offer("db", SERVER_PORT, protocol, "--health-interval=100ms")
-    # Each attempt at the server's port now gets that port as its own.
-    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{SERVER_PORT} {SERVER_PORT}")
-    before = attempts()
-    for port in range(20_000, 20_020):
-        with (
-            suppress(ConnectionError),
-            socket.create_connection(("127.0.0.1", listener), 10, ("127.0.0.2", port)) as client,
-        ):
-            client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            assert not client.recv(100).startswith(b"GET")
-    wait_for(lambda: attempts() > before + 25, "attempts and health checks")
-    pair.provider.child.kill()
-    pair.provider.child.wait()
-    # Not even a TIME_WAIT, which would keep a server without SO_REUSEADDR from its port.
-    assert run("ss", "-Htan", f"sport = :{SERVER_PORT} and dport = :{SERVER_PORT}") == ""
+def test_a_run_as_root_leaves_its_files_to_the_unit(hosts):
+    [host] = hosts("c", audit_log="/var/lib/p2p-node/audit.jsonl")
+    host.run("p2pctl policy default deny")
+    host.stop("node")
+    state = host.folder / "state"
+    for name in "lock", "audit.jsonl", "policy_held":
+        (state / name).unlink()
+    host.start("by-hand", "p2p-node --config /etc/p2p/node.yaml", "root", ready="listening")
+    host.run("p2pctl policy default allow")
+    host.stop("by-hand")
+    assert {it.owner() for it in state.iterdir()} == {"p2p"}
+    host.start_node()
 
 
 @pytest.mark.namespaces
-def test_an_edit_of_a_bind_mounted_file_says_why_it_fails(new_cluster):
-    new_cluster("c")
-    Path("node.yaml").write_text("zone: a\n")
-    run("mount", "--bind", "node.yaml", "node.yaml")
-    said = subprocess.getoutput("p2pctl config set zone b --file node.yaml")
-    run("umount", "node.yaml")
-    assert "bind-mounted" in said and Path("node.yaml").read_text() == "zone: a\n"
-
-
-def test_a_file_of_contexts_is_never_read_in_part(new_cluster):
-    new_cluster("c")
-    Path("p2pctl/config.yaml").write_text("contexts: [{name: a, endpiont: b}]\n")
-    assert "did you mean endpoint?" in subprocess.getoutput("p2pctl context list")
-    Path("p2pctl/config.yaml").write_text("# a comment\n" * 100_000 + "contexts: [{name: a}]\n")
-    assert "larger than 1 MiB" in subprocess.getoutput("p2pctl context list")
+def test_a_first_run_as_root_leaves_its_directories_to_the_owner(binaries, tmp_path):
+    shutil.copy(Path(ROOT, "config/coordinator.yaml"), tmp_path)
+    os.chown(tmp_path, 65534, 65534)
+    with coordinator(binaries, tmp_path):
+        pass
+    assert (tmp_path / "certs/ca_key.pem").exists() and list(tmp_path.glob("data/**/lock"))
+    assert {it.name for it in tmp_path.rglob("*") if it.stat().st_uid == 0} == {"coordinator.yaml", "log"}

@@ -1,6 +1,4 @@
-"""Breaks one of three instances and slows one caller. Asked at a node that carries none of those calls,
-`services stats`, `rpc tap`, `top` and the page /ui in Chromium must name them, and `doctor` the instance.
-"""
+"""`services stats`, `rpc tap`, `top` and /ui name a broken instance and a slow caller, at any node."""
 
 import json
 import subprocess

@@ -1,11 +1,19 @@
-"""`p2pctl services connect` where the kernel names no user of a connection, as on macOS."""
+"""`p2pctl services connect`, which gives a laptop a local port for a service."""
 
 import ctypes
 import errno
+import json
 import socket
 import subprocess
+from pathlib import Path
+from urllib.request import urlopen
 
-from harness.process import free_ports
+import pytest
+
+from harness.process import free_ports, is_open, wait_for
+
+from .support.echo_client import echoes, serves
+from .support.team import Team
 
 ALLOW = 0x7FFF0000
 FAIL_WITH = 0x00050000
@@ -27,6 +35,11 @@ def without_netlink():
     return lambda: seccomp.seccomp_load(rules)
 
 
+@pytest.fixture
+def team(new_cluster):
+    return Team(new_cluster)
+
+
 def test_a_port_that_cannot_tell_users_apart_opens_only_by_a_flag(pair, stack):
     port = free_ports(1)[0]
     admin = pair.cluster.as_admin()
@@ -42,3 +55,30 @@ def test_a_port_that_cannot_tell_users_apart_opens_only_by_a_flag(pair, stack):
     assert "Every user" in opened.stderr.readline()
     echo = ["curl", "-sS", "--json", '{"message": "hello"}', f"http://127.0.0.1:{port}/p2p.v1.SystemService/Echo"]
     assert "hello" in subprocess.check_output(echo, text=True)
+
+
+def test_connect_names_the_revocation_of_its_token(pair, database, stack):
+    cluster = pair.cluster
+    token = cluster.p2pctl("token", "issue", "--subject=dana", "--scope=db")
+    [port] = free_ports(1)
+    credentials = f"--endpoint={cluster.seed}", "--ca=certs/ca_cert.pem", f"--token={token}"
+    cluster.run("connect", ["p2pctl", *credentials, "services", "connect", "db", f"--listen={port}"])
+    wait_for(lambda: is_open(port) and serves(port), "the port leads to db")
+    connection = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+    assert echoes(connection)
+    cluster.p2pctl("token", "revoke", "--subject=dana")
+    wait_for(lambda: "revoked" in Path("connect.log").read_text(), "connect says why")
+    assert "docs.rs" not in Path("connect.log").read_text()
+
+
+def test_a_laptop_reaches_an_http_service_with_the_token_of_its_context(team):
+    Path("ci.token").write_text(team.issue("--scope shop-api"))
+    context = {"name": "shop", "endpoint": team.w1.address, "ca": "../certs/ca_cert.pem", "token": "../ci.token"}
+    Path("p2pctl/config.yaml").write_text(json.dumps({"current": "shop", "contexts": [context]}))
+    [port] = free_ports(1)
+    team.cluster.run("connect", ["p2pctl", "services", "connect", "shop-api", f"--listen={port}"])
+    wait_for(lambda: "Listening" in Path("connect.log").read_text(), "the port")
+    with urlopen(f"http://127.0.0.1:{port}/") as response:
+        assert response.status == 200
+    # With flags of its own, the admin is not taken for the token.
+    team.cluster.p2pctl("cluster", "join-token", "list")

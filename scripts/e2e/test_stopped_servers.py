@@ -1,54 +1,16 @@
-"""No request does more harm, or waits longer, than on a direct connection."""
+"""A server whose port is closed: its clients are refused, and reach it as soon as it is back."""
 
 import socket
-import threading
-import time
-from contextlib import closing, suppress
-from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import suppress
 from pathlib import Path
 
-import grpc
 import pytest
 
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import PATIENCE, free_ports, run, wait_for
 
-from .support.server import serve, serve_grpc
+from .support.node_pair import start_pair
 
-REQUESTS = 100
-BODY = b"x" * 8000
-SCHEMA = """syntax = "proto3"; package shop; message M {}
-service Reports { rpc Get(M) returns (M) { option idempotency_level = NO_SIDE_EFFECTS; } }"""
-
-
-def delayed_acks():
-    names, values = (line.split() for line in Path("/proc/net/netstat").read_text().splitlines()[:2])
-    return int(values[names.index("DelayedACKs")])
-
-
-@pytest.mark.namespaces
-@pytest.mark.parametrize("protocol", ["http", "tcp"])
-def test_a_second_write_waits_for_no_delayed_ack(pair, stack, protocol):
-    class Echo(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-
-        def do_POST(self):
-            body = self.rfile.read(len(BODY))
-            self.send_response_only(200)
-            self.send_header("content-length", len(body))
-            self.end_headers()
-            self.wfile.write(body)
-
-    port = pair.offer("echo", serve(stack, ThreadingHTTPServer, Echo), protocol)
-    with closing(HTTPConnection("127.0.0.1")) as client:
-        # Its own socket would have TCP_NODELAY.
-        client.sock = socket.create_connection(("127.0.0.1", port), PATIENCE)
-        before = delayed_acks()
-        for _ in range(REQUESTS):
-            client.request("POST", "/", BODY)
-            assert client.getresponse().read() == BODY
-        # Either side would cause one for each request. Gossip causes a few.
-        assert delayed_acks() - before < REQUESTS / 2
+SERVER_PORT = 50_000
 
 
 def is_refused(port):
@@ -95,63 +57,27 @@ def test_a_disabled_instance_is_not_tried(pair):
         assert is_refused(listener)
 
 
-def start_reports(new_cluster, stack, get, instances):
-    """Starts two providers, each with `instances` that have one worker. Returns a third node, and its method."""
+@pytest.mark.namespaces
+@pytest.mark.parametrize("protocol", ["tcp", "http"])
+def test_a_node_does_not_connect_to_itself_at_the_port_of_a_stopped_server(new_cluster, protocol):
+    def attempts():
+        return int(run("nstat", "-asz", "TcpActiveOpens").split()[2])
 
-    def instance(number):
-        methods = {
-            "grpc.health.v1.Health/Check": lambda *_: b"\x08\x01",
-            "shop.Reports/Get": lambda request, context: request and get(context),
-        }
-        upstream = f"http://127.0.0.1:{serve_grpc(stack, methods, workers=1)}"
-        return {"name": "shop.Reports", "instance": f"i{number}", "upstream": upstream, "proto": ["reports.proto"]}
-
-    def has_reached_all():
-        with suppress(grpc.RpcError):
-            headers = dict(method.with_call(b"")[1].initial_metadata())
-            reached.add((headers["p2p-served-by"], headers["p2p-instance"]))
-        return len(reached) == 2 * instances
-
-    cluster = new_cluster("entry", "a", "b")
-    Path("reports.proto").write_text(SCHEMA)
-    port = free_ports(1)[0]
-    entry = cluster.start("entry", settings={"listeners": [{"listen": port, "workload": "app"}]}).await_ready()
-    cluster.p2pctl("policy", "allow", "shop.Reports", "--workload=app", "--nodes=entry", "--providers=a,b")
-    for name in "a", "b":
-        cluster.start(name, settings={"services": [instance(number) for number in range(instances)]})
-    method = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{port}")).unary_unary("/shop.Reports/Get")
-    reached = set()
-    wait_for(has_reached_all, "calls reach all instances")
-    return entry, method
-
-
-def test_a_slow_call_runs_on_five_instances_at_most(new_cluster, stack):
-    def get(context):
-        runs.append(context)
-        time.sleep(context.time_remaining())
-        return b""
-
-    runs = []
-    _, method = start_reports(new_cluster, stack, get, instances=3)
-    with suppress(grpc.RpcError):
-        method(b"slow", timeout=12)
-    assert 3 <= len(runs) <= 5
-
-
-def test_a_response_ends_the_pause_after_a_pushback(new_cluster, stack):
-    def get(context):
-        runs.append(context)
-        if len(runs) > 1:
-            pushed_back.set()
-            context.set_trailing_metadata([("grpc-retry-pushback-ms", "2000")])
-            context.abort(grpc.StatusCode.UNAVAILABLE, "later")
-        assert pushed_back.wait(PATIENCE)
-        # Lets the pushback arrive first.
-        time.sleep(0.3)
-        return b"report"
-
-    runs = []
-    pushed_back = threading.Event()
-    entry, method = start_reports(new_cluster, stack, get, instances=1)
-    assert method(b"slow") == b"report"
-    assert entry.metrics()['p2p_retries_total{reason="pushback"}'] == 0
+    pair = start_pair(new_cluster("entry", "provider"))
+    with socket.create_server(("127.0.0.1", SERVER_PORT)):
+        listener = pair.offer("db", SERVER_PORT, protocol, "--health-interval=100ms")
+    # Each attempt at the server's port now gets that port as its own.
+    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{SERVER_PORT} {SERVER_PORT}")
+    before = attempts()
+    for port in range(20_000, 20_020):
+        with (
+            suppress(ConnectionError),
+            socket.create_connection(("127.0.0.1", listener), 10, ("127.0.0.2", port)) as client,
+        ):
+            client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert not client.recv(100).startswith(b"GET")
+    wait_for(lambda: attempts() > before + 25, "attempts and health checks")
+    pair.provider.child.kill()
+    pair.provider.child.wait()
+    # Not even a TIME_WAIT, which would keep a server without SO_REUSEADDR from its port.
+    assert run("ss", "-Htan", f"sport = :{SERVER_PORT} and dport = :{SERVER_PORT}") == ""

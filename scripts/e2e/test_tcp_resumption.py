@@ -1,7 +1,9 @@
 """TCP connections outlast the restart of a node. Whatever they cannot outlast resets them."""
 
+import signal
 import socket
 import struct
+import threading
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -11,7 +13,17 @@ import pytest
 from harness.process import free_ports, wait_for
 
 from .support.server import serve_http
-from .support.tcp_mesh import TIMEOUT, TcpMesh, Transfer, assert_carries, assert_reset, read, stalled
+from .support.tcp_mesh import (
+    RESETS,
+    TIMEOUT,
+    TcpMesh,
+    Transfer,
+    assert_carries,
+    assert_reset,
+    post_during_restart,
+    read,
+    stalled,
+)
 
 
 def reset(connection):
@@ -214,3 +226,40 @@ def test_a_client_cannot_ask_for_resumption(new_cluster, stack, released_binarie
     headers = dict(call.initial_metadata())
     assert headers.get("p2p-served-by") == "provider", call.details()
     assert "p2p-tcp-resume" not in headers
+
+
+@pytest.mark.parametrize("mistake", [{"ssl_key_file": "lost.pem"}, {"no_such_key": 1}])
+def test_clients_of_a_node_that_cannot_start_are_refused(new_cluster, stack, mistake):
+    site = TcpMesh(new_cluster, stack)
+    with site.away("entry"):
+        site.configure("entry", **mistake)
+    assert site.nodes["entry"].child.wait(TIMEOUT) != 0
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", site.port))
+    site.managers["entry"].read()
+    assert site.managers["entry"].stored == {}
+
+
+def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
+    site = TcpMesh(new_cluster, stack, access_log="access.log")
+    transfers = [stalled(site, is_upload) for is_upload in (True, False)]
+    post_during_restart(site, "entry", "provider", lambda: threading.Event().wait(3))
+    assert Path("access.log").read_text().count("DETACHED") == len(transfers)
+    for transfer in transfers:
+        transfer.finish()
+
+
+@pytest.mark.parametrize("cause", ["did not detach in time", "listener has changed"])
+def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, cause):
+    site = TcpMesh(new_cluster, stack)
+    client, _ = site.connect()
+    if "listener" in cause:
+        site.configure("entry", listeners=[])
+    else:
+        site.nodes["provider"].child.send_signal(signal.SIGSTOP)
+    site.restart("entry")
+    assert_reset(client)
+    wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", pause=1)
+    # Either process may be the one that logs it.
+    assert cause in Path(site.nodes["entry"].log).read_text()
+    assert len([line for line in site.complaints() if "resets TCP" in line or "connection has failed" in line]) == 1

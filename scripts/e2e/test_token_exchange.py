@@ -23,6 +23,7 @@ from .support.server import (
 BLOCKS = re.findall(r"^```yaml\n(.*?)^```", Path(ROOT, "docs/deploys.md").read_text(), re.MULTILINE | re.DOTALL)
 DOCUMENTS = [yaml.safe_load(block) for block in BLOCKS]
 METHOD = "p2p.v1.TokenExchangeService/ExchangeToken"
+RULE = {"issuer": "https://ci.example", "audience": "a", "claims": {"sub": "me"}, "subject": "ci", "policy": True}
 
 
 def documented(key):
@@ -303,16 +304,14 @@ def test_a_real_provider_rotates_its_key_and_goes_down(site):
     assert "Connection refused" in site.refusal(second, code=5)
 
 
-def test_doctor_reports_a_join_token_until_its_advice_is_followed(site):
-    site.start_coordinator()
-    site.cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=100", "--ttl=10d")
-
-    def found(*flags):
-        items = json.loads(site.cluster.attempt("doctor", "-ojson", *flags).stdout)["items"]
-        return [item for item in items if item["check"] == "join_token_expiry"]
-
-    assert found() == found("--expires-within=9d") == []
-    [finding] = found("--expires-within=14d")
-    command = finding["fix"].split("`")[1].replace("p2pctl", " ".join(site.cluster.as_admin()))
-    assert site.job(command).returncode == 0
-    assert found("--expires-within=14d") == []
+@pytest.mark.namespaces
+def test_root_and_the_node_agree_on_who_may_own_a_rule(hosts):
+    [host] = hosts("c")
+    host.run("install -D -m 644 /dev/null /etc/p2p/node.d/ci.yaml")
+    (host.folder / "etc/node.d/ci.yaml").write_text(json.dumps({"token_exchange": [RULE]}))
+    checks = "p2pctl config reload", "p2pctl config validate", "p2p-node --config /etc/p2p/node.yaml --check"
+    for owner, is_ignored in ("p2p", False), ("nobody", True), ("root", False):
+        host.run(f"chown {owner} /etc/p2p/node.d/ci.yaml")
+        for check in *checks, "p2pctl doctor":
+            done = host.attempt(check)
+            assert ("ci.yaml are ignored" in done.stdout + done.stderr) == is_ignored, (owner, check, done)

@@ -1,26 +1,17 @@
 """Tokens that may view, deploy or change the policy: what each may do, and where it may go."""
 
-import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from http.client import HTTPSConnection
 from pathlib import Path
-from urllib.request import urlopen
 
 import grpc
 import pytest
 
-from harness.process import free_ports, wait_for
-
-from .support.mesh import Mesh
-from .support.server import (
-    serve_files,
-)
+from .support.team import Team, audited
+from .support.tokens import issue, start_with_outbound_workers, with_token
 
 FLAGS = {"view": "--view", "deploy": "--deploy shop-api", "policy": "--policy"}
 LINES = Path(__file__).with_name("rights.txt").read_text().splitlines()[1:]
@@ -28,56 +19,6 @@ TABLE = {method: set(rights) for method, *rights in map(str.split, LINES)}
 # The field `state` of SetServiceStateRequest.
 DRAINING, DISABLED = b"\x10\x02", b"\x10\x03"
 REGISTRY = "p2p.v1.RegistryService"
-
-
-class Team(Mesh):
-    """A coordinator, and a worker that provides shop-api and billing."""
-
-    def __init__(self, new_cluster, binary=None, **settings):
-        cluster = new_cluster("c1", "w1", rate_limit_enabled=False)
-        super().__init__(cluster)
-        self.port = serve_files(cluster)
-        upstream = {"upstream": f"http://127.0.0.1:{self.port}", "protocol": "http"}
-        self.socket = f"unix:{cluster.directory}/w1.sock"
-        settings |= {"services": [upstream | {"name": it} for it in ("shop-api", "billing")]}
-        settings |= {"audit_log": "w1.audit", "listen_socket": self.socket.removeprefix("unix:")}
-        self.c1 = self.start("c1", {"audit_log": "c1.audit", "ssl_ca_key_file": cluster.key("ca")})
-        self.w1 = self.start("w1", settings, binary)
-        cluster.await_serving(2)
-
-    def issue(self, flags):
-        token = self.cluster.p2pctl("token", "issue", "--subject=ci", *shlex.split(flags))
-        wait_for(lambda: self.w1.get("/livez", token)[0] == 200, "w1 knows the signing key")
-        return token
-
-    def command(self, token, line, at=None):
-        who = [f"--endpoint={at or self.c1.address}", "--ca=certs/ca_cert.pem", f"--token={token}"]
-        return ["p2pctl", *who, *shlex.split(line)]
-
-    def expect(self, code, token, line, at=None):
-        done = subprocess.run(self.command(token, line, at), capture_output=True, text=True, timeout=60)
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stdout + done.stderr
-
-    def status(self, token, method, request=b"", *metadata):
-        credentials = grpc.ssl_channel_credentials(Path("certs/ca_cert.pem").read_bytes())
-        with grpc.secure_channel(self.c1.address, credentials) as channel:
-            headers = [("authorization", f"Bearer {token}"), *metadata]
-            try:
-                next(channel.unary_stream(f"/{method}")(request, metadata=headers, timeout=5), None)
-            except grpc.RpcError as error:
-                return error.code()
-            return grpc.StatusCode.OK
-
-    def admits(self, *arguments):
-        return self.status(*arguments) != grpc.StatusCode.PERMISSION_DENIED
-
-    def admits_json(self, token, method):
-        with closing(HTTPSConnection(self.c1.address, context=self.cluster.tls)) as connection:
-            headers = {"authorization": f"Bearer {token}", "content-type": "application/json"}
-            connection.request("POST", "/rpc", json.dumps({"jsonrpc": "2.0", "id": 1, "method": method}), headers)
-            response = connection.getresponse()
-            return response.status != 403 and "DENIED" not in str(json.load(response).get("error"))
 
 
 @pytest.fixture
@@ -89,11 +30,9 @@ def field(number, text):
     return bytes([number << 3 | 2, len(text)]) + text.encode()
 
 
-def audited(node, act):
-    def lines():
-        return [json.loads(it) for it in Path(f"{node}.audit").read_text().splitlines() if f'/{act}"' in it]
-
-    return wait_for(lines, f"the audit line of {act}")
+@pytest.fixture
+def site(new_cluster):
+    return start_with_outbound_workers(new_cluster)
 
 
 @pytest.mark.parametrize("right", FLAGS)
@@ -207,22 +146,20 @@ def test_a_listed_user_finishes_a_drain(new_cluster, binaries):
     assert "`access` rule" in team.expect(4, team.issue(FLAGS["deploy"]), "services drain shop-api", team.socket)
 
 
-def test_a_laptop_reaches_an_http_service_with_the_token_of_its_context(team):
-    Path("ci.token").write_text(team.issue("--scope shop-api"))
-    context = {"name": "shop", "endpoint": team.w1.address, "ca": "../certs/ca_cert.pem", "token": "../ci.token"}
-    Path("p2pctl/config.yaml").write_text(json.dumps({"current": "shop", "contexts": [context]}))
-    [port] = free_ports(1)
-    team.cluster.run("connect", ["p2pctl", "services", "connect", "shop-api", f"--listen={port}"])
-    wait_for(lambda: "Listening" in Path("connect.log").read_text(), "the port")
-    with urlopen(f"http://127.0.0.1:{port}/") as response:
-        assert response.status == 200
-    # With flags of its own, the admin is not taken for the token.
-    team.cluster.p2pctl("cluster", "join-token", "list")
+def test_a_job_with_an_empty_secret_is_sent_for_its_token(site):
+    cluster = site.cluster
+    said = with_token(cluster, "", "services deploy api --all -- true").stderr
+    assert "P2PCTL_TOKEN" in said and "certs issue" not in said
 
 
-def test_the_audit_log_names_what_an_act_has_made(team):
-    secret = team.cluster.p2pctl("cluster", "join-token", "create", "--node=w9")
-    team.cluster.p2pctl("services", "register", "db", f"--upstream=tcp://127.0.0.1:{team.port}")
-    assert re.fullmatch(r"join token \w+, expires 2.*Z", audited("c1", "CreateJoinToken")[0]["made"])
-    wait_for(lambda: f"upstream tcp://127.0.0.1:{team.port}" in Path("c1.audit").read_text(), "the address")
-    assert secret not in Path("c1.audit").read_text()
+def test_without_the_first_coordinator_a_deployer_is_sent_to_the_hosts_socket(new_cluster):
+    cluster = new_cluster("c", "w")
+    coordinator = cluster.start("c", settings={"ssl_ca_key_file": cluster.key("ca")}).await_ready()
+    worker = cluster.start("w").await_ready()
+    token = issue(cluster, "--deploy=api")
+    assert "at its socket" not in with_token(cluster, token, "services drain api --node=nobody").stderr
+    coordinator.stop()
+    for at in coordinator.address, worker.address:
+        for line in "services drain api --node=w", "services deploy api --all -- true":
+            assert "at its socket, without a token" in with_token(cluster, token, line, at).stderr
+    assert "at its socket" in cluster.attempt("services", "drain", "api", "--node=w", at=worker.address).stderr

@@ -12,6 +12,8 @@ from harness.browser import Browser
 from harness.process import wait_for
 
 from .support.node_pair import start_pair
+from .support.server import serve_http
+from .support.web_client import get
 
 # Makes the page's requests for a path never end, or fail.
 BREAK = """const [path, how] = arguments;
@@ -216,3 +218,16 @@ def test_many_services_can_be_filtered_and_their_findings_unfolded(pair, page, t
     wait_for(lambda: page.text("#seen") != before, "the next round")
     assert all(f"{name}: it has no provider" in page.text("#problems") for name in names)
     assert page.complaints() == []
+
+
+def test_the_page_marks_a_denied_caller(pair, stack):
+    port = pair.offer("files", serve_http(stack), "http")
+    scopes = ["--scope=p2p.v1.ClusterService/*", "--scope=p2p.v1.InsightService/GetStats"]
+    token = pair.cluster.p2pctl("token", "issue", "--subject=viewer", *scopes)
+    edges = "return [...document.querySelectorAll('#graph .denied')].map(it => it.textContent)"
+    with Browser() as browser:
+        assert [get(port, "/"), get(port, "/", **{"p2p-authorization": f"Bearer {token}"})] == [200, 403]
+        browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
+        [denied] = wait_for(lambda: browser.run(edges), "a denied caller is drawn", pause=0.3)
+        assert denied.startswith("viewer → files")
+        assert "denied" in browser.run("return document.querySelector('#graph .denial').textContent")

@@ -27,3 +27,9 @@ def echoes(connection):
         connection.sendall(b"ping")
         return connection.recv(4) == b"ping"
     return False
+
+
+def serves(port):
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as connection:
+        return echoes(connection)
+    return False

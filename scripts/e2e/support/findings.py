@@ -1,16 +1,8 @@
 """What a node says of findings."""
 
 import json
-from contextlib import closing
-from http.client import HTTPConnection
 
 from harness.process import PATIENCE, wait_for
-
-
-def get(port, path, timeout=PATIENCE, **headers):
-    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as client:
-        client.request("GET", path, headers=headers)
-        return client.getresponse().status
 
 
 def findings(node):
@@ -23,3 +15,9 @@ def await_findings(node, *wanted):
 
 def stats(pair):
     return json.loads(pair.entry.get("/health?stats")[1])["stats"]
+
+
+def fix_of(cluster, check):
+    items = json.loads(cluster.attempt("doctor", "-ojson").stdout)["items"]
+    [finding] = [item for item in items if item["check"] == check]
+    return finding["what"], finding["fix"]

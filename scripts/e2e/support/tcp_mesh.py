@@ -9,21 +9,24 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
 
 from harness.nodes import Cluster
-from harness.process import free_ports
+from harness.process import free_ports, wait_for
 
 from .mesh import OUTBOUND_ONLY, Mesh
+from .server import Request, serve_http
 
 # Longer than a socket stays parked.
 TIMEOUT = 60
 WORKLOADS = f'workloads: {{app: {{nodes: ["*"], user: {os.geteuid()}}}}}\n'
 WORKLOADS += 'providers: [{services: ["*"], nodes: ["*"]}]\n'
 ACCESS = 'access: [{methods: ["db/*"], allow: ["workload:app", token]}]\n'
+RESETS = "p2p_tcp_restart_resets_total"
 
 
 class TcpMesh(Mesh):
@@ -139,3 +142,27 @@ def stalled(site: TcpMesh, is_upload: bool) -> Transfer:
     site.stack.callback(transfer.is_ending.set)
     transfer.await_stall()
     return transfer
+
+
+def post_during_restart(site: TcpMesh, front: str, back: str, work: Callable[[], object]) -> None:
+    """Restarts `front` with a POST to `back`, whose server does its `work` once `front` has stopped accepting."""
+
+    def is_closed() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", site.nodes[front].port)) != 0
+
+    def take_order(request: Request) -> None:
+        wait_for(is_closed, "the cut-over")
+        work()
+        request.respond(204)
+
+    site.register(back, "web", serve_http(site.stack, take_order), "http")
+    site.apply(ACCESS.replace('"db/*"', '"db/*", "web/*"'))
+    wait_for(lambda: "web" in site.p2pctl(front, "services", "list"), "the service")
+    port = site.listen(front, "web")
+    with ThreadPoolExecutor() as pool, closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as client:
+        restart = pool.submit(site.restart, front)
+        wait_for(lambda: site.nodes[back].states()[front] == "left", "the leave")
+        client.request("POST", "/")
+        assert client.getresponse().status == 204
+        restart.result()

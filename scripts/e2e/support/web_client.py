@@ -1,0 +1,18 @@
+"""Single HTTP requests to a port on loopback. Each returns the status."""
+
+from contextlib import closing
+from http.client import HTTPConnection
+
+from harness.process import PATIENCE
+
+
+def get(port: int, path: str, timeout: float = PATIENCE, **headers: str) -> int:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as client:
+        client.request("GET", path, headers=headers)
+        return client.getresponse().status
+
+
+def post(port: int, size: int = 4) -> int:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=2 * PATIENCE)) as client:
+        client.request("POST", "/", bytes(size))
+        return client.getresponse().status
