@@ -13,6 +13,7 @@ import re
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -41,7 +42,7 @@ access:
   - methods: ["shop-api/GET"]
     allow: ["workload:reports", alice, "others:default"]
 providers:
-  - {services: ["shop.*", shop-api, shop-files, shop-web], nodes: ["w*"]}
+  - {services: ["shop.*", "db.*", shop-api, shop-files, shop-web], nodes: ["w*"]}
 routes:
   - methods: ["shop.Orders/*"]
     split: [{labels: {tier: gold}, weight: 95}, {labels: {tier: green}, weight: 5}]
@@ -55,10 +56,22 @@ listeners:
   - {service: db.orders, listen: 25432, nodes: ["w*"]}
   - {service: shop-api, protocol: http, listen: "127.0.0.2:28080", nodes: ["w*"]}
   - {namespace: staging, listen: 28000, nodes: ["w*"]}
+  - {service: db.cache, by_name: true, listen: 28001, nodes: ["w*"]}
+  - service: shop-web
+    protocol: http
+    by_name: true
+    listen: 28001
+    hosts: [shop.example]
+    allowed_origins: ["https://admin.example"]
+    nodes: ["w*"]
+  - {service: db.search, listen: 29200, nodes: ["w*"]}
 tests:
   - {from: "workload:orders", method: shop.Orders/Get, expect: allow}
   - {node: c1, provides: shop.Orders, expect: deny}
 """
+# Another program has the port of the last listener.
+TAKEN_PORT = 29200
+DATABASE_SCHEMES = "postgres", "mysql", "redis", "memcached", "amqp"
 PORTS = {"c1": 8001, "c2": 8002, "w1": 8003}
 RIGHTS = {"view": "--view", "deploy": "--deploy shop-api", "policy": "--policy"}
 
@@ -71,7 +84,7 @@ def http(node: str, path: str, *options: str) -> str:
     return run("curl", "-fsS", "--unix-socket", f"/srv/{node}.sock", f"http://localhost{path}", *options)
 
 
-def exchange(node: str, method: str, **params: str) -> dict[str, Any]:
+def exchange(node: str, method: str, **params: object) -> dict[str, Any]:
     request = {"method": f"p2p.v1.{method}", "params": params}
     response = http(node, "/rpc", "--json", json.dumps({"jsonrpc": "2.0", "id": 1, **request}))
     return {**request, "result": json.loads(response)["result"]}
@@ -135,16 +148,45 @@ def register_services() -> None:
         "shop-web --protocol http --upstream http://127.0.0.1:8081 --health-url /up --health-timeout 4s"
         " --health-host shop.example",
         "db.search --upstream tcp://127.0.0.1:9200 --health-url http://127.0.0.1:9201/ready --no-fence",
+        "db.local --upstream tcp://127.0.0.1:5435 --source-address 127.0.0.1",
+        *(f"db.{scheme} --upstream {scheme}://127.0.0.1" for scheme in DATABASE_SCHEMES),
     ):
         p2pctl(f"services register {registration}", "w1")
+    register_services_with_one_schema()
     p2pctl("services drain shop.Prices", "w1")
     p2pctl("services disable shop.Stock --yes", "w1")
 
 
+def register_services_with_one_schema() -> None:
+    """The schema is large enough to be stored only once."""
+    services = "service Invoices { rpc Get(M) returns (M); } service Refunds { rpc Get(M) returns (M); }"
+    padding = "".join(f"message {'Padding' * 70}{number} {{}}" for number in range(100))
+    Path("billing.proto").write_text(f'syntax = "proto3"; package shop; message M {{}} {services} {padding}')
+    released.protoc("-I.", "-obilling.binpb", "billing.proto")
+    for name in "Invoices", "Refunds":
+        p2pctl(f"services register shop.{name} --upstream http://127.0.0.1:8007 --descriptors billing.binpb", "w1")
+
+
 def apply_policies() -> None:
-    for document in "default: allow\n", POLICY:
-        Path("policy.yaml").write_text(document)
-        p2pctl("policy apply policy.yaml", "c1")
+    Path("policy.yaml").write_text("default: allow\n")
+    p2pctl("policy apply policy.yaml", "c1")
+    Path("policy.yaml").write_text(POLICY)
+    with socket.create_server(("127.0.0.1", TAKEN_PORT)):
+        # Exits with 6 because of that port.
+        subprocess.run(["p2pctl", "policy", "apply", "policy.yaml", "--endpoint", "unix:/srv/c1.sock"], check=False)
+        wait_for(Path("w1/state/taken_ports.json").exists, "w1 finds the port taken")
+
+
+def stop_during_a_deploy(worker: Process) -> Process:
+    """Keeps the file in which a graceful stop saves the leases, since the next start removes them."""
+    lease = {"names": ["shop-files"], "id": "7"}
+    for action in "RENEW", "DRAIN":
+        exchange("w1", "RegistryService/Lease", action=f"LEASE_ACTION_{action}", **lease)
+    worker.stop()
+    shutil.copy("w1/state/service_state.json", NODE / "service_state_with_lease.json")
+    worker = start("w1")
+    exchange("w1", "RegistryService/Lease", action="LEASE_ACTION_RELEASE", **lease)
+    return worker
 
 
 def forget_a_host() -> None:
@@ -189,6 +231,8 @@ def write_nodes() -> None:
     p2pctl("certs revoke --admin ann", "c1")
     forget_a_host()
     stop_a_host()
+    converge(3)
+    nodes["w1"] = stop_during_a_deploy(nodes["w1"])
     converge(3)
     # A clean stop saves the members and merges the journal. Later revocations are only in the journal.
     for name in PORTS:
@@ -294,7 +338,7 @@ def main() -> None:
     p2pctl("certs generate --out office --cluster-id office")
     Path("dana.token").touch(0o600)
     Path("dana.token").write_text(json.loads((NODE / "rights.json").read_text())["view"])
-    p2pctl("context add laptop --endpoint 127.0.0.1:8001 --ca c1/ca_cert.pem --token @dana.token")
+    p2pctl("context add laptop --endpoint 127.0.0.1:8001,127.0.0.1:8002 --ca c1/ca_cert.pem --token @dana.token")
     p2pctl("context use office")
     shutil.copy("p2pctl/config.yaml", CLI / "contexts.yaml")
     write_lines(CLI / "flags.txt", verbs())

@@ -4,7 +4,7 @@
 #   p2pctl certs generate --cluster-id shop --node p2p-coordinator-0:coordinator --san p2p.default.svc
 #   kubectl create secret generic p2p-coordinator --from-file=certs/ca_cert.pem --from-file=certs/ca_key.pem \
 #       --from-file=node_cert.pem=certs/p2p-coordinator-0_cert.pem --from-file=node_key.pem=certs/p2p-coordinator-0_key.pem
-#   sed 's#image: p2p-core#image: registry.example.com/p2p-core:0.11.0#' deploy/kubernetes/p2p-core.yaml |
+#   sed 's#image: p2p-core#image: registry.example.com/p2p-core:0.12.0#' deploy/kubernetes/p2p-core.yaml |
 #       kubectl apply -f -
 #
 # Once the coordinator runs, create a token for the workers, which wait for it:

@@ -3,7 +3,7 @@
 import signal
 import subprocess
 
-from harness.nodes import program
+from harness.nodes import await_alive, program
 from harness.process import wait_for
 
 
@@ -60,3 +60,10 @@ def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_c
         assert not any(value for name, value in node.metrics().items() if name.startswith("p2p_gossip_refused_total"))
     # Without the history of a stream, LZ4 saves far less.
     assert min(map(saving, nodes[1:])) > 1 / 3
+
+
+def test_a_coordinator_of_the_latest_release_trusts_new_members_with_named_listeners(new_cluster, released_binaries):
+    cluster = new_cluster("c", "new")
+    await_alive([cluster.start("c", program(released_binaries, "p2p-node")), cluster.start("new")])
+    cluster.apply("listeners: [{by_name: true, nodes: [later]}]")
+    assert "by_name" in cluster.p2pctl("policy", "get")

@@ -11,11 +11,8 @@ An HTTP service gets up to 100 POSTs per second through the listeners, and each 
 entry-1 has its listeners in its file, and entry-2 gets its listeners from the policy.
 Nodes restart as under systemd, and one TCP connection from each entry to each provider stays open throughout.
 A node of each version also joins at a coordinator of the other.
-
-The cluster relies on the defaults of 0.10.0, and follows the changelog's upgrade steps:
-- The policy has no `default`, and a workload calls a gRPC service that no rule names.
-- The HTTP servers trust only loopback. That of provider-1 learns the host's address; provider-2 gets `source_address`.
-- The registrations have leases.
+The HTTP server of provider-1 trusts only the host's address. That of provider-2 trusts only loopback, which its node
+has as `source_address`.
 """
 
 import itertools
@@ -38,7 +35,7 @@ import pytest
 
 from harness import namespaces, released
 from harness.nodes import Cluster, Node
-from harness.process import PATIENCE, ROOT, Trouble, expect, free_ports, run, wait_for
+from harness.process import PATIENCE, ROOT, Trouble, expect, free_ports, wait_for
 from harness.service_manager import ServiceManager
 
 from .support.tcp_mesh import assert_carries
@@ -54,16 +51,16 @@ OUTBOUND_ONLY = "provider-2"
 LISTENS_BY_FILE, LISTENS_BY_POLICY = ENTRIES
 KEEPS_LOOPBACK = "provider-2"
 LOOPBACK, HOST_ADDRESS = "127.0.0.1", f"{namespaces.SUBNET}.254"
-UNLISTED = "legacy.shop.Stock"
+NAMESPACED = "partner.shop.Stock"
 HEALTH_HOST = "shop.example"
 POLICY_VERSIONS_KEPT = 10
 POLICY = """\
-{default}workloads:
+workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
 providers:
-  - {{services: ["shop.*", "staging.*", "session.*", "shop-api"{granted_service}], nodes: ["provider-*"]}}
+  - {{services: ["shop.*", "staging.*", "session.*", "shop-api", "partner.shop.Stock"], nodes: ["provider-*"]}}
 access:
-  - {{methods: ["staging.*", "session.*", "shop-api/POST"{granted_methods}], allow: ["workload:app"]}}
+  - {{methods: ["staging.*", "session.*", "shop-api/POST", "partner.*"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
 listeners: {listeners}
 """
@@ -132,19 +129,19 @@ def responds_over_tcp(port: int) -> bool:
             return False
 
 
-def call_unlisted(port: int) -> str:
-    expect(responds_over_tcp(port), True, f"a call of {UNLISTED} succeeds")
-    return UNLISTED
+def call_namespaced(port: int) -> str:
+    expect(responds_over_tcp(port), True, f"a call of {NAMESPACED} succeeds")
+    return NAMESPACED
 
 
-def start_http_server(provider: str, trusted: set[str]) -> int:
+def start_http_server(provider: str, trusted_address: str) -> int:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         disable_nagle_algorithm = True
 
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["content-length"]))
-            self.send_response_only(200 if self.client_address[0] in trusted else 401)
+            self.send_response_only(200 if self.client_address[0] == trusted_address else 401)
             self.send_header("x-provider", provider)
             self.send_header("x-caller", self.headers["p2p-principal"])
             self.send_header("content-length", str(len(body)))
@@ -210,7 +207,7 @@ def load(rollout: "Rollout", entries: list[str], step: str) -> Iterator[None]:
     http_ports = itertools.cycle(rollout.http_listeners[it] for it in entries)
     grpc_ports = itertools.cycle(rollout.grpc_listeners[it] for it in entries)
     calls: list[Callable[[], str]] = [partial(client.call, method) for method in METHODS]
-    calls += [lambda: post(next(http_ports)), lambda: call_unlisted(next(grpc_ports))]
+    calls += [lambda: post(next(http_ports)), lambda: call_namespaced(next(grpc_ports))]
     threads = [threading.Thread(target=work, args=(call,)) for call in calls]
     for thread in threads:
         thread.start()
@@ -238,12 +235,7 @@ class Rollout:
         self.tokens: list[str] = []
         self.revoked: set[str] = set()
         self.join_tokens: list[str] = []
-        self.old = old
-        self.folders = dict.fromkeys(ORDER, old)
         self.policy_version = 0
-        self.has_default_allow = self.is_granted = False
-        self.trusted = {name: {LOOPBACK} for name in PROVIDERS}
-        self.stock_upstreams: dict[str, str] = {}
         self.grpc_listeners = dict(zip(ENTRIES, free_ports(len(ENTRIES)), strict=True))
         self.listeners = dict(zip(ENTRIES, free_ports(len(ENTRIES)), strict=True))
         self.http_listeners = dict(zip(ENTRIES, free_ports(len(ENTRIES)), strict=True))
@@ -255,11 +247,12 @@ class Rollout:
             server = cluster.run(f"{name}-server", [sys.executable, SERVER, str(port), "reflection", f"name={name}"])
             server.await_output("ready")
             # Registered, not configured: only the state file brings it back after a restart.
-            stock = self.stock_upstreams[name] = f"http://127.0.0.1:{port}"
+            stock = f"http://127.0.0.1:{port}"
             self.p2pctl(name, f"services register shop.Stock --upstream {stock}")
-            self.p2pctl(name, f"services register shop.Stock --namespace legacy --upstream {stock}")
+            schema = "--descriptors stock.binpb --no-reflection"
+            self.p2pctl(name, f"services register shop.Stock --namespace partner --upstream {stock} {schema}")
             self.p2pctl(name, f"services register raw.stock --namespace staging --upstream tcp://127.0.0.1:{port}")
-            http_port = start_http_server(name, self.trusted[name])
+            http_port = start_http_server(name, LOOPBACK if name == KEEPS_LOOPBACK else HOST_ADDRESS)
             upstream = f"--protocol http --upstream http://127.0.0.1:{http_port}"
             self.p2pctl(name, f"services register shop-api {upstream}")
             # The server's health check passes only with this host name.
@@ -277,20 +270,13 @@ class Rollout:
         return [
             {"listen": f"127.0.0.1:{self.listeners[entry]}", "service": "staging.raw.stock"},
             {"listen": f"127.0.0.1:{self.http_listeners[entry]}", "service": "shop-api", "protocol": "http"},
-            {"listen": f"127.0.0.1:{self.grpc_listeners[entry]}", "namespace": "legacy"},
+            {"listen": f"127.0.0.1:{self.grpc_listeners[entry]}", "namespace": "partner"},
             *({"listen": self.session_listeners[entry, it], "service": f"session.{it}"} for it in PROVIDERS),
         ]
 
     def policy(self) -> str:
         listeners = [listener | {"nodes": [LISTENS_BY_POLICY]} for listener in self.listeners_of(LISTENS_BY_POLICY)]
-        return POLICY.format(
-            default="default: allow\n" if self.has_default_allow else "",
-            granted_service=f', "{UNLISTED}"' if self.is_granted else "",
-            granted_methods=f', "{UNLISTED}/*"' if self.is_granted else "",
-            version=self.policy_version,
-            user=os.geteuid(),
-            listeners=json.dumps(listeners),
-        )
+        return POLICY.format(version=self.policy_version, user=os.geteuid(), listeners=json.dumps(listeners))
 
     def p2pctl(self, node: str, line: str) -> str:
         return str(self.cluster.p2pctl(*line.split(), at=self.nodes[node].address))
@@ -300,6 +286,8 @@ class Rollout:
 
     def start(self, name: str, folder: Path) -> None:
         settings = {"outbound_only": True, "advertise_addresses": []} if name == OUTBOUND_ONLY else {}
+        if name == KEEPS_LOOPBACK:
+            settings["source_address"] = LOOPBACK
         if name == LISTENS_BY_FILE:
             settings["listeners"] = self.listeners_of(name)
         if name == LISTENS_BY_POLICY:
@@ -314,41 +302,8 @@ class Rollout:
         config = json.loads(path.read_text())
         if name != OUTBOUND_ONLY:
             config["coordinator_addresses"] = []
-        if name == KEEPS_LOOPBACK and folder == self.old:
-            del config["source_address"]
-        elif name == KEEPS_LOOPBACK:
-            config["source_address"] = LOOPBACK
-        elif name in PROVIDERS:
-            self.trusted[name].add(HOST_ADDRESS)
         path.write_text(json.dumps(config))
         self.managers[name].restart(self.nodes[name], folder / "p2p-node")
-        self.folders[name] = folder
-
-    def prepare_upgrade(self) -> None:
-        self.p2pctl("coordinator", "policy default allow")
-        self.policy_version += 1
-        self.has_default_allow = True
-
-    def finish_upgrade(self, new: Path) -> None:
-        """The steps after the last node, with the new p2pctl."""
-
-        def p2pctl(node: str, line: str) -> str:
-            _, *credentials = self.cluster.as_admin(self.nodes[node].address)
-            return str(run(new / "p2pctl", *credentials, *line.split()))
-
-        def stock_upstream(node: str) -> Any:
-            items = json.loads(p2pctl(node, "services list -o json"))["items"]
-            return next(item["upstreams"][0] for item in items if item["name"] == "shop.Stock")
-
-        p2pctl("coordinator", f"policy allow {UNLISTED} --workload app")
-        p2pctl("coordinator", "policy default unset")
-        self.policy_version += 2
-        self.has_default_allow, self.is_granted = False, True
-        for name in PROVIDERS:
-            assert stock_upstream(name)["source_address"] == (LOOPBACK if name == KEEPS_LOOPBACK else HOST_ADDRESS)
-            assert stock_upstream(name)["lease_expires_at"]
-            p2pctl(name, f"services register shop.Stock --upstream {self.stock_upstreams[name]}")
-            assert not stock_upstream(name).get("lease_expires_at")
 
     def open_connections(self) -> None:
         for provider in PROVIDERS:
@@ -378,9 +333,7 @@ class Rollout:
     def add_state(self) -> None:
         subject, node = f"leaked-{len(self.tokens)}", f"stolen-{len(self.tokens)}"
         self.tokens.append(self.p2pctl("coordinator", "token issue --subject shopper --scope shop.*"))
-        # Only the released coordinator creates a token without a name, which must stay valid.
-        names = "" if self.folders["coordinator"] == self.old else " --node joined-*"
-        self.join_tokens.append(self.p2pctl("coordinator", f"cluster join-token create{names}"))
+        self.join_tokens.append(self.p2pctl("coordinator", "cluster join-token create --node joined-*"))
         self.p2pctl("coordinator", f"token revoke --subject {subject}")
         self.p2pctl("coordinator", f"cluster evict {node} --unknown --yes")
         self.revoked |= {subject, node}
@@ -429,7 +382,7 @@ class Rollout:
             raise Trouble("versions of the policy were lost")
         for entry in ENTRIES:
             wait_for(partial(responds_over_tcp, self.listeners[entry]), f"{entry} routes a TCP connection")
-            wait_for(partial(responds_over_tcp, self.grpc_listeners[entry]), f"{entry} routes to {UNLISTED}")
+            wait_for(partial(responds_over_tcp, self.grpc_listeners[entry]), f"{entry} routes to {NAMESPACED}")
             check_http(entry, self.http_listeners[entry])
             client = Client(self.cluster, [self.nodes[entry]], self.tokens[-1])
             for provider in PROVIDERS:
@@ -457,20 +410,12 @@ def test_an_upgrade_and_a_rollback_fail_no_call(new_cluster, binaries, released_
     namespaces.create_bridge()
     cluster = new_cluster(*sorted(ORDER), folder=old, rate_limit_enabled=False, bind_address="0.0.0.0")
     out = cluster.directory
-    released.protoc(f"-I{LIB}", f"--python_out={out}", f"--grpc_python_out={out}", "stock.proto")
+    released.protoc(f"-I{LIB}", f"--python_out={out}", f"--grpc_python_out={out}", "-ostock.binpb", "stock.proto")
     monkeypatch.syspath_prepend(out)
     os.environ.update(PYTHONPATH=out)
     rollout = Rollout(cluster, old, stack)
     rollout.add_state()
     rollout.check()
     rollout.open_connections()
-    with load(rollout, ENTRIES, "the steps before the upgrade"):
-        rollout.prepare_upgrade()
-        rollout.add_state()
-        rollout.check()
     replace_nodes(rollout, "upgrade", old, new)
-    with load(rollout, ENTRIES, "the steps after the upgrade"):
-        rollout.finish_upgrade(new)
-        rollout.add_state()
-        rollout.check()
     replace_nodes(rollout, "rollback", new, old)

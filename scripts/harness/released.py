@@ -10,9 +10,12 @@ from pathlib import Path
 
 from harness.process import ROOT, Trouble, run
 
-COMMIT = "37f04bd1"
+COMMIT = "932bf4c7"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
+# Outside the clone, so that a fresh clone and `cargo clean` do not cost another build of the release.
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "p2p-core/released")
+PROGRAMS = "p2p-node", "p2pctl"
 REQUIREMENTS = Path(ROOT, "scripts/requirements.txt")
 
 
@@ -41,11 +44,8 @@ def cargo(workspace: Path, *arguments: str) -> Path:
         "cargo",
         *arguments,
         f"--config=build.build-dir={json.dumps(str(TARGET))}",
-        # As in this tree's profile, or they would differ.
-        '--config=profile.dev.package."*".codegen-units=1',
         # Only its simulator needs the optimizer, and nobody debugs a release here.
-        "--config=profile.dev.package.p2p-core.opt-level=0",
-        "--config=profile.dev.package.p2p-proto.opt-level=0",
+        *(f"--config=profile.dev.package.p2p-{name}.opt-level=0" for name in ("types", "gossip", "balancer", "proto")),
         "--config=profile.dev.debug=false",
         "--target-dir",
         output,
@@ -59,7 +59,7 @@ def cargo(workspace: Path, *arguments: str) -> Path:
 def build(workspace: Path) -> Path:
     """Builds the debug binaries of a workspace, and returns their folder."""
     # With the whole workspace, dependencies get the same features as in `cargo test`, which has already compiled them.
-    arguments = "build", "--locked", "--workspace", "--bin=p2p-node", "--bin=p2pctl"
+    arguments = "build", "--locked", "--workspace", *(f"--bin={name}" for name in PROGRAMS)
     if workspace != Path(ROOT):
         return cargo(workspace, *arguments) / "debug"
     run("cargo", *arguments, cwd=ROOT)
@@ -67,8 +67,23 @@ def build(workspace: Path) -> Path:
 
 
 def binaries(given: Path | None) -> Path:
-    """Returns the folder of the released binaries, which are built unless one is given."""
-    return given.resolve() if given else build(source())
+    """Returns the folder of the released binaries. Unless one is given, they are built once for each commit."""
+    if given:
+        return given.resolve()
+    cached = CACHE / COMMIT
+    if not cached.exists():
+        store(build(source()), cached)
+    return cached
+
+
+def store(built: Path, cached: Path) -> None:
+    """Replaces the contents of the cache. The folder appears whole or not at all."""
+    shutil.rmtree(CACHE, ignore_errors=True)
+    partial = cached.with_suffix(".partial")
+    partial.mkdir(parents=True)
+    for name in PROGRAMS:
+        shutil.copy(built / name, partial)
+    partial.rename(cached)
 
 
 def pack(source: Path, binaries: Path, package: Path) -> None:

@@ -90,26 +90,26 @@ mod tests {
     fn a_member_that_is_too_old_is_reported_with_the_upgrade_path() {
         let mut nodes = vec![
             node("c-1", OLDEST_MEMBER, MemberState::Alive),
-            node("retired", "0.9.0", MemberState::Left),
+            node("retired", "0.10.0", MemberState::Left),
             node("unheard", "", MemberState::Down),
-            NodeInfo { evicted: true, ..node("evicted", "0.9.0", MemberState::Down) },
+            NodeInfo { evicted: true, ..node("evicted", "0.10.0", MemberState::Down) },
         ];
         assert_eq!(too_old(&nodes), None);
 
-        nodes.push(node("w-1", "0.9.0", MemberState::Alive));
-        nodes.push(node("w-2", "0.9.0", MemberState::Down));
+        nodes.push(node("w-1", "0.10.0", MemberState::Alive));
+        nodes.push(node("w-2", "0.10.0", MemberState::Down));
         nodes.push(NodeInfo {
             absent_at: Some(Default::default()),
-            ..node("w-3", "0.9.0", MemberState::Left)
+            ..node("w-3", "0.10.0", MemberState::Left)
         });
         let found = too_old(&nodes).expect("three members");
         assert_eq!(
             found.what,
-            "it has members that are older than 0.10.0: w-1 (0.9.0), w-2 (0.9.0), w-3 (0.9.0)"
+            "it has members that are older than 0.11.0: w-1 (0.10.0), w-2 (0.10.0), w-3 (0.10.0)"
         );
         assert_eq!(
             found.fix,
-            "upgrade each to 0.10.0 first; see docs/upgrading.md#upgrade-from-an-older-release"
+            "upgrade each to 0.11.0 first; see docs/upgrading.md#upgrade-from-an-older-release"
         );
         assert_eq!(mixed(&nodes), None, "such a mixture does not work, not even during an upgrade");
     }

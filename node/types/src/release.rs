@@ -1,7 +1,7 @@
 //! Which releases may be members of one cluster.
 
 /// The previous release. A cluster upgrades node by node only from that one, so a node refuses older members.
-pub const OLDEST_MEMBER: &str = "0.10.0";
+pub const OLDEST_MEMBER: &str = "0.11.0";
 
 /// Whether a node of `version` is older than [`OLDEST_MEMBER`]. A version that cannot be read is too old.
 pub fn is_too_old(version: &str) -> bool {
@@ -26,10 +26,10 @@ mod tests {
     #[test]
     fn versions_are_compared_by_their_numbers() {
         let own = env!("CARGO_PKG_VERSION");
-        for version in [OLDEST_MEMBER, own, "0.10.1", "0.100.0", "1.0.0", "0.11.0-rc1", "0.10.0+build.7"] {
+        for version in [OLDEST_MEMBER, own, "0.11.1", "0.100.0", "1.0.0", "0.12.0-rc1", "0.11.0+build.7"] {
             assert!(!is_too_old(version), "{version}");
         }
-        for version in ["0.9.0", "0.9.99", "0.2.0", "0.9.0+0.11.0"] {
+        for version in ["0.10.0", "0.10.99", "0.9.0", "0.10.0+0.12.0"] {
             assert!(is_too_old(version), "{version}");
         }
     }

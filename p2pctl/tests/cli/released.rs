@@ -4,9 +4,9 @@ use crate::support::{p2pctl, text};
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 11] = [
+const RELEASES: [&str; 12] = [
     "f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", "877ef9a4",
-    "c16daf84", "37f04bd1",
+    "c16daf84", "37f04bd1", "932bf4c7",
 ];
 
 /// A copy of the fixtures of `release` that only this user can read.
@@ -64,8 +64,8 @@ fn contexts_are_read_and_written_back_whole() {
 
 #[test]
 fn a_context_still_presents_the_file_of_its_token() {
-    // `context add` wrote the context of the second release.
-    for home in ["877ef9a4", "37f04bd1"].map(fixtures) {
+    // `context add` wrote the contexts of the later releases.
+    for home in ["877ef9a4", "37f04bd1", "932bf4c7"].map(fixtures) {
         let output = p2pctl(home.path()).args(["--context", "laptop", "cluster", "nodes"]).output().unwrap();
         // The fixtures lack that file, so p2pctl dials nobody.
         assert!(text(&output.stderr).contains("/srv/dana.token"), "{}", text(&output.stderr));
@@ -85,7 +85,7 @@ fn the_configuration_of_a_host_loads() {
 fn verbs_and_flags_remain() {
     let home = tempfile::tempdir().unwrap();
     for (verb, flags) in
-        include_str!("../released/37f04bd1/flags.txt").lines().map(|line| line.split_once(':').unwrap())
+        include_str!("../released/932bf4c7/flags.txt").lines().map(|line| line.split_once(':').unwrap())
     {
         let help = run(home.path(), &format!("{verb} --help"));
         for flag in flags.split_whitespace() {

@@ -210,9 +210,9 @@ mod tests {
         };
         assert!(greeted_by(OLDEST_MEMBER).is_ok());
         assert_matches!(greeted_by(""), Err(HelloMismatch::TooOld { .. }));
-        let message = greeted_by("0.9.0").expect_err("refused").to_string();
-        assert!(message.starts_with("a runs release \"0.9.0\", which is too old"), "{message}");
-        assert!(message.contains("upgrade a to 0.10.0 first (docs/upgrading.md#"), "{message}");
+        let message = greeted_by("0.10.0").expect_err("refused").to_string();
+        assert!(message.starts_with("a runs release \"0.10.0\", which is too old"), "{message}");
+        assert!(message.contains("upgrade a to 0.11.0 first (docs/upgrading.md#"), "{message}");
     }
 
     #[test]

@@ -594,6 +594,7 @@ impl Engine {
     }
 
     /// A hash of all records, equal at nodes that hold the same ones.
+    #[cfg(feature = "testing")]
     pub fn records_hash(&mut self) -> [u8; 16] {
         self.cx.store.hash(self.cx.keyring.as_ref())
     }

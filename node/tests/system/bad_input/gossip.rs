@@ -383,8 +383,8 @@ async fn a_hello_that_does_not_fit_is_refused_with_both_sides_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_too_old_is_told_the_upgrade_path_and_logged_once() {
     let (_certificates, mut node, observer, liar) = start().await;
-    let old = p2p_proto::v1::Hello { version: "0.9.0".into(), ..hello(&liar.cluster, &liar.life(), None) };
-    let advice = "upgrade w9 to 0.10.0 first";
+    let old = p2p_proto::v1::Hello { version: "0.10.0".into(), ..hello(&liar.cluster, &liar.life(), None) };
+    let advice = "upgrade w9 to 0.11.0 first";
     for _ in 0..3 {
         let status = liar.gossip(&node, vec![Kind::Hello(old.clone())]).await.expect_err("refused");
         assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
@@ -400,7 +400,7 @@ async fn a_node_that_was_refused_as_too_old_is_reported_and_never_confirms() {
     use p2p_proto::v1::{EvictRequest, ExamineRequest, cluster_service_client::ClusterServiceClient};
     let (certificates, node, _observer, liar) = start().await;
     let admin = certificates.client(&node, "admin").await;
-    let old = p2p_proto::v1::Hello { version: "0.9.0".into(), ..hello(&liar.cluster, &liar.life(), None) };
+    let old = p2p_proto::v1::Hello { version: "0.10.0".into(), ..hello(&liar.cluster, &liar.life(), None) };
     liar.gossip(&node, vec![Kind::Hello(old)]).await.expect_err("refused");
 
     let findings = admin.system().examine(ExamineRequest {}).await.unwrap().into_inner().findings;

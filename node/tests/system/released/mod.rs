@@ -13,10 +13,10 @@ use std::{
 use tempfile::TempDir;
 
 /// The release whose flags, keys, routes, metrics and Protobuf definitions must remain.
-const LATEST: &str = "37f04bd1";
-const RELEASES: [&str; 11] = [
+const LATEST: &str = "932bf4c7";
+const RELEASES: [&str; 12] = [
     "f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7", "877ef9a4",
-    "c16daf84", LATEST,
+    "c16daf84", "37f04bd1", LATEST,
 ];
 
 /// `first` and the releases after it.
@@ -40,7 +40,7 @@ fn run(command: &mut Command) -> String {
 
 /// Starts a node on a copy of its released files, at the time of their writing. It has no peers that could repair a loss.
 async fn start(release: &str, name: &str) -> (TestNode, reqwest::Client, TempDir) {
-    start_with(release, name, &[], NO_PORTS).await
+    start_with(release, name, |_| {}, NO_PORTS).await
 }
 
 /// The `policy_listener_ports` of a node that ignores the policy's listeners. Tests run side by side, and share the ports.
@@ -49,16 +49,14 @@ const NO_PORTS: &str = "[]";
 async fn start_with(
     release: &str,
     name: &str,
-    lost: &[&str],
+    change_files: impl FnOnce(&Path),
     listener_ports: &str,
 ) -> (TestNode, reqwest::Client, TempDir) {
     let home = tempfile::tempdir().expect("a directory");
     let path = |file| home.path().join(file).display().to_string();
     run(Command::new("cp").arg("-rT").arg(fixture(release, name)).arg(home.path()));
+    change_files(home.path());
     run(Command::new("chmod").args(["-R", "go="]).arg(home.path()));
-    for file in lost {
-        fs::remove_file(home.path().join(file)).expect("a fixture");
-    }
     let now = i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
     let age = now - read(release, "written_at.txt").trim().parse::<i128>().expect("seconds");
     let options = ["-shared", "-fPIC", &format!("-DAGE_SECONDS={age}"), "-o", &path("sandbox.so")];
@@ -177,11 +175,86 @@ async fn the_stored_policy_declares_its_listeners() {
         {"listen": "127.0.0.1:28000", "namespace": "staging", "protocol": "grpc", "fromPolicy": true},
     ]);
     for release in since("37f04bd1") {
-        // Outside its range of ports, the node lists a listener without binding the port.
-        let (mut node, http, _home) = start_with(release, "w1", &[], "[10000-19999]").await;
-        node.logs("127.0.0.1:28000").await;
-        let stats = call(&http, "p2p.v1.InsightService/GetNodeStats", &json!({})).await;
-        assert!(covers(&stats["result"]["listeners"], &declared), "{stats:#}");
+        let listeners = listeners(release, OTHER_PORTS, "127.0.0.1:28000").await;
+        assert!(covers(&json!(listeners[..3]), &declared), "{listeners:#?}");
+    }
+}
+
+/// Outside these ports, the node lists a listener of the policy without binding its port.
+const OTHER_PORTS: &str = "[10000-19999]";
+
+/// The listeners of w1, once its log has `last_address`.
+async fn listeners(release: &str, listener_ports: &str, last_address: &str) -> Vec<Value> {
+    let (mut node, http, _home) = start_with(release, "w1", |_| {}, listener_ports).await;
+    node.logs(last_address).await;
+    let stats = call(&http, "p2p.v1.InsightService/GetNodeStats", &json!({})).await;
+    stats["result"]["listeners"].as_array().expect("listeners").clone()
+}
+
+#[tokio::test]
+async fn named_listeners_keep_their_names_and_addresses() {
+    let declared = json!([
+        {"name": "db.cache.p2p.internal", "listen": "127.189.110.179:28001", "protocol": "tcp"},
+        {"name": "shop-web.p2p.internal", "protocol": "http"},
+    ]);
+    for release in since("932bf4c7") {
+        let listeners = listeners(release, OTHER_PORTS, "127.0.0.1:29200").await;
+        assert!(covers(&json!(listeners[3..5]), &declared), "{listeners:#?}");
+    }
+}
+
+#[tokio::test]
+async fn a_port_that_another_program_had_is_still_left_alone() {
+    for release in since("932bf4c7") {
+        let listeners = listeners(release, "[29200]", "127.0.0.1:29200").await;
+        let taken = listeners.iter().find(|listener| listener["service"] == "db.search").unwrap();
+        assert_eq!(taken["open"], false, "{taken:#}");
+        assert!(taken["problem"].as_str().unwrap().contains("another program"), "{taken:#}");
+    }
+}
+
+/// The entry of the service `name` in the node's list.
+async fn service(http: &reqwest::Client, name: &str) -> Value {
+    let listed = call(http, "p2p.v1.RegistryService/ListServices", &json!({})).await;
+    let services = listed["result"]["services"].as_array().expect("services");
+    services.iter().find(|service| service["name"] == name).expect("listed").clone()
+}
+
+#[tokio::test]
+async fn database_schemes_and_source_addresses_are_kept() {
+    for release in since("932bf4c7") {
+        let (_node, http, _home) = start(release, "w1").await;
+        for scheme in ["postgres", "mysql", "redis", "memcached", "amqp"] {
+            assert_eq!(service(&http, &format!("db.{scheme}")).await["upstreams"][0]["database"], scheme);
+        }
+        assert_eq!(service(&http, "db.local").await["upstreams"][0]["sourceAddress"], "127.0.0.1");
+    }
+}
+
+#[tokio::test]
+async fn a_schema_that_is_stored_once_describes_each_of_its_services() {
+    for release in since("932bf4c7") {
+        let stored: Value = serde_json::from_str(&read(release, "w1/state/service_state.json")).unwrap();
+        let (_node, http, _home) = start(release, "w1").await;
+        for name in ["shop.Invoices", "shop.Refunds"] {
+            assert!(stored["services"][name]["registration"]["descriptor_set"].is_string());
+            let service = service(&http, name).await;
+            assert!(service["methods"][0].as_str().is_some_and(|it| it.ends_with("Get")), "{service:#}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_saved_lease_still_drains() {
+    for release in since("932bf4c7") {
+        let with_lease = |home: &Path| {
+            let saved = fixture(release, "service_state_with_lease.json");
+            fs::copy(saved, home.join("state/service_state.json")).unwrap();
+        };
+        let (_node, http, _home) = start_with(release, "w1", with_lease, NO_PORTS).await;
+        let lease = json!({"names": ["shop-files"], "id": "7"});
+        let response = call(&http, "p2p.v1.RegistryService/Lease", &lease).await;
+        assert_eq!(response["result"]["phase"], "LEASE_PHASE_DRAINING", "{response:#}");
     }
 }
 
@@ -189,8 +262,11 @@ async fn the_stored_policy_declares_its_listeners() {
 async fn either_marker_keeps_a_node_closed_that_has_lost_its_policy() {
     for release in since("6daf612") {
         for marker in ["state/policy_held", "c1_cert.pem.policy_held"] {
-            let (mut node, _http, _home) =
-                start_with(release, "c1", &["state/policy.json", marker], NO_PORTS).await;
+            let lose_files = |home: &Path| {
+                fs::remove_file(home.join("state/policy.json")).unwrap();
+                fs::remove_file(home.join(marker)).unwrap();
+            };
+            let (mut node, _http, _home) = start_with(release, "c1", lose_files, NO_PORTS).await;
             node.logs("it has held one, but policy.json is missing").await;
         }
     }
@@ -252,14 +328,10 @@ async fn health_settings_and_the_time_of_a_drain_are_kept() {
         assert_eq!(stored["db.search"]["registration"]["options"]["fence"], "false");
 
         let (_node, http, _home) = start(release, "w1").await;
-        let listed = call(&http, "p2p.v1.RegistryService/ListServices", &json!({})).await;
-        let upstream = |name: &str| {
-            let services = listed["result"]["services"].as_array().unwrap();
-            services.iter().find(|service| service["name"] == name).unwrap()["upstreams"][0].clone()
-        };
-        assert_eq!(upstream("shop-web")["healthTimeoutMs"], "4000");
+        assert_eq!(service(&http, "shop-web").await["upstreams"][0]["healthTimeoutMs"], "4000");
+        let drained = service(&http, "shop.Prices").await;
         let since: prost_types::Timestamp =
-            upstream("shop.Prices")["since"].as_str().unwrap().parse().unwrap();
+            drained["upstreams"][0]["since"].as_str().unwrap().parse().unwrap();
         assert_eq!(since.seconds, stored["shop.Prices"]["since"]);
     }
 }
@@ -295,7 +367,7 @@ async fn metrics_routes_flags_and_configuration_keys_remain() {
     let with = |yaml: &str| Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").unwrap();
     let changed = with(&read(LATEST, "defaults.yaml")).differences(&with(""));
     let changed: Vec<&str> = changed.iter().map(|key| key.name).collect();
-    assert_eq!(changed, ["metrics_require_auth"], "each new default needs an upgrade step in the changelog");
+    assert_eq!(changed, [""; 0], "each new default needs an upgrade step in the changelog");
 }
 
 /// Whether `now` has removed the field and reserved its number, so that no later field can take the number.

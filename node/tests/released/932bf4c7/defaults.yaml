@@ -68,13 +68,14 @@ streams_per_connection_max: 1024
 connection_idle_timeout: "10m"
 tls_handshake_timeout: "10s"
 http_preface_timeout: "10s"
-metrics_require_auth: false
+metrics_require_auth: null
 metrics_users: []
 cors_allowed_origins: []
 access: []
 token_exchange: []
 services: []
 register_remote_upstreams: false
+source_address: null
 audit_log: null
 access_log: null
 access_log_errors_only: false

@@ -251,20 +251,23 @@ def test_a_slow_download_is_named_and_does_not_stop_a_deploy(new_cluster, stack)
     fleet.awaits("a")
 
 
-def test_a_deploy_refuses_a_coordinator_without_leases(new_cluster, stack, released_binaries):
+def test_a_coordinator_of_the_latest_release_deploys_new_hosts(new_cluster, stack, released_binaries):
     fleet = Fleet(new_cluster, stack, binary=released_binaries / "p2p-node")
-    assert f"{fleet.nodes['c'].address} runs a release that has no leases" in fleet.deploy(1)
-    assert not fleet.restarted
+    finish = fleet.load()
+    fleet.deploy(0)
+    finish()
+    assert fleet.restarted == ["a", "b"]
 
 
-def test_only_the_latest_releases_p2pctl_deploys_a_host_without_leases(new_cluster, stack, released_binaries):
+def test_either_releases_p2pctl_deploys_hosts_of_both_releases(new_cluster, stack, binaries, released_binaries):
     fleet = Fleet(new_cluster, stack, "a", spares=["b"])
     fleet.add("b", released_binaries / "p2p-node")
     fleet.awaits("a,b")
-    for said in fleet.deploy(1), fleet.deploy(1, "api", at="b"):
-        assert "b runs a release that has no leases" in said and "Nothing was changed" in said
-    subprocess.run([released_binaries / "p2pctl", *fleet.line()[1:]], check=True, timeout=PATIENCE)
-    assert fleet.restarted == ["a", "b"]
+    finish = fleet.load()
+    for folder in binaries, released_binaries:
+        subprocess.run([folder / "p2pctl", *fleet.line()[1:]], check=True, timeout=PATIENCE)
+    finish()
+    assert fleet.restarted == ["a", "b", "a", "b"]
 
 
 def test_a_drain_of_half_an_hour_is_a_warning_also_after_a_restart(fleet):
