@@ -144,7 +144,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.UpstreamInfo.declines", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.standby", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.starting", "#[serde(skip)]")
-        .field_attribute("p2p.v1.Stats.has_findings", "#[serde(skip)]")
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.hangs", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.standby_accepts", "#[serde(skip)]")

@@ -34,10 +34,6 @@ pub use rules::Rules;
 use p2p_types::{ClusterId, NodeId};
 use std::collections::BTreeMap;
 
-/// The feature in a node's record that says that it can read a policy with [the newest key](Policy::has_newest_key). A release
-/// that adds a key changes both, and goes on announcing the earlier feature.
-pub const FEATURE: &str = "policy-0.11";
-
 /// Who may make a call for which no rule lists the caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DefaultAccess {
@@ -67,8 +63,6 @@ pub struct Policy {
     pub routes: Rules<Route>,
     /// The ports that nodes open.
     pub listeners: Vec<PolicyListener>,
-    /// Whether a listener has the key `by_name`, `hosts` or `allowed_origins`, even with its default value.
-    pub has_listener_options: bool,
 }
 
 /// The processes of one Unix user, the containers on a bridge, or the callers of a listener, on some nodes.
@@ -149,11 +143,6 @@ fn any_matches(globs: &[NameGlob], node: &NodeId) -> bool {
 }
 
 impl Policy {
-    /// Whether only a node with [`FEATURE`] can read it.
-    pub fn has_newest_key(&self) -> bool {
-        self.has_listener_options
-    }
-
     /// The entry of `providers` for `service`, which may be a pattern: then that for its services without a narrower one.
     pub fn providers_of(&self, service: &str) -> Option<&Providers> {
         if self.providers.entries().is_empty() { None } else { self.providers.find(&format!("{service}/*")) }

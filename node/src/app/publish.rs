@@ -29,23 +29,8 @@ const ORPHANED_DELAY: std::ops::Range<Duration> = Duration::from_secs(1)..Durati
 /// Minimum pause between searches for orphaned signers.
 const SIGNERS_DELAY: Duration = Duration::from_millis(200);
 
-/// The features that every node announces. This release looks only for [`p2p_policy::FEATURE`], but 0.10.0 looks for the others.
-const FEATURES: [&str; 14] = [
-    "policy",
-    "policy-providers",
-    "policy-listeners",
-    "policy-hyphens",
-    "policy-0.7",
-    "policy-0.10",
-    p2p_policy::FEATURE,
-    "policy-await",
-    "tunnel",
-    "reauth",
-    "queue-tickets",
-    "ping-connections",
-    "tcp-resume",
-    "trust",
-];
+/// The feature that every node announces. A coordinator of 0.11.0 takes a member without it for too old to read the policy.
+const POLICY_FEATURE: &str = "policy-0.11";
 
 /// Expiry of the certificates in force, and the renewal time of our own.
 #[derive(Debug)]
@@ -201,7 +186,7 @@ impl Publisher {
             token_signers: signers.collect(),
             orphaned_signers: self.orphaned_signers.borrow().clone(),
             bundle_serial: self.anchors.serial(),
-            features: FEATURES.into_iter().map(str::to_owned).collect(),
+            features: vec![POLICY_FEATURE.to_owned()],
             outbound_only,
             local_address: self.local_address.borrow().map(|address| address.to_string()).unwrap_or_default(),
             relays: self.gossip.pool().relays().homes().borrow().iter().map(ToString::to_string).collect(),

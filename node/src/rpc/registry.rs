@@ -19,7 +19,7 @@ use p2p_proxy::registry::{Method, Registry};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{NodeId, Principal, Role, suggest};
 use std::sync::Arc;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 const GET_DESCRIPTORS: &str = "p2p.v1.RegistryService/GetDescriptors";
 /// The maximum size of a member's response to `NodeLease`, which lists all providers of the lease's services.
@@ -273,14 +273,7 @@ impl Methods {
     ) -> Result<LeaseResponse, Status> {
         let mut member = RegistryServiceClient::new(super::members::connect(&self.0.gossip, node).await?)
             .max_decoding_message_size(LEASE_RESPONSE_MAX);
-        let response = match member.node_lease(request.clone()).await {
-            Ok(response) => response.into_inner(),
-            Err(status) if status.code() == Code::Unimplemented => {
-                let text = format!("{node} runs a release that has no leases for deploys; upgrade it first");
-                return Err(Fault::new(Reason::Precondition, text).to_status());
-            }
-            Err(status) => return Err(status),
-        };
+        let response = member.node_lease(request.clone()).await?.into_inner();
         // The member's log can name only this coordinator.
         if response.is_new {
             tracing::info!(services = request.names.join(", "), %node, by, "a deploy has claimed a lease at a member");

@@ -2,21 +2,17 @@
 
 use super::PolicyStore;
 use bytes::Bytes;
-use p2p_config::policy::{NO_RULES, parse};
+use p2p_config::policy::NO_RULES;
 use p2p_gossip::{
     engine::{HeldPolicy, View},
     policy::{PolicyRefusal, Revision},
 };
 use p2p_identity::NodeIdentity;
-use p2p_policy::FEATURE;
 use p2p_proto::v1::{PolicyContent, PolicyStamp};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{NodeId, POLICY_CONFLICT, Role, unix::unix_ms};
 use prost::Message as _;
 use std::sync::Arc;
-
-/// The maximum number of members that a refusal names.
-const NAMED_MAX: usize = 10;
 
 /// The document of a new version.
 #[derive(Debug)]
@@ -79,7 +75,7 @@ impl PolicyStore {
             return Err(stale_base(base, newest));
         }
         let document = change.into_document(held.as_deref())?;
-        self.check_enforceable(document.clone(), held.clone()).await?;
+        self.check_successor(document.clone(), held.clone()).await?;
 
         // The new version must exceed any that only workers hold, such as one of a coordinator that has been lost.
         let highest = own.max(announced(&view, |_| true)).max(offered).max(self.held_before.unwrap_or(0));
@@ -110,60 +106,16 @@ impl PolicyStore {
         Ok(revision)
     }
 
-    /// Checks that `document` may follow `held`, and that the members can enforce it.
-    async fn check_enforceable(
+    /// Checks that `document` may follow `held`.
+    async fn check_successor(
         self: &Arc<Self>,
         document: String,
         held: Option<Arc<Revision>>,
     ) -> Result<(), Fault> {
-        let review = self.review(document, held.clone()).await?;
-        if let Some(refusal) = review.refusal {
-            return Err(Fault::new(Reason::InvalidArgument, refusal));
+        match self.review(document, held).await?.refusal {
+            Some(refusal) => Err(Fault::new(Reason::InvalidArgument, refusal)),
+            None => Ok(()),
         }
-        if review.document.policy.has_newest_key() {
-            self.check_members(held.as_deref()).await?;
-        }
-        Ok(())
-    }
-
-    /// Refuses a successor of the `held` policy that has the newest key, unless the members can read it.
-    ///
-    /// # Errors
-    ///
-    /// Names the members that are, or may be, too old.
-    pub async fn check_members(&self, held: Option<&Revision>) -> Result<(), Fault> {
-        // A member that cannot read the policy in force either must not keep an admin from taking access away.
-        if has_newest_key(held).await? {
-            return Ok(());
-        }
-        let view = &self.gossip.expected_members().view_without_retired();
-        let old: Vec<_> = Self::too_old(view).take(NAMED_MAX).collect();
-        if !old.is_empty() {
-            return Err(refused(format!(
-                "these members are too old to enforce this policy; upgrade them, `p2pctl cluster forget` those that are \
-                 gone for good, or evict them: {}",
-                old.join(", ")
-            )));
-        }
-        let absent = self.gossip.expected_members().absent();
-        let absent: Vec<_> = absent.keys().take(NAMED_MAX).map(NodeId::as_str).collect();
-        if !absent.is_empty() {
-            return Err(refused(format!(
-                "these members have not been seen since this node started, and may be too old to enforce this policy; start \
-                 them, or `p2pctl cluster forget` them: {}",
-                absent.join(", ")
-            )));
-        }
-        Ok(())
-    }
-
-    /// The members that cannot read a policy with the newest key. Those that are down or stopped count, since they would refuse
-    /// all calls on their return.
-    pub fn too_old(view: &View) -> impl Iterator<Item = &str> {
-        let old = view.members.iter().filter(|(_, member)| {
-            !member.evicted && !member.records.node.features.iter().any(|feature| feature == FEATURE)
-        });
-        old.map(|(node, _)| node.as_str())
     }
 
     /// At a coordinator, signs `current` again if its signature no longer counts. New nodes refuse a signature whose root was
@@ -223,61 +175,9 @@ fn stale_base(base: u64, newest: u64) -> Fault {
     fault
 }
 
-/// Whether there is a `held` policy, and it has the newest key.
-async fn has_newest_key(held: Option<&Revision>) -> Result<bool, Fault> {
-    let document = held.map(|held| held.content.document.clone()).unwrap_or_default();
-    let has_key = move || parse(&document).is_ok_and(|parsed| parsed.policy.has_newest_key());
-    tokio::task::spawn_blocking(has_key).await.map_err(Fault::internal)
-}
-
 /// The highest version that members in some roles say they enforce.
 fn announced(view: &View, counts: impl Fn(Role) -> bool) -> u64 {
     let members = view.members.values().filter(|member| member.may_serve() && counts(member.role()));
     let versions = members.filter_map(|member| Some(member.records.node.policy.as_ref()?.version));
     versions.filter(|version| Revision::is_credible(*version, unix_ms())).max().unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use p2p_gossip::{
-        engine::MemberView,
-        record::{RecordView, Signer},
-    };
-    use p2p_proto::v1::{MemberState, NodeRecord};
-    use p2p_types::Epoch;
-
-    #[test]
-    fn members_without_the_feature_are_too_old_unless_they_are_evicted() {
-        let member = |name: &str, state, evicted, features: &[&str]| {
-            let id = format!("spiffe://test/worker/{name}").parse().unwrap();
-            let node = NodeRecord {
-                features: features.iter().map(ToString::to_string).collect(),
-                ..Default::default()
-            };
-            let signer = Signer { id, grant: None, expires_at: 0 };
-            let records =
-                Arc::new(RecordView { node, services: Default::default(), not_granted: Vec::new(), signer });
-            let rtt = Default::default();
-            let view = MemberView {
-                state,
-                since_unix_ms: 0,
-                epoch: Epoch(1),
-                current: true,
-                address: None,
-                rtt,
-                records,
-                evicted,
-            };
-            (name.parse().unwrap(), view)
-        };
-        let view = View::from_iter([
-            member("new", MemberState::Alive, false, &[FEATURE]),
-            member("old", MemberState::Alive, false, &[]),
-            member("down", MemberState::Down, false, &[]),
-            member("left", MemberState::Left, false, &[]),
-            member("evicted", MemberState::Down, true, &[]),
-        ]);
-        assert_eq!(Vec::from_iter(PolicyStore::too_old(&view)), ["down", "left", "old"]);
-    }
 }

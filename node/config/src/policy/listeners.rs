@@ -68,8 +68,6 @@ impl Reader {
         if self.mistakes.len() > earlier_mistakes {
             return;
         }
-        self.document.policy.has_listener_options |=
-            entry.by_name.is_some() || entry.hosts.is_some() || entry.allowed_origins.is_some();
 
         let mut name = None;
         if entry.by_name == Some(true) {
@@ -219,18 +217,6 @@ mod tests {
     use p2p_types::Protocol;
 
     const DB: &str = "{service: db, listen: 15432, nodes: ['web-*']}";
-
-    #[test]
-    fn only_the_options_of_a_listener_need_new_members() {
-        let has_newest_key = |keys: &str| {
-            review(&format!("listeners: [{{listen: 18000, nodes: [a], {keys}}}]"))
-                .unwrap()
-                .policy
-                .has_newest_key()
-        };
-        assert!(["by_name: false", "hosts: []", "allowed_origins: ['*']"].into_iter().all(has_newest_key));
-        assert!(!has_newest_key("namespace: staging"));
-    }
 
     #[test]
     fn a_name_gives_the_address_and_listen_may_change_it() {

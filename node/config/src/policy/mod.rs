@@ -51,9 +51,7 @@ struct Keys {
     // Optional, because a key whose entries are all commented out is null.
     workloads: Option<BTreeMap<String, WorkloadEntry>>,
     access: Option<Vec<RuleEntry>>,
-    // Even an empty key is one that older nodes cannot read.
-    #[serde(deserialize_with = "not_missing")]
-    providers: Option<Option<Vec<ProvidersEntry>>>,
+    providers: Option<Vec<ProvidersEntry>>,
     routes: Option<Vec<RouteEntry>>,
     listeners: Option<Vec<ListenerEntry>>,
     tests: Option<Vec<TestEntry>>,
@@ -66,7 +64,7 @@ impl Keys {
             || self.default.is_some()
             || self.workloads.is_some()
             || self.access.is_some()
-            || matches!(self.providers, Some(Some(_)))
+            || self.providers.is_some()
             || self.routes.is_some()
             || self.listeners.is_some()
             || self.tests.is_some()
@@ -115,7 +113,7 @@ struct RouteEntry {
     timeout: Option<Text>,
     idempotent: Option<bool>,
     hash_on: Option<Text>,
-    // A bare key is a slip, and older nodes could not read it.
+    // A bare key is a slip.
     #[serde(default, deserialize_with = "not_missing")]
     queue_timeout: Option<Text>,
     #[serde(default, deserialize_with = "not_missing")]
@@ -214,7 +212,7 @@ fn read(text: &str, options: Options) -> Result<(Document, Vec<TestEntry>), Vali
     for entry in keys.access.unwrap_or_default() {
         reader.rule(&entry);
     }
-    for entry in keys.providers.flatten().unwrap_or_default() {
+    for entry in keys.providers.unwrap_or_default() {
         reader.providers(&entry);
     }
     for entry in keys.routes.unwrap_or_default() {

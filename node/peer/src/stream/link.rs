@@ -9,7 +9,7 @@ use p2p_transport::{
     liveness::Liveness,
     seldom::seldom,
     shutdown::Phase,
-    stream::{FRAME_MAX, LARGE_CREDIT, OutboundHalf, Outflow, Queue, queue},
+    stream::{FRAME_MAX, OutboundHalf, Outflow, Queue, queue},
 };
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Status, Streaming};
@@ -89,7 +89,7 @@ pub(super) struct Peer<'a> {
 pub(super) fn greeting(serving: &Serving) -> (Queue, Outflow) {
     let (queue, flow) = queue();
     let address = serving.address.to_string();
-    let hello = PeerHello { address, calls_max: CALLS_MAX, features: vec![LARGE_CREDIT.to_owned()] };
+    let hello = PeerHello { address, calls_max: CALLS_MAX, features: Vec::new() };
     queue.send(0, Kind::Hello(hello), None);
     (queue, flow)
 }

@@ -4,7 +4,7 @@
 //! would see a reset either way. For every other purpose, it is no provider.
 
 use super::{
-    Endpoint, LocalHandler, LocalService, Method, Table,
+    Endpoint, LocalProvider, LocalService, Method, Table,
     table::{Basis, Remote},
 };
 use crate::endpoint::Transport;
@@ -58,9 +58,7 @@ impl Method {
     pub(crate) fn at_closed_ports(&self) -> Option<Self> {
         let first = self.closed_ports.first()?;
         let local = match &first.transport {
-            Transport::Upstream(upstream) => {
-                Some(LocalHandler { handler: upstream.handler(), process: Some(first.clone()) })
-            }
+            Transport::Upstream(_) => Some(LocalProvider::Upstreams),
             Transport::Peer => None,
         };
         // `instances` are those at this node, and `providers` are other nodes.

@@ -36,9 +36,9 @@ pub use metrics::{MetricsGuard, Part};
 pub use overruled::{Cause, Overruled};
 pub use process::Timeouts;
 pub(crate) use process::{Described, Offer, Process};
-pub(crate) use service::{Handler, Refused};
+pub(crate) use service::Handler;
 pub use service::{LocalService, ServiceError};
-pub(crate) use table::LocalHandler;
+pub(crate) use table::LocalProvider;
 pub use table::{Method, Table};
 pub use traffic::CallCounts;
 

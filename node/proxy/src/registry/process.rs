@@ -2,7 +2,7 @@
 //!
 //! Other nodes see one record per name, however many instances there are. The provider's node chooses among these.
 
-use super::{Endpoint, Handler, LocalService, LocalServices, precedence::specificity};
+use super::{Endpoint, LocalService, LocalServices, precedence::specificity};
 use p2p_balancer::Ejection;
 use p2p_config::InstanceName;
 use p2p_proto::v1::{Coverage, ServiceRecord, ServiceState};
@@ -109,7 +109,6 @@ pub(crate) struct Process {
     /// Which methods it accepts: only those that it lists, also those that nobody lists, or all.
     pub(crate) coverage: Coverage,
     pub(crate) endpoint: Arc<Endpoint>,
-    pub(crate) handler: Handler,
 }
 
 impl std::fmt::Debug for Process {
@@ -219,8 +218,7 @@ fn service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService
         processes.iter().all(|process| process.offer.labels.get(label) == Some(value))
     });
     let schema = schema.unwrap_or_else(|| Arc::new(Schema::built_in(&[])));
-    let mut service =
-        LocalService::of_upstream(name.clone(), methods, schema, best.state, best.handler.clone());
+    let mut service = LocalService::of_upstream(name.clone(), methods, schema, best.state);
     service.labels = labels;
     service.unresponsive = best.unresponsive;
     service.coverage = active().map(|process| process.coverage).max().unwrap_or(Coverage::Listed);

@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use p2p_gossip::record::MAX_METHODS;
 use p2p_proto::v1::{Coverage, ServiceInstance, ServiceMethod, ServiceProtocol, ServiceRecord, ServiceState};
 use p2p_schema::{Schema, SchemaError};
-use p2p_transport::error::{Fault, remove_marks};
+use p2p_transport::error::remove_marks;
 use p2p_types::{
     Protocol, ServiceName,
     method::{InvalidName, MethodInfo},
@@ -18,20 +18,8 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use tonic::{body::Body, server::NamedService};
 use tower::{Service, ServiceExt as _};
 
-/// A call that was refused and may go to another provider. The request is complete.
-#[derive(Debug)]
-pub struct Refused {
-    /// The reason.
-    pub fault: Fault,
-    /// Whether the call may have been processed. If not, none of it was.
-    pub tried: bool,
-    /// The request, to be served elsewhere.
-    pub request: Box<Request<Body>>,
-}
-
-/// Serves the methods of a service: any tonic service, or an upstream.
-pub(crate) type Handler =
-    Arc<dyn Fn(Box<Request<Body>>) -> BoxFuture<'static, Result<Response<Body>, Box<Refused>>> + Send + Sync>;
+/// Serves the methods of a tonic service inside this node.
+pub(crate) type Handler = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
 /// Why a service cannot be added.
 #[derive(Debug, thiserror::Error)]
@@ -63,18 +51,22 @@ pub struct LocalService {
     pub labels: BTreeMap<String, String>,
     /// Whether it takes calls, as published by the node.
     pub state: ServiceState,
-    /// Whether another process implements the service.
-    pub upstream: bool,
     /// Its instances, set by the registry; none if this node implements it.
     pub(crate) processes: Vec<Arc<Process>>,
     /// Which methods it accepts: only those that it lists, also those that nobody lists, or all.
     pub(super) coverage: Coverage,
     /// Whether all that could serve are busy or hang, and get calls only as a last resort.
     pub(super) unresponsive: bool,
-    pub(crate) handler: Handler,
+    /// Serves its calls; `None` if other processes implement the service.
+    pub(crate) handler: Option<Handler>,
 }
 
 impl LocalService {
+    /// Whether another process implements the service.
+    pub fn is_upstream(&self) -> bool {
+        self.handler.is_none()
+    }
+
     /// The number of its instances that pass their check, and are not drained.
     pub(crate) fn healthy_instances(&self) -> usize {
         // A service that this node implements is its own only instance.
@@ -109,25 +101,21 @@ impl LocalService {
         }
         let is_built_in = name.is_reserved();
         let handler: Handler = Arc::new(move |request| {
-            let reply = service.clone().oneshot(*request);
+            let reply = service.clone().oneshot(request);
             Box::pin(reply.map(move |reply| {
                 let Ok(response) = reply;
-                Ok(if is_built_in { response.map(Body::new) } else { without_node_marks(response) })
+                if is_built_in { response.map(Body::new) } else { without_node_marks(response) }
             }))
         });
-        Ok(Self {
-            upstream: false,
-            ..Self::of_upstream(name, methods, schema, ServiceState::Serving, handler)
-        })
+        Ok(Self { handler: Some(handler), ..Self::of_upstream(name, methods, schema, ServiceState::Serving) })
     }
 
-    /// A service that another process implements. `handler` forwards calls to it.
+    /// A service that another process implements.
     pub(crate) fn of_upstream(
         name: ServiceName,
         methods: Vec<MethodInfo>,
         schema: Arc<Schema>,
         state: ServiceState,
-        handler: Handler,
     ) -> Self {
         let labels = BTreeMap::new();
         Self {
@@ -136,11 +124,10 @@ impl LocalService {
             schema,
             labels,
             state,
-            upstream: true,
             processes: Vec::new(),
             coverage: Coverage::Listed,
             unresponsive: false,
-            handler,
+            handler: None,
         }
     }
 

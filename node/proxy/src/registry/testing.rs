@@ -41,7 +41,6 @@ pub(crate) fn host_orders(registry: &Registry, streaming: StreamingKind, state: 
         ejection: None,
         coverage: Coverage::Unlisted,
         endpoint: registry.endpoint(&name, Transport::Peer),
-        handler: Arc::new(|_| unreachable!("nobody calls")),
     };
     registry.host_processes(&[Arc::new(process)]);
 }

@@ -373,7 +373,7 @@ mod tests {
         let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
         host_orders(&registry, StreamingKind::Unary, ServiceState::Serving);
         let method = registry.resolve("/shop.Orders/Get").expect("known");
-        (method.local.as_ref().and_then(|local| local.process.clone()).expect("a process"), method)
+        (method.instances[0].clone(), method)
     }
 
     #[test]

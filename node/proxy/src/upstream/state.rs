@@ -20,15 +20,11 @@ use p2p_types::{lock, unix::since_epoch};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-
-/// The length in base64 from which a descriptor set that several registrations have is stored once. Smaller sets stay in their
-/// registrations, where the previous release finds them after a rollback.
-const SHARED_FROM: usize = 64 * 1024;
 
 /// The contents of the file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -42,7 +38,7 @@ pub(super) struct Stored {
     /// The leases of deploys, from a graceful stop until the next start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) leases: Vec<StoredLease>,
-    /// The large descriptor sets that several registrations have.
+    /// The descriptor sets of the registrations, each stored once.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) descriptor_sets: DescriptorSets,
 }
@@ -51,24 +47,18 @@ pub(super) struct Stored {
 type DescriptorSets = BTreeMap<String, String>;
 
 impl Stored {
-    /// Moves each large descriptor set that several registrations have to `descriptor_sets`, and drops the unused ones there.
+    /// Moves the descriptor sets of new registrations to `descriptor_sets`, and drops the unused sets there.
     fn share_descriptors(&mut self) {
-        let mut users = BTreeMap::<String, Vec<&mut StoredRegistration>>::new();
+        let mut used = BTreeSet::new();
         for registration in self.services.values_mut().filter_map(|service| service.registration.as_mut()) {
-            if let Some(digest) = registration.digest_of_large_set() {
-                users.entry(digest).or_default().push(registration);
-            }
-        }
-        self.descriptor_sets.retain(|digest, _| users.contains_key(digest));
-        for (digest, registrations) in users {
-            if registrations.len() == 1 {
-                continue;
-            }
-            for registration in registrations.into_iter().filter(|it| it.descriptor_set.is_none()) {
+            if !registration.descriptors.is_empty() {
+                let digest = STANDARD.encode(p2p_schema::sha256(registration.descriptors.as_bytes()));
                 self.descriptor_sets.insert(digest.clone(), std::mem::take(&mut registration.descriptors));
-                registration.descriptor_set = Some(digest.clone());
+                registration.descriptor_set = Some(digest);
             }
+            used.extend(registration.descriptor_set.clone());
         }
+        self.descriptor_sets.retain(|digest, _| used.contains(digest));
     }
 
     /// Removes everything about a service.
@@ -197,14 +187,6 @@ impl StoredRegistration {
             options: spec.changed_options(),
             unknown: Map::new(),
         }
-    }
-
-    /// The key that its descriptor set has or would have in [`Stored::descriptor_sets`]; `None` for a small one.
-    fn digest_of_large_set(&self) -> Option<String> {
-        if self.descriptors.len() < SHARED_FROM {
-            return self.descriptor_set.clone();
-        }
-        Some(STANDARD.encode(p2p_schema::sha256(self.descriptors.as_bytes())))
     }
 
     /// The settings of the upstream; `None` if the file was edited by hand and is invalid.
@@ -408,7 +390,7 @@ mod tests {
         let service = &again.stored.services["shop.Stock"];
         assert_eq!(state_of(&service.state), ServiceState::Draining);
         let registration = service.registration.as_ref().expect("registered");
-        let read = registration.settings(&BTreeMap::new()).expect("whole");
+        let read = registration.settings(&again.stored.descriptor_sets).expect("whole");
         assert_eq!(format!("{read:?}"), format!("{:?}", spec()));
         assert_eq!(read.health_url, spec().health_url, "with its key");
         assert_eq!((registration.lease_seconds, registration.registered_by.as_str()), (9, "admin"));
@@ -417,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_descriptor_set_is_stored_once_and_goes_with_its_last_registration() {
+    fn a_descriptor_set_is_stored_once_and_goes_with_its_last_registration() {
         let home = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(home.path()).unwrap();
         let size = || fs::metadata(home.path().join("service_state.json")).unwrap().len();
@@ -434,7 +416,6 @@ mod tests {
         for (name, set) in sets {
             let mut file = file(&directory);
             let registration = file.stored.services[name].registration.as_ref().unwrap();
-            assert_eq!(registration.descriptor_set.is_none(), name == "d");
             let settings = registration.settings(&file.stored.descriptor_sets).unwrap();
             assert!(settings.descriptors.as_deref() == Some(&set));
             file.change(|stored| stored.remove(name)).unwrap();

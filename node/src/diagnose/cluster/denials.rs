@@ -58,9 +58,7 @@ fn denied_workload(row: &StatsRow, policy: &Policy) -> Option<Finding> {
         return None;
     }
     let workload = row.name.strip_prefix("workload:")?;
-    // A node of 0.10.0 counts its denials only by their code.
-    let denied = row.denied.max(count(row, DENIED));
-    let refused = denied.saturating_add(count(row, RATE_LIMITED));
+    let refused = row.denied.saturating_add(count(row, RATE_LIMITED));
     // An open connection is not among the calls yet, but is a success.
     let is_admitted = row.calls > refused || row.last_success_ms.is_some();
     if is_admitted || !policy.workloads.contains_key(workload) {

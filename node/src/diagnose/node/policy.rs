@@ -2,7 +2,6 @@
 
 use super::finding;
 use crate::rpc::NodeContext;
-use p2p_cluster::policy::PolicyStore;
 use p2p_proto::v1::Finding;
 use p2p_proxy::registry::{Cause, Overruled};
 use p2p_types::Role;
@@ -110,25 +109,7 @@ pub(crate) fn findings(context: &NodeContext) -> Vec<Finding> {
             "`p2pctl policy get --discarded` at this node shows it; merge it, and `p2pctl policy apply FILE`",
         ));
     }
-    if state.policy().is_some_and(|policy| policy.has_newest_key()) {
-        findings.extend(members_too_old(context));
-    }
     findings
-}
-
-/// The finding if members cannot read the newest key of policies.
-fn members_too_old(context: &NodeContext) -> Option<Finding> {
-    let view = context.gossip.expected_members().view_without_retired();
-    let old: Vec<_> = PolicyStore::too_old(&view).collect();
-    if old.is_empty() {
-        return None;
-    }
-    Some(policy_finding(
-        context,
-        format!("these members are too old to enforce the policy: {}", p2p_types::advice::first_few(old)),
-        "they cannot read it, and refuse all calls",
-        "upgrade them; `p2pctl cluster forget NODE` if one is gone for good; or `p2pctl cluster evict NODE`",
-    ))
 }
 
 fn policy_finding(context: &NodeContext, what: String, why: &str, fix: &str) -> Finding {

@@ -68,7 +68,6 @@ pub(super) fn of_node(context: &NodeContext) -> Stats {
     Stats {
         rows: table.into_rows().collect(),
         findings: own_findings(context),
-        has_findings: true,
         listeners: super::listeners::list(context),
         admitted: admitted.into_iter().map(str::to_owned).collect(),
         ..Stats::default()
@@ -195,5 +194,5 @@ fn judge(context: &NodeContext, gathered: Gathered, mut failed: BTreeMap<String,
             }
         };
     let degraded = Some(!findings.is_empty());
-    Stats { rows, missing, findings, degraded, has_findings: true, ..Stats::default() }
+    Stats { rows, missing, findings, degraded, ..Stats::default() }
 }

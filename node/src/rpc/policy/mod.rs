@@ -99,19 +99,11 @@ impl Policies {
     async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
         let held = self.context.gossip.policy().borrow().held.current.clone();
         let Review { document, refusal, uncovered, warnings: of_providers } =
-            self.store.review(text, held.clone()).await?;
+            self.store.review(text, held).await?;
         let Survey { inventory, same_user, silent } = inventory::of(&self.context, &document.policy).await;
-        let readable = if document.policy.has_newest_key() {
-            self.store.check_members(held.as_deref()).await
-        } else {
-            Ok(())
-        };
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
         warnings.extend(of_providers);
-        if let Err(refusal) = readable {
-            warnings.push(format!("the cluster does not accept this yet: {refusal}"));
-        }
         warnings.extend(same_user.iter().map(|(one, other)| {
             format!(
                 "workloads {one} and {other} have the same Unix user, who counts only as {}",

@@ -10,10 +10,10 @@ use p2p_gossip::{
     wire,
 };
 use p2p_proto::v1::{
-    DigestEntry, EnforceReceipt, GossipFrame, GossipMessage, NodeRecord, OwnerState, OwnerStates,
-    gossip_message::Kind, gossip_service_server::GossipService,
+    DigestEntry, EnforceReceipt, GossipFrame, GossipMessage, OwnerStates, gossip_message::Kind,
+    gossip_service_server::GossipService,
 };
-use p2p_types::{ClusterId, MonotonicTime, NodeId, unix::since_epoch};
+use p2p_types::{ClusterId, MonotonicTime, unix::since_epoch};
 use prost::Message as _;
 use rand::{SeedableRng as _, rngs::StdRng};
 use std::{
@@ -57,8 +57,6 @@ pub(crate) struct Crowd {
     pub(crate) members: Vec<Member>,
     numbers: HashMap<String, usize>,
     neighbours: VecDeque<Neighbour>,
-    /// Whether the node has said that it takes versions in place of states.
-    takes_versions: bool,
     /// The seed's failure detection, until it has introduced everybody.
     seed: Option<Membership>,
 }
@@ -76,14 +74,7 @@ impl Crowd {
         }
         let numbers =
             members.iter().enumerate().map(|(at, member)| (member.life.node.to_string(), at)).collect();
-        Ok(Self {
-            cluster,
-            members,
-            numbers,
-            neighbours: VecDeque::new(),
-            takes_versions: false,
-            seed: Some(seed),
-        })
+        Ok(Self { cluster, members, numbers, neighbours: VecDeque::new(), seed: Some(seed) })
     }
 
     /// Changes a record of a random member.
@@ -92,19 +83,14 @@ impl Crowd {
         let member = &mut self.members[at];
         member.change()?;
         for Neighbour { link, unpushed, push_at } in &mut self.neighbours {
-            let mut news = OwnerStates::default();
-            if self.takes_versions {
-                unpushed.push(member.version());
-                if *push_at > Instant::now() {
-                    continue;
-                }
-                while *push_at <= Instant::now() {
-                    *push_at += PUSH_INTERVAL;
-                }
-                news.versions = std::mem::take(unpushed);
-            } else {
-                news.states.push(member.state.clone());
+            unpushed.push(member.version());
+            if *push_at > Instant::now() {
+                continue;
             }
+            while *push_at <= Instant::now() {
+                *push_at += PUSH_INTERVAL;
+            }
+            let news = OwnerStates { versions: std::mem::take(unpushed), ..OwnerStates::default() };
             // The node may have closed the stream.
             link.send(Kind::States(news)).ok();
         }
@@ -123,14 +109,6 @@ impl Crowd {
             link.send(Kind::MemberList(part))?;
         }
         Ok(())
-    }
-
-    /// Reads the node's features from a state that it has pushed.
-    fn hear_of(&mut self, node: &NodeId, state: &OwnerState) {
-        let own = state.records.first().filter(|record| record.name == node.as_str());
-        if let Some(record) = own.and_then(|record| NodeRecord::decode(&*record.body).ok()) {
-            self.takes_versions = record.features.iter().any(|feature| feature == "versions");
-        }
     }
 }
 
@@ -184,7 +162,7 @@ pub(crate) async fn converse(
     let (mut detector, began) = (detector(&life), Instant::now());
     loop {
         let message = next(&mut frames).await?;
-        let mut crowd = crowd.borrow_mut();
+        let crowd = crowd.borrow();
         if let Some(Kind::Membership(packet)) = &message {
             detector
                 .receive(MonotonicTime::at(began.elapsed()), unix_ms(), &node.node, packet, |_| false)
@@ -195,8 +173,6 @@ pub(crate) async fn converse(
         } else if let Some(Kind::StatesRequest(request)) = &message {
             let numbers = request.owners.iter().filter_map(|owner| crowd.numbers.get(owner));
             link.send(response(numbers.map(|at| &crowd.members[*at])))?;
-        } else if let Some(Kind::States(pushed)) = &message {
-            pushed.states.iter().for_each(|state| crowd.hear_of(&node.node, state));
         }
     }
 }

@@ -21,7 +21,7 @@ const SERVICES: usize = 250;
 const METHODS: [&str; 5] = ["Create", "Get", "List", "Update", "Delete"];
 /// One in this many members also provides the service that the benchmark calls, with the label `release: green`.
 const CALLED: (usize, &str) = (5, "bench.Echo");
-const FEATURES: [&str; 6] = ["policy", "policy-providers", "policy-await", "tunnel", "relay", "versions"];
+const FEATURES: [&str; 2] = ["policy-0.11", "relay"];
 
 pub(crate) struct Member {
     pub(crate) life: LifeId,
@@ -121,7 +121,7 @@ impl Member {
             why: "it refuses connections".to_owned(),
             ..StatsRow::default()
         });
-        Stats { rows: row.into_iter().collect(), has_findings: true, ..Stats::default() }
+        Stats { rows: row.into_iter().collect(), ..Stats::default() }
     }
 
     pub(crate) fn version(&self) -> DigestEntry {

@@ -27,8 +27,6 @@ const GRANTS_MAX: usize = 4 * CALLS_MAX as usize;
 const LARGE_FOR: Duration = Duration::from_secs(300);
 /// Maximum number of such methods that are remembered.
 const LARGE_MAX: usize = 256;
-/// Announces, in a hello, that a response may get more credit than it starts with. Nodes of 0.10.0 look for it.
-pub const LARGE_CREDIT: &str = "large-credit";
 
 /// Why a stream does not carry a call, which is then sent as a request of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

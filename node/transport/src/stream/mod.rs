@@ -19,7 +19,7 @@ mod frame;
 mod queue;
 
 pub use ask::Unanswered;
-pub use asking::{Excess, LARGE_CREDIT, OutboundHalf};
+pub use asking::{Excess, OutboundHalf};
 pub use frame::{FRAME_MAX, Packed, RESPONSE_HEADERS_MAX, pack, request, room};
 pub use queue::{Outflow, Queue, queue};
 

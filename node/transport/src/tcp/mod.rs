@@ -46,7 +46,6 @@ pub use socket::{ClientWatch, SilentEnd, Socket, listen, listen_beside};
 
 use crate::{pump::Failure, status};
 use bytes::Bytes;
-use http::HeaderName;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::BodyExt as _;
 use messages::Decoder;
@@ -56,8 +55,6 @@ use tonic::{Code, Status, body::Body};
 
 /// The only method of a TCP service.
 pub const METHOD: &str = p2p_types::Protocol::TCP_METHOD;
-/// Announces that a provider understands a second empty message. Entry nodes of 0.10.0 look for it.
-const ACCEPTS_ABORT: HeaderName = HeaderName::from_static("p2p-tcp-abort");
 
 /// Marks the request of a TCP connection, as an extension.
 #[derive(Clone, Copy, Debug)]

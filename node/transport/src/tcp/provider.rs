@@ -1,14 +1,14 @@
 //! The provider's end.
 
 use super::{
-    ACCEPTS_ABORT, Socket,
+    Socket,
     parked::{Detachable, ParkId, Parked},
     pump::{Driver, Link},
     reset, watched,
 };
 use crate::pump::{Ending, Mode, Pump, Side};
 use futures_util::stream;
-use http::{HeaderMap, HeaderValue, Response, header};
+use http::{HeaderMap, Response, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use std::{
@@ -80,7 +80,6 @@ fn serve_linked(
     });
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    response.headers_mut().insert(ACCEPTS_ABORT, HeaderValue::from_static("1"));
     response.extensions_mut().insert(detachable);
     response
 }

@@ -23,10 +23,9 @@ use std::{collections::BTreeMap, path::PathBuf};
 /// cannot open a listener that the change adds, the change still applies. The output names that node, and the
 /// exit code is 6.
 ///
-/// The change is rejected if the file has errors, a policy test fails, --base-version is out of date, or some
-/// nodes run a release that is too old. It is also rejected if the file newly names a service without an entry
-/// in `providers`; the error shows the lines to add. If the file matches the current policy, no new version is
-/// created.
+/// The change is rejected if the file has errors, a policy test fails, or --base-version is out of date. It is
+/// also rejected if the file newly names a service without an entry in `providers`; the error shows the lines
+/// to add. If the file matches the current policy, no new version is created.
 ///
 /// p2pctl warns you when you replace a version that another person applied. To avoid the warning, pass that
 /// version as --base-version.

@@ -7,9 +7,6 @@ use crate::{
 use p2p_types::MonotonicTime;
 use std::time::Duration;
 
-/// Nodes of 0.10.0 send versions in place of states only to a node with this feature.
-const VERSIONS_FEATURE: &str = "versions";
-
 /// How long a node without relays blames itself. After that, it may be the relays that are gone.
 const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 
@@ -45,9 +42,6 @@ impl OwnState {
         mut records: OwnRecords,
     ) -> Result<bool, Refusal> {
         records.node.leaving |= self.records.node.leaving;
-        if !records.node.features.iter().any(|feature| feature == VERSIONS_FEATURE) {
-            records.node.features.push(VERSIONS_FEATURE.to_owned());
-        }
         if self.sequence > 0 && records == self.records {
             return Ok(false);
         }

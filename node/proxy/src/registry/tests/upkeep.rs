@@ -110,7 +110,8 @@ fn with_built_in_services() -> Registry {
     let schema = SCHEMA.clone();
     let handler: Handler = Arc::new(|_| unreachable!("nobody calls"));
     let name = "p2p.v1.Some".parse().unwrap();
-    let service = LocalService::of_upstream(name, vec![method], schema, ServiceState::Serving, handler);
+    let mut service = LocalService::of_upstream(name, vec![method], schema, ServiceState::Serving);
+    service.handler = Some(handler);
     registry.install(vec![service]).unwrap();
     registry
 }

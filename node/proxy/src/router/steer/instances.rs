@@ -4,7 +4,7 @@
 //! instances of another node therefore share one endpoint.
 
 use crate::{
-    registry::{Endpoint, LocalServices, Method},
+    registry::{Endpoint, LocalProvider, LocalServices, Method},
     router::endpoints::{EndpointIndex, Endpoints},
 };
 use p2p_gossip::engine::View;
@@ -98,9 +98,7 @@ impl<'a> Declared<'a> {
 
     /// The service inside this node, if that serves `method`.
     fn in_process(method: &Method, local: &'a LocalServices) -> Option<Self> {
-        if method.local.as_ref()?.process.is_some() {
-            return None;
-        }
+        let Some(LocalProvider::InProcess(_)) = method.local else { return None };
         let service = local.get(method.info.path.service());
         Some(Self::unnamed(service.map_or(&NO_LABELS, |service| &service.labels)))
     }

@@ -5,6 +5,7 @@ use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use p2p_telemetry::{Format, Metrics};
 use tokio::{net::TcpListener, sync::oneshot};
+use tonic::body::Body;
 
 fn headers(content_type: Option<&'static str>) -> HeaderMap {
     let value = content_type.map(|text| (header::CONTENT_TYPE, HeaderValue::from_static(text)));
@@ -71,6 +72,13 @@ fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
     (going_on, request)
 }
 
+async fn send(upstream: &Arc<Upstream>, request: Box<Request<Body>>) -> Response<Body> {
+    let slot = upstream.take_slot(None).expect("a slot");
+    let is_upload = true;
+    let permit = upstream.connect(slot, is_upload).await.expect("a stream");
+    permit.send(OutboundRequest::Streaming(request)).await.expect("a response").map(Body::new)
+}
+
 #[tokio::test]
 async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
@@ -85,14 +93,14 @@ async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     );
 
     let (going_on, begun) = request("Begun");
-    let response = upstream.handler()(begun).await.expect("its head");
+    let response = send(&upstream, begun).await;
     drop(going_on);
     let response = response.into_body().collect().await.expect("its end");
     assert_eq!(response.trailers().expect("a status")[GRPC_STATUS], "1");
 
     let (going_on, silent) = request("Silent");
     drop(going_on);
-    let response = upstream.handler()(silent).await.expect("an answer");
+    let response = send(&upstream, silent).await;
     assert_eq!(response.headers()[GRPC_STATUS], "1");
 
     let text = metrics.encode(Format::Prometheus).expect("text");

@@ -87,7 +87,7 @@ impl Admission {
 
     /// Whether `offer` agrees with the services of the cluster.
     pub(crate) fn agrees(&self, offer: &Offer) -> Result<(), Problem> {
-        if self.registry.local().get(&offer.name).is_some_and(|service| !service.upstream) {
+        if self.registry.local().get(&offer.name).is_some_and(|service| !service.is_upstream()) {
             return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
         }
         let conflict = offer.described.iter().find_map(|service| self.registry.conflict(&service.methods));

@@ -298,7 +298,6 @@ impl Hosting {
             ejection: endpoint.ejection(),
             coverage,
             endpoint,
-            handler: upstream.handler(),
         };
         if process.takes_calls() {
             let condition = if unresponsive { Condition::Unresponsive } else { Condition::Responsive };

@@ -6,7 +6,7 @@ use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_proto::v1::{LeaseAction, LeaseRequest, LeaseResponse};
 use p2p_types::NodeId;
 use std::time::{Duration, Instant};
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// How long a node keeps a lease that is not renewed.
 pub(in crate::commands::services) const LEASE_TTL: Duration = Duration::from_secs(15);
@@ -71,23 +71,12 @@ impl Leased {
     }
 
     async fn request(&self, request: LeaseRequest) -> Result<LeaseResponse, CallError> {
-        match self.connection.lease(request).await {
-            Ok(response) => Ok(response),
-            Err(error) => Err(self.explain(error).await),
-        }
+        self.connection.lease(request).await.map_err(|error| self.name_node(error))
     }
 
-    /// Names the node in an error that says only which address cannot be reached, or which method is unknown.
-    async fn explain(&self, error: CallError) -> CallError {
+    /// Names the node in an error that says only which address cannot be reached.
+    fn name_node(&self, error: CallError) -> CallError {
         let CallError::Status(status) = &error else { return error };
-        if status.code() == Code::Unimplemented {
-            let node = match self.request.node_id.as_str() {
-                "" => self.node.to_string(),
-                _ => format!("the coordinator at {}", self.connection.channel().entry().await),
-            };
-            let text = format!("{node} runs a release that has no leases for deploys; upgrade it first");
-            return Status::failed_precondition(text).into();
-        }
         if error.kind() == ErrorKind::Unreachable {
             return Status::unavailable(format!("{} cannot be reached: {}", self.node, status.message()))
                 .into();
