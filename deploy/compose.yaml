@@ -84,7 +84,7 @@ services:
     volumes: ["tokens:/etc/p2p/tokens:ro", "worker-2:/var/lib/p2p-node"]
 
   prometheus:
-    image: prom/prometheus:v2.53.0
+    image: prom/prometheus:v3.16.0
     depends_on: { tokens: { condition: service_completed_successfully } }
     entrypoint: ["/bin/sh", "-ec"]
     # deploy/prometheus, with the addresses of this network.
@@ -97,7 +97,7 @@ services:
     volumes: ["./prometheus:/p2p:ro", "tokens:/etc/prometheus/p2p:ro", "prometheus:/prometheus"]
 
   grafana:
-    image: grafana/grafana:11.1.0
+    image: grafana/grafana:13.3.1
     depends_on: [prometheus]
     ports: ["127.0.0.1:3000:3000"]
     volumes:

@@ -16,7 +16,7 @@ jobs:
     outputs:
       version: ${{ steps.read.outputs.version }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: read
@@ -42,7 +42,7 @@ jobs:
       image: rust:1.100-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -50,7 +50,7 @@ jobs:
       - run: apt-get update && apt-get install --yes --no-install-recommends rpm
       - run: scripts/build_release.sh
       - run: scripts/checks/check_release.sh target/dist "$RELEASE_VERSION"
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.runner }}
           path: target/dist/p2p-*
@@ -64,7 +64,7 @@ jobs:
     env:
       RELEASE_VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
@@ -74,7 +74,7 @@ jobs:
       - run: >-
           tar -czf "p2p-core-$RELEASE_VERSION-$(uname -m)-macos.tar.gz"
           LICENSE THIRD-PARTY-LICENSES.yaml -C target/release p2pctl
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: macos
           path: p2p-core-*.tar.gz
@@ -91,10 +91,10 @@ jobs:
     env:
       RELEASE_VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           path: dist
           merge-multiple: true
