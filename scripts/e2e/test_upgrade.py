@@ -60,7 +60,7 @@ workloads:
 providers:
   - {{services: ["shop.*", "staging.*", "session.*", "shop-api", "partner.shop.Stock"], nodes: ["provider-*"]}}
 access:
-  - {{methods: ["staging.*", "session.*", "shop-api/POST", "partner.*"], allow: ["workload:app"]}}
+  - {{methods: ["staging.*", "session.*", "shop-api/POST", "partner.shop.Stock/*"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
 listeners: {listeners}
 """
@@ -402,6 +402,7 @@ def replace_nodes(rollout: Rollout, direction: str, before: Path, after: Path) -
                 rollout.join(f"joined-in-{direction}", before)
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_an_upgrade_and_a_rollback_fail_no_call(new_cluster, binaries, released_binaries, stack, monkeypatch):
     old = released_binaries

@@ -312,9 +312,9 @@ fn a_defined_workload_is_a_finding_while_none_of_its_calls_is_admitted() {
     assert!(found(denied.clone())[0].fix.ends_with("`p2pctl policy allow shop.Stock --workload shop`"));
     let limited = [("RESOURCE_EXHAUSTED".to_owned(), 6)].into();
     assert_eq!(found(StatsRow { calls: 9, errors: limited, ..denied.clone() }).len(), 1);
-    let partly_at_an_older_node = [("PERMISSION_DENIED".to_owned(), 6)].into();
-    assert_eq!(found(StatsRow { calls: 6, errors: partly_at_an_older_node, ..denied.clone() }).len(), 1);
+    let partly_by_the_server = [("PERMISSION_DENIED".to_owned(), 6)].into();
     for quiet in [
+        StatsRow { calls: 6, errors: partly_by_the_server, ..denied.clone() },
         StatsRow { calls: 2, denied: 2, ..denied.clone() },
         StatsRow { calls: 4, ..denied.clone() },
         StatsRow { last_success_ms: Some(-90_000), ..denied.clone() },

@@ -232,15 +232,22 @@ async fn database_schemes_and_source_addresses_are_kept() {
 }
 
 #[tokio::test]
-async fn a_schema_that_is_stored_once_describes_each_of_its_services() {
+async fn services_find_the_schema_that_is_stored_once() {
+    const FILE: &str = "state/service_state.json";
     for release in since("932bf4c7") {
-        let stored: Value = serde_json::from_str(&read(release, "w1/state/service_state.json")).unwrap();
         let (_node, http, _home) = start(release, "w1").await;
         for name in ["shop.Invoices", "shop.Refunds"] {
-            assert!(stored["services"][name]["registration"]["descriptor_set"].is_string());
-            let service = service(&http, name).await;
-            assert!(service["methods"][0].as_str().is_some_and(|it| it.ends_with("Get")), "{service:#}");
+            assert_eq!(service(&http, name).await["upstreams"][0]["url"], "http://127.0.0.1:8007");
         }
+
+        // They are listed only because they have found it.
+        let lose_schema = |home: &Path| {
+            let mut stored: Value = serde_json::from_slice(&fs::read(home.join(FILE)).unwrap()).unwrap();
+            stored["descriptor_sets"] = json!({});
+            fs::write(home.join(FILE), stored.to_string()).unwrap();
+        };
+        let (mut node, _http, _home) = start_with(release, "w1", lose_schema, NO_PORTS).await;
+        assert!(node.logs("a registered service is unreadable").await.contains("shop.Invoices"));
     }
 }
 

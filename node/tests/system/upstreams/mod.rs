@@ -13,7 +13,7 @@
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
 //! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
-//! | `insight` | statistics, taps and the access log; `scripts/e2e/test_insight.py` adds the commands and the page |
+//! | `insight` | statistics, taps and the access log; `scripts/e2e/test_service_stats.py` adds the commands and the page |
 //! | `listeners` `tcp` | ports without TLS, namespaces; TCP services |
 //! | `http_services` | HTTP requests from the router to their servers |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
