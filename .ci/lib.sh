@@ -71,3 +71,8 @@ unpack_package() {
     bin=$work/package/usr/bin
     "$bin/p2p-node" --version
 }
+
+# released_binaries: prints the folder with the binaries of the latest release, and builds them if they are not cached.
+released_binaries() {
+    PYTHONPATH=scripts python3 -c 'from harness import released; print(released.binaries(None))'
+}

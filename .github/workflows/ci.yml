@@ -15,35 +15,36 @@ concurrency:
 
 jobs:
   check:
+    name: ${{ matrix.lane }}
+    strategy:
+      # A failure hides no other.
+      fail-fast: false
+      matrix:
+        lane: [sources, tests, compiler, e2e]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 40
     container:
       # The checks install Debian's packages, and create namespaces as root.
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           # The release to compare with is built from the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # PostgreSQL, Java and other counterparts come from conda-forge.
-      - uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
-      - uses: actions/setup-node@v6
-        with:
-          node-version-file: .node-version
+      - uses: ./.github/actions/prepare
       - uses: Swatinem/rust-cache@v2
-      - run: .ci/run
+        with:
+          key: ${{ matrix.lane }}
+      - run: .ci/run ${{ matrix.lane }}
 
   # Laptops reach services with `p2pctl services connect`.
   macos:
     runs-on: macos-15
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.100 --profile minimal

@@ -7,6 +7,7 @@ import subprocess
 from itertools import accumulate
 from pathlib import Path
 
+import pytest
 import yaml
 
 from harness.process import ROOT
@@ -61,6 +62,7 @@ def crash_loop(draw, longest_outage=END):
     return lambda now: START <= now < 1200 and (now - START) % period < down
 
 
+@pytest.mark.smoke
 def test_a_crash_loop_pages_within_five_minutes_until_it_ends(prometheus, tmp_path):
     def scenario(draw):
         paged = count(f"max(max_over_time({PAGES}[5m]))", START + 300, 1)

@@ -81,6 +81,7 @@ def query(user):
     return on("web-1", f"runuser -u {user} -- {psql} -XAtc 'select 6 * 7'").stdout
 
 
+@pytest.mark.smoke
 def test_the_role_passes_ansible_lint(project):
     assert subprocess.call(["ansible-lint", "--offline", "--strict", "--profile=production", "site.yml"]) == 0
 
@@ -150,7 +151,7 @@ def test_a_clash_at_the_last_host_stops_the_playbook_before_the_first(project, b
     assert "on web-1, a listener would share 127.77.0.1:5432" in Path("play.log").read_text()
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 @pytest.mark.namespaces
 def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, debian, binaries, stack):
     released.pack(Path(ROOT), binaries, Path("p2p.deb"))
@@ -252,7 +253,7 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert on("db-1", "systemctl is-active p2p-node && ! test -e /root/join-token").returncode == 0
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 @pytest.mark.namespaces
 @pytest.mark.usefixtures("binaries")
 def test_the_role_sets_up_hosts_with_the_rpm_or_the_archive(project, debian, stack):

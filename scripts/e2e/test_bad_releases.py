@@ -173,6 +173,7 @@ def test_a_fix_goes_first_to_the_instance_whose_calls_fail(new_cluster, stack, s
     assert len(failures) < 20
 
 
+@pytest.mark.smoke
 def test_replicas_on_one_host_are_deployed_one_at_a_time(new_cluster, stack):
     site = Gunicorns(new_cluster, stack, "a-blue", "a-default")
     assert "put {instance} in the command" in site.deploy(1, "good")[0]
@@ -195,7 +196,7 @@ def test_the_last_good_server_is_kept_if_the_host_before_fails_during_its_drain(
     assert "Failed or interrupted: a\nUntouched: b" in said and Path("restarted").read_text() == "a-default\n"
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.release)])
+@pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.heavy)])
 @pytest.mark.parametrize("release", ["flaky", "idle"])
 def test_good_releases_raise_no_alarm(new_cluster, stack, release, count):
     site = Gunicorns(new_cluster, stack, *HOSTS, release=release)

@@ -33,6 +33,7 @@ def is_admitted(machine: list[str], listener: str, *options: str) -> bool:
     return subprocess.run([*machine, *curl], capture_output=True, check=False).returncode == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_a_listener_on_a_bridge_admits_no_other_machine(new_cluster):
     namespaces.create_bridge()

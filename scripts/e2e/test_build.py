@@ -19,10 +19,12 @@ def features(selection):
     return set(tree.replace(" (*)", "").splitlines())
 
 
+@pytest.mark.smoke
 def test_the_tests_reuse_the_build_of_the_quick_start():
     assert features("--workspace --edges=no-dev") - features("--workspace") == set()
 
 
+@pytest.mark.smoke
 def test_the_package_has_no_test_hooks():
     enabled = {name for it in features("-p p2p-node -p p2pctl --edges=no-dev") for name in it.split(" ")[-1].split(",")}
     assert enabled & {"rt-multi-thread", "testing", "test-util"} == {"rt-multi-thread"}

@@ -22,6 +22,7 @@ def back_up(host):
     return done.stderr
 
 
+@pytest.mark.smoke
 def test_a_surviving_coordinator_takes_the_root_key(add_host):
     first = add_host("c-1")
     second = add_host("c-2", first, "coordinator")

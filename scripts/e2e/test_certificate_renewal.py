@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from harness.nodes import Cluster, Node
 from harness.process import Trouble, expect, free_ports, wait_for
 
@@ -90,6 +92,7 @@ class Year:
         print(f"day {day}: passed", flush=True)
 
 
+@pytest.mark.year
 def test_day_400_is_like_day_1(new_cluster):
     cluster = new_cluster("c1", rate_limit_enabled=False)
     year = Year(cluster)

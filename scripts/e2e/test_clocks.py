@@ -29,7 +29,7 @@ def jump(campaign: Campaign, names: list[str], restarts: bool) -> None:
     campaign.well(list(campaign.ports), what)
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_other_nodes_work_throughout_a_jump_of_any_size(new_cluster):
     campaign = start(new_cluster("c1", "c2:coordinator", "w1", **SETTINGS))
     short = [HOUR, -HOUR, DAY, -DAY]
@@ -56,6 +56,7 @@ def start(cluster: Cluster) -> Campaign:
     return campaign
 
 
+@pytest.mark.smoke
 def test_nodes_recover_from_renewals_under_a_clock_that_was_ahead(new_cluster):
     cluster = new_cluster("c1", "c2:coordinator", "w1", **SETTINGS)
     shorten_certificates(cluster)

@@ -20,6 +20,7 @@ def cluster(new_cluster):
     return new_cluster("unused", rate_limit_enabled=False)
 
 
+@pytest.mark.smoke
 def test_an_intermediate_of_openssl_enrols_renews_and_signs_tokens(cluster):
     folder = Path(cluster.directory, "company")
     (folder / "certs").mkdir(parents=True)

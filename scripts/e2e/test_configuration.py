@@ -45,6 +45,7 @@ def test_an_edit_of_a_bind_mounted_file_says_why_it_fails(new_cluster):
     assert "bind-mounted" in said and Path("node.yaml").read_text() == "zone: a\n"
 
 
+@pytest.mark.smoke
 def test_a_service_moves_into_the_configuration_without_a_failed_call(pair, stack):
     server = serve_http(stack)
     port = pair.offer("web", server, "http")

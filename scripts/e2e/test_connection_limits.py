@@ -54,6 +54,7 @@ def test_the_log_the_list_and_doctor_name_the_limit(new_cluster, binaries, stack
     wait_for(lambda: "connections_max" in json.dumps(findings()), "doctor names the limit", pause=0.5)
 
 
+@pytest.mark.smoke
 def test_idle_connections_do_not_use_up_open_files(cluster):
     node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"]).await_ready()
     assert node.metric("process_max_fds") == 256, "the soft limit"

@@ -5,6 +5,8 @@ import signal
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from harness import namespaces
 from harness.process import ROOT, wait_for
 
@@ -16,6 +18,7 @@ def check_image_health(variable, *arguments):
     return subprocess.run(command, env=os.environ | {"P2PNODE_LISTEN_SOCKET": variable}, capture_output=True, text=True)
 
 
+@pytest.mark.smoke
 def test_the_file_of_the_image_needs_only_a_token_and_a_volume(new_cluster, binaries):
     def start_container(*sets):
         text = Path(ROOT, "config/container.yaml").read_text()

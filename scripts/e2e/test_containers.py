@@ -128,6 +128,7 @@ def site(new_cluster, stack):
     return lambda *arguments: ContainerHost(new_cluster, stack, *arguments)
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_each_project_is_its_own_workload_whatever_its_subnet(site):
     site = site()

@@ -15,6 +15,7 @@ def site(new_cluster):
     return start_with_outbound_workers(new_cluster)
 
 
+@pytest.mark.smoke
 def test_the_paths_of_a_context_are_relative_to_its_file_and_advice_quotes_its_name(pair):
     files = {"ca": "../certs/ca_cert.pem", "cert": "../certs/admin_cert.pem", "key": "../certs/admin_key.pem"}
     contexts = [{"name": "shop", "endpoint": pair.cluster.seed, **files}]

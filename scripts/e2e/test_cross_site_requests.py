@@ -25,6 +25,7 @@ def listener(pair, stack):
     return f"127.0.0.1:{pair.offer('shop.Prices', server, 'grpc')}"
 
 
+@pytest.mark.smoke
 def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
     seen = []
 

@@ -111,7 +111,7 @@ def await_checks(pair, count):
         pair.services("deregister", "ticks", "--yes")
 
 
-@pytest.mark.parametrize("scheme", [*list(STARTS)[:-1], pytest.param("amqp", marks=pytest.mark.release)])
+@pytest.mark.parametrize("scheme", [*list(STARTS)[:-1], pytest.param("amqp", marks=pytest.mark.heavy)])
 def test_a_frozen_server_is_a_finding_until_it_thaws_and_passes_for_no_other(pair, stack, scheme):
     (port,) = free_ports(1)
     server = STARTS[scheme](pair.cluster, stack, port)
@@ -129,6 +129,7 @@ def test_a_frozen_server_is_a_finding_until_it_thaws_and_passes_for_no_other(pai
     wait_for(lambda: upstream(pair)["healthy"], "it is healthy again", pause=0.2)
 
 
+@pytest.mark.smoke
 def test_new_connections_avoid_a_frozen_instance_and_open_ones_stay(pair, stack):
     ports = free_ports(2)
     first, _ = (redis_server(pair.cluster, stack, port, "--requirepass", "tea") for port in ports)
@@ -197,7 +198,7 @@ def test_a_working_pool_hides_neither_a_hung_postmaster_nor_a_smart_shutdown(pai
     wait_for(lambda: has_problem("shutting down"), "the shutdown is noticed", pause=0.1)
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_a_broker_whose_clients_expect_no_response_gets_no_check_that_it_logs(pair, stack):
     (port,) = free_ports(1)
     server = amqp(pair.cluster, stack, port)

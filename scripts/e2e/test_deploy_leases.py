@@ -66,6 +66,7 @@ def test_an_instance_that_is_disabled_during_the_command_stays_so(fleet: Fleet) 
     assert "a(disabled)" in fleet.services("a", "list")
 
 
+@pytest.mark.smoke
 def test_deploys_on_two_hosts_at_once_take_turns(fleet: Fleet) -> None:
     finish = fleet.load()
     deploys = [fleet.cluster.run(f"deploy-{host}", fleet.line("api", at=host)) for host in "ab"]

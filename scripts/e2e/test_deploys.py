@@ -259,6 +259,7 @@ def test_a_coordinator_of_the_latest_release_deploys_new_hosts(new_cluster, stac
     assert fleet.restarted == ["a", "b"]
 
 
+@pytest.mark.smoke
 def test_either_releases_p2pctl_deploys_hosts_of_both_releases(new_cluster, stack, binaries, released_binaries):
     fleet = Fleet(new_cluster, stack, "a", spares=["b"])
     fleet.add("b", released_binaries / "p2p-node")

@@ -43,7 +43,7 @@ def start_django(cluster, port, database):
     return cluster.run("gunicorn", [python, "-m", "gunicorn", *options, "shop.wsgi"])
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 @pytest.mark.parametrize("way", ["direct", "nodes"])
 def test_django_behind_nginx_checks_csrf_logs_in_and_writes(pair, stack, way):
     database = servers.start_postgresql(pair.cluster, stack, tls=True)

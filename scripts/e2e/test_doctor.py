@@ -37,6 +37,7 @@ def test_doctor_examines_outbound_only_nodes_with_a_token_and_otherwise_names_th
     assert json.loads(as_admin.stdout)["not_examined"] == ["w", "x"]
 
 
+@pytest.mark.smoke
 def test_doctor_lists_a_dead_node_once(site):
     cluster, nodes = site.cluster, site.nodes
     nodes["w"].child.kill()

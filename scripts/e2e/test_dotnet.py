@@ -9,7 +9,7 @@ import pytest
 from harness import servers
 from harness.process import free_ports, run
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.heavy
 
 PROJECT = """<Project Sdk="Microsoft.NET.Sdk.Web"><PropertyGroup>
   <TargetFramework>net$(BundledNETCoreAppTargetFrameworkVersion)</TargetFramework>

@@ -44,6 +44,7 @@ def test_enable_waits_for_the_server_behind_a_published_port(pair, stack, is_dra
     assert accepted
 
 
+@pytest.mark.smoke
 def test_enable_accepts_only_a_standby_that_listens_beside_an_active_instance(pair, stack):
     port = serve_http(stack, respond_as_the_path_says)
 

@@ -4,11 +4,14 @@ import json
 import os
 import subprocess
 
+import pytest
+
 from harness.process import PATIENCE, free_ports
 
 from .support.findings import await_findings
 
 
+@pytest.mark.smoke
 def test_a_closed_pipe_keeps_the_exit_code_and_ends_a_watch(pair):
     def code_into_closed_pipe(*arguments):
         reader, writer = os.pipe()

@@ -58,7 +58,7 @@ for (let i = 0; i < 8; i++) loop();
 """
 
 
-@pytest.fixture(params=["python", *(pytest.param(it, marks=pytest.mark.release) for it in ("go", "js"))])
+@pytest.fixture(params=["python", *(pytest.param(it, marks=pytest.mark.heavy) for it in ("go", "js"))])
 def client(request, tmp_path, stack):
     """The command of a client that trusts public.pem in `tmp_path`. Fixtures can still reach the network."""
     language = request.param
@@ -115,6 +115,7 @@ def start_cluster(new_cluster, tmp_path, stack):
     return cluster, entered, start
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_cluster, binaries, tmp_path, stack):
     cluster, entered, start = start_cluster(new_cluster, tmp_path, stack)
@@ -139,7 +140,7 @@ def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_c
 
 @pytest.mark.namespaces
 @pytest.mark.parametrize("client", ["python"], indirect=True)
-@pytest.mark.parametrize("fault", ["vanishes", pytest.param("is cut off", marks=pytest.mark.release), "deploy"])
+@pytest.mark.parametrize("fault", ["vanishes", pytest.param("is cut off", marks=pytest.mark.heavy), "deploy"])
 def test_the_python_examples_outlast_a_fault(client, fault, new_cluster, tmp_path, stack):
     cluster, entered, start = start_cluster(new_cluster, tmp_path, stack)
     lost, _other = map(start, ENTRIES)

@@ -41,6 +41,7 @@ def test_a_listener_that_refuses_every_host_name_is_a_finding(pair):
     assert findings(pair.provider) == set()
 
 
+@pytest.mark.smoke
 def test_a_denied_workload_is_a_finding_until_its_advice_is_followed(pair, database):
     pair.cluster.p2pctl("policy", "allow", "other", "--workload=cron", "--nodes=entry", "--providers=provider")
     port = pair.listen("db", "--workload=cron")
@@ -115,7 +116,7 @@ def test_a_node_that_reaches_nobody_blames_no_service(new_cluster, stack):
     await_findings(nodes[0], ("cut_off", "c"), ("node_down", "w1"), ("node_down", "w2"))
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_a_round_that_is_spread_out_finds_a_failure_at_the_last_member(script, binaries, tmp_path):
     run("cargo", "build", "--locked", "--workspace", "--bin=p2p-crowd", "--bin=p2p-echo", cwd=ROOT)
     for program in binaries / "p2p-node", binaries / "p2pctl", TARGET / "debug/p2p-crowd", TARGET / "debug/p2p-echo":

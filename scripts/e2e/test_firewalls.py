@@ -39,6 +39,7 @@ def test_closed_ports_are_findings_about_their_own_nodes(new_cluster):
     wait_for(lambda: "node_unreachable" not in str(findings()), "the findings end", pause=1)
 
 
+@pytest.mark.smoke
 def test_doctor_finds_a_firewall_that_lets_open_connections_pass(new_cluster):
     cluster = new_cluster("c", "w")
     nodes = [cluster.start(name).await_ready() for name in "cw"]

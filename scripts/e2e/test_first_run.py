@@ -63,6 +63,7 @@ def test_dev_once_ends_by_itself(ports):
     assert exit_code(f"p2pctl dev --once --base-port {ports[0]} --dir once") == 0
 
 
+@pytest.mark.smoke
 def test_dev_serves_curl_and_leaves_nothing_after_ctrl_c(cluster, ports):
     def ask(status, path, *options):
         curl = ["curl", "-sS", "--max-time", "10", "--cacert", "dev/certs/ca_cert.pem", "-o", "body"]

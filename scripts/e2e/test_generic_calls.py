@@ -157,6 +157,7 @@ def test_bodies_and_tokens_are_read_as_editors_save_them(node, mirror):
     assert "entry" in node.cluster.p2pctl(f"--token=@{saved}", "cluster", "nodes"), "a token as it is saved"
 
 
+@pytest.mark.smoke
 def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
     install_from_conda("grpcurl", "grpcurl")
     cluster = node.cluster

@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+import pytest
+
 from harness import servers
 from harness.process import free_ports, run
 
@@ -16,6 +18,7 @@ def git(*arguments):
     return run("git", "-c", "user.name=test", "-c", "user.email=test@shop.example", *arguments)
 
 
+@pytest.mark.smoke
 def test_git_clones_what_it_has_pushed_in_chunks(pair):
     os.environ.update(GIT_CONFIG_GLOBAL=os.devnull, GIT_CONFIG_NOSYSTEM="1", GIT_TRACE_CURL_NO_DATA="1")
     port = free_ports(1)[0]

@@ -33,6 +33,7 @@ def register(pair, port):
     pair.awaits("shop.Orders", "serving")
 
 
+@pytest.mark.smoke
 def test_call_and_broadcast_show_the_details_of_an_error(pair, stack):
     def place(_, context):
         bad_request = field(1, field(1, b"sku") + field(2, b"unknown\x1b[0m"))

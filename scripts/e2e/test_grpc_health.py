@@ -34,6 +34,7 @@ def test_under_a_pattern_not_serving_stops_only_the_service_that_says_it(new_clu
     shop.awaits("pay.Cards", "sick", "well")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("service", ["", "pay.Cards"])
 def test_a_client_that_checks_health_outlasts_a_restart_of_either_node(new_cluster, stack, service):
     server = PayServer(stack, "")

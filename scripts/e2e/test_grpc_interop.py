@@ -52,7 +52,7 @@ def build(work):
     run(go, "build", "-o", f"{PROGRAMS}/", "./interop/client", "./interop/server", cwd=source)
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_grpc_interop_cases_pass_as_they_do_directly(pair):
     if not all((PROGRAMS / it).exists() for it in ("client", "server")):
         with tempfile.TemporaryDirectory() as work:

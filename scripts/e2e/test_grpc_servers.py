@@ -142,6 +142,7 @@ def call_with_reflection(pair: Pair) -> None:
         assert unknown.code().name == "NOT_FOUND", "Check of an unknown service"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["grpcio", "grpc-js"])
 def test_a_stock_server_works_with_and_without_reflection_and_gzip(pair, name, monkeypatch):
     released.protoc(f"-I{LIB}", "--python_out=.", "--grpc_python_out=.", "stock.proto")

@@ -20,6 +20,7 @@ from .support.findings import stats
 from .support.server import hang_up, respond_as_the_path_says, serve, serve_http, serve_tcp
 
 
+@pytest.mark.smoke
 def test_postgresql_has_no_errors_under_tls_or_when_queries_are_cancelled(pair, stack):
     port = pair.offer("db.orders", servers.start_postgresql(pair.cluster, stack, tls=True))
     for mode in ["require", "disable"] * 10:

@@ -71,6 +71,7 @@ def test_a_slow_check_passes_with_the_timeout_that_its_finding_suggests(pair, st
     assert urlopen(f"http://127.0.0.1:{port}/").status == 200
 
 
+@pytest.mark.smoke
 def test_a_server_that_checks_host_passes_with_the_name_that_its_finding_suggests(pair, stack):
     web = HealthPage(stack)
     web.host = "shop.example"

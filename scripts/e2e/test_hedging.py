@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import grpc
+import pytest
 
 from harness.process import PATIENCE, free_ports, wait_for
 
@@ -58,6 +59,7 @@ def test_a_slow_call_runs_on_five_instances_at_most(new_cluster, stack):
     assert 3 <= len(runs) <= 5
 
 
+@pytest.mark.smoke
 def test_a_response_ends_the_pause_after_a_pushback(new_cluster, stack):
     def get(context):
         runs.append(context)

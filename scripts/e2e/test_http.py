@@ -68,6 +68,7 @@ def test_requests_of_curl_arrive_unchanged(shop, server):
         assert Path("download").read_bytes() == data, f"a file on {server}, sent with {header}"
 
 
+@pytest.mark.smoke
 def test_behind_nginx_only_listed_names_are_served(shop):
     url = f"http://127.0.0.1:{shop.nginx}/front"
     assert curl("-Hhost: shop.example", url) == f"uvicorn|GET|/front|shop.example|{CALLER}||", "a listed name"

@@ -8,7 +8,7 @@ import pytest
 from harness import servers
 from harness.process import free_ports, run
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.heavy
 
 HERE = Path(__file__).parent
 

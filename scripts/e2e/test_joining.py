@@ -10,6 +10,7 @@ from harness.process import wait_for
 from .support.on_host import create_token, follow, refusal
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_join_writes_all_coordinators_and_fails_once_evicted(hosts):
     first, second, worker = hosts("c", "spare", "w")

@@ -21,6 +21,7 @@ def delayed_acks():
     return int(values[names.index("DelayedACKs")])
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
 def test_a_second_write_waits_for_no_delayed_ack(pair, stack, protocol):

@@ -5,6 +5,7 @@ import pytest
 from harness.process import wait_for
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_leave_names_the_services_that_no_other_host_serves(hosts):
     coordinator, worker = hosts("c-1", "w-1")

@@ -53,6 +53,7 @@ def connect(stack, port, request):
     return client
 
 
+@pytest.mark.smoke
 def test_a_new_connection_moves_from_a_vanished_provider_to_another(new_cluster, stack):
     pair = start_pair(new_cluster("entry", "provider", "other"))
     lost, kept = Feed(stack, b"l"), Feed(stack, b"k")

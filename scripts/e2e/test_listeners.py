@@ -15,6 +15,7 @@ import threading
 from pathlib import Path
 
 import grpc
+import pytest
 from websockets.sync.client import connect
 from websockets.sync.server import ServerConnection, serve
 
@@ -73,6 +74,7 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
     assert set(old.states().values()) == {"alive"}
 
 
+@pytest.mark.smoke
 def test_postgresql_executes_each_transaction_once(pair, stack):
     port = servers.start_postgresql(pair.cluster, stack)
     listener = pair.offer("db.orders", port)

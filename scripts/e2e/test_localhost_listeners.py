@@ -20,6 +20,7 @@ def greeting(host, port):
         return client.recv(5)
 
 
+@pytest.mark.smoke
 def test_a_listener_accepts_both_addresses_and_counts_them_together(pair, stack):
     port = pair.offer("db", serve_tcp(stack, greet))
     for host in "127.0.0.1", "::1":

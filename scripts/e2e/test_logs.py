@@ -17,6 +17,7 @@ def team(new_cluster):
     return Team(new_cluster)
 
 
+@pytest.mark.smoke
 def test_a_refused_token_is_logged_once_with_its_subject(pair):
     token = pair.cluster.p2pctl("token", "issue", "--subject=billing", "--scope=p2p.v1.ClusterService/ListNodes")
     pair.cluster.p2pctl("token", "revoke", "--subject=billing")

@@ -15,6 +15,7 @@ from .support.server import serve_grpc, serve_http
 from .support.web_client import post
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("stopped", ["entry", "provider"])
 def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stopped):
     pair = start_pair(new_cluster("entry", "provider", shutdown_grace="10m"))

@@ -110,6 +110,7 @@ def test_a_broken_site_fails_to_build(run_with, files, complaint):
     assert complaint in done.stderr
 
 
+@pytest.mark.smoke
 def test_the_site_shows_linked_source_files(run_with, target):
     links = "[home](../README.md#home), [folder](../.ci/), `[code](kept)`\n"
     done = run_with(BUILD, {"docs/cli.md": links, ".ci/run.sh": "sort <in\n"})

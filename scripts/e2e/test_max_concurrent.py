@@ -131,6 +131,7 @@ def failures(node):
     return {name for name, value in node.metrics().items() if value and any(label in name for label in counted)}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("protocol", ["grpc", "http", "tcp"])
 def test_a_busy_node_does_not_starve_the_others(new_cluster, stack, protocol):
     site = QueueMesh(new_cluster, stack, protocol, ["a", "b", "w"])

@@ -131,6 +131,7 @@ def test_a_coordinator_forgets_a_host_that_only_others_know(new_cluster):
     assert "gone" not in worker.states()
 
 
+@pytest.mark.smoke
 def test_a_token_with_a_pattern_makes_a_worker_ephemeral(new_cluster, binaries):
     cluster = new_cluster("c")
     first = cluster.start("c").await_ready()

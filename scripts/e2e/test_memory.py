@@ -160,7 +160,7 @@ SLOW = [("grpc", "upload"), ("http", "download"), ("http", "upload"), ("tcp", "d
 
 
 @pytest.mark.parametrize(
-    ("protocol", "direction"), [("grpc", "download"), *(pytest.param(*it, marks=pytest.mark.release) for it in SLOW)]
+    ("protocol", "direction"), [("grpc", "download"), *(pytest.param(*it, marks=pytest.mark.heavy) for it in SLOW)]
 )
 def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, direction):
     upstream, port, idle = free_ports(3)
@@ -200,7 +200,7 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
 
 
 # The HTTP library's own buffer would add about 40 KB to each stream, and exceed these limits.
-@pytest.mark.release
+@pytest.mark.heavy
 @pytest.mark.parametrize(("direction", "limit"), [("download", 44 * 1024), ("upload", 64 * 1024)])
 def test_a_stalled_http_body_takes_little_beyond_the_budget(new_cluster, direction, limit):
     streams = 500
@@ -251,6 +251,7 @@ def test_an_idle_node_reserves_little_memory(new_cluster):
     assert memory(node, "VmData") < 256 * MIB
 
 
+@pytest.mark.smoke
 def test_the_memory_of_large_messages_is_returned(new_cluster, stack):
     [port] = free_ports(1)
     upstream = serve_grpc(stack, {"shop.Files/Put": lambda message, _context: message})

@@ -39,6 +39,7 @@ def test_latency_has_requests_but_no_streams(pair, stack):
         assert 3 in bounds and [bounds[1], bounds[30], bounds[100]] == [0, 1, 1]
 
 
+@pytest.mark.smoke
 def test_a_call_is_a_success_if_its_caller_was_served(pair, stack):
     port = pair.offer("api", serve_http(stack, respond_by_path), "http")
     open_events(port).close()

@@ -37,6 +37,7 @@ def test_metrics_users_may_scrape_and_do_nothing_else(new_cluster):
     assert {get(port, path) for path in SCRAPES[::2]} <= {401, 403}
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_only_loopback_reads_metrics_without_credentials(hosts):
     node, other = hosts("c", "w")

@@ -3,6 +3,8 @@
 import signal
 import subprocess
 
+import pytest
+
 from harness.nodes import await_alive, program
 from harness.process import wait_for
 
@@ -62,6 +64,7 @@ def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_c
     assert min(map(saving, nodes[1:])) > 1 / 3
 
 
+@pytest.mark.smoke
 def test_a_coordinator_of_the_latest_release_trusts_new_members_with_named_listeners(new_cluster, released_binaries):
     cluster = new_cluster("c", "new")
     await_alive([cluster.start("c", program(released_binaries, "p2p-node")), cluster.start("new")])

@@ -32,6 +32,7 @@ def programs():
     servers.install_redis()
 
 
+@pytest.mark.smoke
 def test_a_name_works_at_once_returns_after_a_rewrite_and_goes_with_its_listener(programs, hosts):
     db, web = hosts("db-1", "web-1")
     before = hosts_file(web)

@@ -24,7 +24,7 @@ from harness.nat import (
 )
 from harness.process import run, wait_for
 
-pytestmark = [pytest.mark.namespaces, pytest.mark.usefixtures("network")]
+pytestmark = [pytest.mark.nat, pytest.mark.namespaces, pytest.mark.usefixtures("network")]
 AT_DESK = [("p2p-target-node", "desk")]
 
 

@@ -46,6 +46,7 @@ def test_a_command_whose_handshake_stalls_names_the_mtu(new_cluster, stack, comm
     assert ended.returncode == 8 and "MTU" in ended.stderr and "middlebox" in ended.stderr
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 @pytest.mark.parametrize("has_vpn", [False, True])
 def test_an_outbound_only_host_follows_a_new_lease_on_its_lan(new_cluster, stack, has_vpn):

@@ -14,6 +14,7 @@ from .support.load import load
 from .support.shop import TIMEOUT, Shop, post, post_once
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("is_relayed", [False, True])
 def test_a_request_reaches_its_database_while_the_node_restarts(new_cluster, stack, is_relayed):
     shop = Shop(new_cluster, stack, "app", is_relayed)

@@ -20,7 +20,7 @@ from ledger import Ledger
 
 from .support import panels
 
-pytestmark = [pytest.mark.namespaces, pytest.mark.release]
+pytestmark = [pytest.mark.namespaces, pytest.mark.heavy]
 
 PROGRAM = f"{sys.executable} {ROOT}/scripts/samples/three_protocols.py"
 SERVICES = {"demo.Grpc": "grpc", "demo-http": "http", "demo-tcp": "tcp"}

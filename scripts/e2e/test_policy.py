@@ -19,6 +19,7 @@ def site(new_cluster):
     return start_with_outbound_workers(new_cluster)
 
 
+@pytest.mark.smoke
 def test_diff_apply_and_rollback_name_a_connected_client_that_they_cut_off(pair, database, stack):
     cluster = pair.cluster
     connection = stack.enter_context(socket.create_connection(("127.0.0.1", database)))

@@ -69,6 +69,7 @@ def move_into_policy(site):
     assert [(it["from_policy"], it["open"]) for it in listeners(site)] == [(True, True)]
 
 
+@pytest.mark.smoke
 def test_a_connection_outlasts_the_move_a_reload_another_policy_and_a_restart(site):
     connection = site.connect()
     move_into_policy(site)

@@ -135,6 +135,7 @@ def test_ten_deploys_of_each_only_server_fail_no_call(pair, stack, pool):
     assert len(Path("served").read_text().split()) == counts[0] + counts[3]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("health", ["tcp", "none"])
 def test_a_request_waits_for_a_server_that_was_not_drained(pair, stack, pool, health):
     """Without checks, the entry node never hears that the server is gone, and sends the request until it is taken."""
@@ -290,7 +291,7 @@ def test_a_busy_server_without_a_queue_timeout_sheds_its_load(pair, stack, pool)
     assert [it.result() for it in requests] == [204] * 2
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_a_line_that_does_not_empty_for_a_minute_is_a_finding(pair, stack, pool):
     web = BusyService(pair, stack)
     requests = [pool.submit(post, web.port) for _ in range(6)]

@@ -50,6 +50,7 @@ def test_a_server_that_is_too_busy_to_describe_itself_serves_and_is_asked_again(
     wait_for(lambda: "pay.Cards/Do" in shop.methods(), "the schema", pause=0.2)
 
 
+@pytest.mark.smoke
 def test_node_js_gets_its_schema_although_it_declares_no_imports(pair):
     install_from_npm(TOOLS / "npm", GRPC_JS)
     Path("orders.proto").write_text(ORDERS)

@@ -86,6 +86,7 @@ def test_the_log_names_who_has_changed_a_registration(pair, register):
         assert change in by_admin
 
 
+@pytest.mark.smoke
 def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair, register, released_binaries):
     assert "check_bodies is for `protocol: http`" in register("--no-check-bodies")
     register("--standby")

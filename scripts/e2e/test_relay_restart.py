@@ -25,6 +25,7 @@ from .support.tcp_mesh import (
 )
 
 
+@pytest.mark.smoke
 def test_the_last_request_of_the_only_relay_reaches_its_database(new_cluster, stack):
     site = TcpMesh(new_cluster, stack, is_relayed=True)
     connections = [site.connect()]

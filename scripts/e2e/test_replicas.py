@@ -92,7 +92,7 @@ class Cluster:
         await_replication(replicas)
 
 
-@pytest.fixture(params=[Sentinel, Cluster, pytest.param(Mongo, marks=pytest.mark.release)])
+@pytest.fixture(params=[Sentinel, Cluster, pytest.param(Mongo, marks=pytest.mark.heavy)])
 def recipe(request):
     if request.param is Mongo:
         servers.install_from_conda("mongodb", "mongod")

@@ -118,6 +118,7 @@ def test_root_on_a_worker_gets_advice_that_helps(hosts):
     assert "on a coordinator's host" in said and "CA certificate" not in said
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_a_run_as_root_leaves_its_files_to_the_unit(hosts):
     [host] = hosts("c", audit_log="/var/lib/p2p-node/audit.jsonl")

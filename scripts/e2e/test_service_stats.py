@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 
 from harness.browser import Browser
 from harness.nodes import Cluster, Node
@@ -102,6 +103,7 @@ def check_page(cluster: Cluster, node: Node) -> None:
         assert [line for line in browser.complaints() if "401" not in line] == [], "the console"
 
 
+@pytest.mark.smoke
 def test_every_view_names_a_broken_instance_and_a_slow_caller(new_cluster, stack):
     names = ["coordinator", "entry", "provider", "bystander"]
     cluster = new_cluster(*names)

@@ -71,6 +71,7 @@ def test_connect_names_the_revocation_of_its_token(pair, database, stack):
     assert "docs.rs" not in Path("connect.log").read_text()
 
 
+@pytest.mark.smoke
 def test_a_laptop_reaches_an_http_service_with_the_token_of_its_context(team):
     Path("ci.token").write_text(team.issue("--scope shop-api"))
     context = {"name": "shop", "endpoint": team.w1.address, "ca": "../certs/ca_cert.pem", "token": "../ci.token"}

@@ -37,6 +37,7 @@ def test_the_first_steps_work_in_either_order(binaries, tmp_path, stack, folder,
     assert len(list(tmp_path.rglob("ca_key.pem"))) == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_the_advice_leads_through_a_first_and_a_second_try(binaries, tmp_path):
     def run(line, check=True):

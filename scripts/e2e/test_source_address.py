@@ -48,6 +48,7 @@ def awaits(client, line, text):
     wait_for(has_text, f"{line} prints {text!r}", pause=0.2)
 
 
+@pytest.mark.smoke
 def test_postgresql_asks_a_remote_client_for_its_password(offer, stack):
     db, web, register_and_allow = offer
     db.run("install -d -o dba data")

@@ -11,6 +11,7 @@ from harness.nodes import Cluster, program
 from harness.process import run
 
 
+@pytest.mark.smoke
 @pytest.mark.namespaces
 def test_root_uses_the_socket_while_admin_certificates_wait(hosts: Callable[..., list[Host]]) -> None:
     first, worker = hosts("c", "w")

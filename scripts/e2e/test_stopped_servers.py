@@ -29,6 +29,7 @@ def offer_closed_port(pair):
     return port, listener
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("is_local", [False, True])
 def test_a_tcp_server_is_reached_as_soon_as_its_port_is_open(pair, is_local):
     if is_local:

@@ -195,6 +195,7 @@ def test_nobody_waits_for_a_node_that_does_not_return(new_cluster, stack):
     sites["provider"].nodes["entry"].await_output("provider has not come back")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("old", ["entry", "provider"])
 def test_a_peer_of_the_latest_release_resumes_a_connection(new_cluster, stack, released_binaries, old):
     site = TcpMesh(new_cluster, stack, old={old: str(released_binaries / "p2p-node")})

@@ -13,6 +13,7 @@ def node(new_cluster):
     return new_cluster("entry", rate_limit_enabled=False).start("entry").await_ready()
 
 
+@pytest.mark.smoke
 def test_openssl_and_curl_negotiate_only_sound_tls(node):
     cluster = node.cluster
     ca = cluster.certificate("ca")

@@ -280,6 +280,7 @@ def test_the_rules_in_force_are_listed_with_their_files(site, stack):
     assert listed() == both[:1]
 
 
+@pytest.mark.smoke
 def test_a_real_provider_rotates_its_key_and_goes_down(site):
     install_from_npm(TOOLS / "oidc", ["oidc-provider@9.17.0"])
     provider = Provider(site.cluster)

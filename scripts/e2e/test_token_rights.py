@@ -70,6 +70,7 @@ def test_no_other_scope_gains_a_right(team):
     assert team.status(token, "p2p.v1.AuthService/IssueToken", mixture) == grpc.StatusCode.INVALID_ARGUMENT
 
 
+@pytest.mark.smoke
 def test_a_deployer_changes_only_its_service(team):
     token = team.issue(FLAGS["deploy"])
     for at, node in (None, "--node w1"), (team.socket, ""):

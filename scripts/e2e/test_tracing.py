@@ -17,6 +17,7 @@ def cluster(new_cluster):
     return new_cluster("entry", "traced", rate_limit_enabled=False)
 
 
+@pytest.mark.smoke
 def test_traces_reach_a_collector_that_wants_a_certificate_and_a_pause(cluster):
     arrivals: list[float] = []
 

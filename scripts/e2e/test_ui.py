@@ -28,6 +28,7 @@ def await_texts(browser, selector, *texts):
     wait_for(lambda: all(it in (browser.text(selector) or "") for it in texts), f"{selector}: {texts}", 60, 0.5)
 
 
+@pytest.mark.smoke
 def test_the_page_leads_with_an_outage_and_its_fix(pair, stack, tmp_path):
     names = "db.orders", "db.staging", "db.cache", "shop-api"
     servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in names]

@@ -44,6 +44,7 @@ def test_curl_calls_with_json_under_a_public_certificate(stock):
         assert run(*call, "{}") == '{"code":"invalid_argument","message":"which item?"} 400', f"curl {version}"
 
 
+@pytest.mark.smoke
 def test_buf_curl_calls_by_each_protocol_and_streaming_kind(stock):
     url, token, _, _ = stock
 

@@ -17,7 +17,7 @@ DavLockDB locks
 """
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_litmus_judges_a_webdav_server_as_it_does_directly(pair):
     usr = servers.unpack_with_dependencies("litmus")
     os.environ.update(TESTROOT=f"{usr}/libexec/litmus", HTDOCS=f"{usr}/share/litmus/htdocs")
@@ -37,7 +37,7 @@ def test_litmus_judges_a_webdav_server_as_it_does_directly(pair):
     assert through_nodes == direct
 
 
-@pytest.mark.release
+@pytest.mark.heavy
 def test_rclone_stores_files_that_look_like_requests(pair):
     servers.install_from_conda("rclone", "rclone")
     files = {
