@@ -18,7 +18,7 @@
 //! | [`stream`] | the caller's half of the peer stream |
 //! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
-//! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
+//! | [`head`] [`lookup`] [`status`] | limits of headers; quick lookups of their names; statuses of servers that do not follow the specification |
 //! | [`cork`] [`read_ahead`] [`tap`] [`lane`] | byte streams that batch writes, batch reads or inspect them; the runtime of a connection |
 //! | `tls` | the key exchange groups of all TLS connections |
 //! | `arena` | short byte strings without an allocation of their own |
@@ -46,6 +46,7 @@ pub mod interfaces;
 pub mod lane;
 pub mod last_use;
 pub mod liveness;
+pub mod lookup;
 pub mod outgoing;
 pub mod pool;
 pub mod pump;

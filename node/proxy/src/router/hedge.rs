@@ -9,7 +9,7 @@ use super::{
 };
 use http::{HeaderMap, HeaderName};
 use p2p_balancer::{Attempts, Condition, Progress, RetryReason};
-use p2p_transport::liveness::Liveness;
+use p2p_transport::{liveness::Liveness, lookup::Lookup as _};
 use tokio::time::Instant;
 
 /// Tells a provider with several instances how often it may hedge.
@@ -140,5 +140,5 @@ impl Call<'_> {
 
 /// Removes [`HEDGES`] from `headers`, and returns its number.
 fn take_lent_hedges(headers: &mut HeaderMap) -> Option<u32> {
-    headers.remove(HEDGES)?.to_str().ok()?.parse().ok()
+    headers.take_out(HEDGES)?.to_str().ok()?.parse().ok()
 }

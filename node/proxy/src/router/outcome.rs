@@ -4,7 +4,10 @@ use super::queue::TICKETS;
 use crate::insight::reason_in;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use p2p_balancer::{RetryReason, backlog::QueueDepth};
-use p2p_transport::error::{Fault, Reason, attempt_outcome};
+use p2p_transport::{
+    error::{Fault, Reason, attempt_outcome},
+    lookup::Lookup as _,
+};
 use p2p_types::outcome::CallOutcome;
 use std::time::Duration;
 use tonic::{Code, body::Body};
@@ -54,7 +57,7 @@ impl AttemptError {
     }
 
     pub(super) fn is_cut_by_server(&self) -> bool {
-        self.result.as_ref().is_ok_and(|response| response.headers().contains_key(CUT))
+        self.result.as_ref().is_ok_and(|response| response.headers().has(CUT))
     }
 
     /// Whether the caller should get this error rather than an `earlier` one. The later error wins, except that the caller must

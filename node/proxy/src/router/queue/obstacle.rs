@@ -3,7 +3,10 @@
 use crate::{insight::reason_in, router::dispatch::Routed};
 use http::HeaderName;
 use p2p_balancer::backlog::QueueDepth;
-use p2p_transport::error::{Reason, UNPROCESSED};
+use p2p_transport::{
+    error::{Reason, UNPROCESSED},
+    lookup::Lookup as _,
+};
 use p2p_types::{NodeId, lock};
 use std::sync::Mutex;
 
@@ -51,9 +54,7 @@ impl Obstacle {
     pub(super) fn of(result: &Routed, pass: &Pass) -> Option<Self> {
         let reason = match result {
             Err(fault) => fault.reason,
-            Ok((response, _)) if response.headers().contains_key(UNPROCESSED) => {
-                reason_in(response.headers())?
-            }
+            Ok((response, _)) if response.headers().has(UNPROCESSED) => reason_in(response.headers())?,
             Ok(_) => return None,
         };
         if reason == Reason::ProviderBusy {

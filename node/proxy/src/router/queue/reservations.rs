@@ -4,6 +4,7 @@ use super::QUEUED;
 use crate::upstream::UpstreamCall;
 use http::HeaderMap;
 use p2p_balancer::backlog::RESERVATION_LIFETIME;
+use p2p_transport::lookup::Lookup as _;
 use p2p_types::{NodeId, lock};
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -41,7 +42,7 @@ impl Reservations {
 
     /// Takes the slot that the `headers` of a call from `entry_node` name, if that is still reserved for it.
     pub(super) fn redeem(&self, headers: &HeaderMap, entry_node: &NodeId) -> Option<UpstreamCall> {
-        let id = headers.get(QUEUED)?.to_str().ok()?.parse().ok()?;
+        let id = headers.value(QUEUED)?.to_str().ok()?.parse().ok()?;
         match lock(&self.0).entry(id) {
             Entry::Occupied(found) if found.get().entry_node == *entry_node => Some(found.remove().slot),
             Entry::Occupied(_) | Entry::Vacant(_) => None,

@@ -3,6 +3,7 @@
 use super::SubsetIndex;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_policy::Labels;
+use p2p_transport::lookup::Lookup as _;
 
 /// Marks a forwarded call that follows a route. The first value is the index of the drawn subset, and the second its labels as
 /// JSON.
@@ -21,6 +22,9 @@ pub(in crate::router) struct DrawnSubset {
 impl DrawnSubset {
     /// Removes [`SUBSET`] from `headers`, and reads it.
     pub(in crate::router) fn take(headers: &mut HeaderMap) -> Option<Self> {
+        if !headers.has(SUBSET) {
+            return None;
+        }
         let mut values = headers.get_all(SUBSET).iter();
         let index = values.next()?.to_str().ok().and_then(|text| text.parse().ok());
         let labels = values.next().cloned();
