@@ -1,5 +1,6 @@
 mod decisions;
 mod model;
+mod open_calls;
 
 use super::{bearer::TokenFinder, *};
 use crate::token::tests::{Coordinator, NOW};
