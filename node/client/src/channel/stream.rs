@@ -211,7 +211,7 @@ impl Authorized {
         };
         let (hello, frames) = tokio::time::timeout(HELLO_TIMEOUT, greeted).await.ok()??;
         let entry = Entry {
-            asking: OutboundHalf::new(&peer, hello.calls_max, queue),
+            asking: OutboundHalf::new(&peer, &hello, queue),
             closing: AtomicBool::new(false),
             over: AtomicBool::new(false),
             made: AtomicU64::new(0),

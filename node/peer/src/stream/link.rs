@@ -9,7 +9,7 @@ use p2p_transport::{
     liveness::Liveness,
     seldom::seldom,
     shutdown::Phase,
-    stream::{FRAME_MAX, OutboundHalf, Outflow, Queue, queue},
+    stream::{FRAME_MAX, OutboundHalf, Outflow, Queue, TOKEN_SLOTS, queue},
 };
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Status, Streaming};
@@ -89,7 +89,7 @@ pub(super) struct Peer<'a> {
 pub(super) fn greeting(serving: &Serving) -> (Queue, Outflow) {
     let (queue, flow) = queue();
     let address = serving.address.to_string();
-    let hello = PeerHello { address, calls_max: CALLS_MAX, features: Vec::new() };
+    let hello = PeerHello { address, calls_max: CALLS_MAX, features: vec![TOKEN_SLOTS.to_owned()] };
     queue.send(0, Kind::Hello(hello), None);
     (queue, flow)
 }
@@ -129,7 +129,7 @@ pub(super) async fn greet(
     };
     match first {
         Ok(hello) => {
-            let asking = OutboundHalf::new(name, hello.calls_max, queue);
+            let asking = OutboundHalf::new(name, &hello, queue);
             let shared = Shared::new(asking, serving, connection, stream_client, dialled, metrics.clone());
             Ok(Opened { shared, address: hello.address, frames })
         }

@@ -12,7 +12,7 @@ use p2p_transport::{
     calls::{CALLS_MAX, Served, Violation},
     lane::Lane,
     liveness::Liveness,
-    stream::{Carrier, Excess, OutboundHalf, lock, request},
+    stream::{Carrier, Excess, OutboundHalf, ReceivedTokens, lock, request},
 };
 use std::{
     fmt,
@@ -29,6 +29,8 @@ pub struct Shared {
     /// The calls that this side makes, and the queue to the peer.
     pub(super) asking: OutboundHalf,
     pub(super) served: Mutex<Served<Serving>>,
+    /// The access tokens that the peer has sent for its calls.
+    tokens: Mutex<ReceivedTokens>,
     /// Limits the refusals that wait to be sent to the number of calls of an honest peer.
     refusals: Arc<Semaphore>,
     /// Whether this side has stopped making and accepting calls.
@@ -90,6 +92,7 @@ impl Shared {
         Arc::new(Self {
             asking,
             served: Mutex::new(Served::new(CALLS_MAX as usize)),
+            tokens: Mutex::default(),
             refusals: Arc::new(Semaphore::new(CALLS_MAX as usize)),
             closing: AtomicBool::new(false),
             peer_closed: AtomicBool::new(false),
@@ -165,7 +168,7 @@ impl Shared {
         if self.peer_closed.load(Ordering::Acquire) {
             return Err(Violation::AfterClosing);
         }
-        let mut request = request(call)?;
+        let mut request = request(call, &mut lock(&self.tokens))?;
         let mut may_call = true;
         if let Some(stream_client) = &self.stream_client {
             stream_client.strip(request.headers_mut());

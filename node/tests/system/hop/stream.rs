@@ -7,7 +7,7 @@ use p2p_auth::revocation::Live;
 use p2p_peer::dial;
 use p2p_proto::v1::{
     GetInfoRequest, PeerAnswer, PeerCall, PeerCancel, PeerFrame, PeerHello, PeerRefusalReason,
-    peer_frame::Kind, peer_service_client::PeerServiceClient,
+    peer_frame::Kind, peer_service_client::PeerServiceClient, revoke_token_request::What,
 };
 use p2p_transport::stream::pack;
 use prost::Message as _;
@@ -87,7 +87,7 @@ fn request(name: String) -> Kind {
     let headers =
         headers.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
     let headers = pack(&headers.into_iter().collect(), usize::MAX).expect("small");
-    Kind::Request(PeerCall { path: "/demo.v1.Greeter/SayHello".into(), headers, body })
+    Kind::Request(PeerCall { path: "/demo.v1.Greeter/SayHello".into(), headers, body, ..PeerCall::default() })
 }
 
 /// Whether a response has status OK, as a field line.
@@ -117,6 +117,39 @@ async fn either_side_sends_its_calls_over_the_stream() {
         if sent(&at_provider, Way::Stream).await >= 1.0 { Ok(()) } else { Err("passed through".to_owned()) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_token_of_a_slot_is_checked_for_every_call() {
+    let pair = Pair::start(Way::Stream).await;
+    let token = pair.client.issue("alice", &["demo.v1.Greeter/*"]).await.unwrap();
+    let mut peer = Peer::open(&pair, "p2").await.unwrap();
+    let Kind::Request(call) = request("you".to_owned()) else { unreachable!("it is a request") };
+    let mut number = 0;
+    let mut response_with = async |token: String| {
+        number += 1;
+        peer.send(number, Kind::Request(PeerCall { token_slot: 1, token: token.into(), ..call.clone() }))
+            .await;
+        let mut response = peer.respond().await.1;
+        while !response.end {
+            response = peer.respond().await.1;
+        }
+        response
+    };
+    assert!(is_ok(&response_with(format!("Bearer {token}")).await));
+    assert!(is_ok(&response_with(String::new()).await));
+
+    pair.client.revoke(What::Token(token)).await.unwrap();
+    let revoked = async {
+        loop {
+            let response = response_with(String::new()).await;
+            if !is_ok(&response) {
+                return response;
+            }
+        }
+    };
+    let refusal = tokio::time::timeout(TIMEOUT, revoked).await.expect("the revocation arrives");
+    assert!(String::from_utf8_lossy(&refusal.headers).contains("revoked"), "{refusal:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,13 +4,14 @@ use super::{
     Carrier, PeerStream,
     asking::Excess,
     frame::{self, Packed, RESPONSE_HEADERS_MAX, unpack},
+    tokens::TOKEN_MAX,
 };
 use crate::{
     calls::{Grants, HEADERS_MAX, REQUEST_MAX, cost},
     flow::{Budget, Charge, Loan, MERGED_BELOW},
 };
 use bytes::Bytes;
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use p2p_proto::v1::{PeerAnswer, PeerCancel, PeerRefusalReason, peer_frame::Kind};
 use std::{
@@ -94,6 +95,16 @@ impl<C: Carrier> PeerStream<C> {
         self.call_packed(&Packed::of(request)).await
     }
 
+    /// Packs `request` for this stream alone. `token` is the last value of its `authorization`, if that is an access token.
+    pub fn pack(&self, request: &Request<Bytes>, token: Option<&HeaderValue>) -> Packed {
+        match token {
+            Some(token) if self.0.asking().has_token_slots && token.len() <= TOKEN_MAX => {
+                Packed::with_token_apart(request, Some(token))
+            }
+            Some(_) | None => Packed::of(request),
+        }
+    }
+
     /// [`Self::call`] for a request that is already packed.
     pub async fn call_packed(&self, request: &Packed) -> Result<Response<ResponseBody<C>>, Unanswered> {
         let carrier = &self.0;
@@ -119,7 +130,7 @@ impl<C: Carrier> PeerStream<C> {
 /// Sends a call, if there is room.
 fn send<C: Carrier>(
     carrier: &Arc<C>,
-    Packed { call, head_size }: &Packed,
+    Packed { call, token, head_size }: &Packed,
 ) -> Result<(InFlight<C>, oneshot::Receiver<Reply>), Excess> {
     let asking = carrier.asking();
     if call.body.len() > REQUEST_MAX {
@@ -129,7 +140,8 @@ fn send<C: Carrier>(
         return Err(Excess::Headers);
     }
     let slot = asking.calls.clone().try_acquire_owned().map_err(|_| Excess::Calls)?;
-    let room = frame::room(call.headers.len() + call.body.len());
+    let token_size = token.as_ref().map_or(0, HeaderValue::len);
+    let room = frame::room(call.headers.len() + token_size + call.body.len());
     let room = asking.room().clone().try_acquire_many_owned(room).map_err(|_| Excess::Bytes)?;
     let (waiter, reply) = oneshot::channel();
     let mut book = asking.book();
@@ -140,8 +152,12 @@ fn send<C: Carrier>(
         return Err(Excess::Body);
     }
     let number = book.asked.open(Waiter::Head(waiter));
-    // Queued under the lock, so that calls leave in the order of their numbers, and none after the closing frame.
-    asking.queue.send(number, Kind::Request(call.clone()), Some(room));
+    let mut call = call.clone();
+    if let Some(token) = token {
+        book.tokens.assign(token, &mut call);
+    }
+    // Queued under the lock, so that calls leave in the order of their numbers and tokens, and none after the closing frame.
+    asking.queue.send(number, Kind::Request(call), Some(room));
     drop(book);
     carrier.sent();
     Ok((InFlight { carrier: carrier.clone(), number, slot: Some(slot) }, reply))

@@ -4,10 +4,11 @@ use super::{
     ask::{Lost, Queued, Reply, Waiter},
     lock,
     queue::Queue,
+    tokens::{SentTokens, TOKEN_SLOTS},
 };
 use crate::calls::{Arrival, CALLS_MAX, OutboundCalls, Part, Violation};
 use bytes::Bytes;
-use p2p_proto::v1::{PeerAnswer, PeerClosing, PeerRefusalReason, peer_frame::Kind};
+use p2p_proto::v1::{PeerAnswer, PeerClosing, PeerHello, PeerRefusalReason, peer_frame::Kind};
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex, MutexGuard},
@@ -51,6 +52,7 @@ pub(super) struct Book {
     pub(super) asked: OutboundCalls<Waiter>,
     /// No more calls are made, and the peer has been told.
     pub(super) closed: bool,
+    pub(super) tokens: SentTokens,
     /// When methods last had a large response, by their path.
     large: HashMap<Bytes, Instant>,
 }
@@ -74,6 +76,8 @@ impl Book {
 #[derive(Debug)]
 pub struct OutboundHalf {
     pub(super) peer: Arc<str>,
+    /// Whether the peer keeps access tokens in slots.
+    pub(super) has_token_slots: bool,
     book: Mutex<Book>,
     pub(super) queue: Queue,
     /// One permit per call that may be in flight.
@@ -84,13 +88,14 @@ pub struct OutboundHalf {
 }
 
 impl OutboundHalf {
-    /// No calls yet. `peer` is its name in errors, `calls_max` its limit of calls in flight, `queue` the queue towards it.
-    pub fn new(peer: &str, calls_max: u32, queue: Queue) -> Self {
+    /// No calls yet. `peer` is its name in errors, `hello` what it has announced, `queue` the queue towards it.
+    pub fn new(peer: &str, hello: &PeerHello, queue: Queue) -> Self {
         Self {
             peer: peer.into(),
+            has_token_slots: hello.features.iter().any(|feature| feature == TOKEN_SLOTS),
             book: Mutex::default(),
             queue,
-            calls: Arc::new(Semaphore::new(calls_max.min(CALLS_MAX) as usize)),
+            calls: Arc::new(Semaphore::new(hello.calls_max.min(CALLS_MAX) as usize)),
             room: Arc::new(Semaphore::new(ROOM)),
             grants: Arc::new(Semaphore::new(GRANTS_MAX)),
         }

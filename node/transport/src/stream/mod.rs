@@ -9,6 +9,7 @@
 //! | `ask` | a call and its response |
 //! | `frame` | conversion between HTTP and frames |
 //! | `queue` | outgoing frames |
+//! | `tokens` | access tokens that travel only once |
 //!
 //! The rules for calls and credit are in `crate::calls`, the provider's side, which only nodes have, in
 //! `p2p_node::peer::stream`.
@@ -17,11 +18,13 @@ mod ask;
 mod asking;
 mod frame;
 mod queue;
+mod tokens;
 
 pub use ask::Unanswered;
 pub use asking::{Excess, OutboundHalf};
 pub use frame::{FRAME_MAX, Packed, RESPONSE_HEADERS_MAX, pack, request, room};
 pub use queue::{Outflow, Queue, queue};
+pub use tokens::{ReceivedTokens, TOKEN_SLOTS};
 
 pub use p2p_types::lock;
 
