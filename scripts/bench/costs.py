@@ -10,13 +10,14 @@ import os
 import shutil
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
 from harness import h2load, instructions, proxy_pairs, servers
+from harness.http_nodes import ORDINARY_HEADERS
 from harness.instructions import PATIENCE
 from harness.nodes import Cluster, Node, binaries, program
 from harness.process import expect, free_ports, main_with
@@ -38,9 +39,11 @@ def start_servers(cluster: Cluster) -> list[dict[str, object]]:
     cluster.run("echo", [program(cluster.folder, "p2p-echo"), f"127.0.0.1:{grpc}"])
     servers.start_nginx(cluster, http, f"keepalive_requests 1000000000; return 200 {BODY};")
     schema: dict[str, object] = {"proto": [str(proto)], "health": "tcp", "reflection": False}
+    api = {"upstream": f"http://127.0.0.1:{http}", "protocol": "http"}
     return [
         {"name": SERVICE, "upstream": f"http://127.0.0.1:{grpc}", **schema},
-        {"name": "bench.api", "upstream": f"http://127.0.0.1:{http}", "protocol": "http"},
+        {"name": "bench.api", **api},
+        {"name": "bench.shared", "share_connections": True, **api},
         {"name": "bench.cache", "upstream": f"tcp://127.0.0.1:{servers.start_redis(cluster)}"},
     ]
 
@@ -62,10 +65,10 @@ def send_grpc(cluster: Cluster, address: str, options: list[str], calls: int) ->
     expect(load.send(calls, load.at, patience=PATIENCE)[1], calls * (5 + len(BODY)), "the bytes of the responses")
 
 
-def send_http(port: int, reconnects: bool, requests: int) -> None:
+def send_http(port: int, requests: int, reconnects: bool = False, headers: Mapping[str, str] | None = None) -> None:
     with closing(HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
         for _ in range(requests):
-            connection.request("GET", "/a")
+            connection.request("GET", "/a", headers=headers or {})
             expect(connection.getresponse().read().decode(), BODY, "the response")
             if reconnects:
                 connection.close()
@@ -82,13 +85,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
     parser.add_argument("--profiles", type=Path, metavar="DIR", help="keep the files for callgrind_annotate here")
+    parser.add_argument("--rows", type=int, nargs="+", metavar="NUMBER", help="only these, counted from 1")
     arguments = parser.parse_args()
     if not instructions.available():
         sys.exit(1)
-    grpc, http, tcp = free_ports(3)
+    grpc, http, shared, tcp = free_ports(4)
     listeners = [
         {"listen": f"127.0.0.1:{grpc}"},
         {"listen": f"127.0.0.1:{http}", "service": "bench.api", "protocol": "http"},
+        {"listen": f"127.0.0.1:{shared}", "service": "bench.shared", "protocol": "http"},
         {"listen": f"127.0.0.1:{tcp}", "service": "bench.cache"},
     ]
     # Valgrind runs one thread at a time, so more would only make the batches of calls vary.
@@ -105,12 +110,16 @@ def main() -> None:
             "gRPC, a token at the same listener": partial(send_grpc, cluster, listener, bearer),
             "gRPC, a token at the TLS port": partial(send_grpc, cluster, nodes[0].address, bearer),
             "gRPC, a token there that HPACK has indexed": partial(send_grpc, cluster, nodes[0].address, indexed),
-            "HTTP, a kept connection": partial(send_http, http, False),
-            "HTTP, a connection per request": partial(send_http, http, True),
+            "HTTP, a kept connection": partial(send_http, http),
+            "HTTP, a kept connection, 14 headers": partial(send_http, http, headers=ORDINARY_HEADERS),
+            "HTTP, a connection per request": partial(send_http, http, reconnects=True),
+            "HTTP, the same with `share_connections`": partial(send_http, shared, reconnects=True),
             "TCP, a round trip": partial(send_tcp, tcp),
         }
         print("| call | instructions | atomic operations |\n|---|---|---|")
         for row, (what, send) in enumerate(loads.items(), 1):
+            if arguments.rows and row not in arguments.rows:
+                continue
             cost = instructions.per_request(send, nodes, instructions.CALLS if "gRPC" in what else REQUESTS)
             print(f"| {what} | {cost.instructions:,.0f} | {cost.atomic_operations:,.0f} |", flush=True)
             for node in nodes if arguments.profiles else []:

@@ -2,8 +2,9 @@
 """Measures an HTTP service through a listener and two nodes, beside two haproxies and, with --envoy, two Envoys.
 
 Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections,
-with one connection per request, and behind another nginx. The systems take turns; each figure is the median of the
-rounds. Loopback only. Needs haproxy, h2load, and nginx or else apt-get.
+with one connection per request, and behind another nginx. haproxy always shares its connections to the server among
+clients, and the nodes only in the row with `share_connections`. The systems take turns; each figure is the median of
+the rounds. Loopback only. Needs haproxy, h2load, and nginx or else apt-get.
 """
 
 import argparse
@@ -70,13 +71,20 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
     parser.add_argument("--envoy", metavar="FILE", help="compare with this Envoy, too")
     arguments = parser.parse_args()
-    server, listener = free_ports(2)
+    server, listener, shared_listener = free_ports(3)
     with Cluster(arguments.binaries or binaries(True), ["entry", "provider"]) as cluster:
         servers.start_nginx(cluster, server, f"keepalive_requests 1000000000; return 200 {BODY};")
+        upstream = f"http://127.0.0.1:{server}"
         nodes = http_nodes.start(
             cluster,
-            [{"listen": f"127.0.0.1:{listener}", "service": "bench-api", "protocol": "http"}],
-            provider=[{"name": "bench-api", "upstream": f"http://127.0.0.1:{server}"}],
+            [
+                {"listen": f"127.0.0.1:{listener}", "service": "bench-api", "protocol": "http"},
+                {"listen": f"127.0.0.1:{shared_listener}", "service": "bench-shared", "protocol": "http"},
+            ],
+            provider=[
+                {"name": "bench-api", "upstream": upstream},
+                {"name": "bench-shared", "upstream": upstream, "share_connections": True},
+            ],
         )
         ports, haproxies = tcp.start_haproxies(cluster, {"api": server}, 1000, HTTP_MODE)
         systems: list[tuple[int, Sequence[Process]]] = [(listener, [*nodes.values()]), (ports["api"], haproxies)]
@@ -86,12 +94,16 @@ def main() -> None:
         body = Path(cluster.directory, "body")
         body.write_text(BODY)
         fronts = {port: start_front(cluster, port) for port, _ in systems}
+        sharing = {port: port for port, _ in systems} | {listener: shared_listener}
+        headers = [f"--header={name}: {value}" for name, value in http_nodes.ORDINARY_HEADERS.items()]
         tcp.print_heading("CPU per request, µs", arguments.envoy)
         loads: dict[str, Callable[[int, float], int]] = {
             "GET, 64 connections": partial(keep_alive, ["-c64"]),
+            "GET with 14 headers, 64 connections": partial(keep_alive, ["-c64", *headers]),
             "POST, 64 connections": partial(keep_alive, ["-c64", f"--data={body}"]),
             "GET, one connection": partial(keep_alive, ["-c1"]),
             "GET, one connection per request": reconnect,
+            "The same with `share_connections`": lambda port, seconds: reconnect(sharing[port], seconds),
             "GET, one connection to nginx in front": lambda port, seconds: keep_alive(["-c1"], fronts[port], seconds),
         }
         for what, load in loads.items():

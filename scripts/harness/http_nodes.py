@@ -10,6 +10,21 @@ POLICY = """workloads: {app: {nodes: [entry], user: %d}}
 access: [{methods: %s, allow: ["workload:app"]}]
 providers: [{services: %s, nodes: %s}]
 """
+# As an application behind a load balancer gets them. With the two that a client adds itself, a request has 14.
+ORDINARY_HEADERS = {
+    "accept": "application/json, text/plain, */*",
+    "accept-language": "en-US,en;q=0.9",
+    "cache-control": "no-cache",
+    "cookie": "session=4f9a1c07e2b84d6a9c35f0d18b7e62aa; theme=dark",
+    "if-none-match": '"5d8c72a5edda8d6a"',
+    "pragma": "no-cache",
+    "x-forwarded-for": "203.0.113.7",
+    "x-forwarded-host": "shop.example",
+    "x-forwarded-proto": "https",
+    "x-real-ip": "203.0.113.7",
+    "x-request-id": "0b6e5f3c-7d1a-4c59-8e24-a93f61d7c0b8",
+    "x-requested-with": "XMLHttpRequest",
+}
 
 
 def start(cluster: Cluster, listeners: Entries, **providers: Entries) -> dict[str, Node]:
