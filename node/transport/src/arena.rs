@@ -10,10 +10,12 @@ const CHUNK: usize = 2048;
 
 thread_local! {
     static UNUSED: Cell<BytesMut> = Cell::default();
+    /// Empty between two calls of [`gathered`].
+    static SCRATCH: Cell<Vec<u8>> = Cell::default();
 }
 
 /// What `write` appends, for which `length` bytes are reserved.
-pub(crate) fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
+fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut unused = UNUSED.take();
     if unused.capacity() < length {
         unused = BytesMut::with_capacity(length.max(CHUNK));
@@ -21,6 +23,18 @@ pub(crate) fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes
     write(&mut unused);
     let bytes = unused.split().freeze();
     UNUSED.set(unused);
+    bytes
+}
+
+/// What `write` appends in many small pieces. Appending to a `Vec` costs a third of what it costs to a `BytesMut`, which pays for
+/// the copy.
+pub(crate) fn gathered(write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut scratch = SCRATCH.take();
+    write(&mut scratch);
+    let bytes = written(scratch.len(), |buffer| buffer.extend_from_slice(&scratch));
+    scratch.clear();
+    scratch.shrink_to(CHUNK);
+    SCRATCH.set(scratch);
     bytes
 }
 
@@ -40,7 +54,7 @@ mod tests {
     fn later_strings_leave_earlier_ones_intact() {
         let texts: Vec<_> = (0..=255).map(|byte| vec![byte; usize::from(byte) * 37 % (2 * CHUNK)]).collect();
         let cut: Vec<_> =
-            texts.iter().map(|text| written(text.len(), |buffer| buffer.extend_from_slice(text))).collect();
+            texts.iter().map(|text| gathered(|buffer| buffer.extend_from_slice(text))).collect();
         assert_eq!(cut, texts);
     }
 }

@@ -45,7 +45,7 @@ async fn awaits_the_stream(client: &Client) {
 fn a_call_through_two_nodes_makes_few_allocations() {
     const CALLS: u64 = 20;
     const ROUNDS: usize = 25;
-    // 73, and a few more whenever a response arrives in parts.
+    // 77, and a few more whenever a response arrives in parts.
     const ALLOCATIONS_MAX: u64 = 80;
     let (certificates, state) =
         (Certificates::new(&["c1:coordinator", "w1:worker"]), tempfile::tempdir().unwrap());
