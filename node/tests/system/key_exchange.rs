@@ -118,6 +118,15 @@ async fn served<F: Future>(
     seen
 }
 
+#[test]
+fn our_clients_prefer_aes_128_and_accept_all_default_suites() {
+    let ours = &p2p_identity::tls::provider().cipher_suites;
+    assert_eq!(ours[0].suite(), rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    for suite in aws_lc_rs::DEFAULT_CIPHER_SUITES {
+        assert!(ours.contains(suite), "{suite:?}");
+    }
+}
+
 #[tokio::test]
 async fn our_clients_send_a_hybrid_share_and_an_x25519_share() {
     let certificates = Certificates::new(&["w1:worker"]);

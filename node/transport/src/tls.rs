@@ -1,11 +1,11 @@
-//! The key exchange groups of all TLS connections. They are listed here, because rustls's defaults change between
-//! its releases.
+//! The key exchange groups and cipher suites of all TLS connections. They are listed here, because rustls's defaults
+//! change between its releases.
 
 use rustls::{
-    NamedGroup,
+    NamedGroup, SupportedCipherSuite,
     crypto::{
         CryptoProvider, SupportedKxGroup,
-        aws_lc_rs::{self, kx_group},
+        aws_lc_rs::{self, cipher_suite, kx_group},
     },
 };
 use std::sync::{Arc, LazyLock};
@@ -13,6 +13,20 @@ use std::sync::{Arc, LazyLock};
 /// The groups that cost little CPU time. A client sends key shares for the first two.
 static FAST_GROUPS: [&dyn SupportedKxGroup; 3] =
     [kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
+
+/// AES-128 comes first, as in Go and BoringSSL: it has 10 rounds where AES-256 has 14, and encryption is the largest cost of a
+/// bulk transfer outside the kernel. A server follows the order of its client.
+static CIPHER_SUITES: [SupportedCipherSuite; 9] = [
+    cipher_suite::TLS13_AES_128_GCM_SHA256,
+    cipher_suite::TLS13_AES_256_GCM_SHA384,
+    cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+    cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    cipher_suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+    cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+];
 
 static FAST_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| provider_of(FAST_GROUPS.to_vec()));
 
@@ -31,7 +45,8 @@ pub const STALLED: &str = "TCP connects, but the TLS handshake gets no response.
 pub const STALL_ADVICE: &str = "Lower the MTU of this host's interface, or let the router clamp TCP's MSS";
 
 fn provider_of(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() })
+    let cipher_suites = CIPHER_SUITES.to_vec();
+    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..aws_lc_rs::default_provider() })
 }
 
 /// The provider with all our groups: the fast ones, and then P-384.
