@@ -68,6 +68,17 @@ fn allow_lists_the_announcers_or_asks_for_the_providers() {
 }
 
 #[test]
+fn allow_finds_a_service_that_was_just_registered() {
+    let (host, server) = with_database();
+    // The node delays the publication of a change that follows another.
+    for name in ["cache", "queue", "search"] {
+        let upstream = server.local_addr().unwrap();
+        host.works(&host.as_admin(&format!("services register {name} --upstream tcp://{upstream}")));
+    }
+    assert!(notes(&host, "policy allow search --caller ci").contains("Only c-1 may provide search"));
+}
+
+#[test]
 fn an_older_grant_is_reported_and_stands_in_the_way_of_no_removal_or_rollback() {
     let (host, _server) = with_database();
     let rules = "access: [{methods: [db/*, '*'], allow: [ci, ops]}]\n";

@@ -11,8 +11,14 @@ use p2p_policy::NameGlob;
 use p2p_proto::v1::UncoveredService;
 use p2p_types::scope::MethodGlob;
 use p2pctl_edit::policy::{Draft, listed};
+use std::time::Duration;
 
 const PASS_PROVIDERS: &str = "Add --providers with the nodes that may provide it, such as --providers 'db-*'";
+
+/// The delays before the coordinator is asked again about a service that no member announces. `services register` returns before
+/// gossip has spread the service, and a script runs `policy allow` right after it.
+const GOSSIP_DELAYS: [Duration; 3] =
+    [Duration::from_millis(200), Duration::from_millis(800), Duration::from_secs(2)];
 
 /// The service, the package or the `*` of `methods`, as `providers` writes it.
 pub(super) fn name_of(methods: &MethodGlob) -> String {
@@ -36,7 +42,15 @@ pub(super) async fn add_announcers(
     // A token that may only change the policy cannot list the members, so the coordinator names them.
     let document = draft.finish().map_err(refused)?;
     let check = async |connection: &Connection| connection.check_policy(&document).await;
-    for service in session.at_any_coordinator(output, check).await?.uncovered {
+    let mut uncovered = session.at_any_coordinator(output, check).await?.uncovered;
+    for delay in GOSSIP_DELAYS {
+        if uncovered.iter().all(|service| !service.nodes.is_empty()) {
+            break;
+        }
+        tokio::time::sleep(delay).await;
+        uncovered = session.at_any_coordinator(output, check).await?.uncovered;
+    }
+    for service in uncovered {
         if required.iter().any(|name| name.as_str() == service.name) {
             draft.provide(&service.name, &lasting_nodes(&service)?).map_err(refused)?;
         }
