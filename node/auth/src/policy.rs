@@ -1,7 +1,7 @@
 //! Decides who may call a built-in method. `enforce.rs` does that for user services.
 //!
-//! If a rule of the node's `access:` matches the method, that rule alone decides. A method that is a newer form of another
-//! also goes by the rules for that one (`SUCCESSORS`). Without a rule, any of these grants admits:
+//! If a rule of the node's `access:` matches the method, that rule alone decides. The four methods that register a service share
+//! their rules, and `Lease` also follows the rules of `SetServiceState`. Without a rule, any of these grants admits:
 //!
 //! | grant | who | which methods |
 //! |---|---|---|
@@ -27,8 +27,6 @@ use p2p_types::{NodeId, Principal, method::is_reserved};
 
 const REGISTER_SERVICE: &str = "p2p.v1.RegistryService/RegisterService";
 const REGISTER_UPSTREAM: &str = "p2p.v1.RegistryService/RegisterUpstream";
-const REGISTER_WITH_SETTINGS: &str = "p2p.v1.RegistryService/RegisterWithSettings";
-const REGISTER_WITH_OPTIONS: &str = "p2p.v1.RegistryService/RegisterWithOptions";
 const GENERIC_CALL: &str = "p2p.v1.RpcService/Call";
 
 /// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
@@ -39,14 +37,16 @@ pub(super) const OPERATOR_ACTS: [&str; 4] = [
     "p2p.v1.RegistryService/EndStreams",
 ];
 
-/// Methods that do nothing harmful beyond an older one, each with that one. An operator's rule for the older method must go on
-/// working when p2pctl starts to call the newer. The newest come first, so that a chain can be followed in one pass.
-const SUCCESSORS: [(&str, &str); 3] = [
-    // `SetServiceState` drains an instance for good, and a lease drains it for a while.
-    (rights::LEASE, rights::SET_SERVICE_STATE),
-    (REGISTER_WITH_OPTIONS, REGISTER_WITH_SETTINGS),
-    (REGISTER_WITH_SETTINGS, REGISTER_UPSTREAM),
+/// The methods that register a service. They are one action, so a rule for any of them applies to all.
+const REGISTER_METHODS: [&str; 4] = [
+    REGISTER_SERVICE,
+    REGISTER_UPSTREAM,
+    "p2p.v1.RegistryService/RegisterWithSettings",
+    "p2p.v1.RegistryService/RegisterWithOptions",
 ];
+
+/// The methods whose rules apply to `Lease`. It drains an instance for a while, which `SetServiceState` does for good.
+const LEASE_METHODS: [&str; 2] = [rights::SET_SERVICE_STATE, rights::LEASE];
 
 /// Checks whether `caller` may use the method `path` of the class `access`. A refusal calls it `what`.
 pub(super) fn authorize(
@@ -56,38 +56,28 @@ pub(super) fn authorize(
     path: &str,
     what: &str,
 ) -> Result<(), Fault> {
-    let judged_as = oldest_form(rules, path);
-    let decision = authorize_method(rules, caller, access, judged_as, what);
-    // `RegisterUpstream` is no mere successor of `RegisterService`: it can also make the node present a client certificate.
-    // The callers of `RegisterService` get a second chance here, and `authorize_upstream_key` denies them that one option.
-    let is_upstream_refused = judged_as == REGISTER_UPSTREAM && decision.is_err();
-    if is_upstream_refused && !has_own_rule(rules, REGISTER_UPSTREAM, REGISTER_SERVICE) {
-        return authorize_method(rules, caller, access, REGISTER_SERVICE, REGISTER_SERVICE);
+    if REGISTER_METHODS.contains(&path) {
+        let method = first_with_rule(rules, &REGISTER_METHODS).unwrap_or(REGISTER_SERVICE);
+        // The refusal names the method that an operator would write into a rule.
+        return authorize_method(rules, caller, access, method, method);
     }
-    decision
+    if path == rights::LEASE {
+        let method = first_with_rule(rules, &LEASE_METHODS).unwrap_or(rights::SET_SERVICE_STATE);
+        return authorize_method(rules, caller, access, method, what);
+    }
+    authorize_method(rules, caller, access, path, what)
 }
 
-/// The method whose rules decide about `path`: its oldest form in [`SUCCESSORS`], unless a newer form has a rule of its own.
-fn oldest_form<'a>(rules: &AccessRules, mut path: &'a str) -> &'a str {
-    for (newer, older) in SUCCESSORS {
-        if path == newer && !has_own_rule(rules, newer, older) {
-            path = older;
-        }
-    }
-    path
-}
-
-/// Whether the first rule that matches either method matches only the `newer` one.
-fn has_own_rule(rules: &AccessRules, newer: &str, older: &str) -> bool {
+/// Which of `methods` is matched by the earliest rule that matches any of them.
+fn first_with_rule(rules: &AccessRules, methods: &[&'static str]) -> Option<&'static str> {
     for rule in rules.iter() {
-        if rule.methods.matches(older) {
-            return false;
-        }
-        if rule.methods.matches(newer) {
-            return true;
+        for method in methods {
+            if rule.methods.matches(method) {
+                return Some(method);
+            }
         }
     }
-    false
+    None
 }
 
 /// Checks whether `caller` may give an upstream a client certificate. Being listed for `RegisterService` is not enough,

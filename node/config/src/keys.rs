@@ -377,7 +377,8 @@ settings! {
     /// shop.Orders/*, shop.*, *), which match the node's own services only if they name them. allow lists anonymous, authenticated, admin, node, token, SPIFFE ids
     /// (spiffe://CLUSTER/worker/*), subjects of tokens, workload:NAME, and uid:N for users of this host.
     /// Tokens never reach beyond their scope. Gossip cannot be opened, nor can admin-only methods, except that uid:N may be
-    /// listed for RegisterService, DeregisterService, SetServiceState, Examine, GetConfig and Reload. At most 64
+    /// listed for RegisterService, DeregisterService, SetServiceState, Examine, GetConfig and Reload. A rule
+    /// for RegisterService applies to all methods that register a service. At most 64
     /// rules; give every node the same ones.
     access: AccessRules = "[]", at reload;
 

@@ -108,21 +108,18 @@ impl RegistryService for Methods {
         &self,
         request: Request<RegisterWithOptionsRequest>,
     ) -> Result<Response<RegisterServiceResponse>, Status> {
-        let (_, extensions, RegisterWithOptionsRequest { registration, options, keep_health_url, .. }) =
-            request.into_parts();
-        let RegisterWithSettingsRequest { upstream, switches, .. } = registration.unwrap_or_default();
-        let request = upstream.unwrap_or_default();
+        let (_, extensions, request) = request.into_parts();
+        let registration = services::Registration::from(request);
+        let settings = &registration.settings;
         let caller = caller(&extensions)?;
-        let by = actor(&caller);
-        let name = request.service.as_ref().map_or("", |service| &service.name);
         let prefix =
-            if request.namespace.is_empty() { String::new() } else { format!("{}.", request.namespace) };
-        note(&extensions, || format!("service {prefix}{name}"));
-        if !request.tls_cert_file.is_empty() || !request.tls_key_file.is_empty() {
+            if settings.namespace.is_empty() { String::new() } else { format!("{}.", settings.namespace) };
+        note(&extensions, || format!("service {prefix}{}", registration.name));
+        if settings.client_certificate.is_some() {
             self.0.auth.authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
         }
-        let address = request.service.as_ref().map(|service| service.upstream.clone()).unwrap_or_default();
-        let registered = services::register(&self.0, request, switches, options, keep_health_url, by)
+        let address = settings.upstream.clone();
+        let registered = services::register(&self.0, registration, actor(&caller))
             .await
             .map_err(|fault| fault.to_status())?;
         note_made(&extensions, &format!("upstream {address}"));

@@ -1,8 +1,7 @@
-//! The table of a service's settings. It yields the type of an entry of `services:`, its keys, defaults, reading and showing.
+//! The table of a service's settings. It yields the type of an entry of `services:`, with its keys and defaults.
 //!
-//! A row under `@switches` is all that a new on/off setting needs: `p2pctl services register`, its request and the stored
-//! registration carry those by name. `options.rs` does the same for options with a value. The remaining rows have fields of
-//! their own in the request and in the stored registration.
+//! Configuration files, requests to register and stored registrations are all read through this table, and registrations are
+//! compared through it. So a new setting is one row here, and one flag of `p2pctl services register`.
 
 use super::{
     HEALTH_INTERVAL, HEALTH_TIMEOUT, HealthCheck, HealthHost, HealthUrl, InstanceName, SourceAddress,
@@ -20,97 +19,47 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU32, path::PathBuf, str::FromS
 const MAX_PATHS: usize = 256;
 /// The keys that say which service an entry is. They are shown first.
 const NAMING_KEYS: [&str; 3] = ["name", "instance", "namespace"];
+/// The keys that are shown even if they have their default.
+const ALWAYS_SHOWN: [&str; 3] = ["health", "health_interval", "labels"];
 
-/// An on/off setting of a service.
-#[derive(Debug)]
-pub struct Switch {
-    /// Its key in `services:`.
-    pub key: &'static str,
-    /// Its value if nobody sets it.
-    pub default: bool,
-    /// The flag of `p2pctl services register` that gives it the other value.
-    pub flag: &'static str,
-    /// The help of that flag.
-    pub help: &'static str,
-}
-
-/// Generates [`UpstreamConfig`], `KEYS` and [`SWITCHES`] from the table below.
+/// Generates [`UpstreamConfig`] and `KEYS` from the table below.
 ///
-/// A setting is `key: Type = default, read: function, show: function;`. `read` converts a YAML value to the type. `show`
-/// converts it back, or returns null to leave the key out. A switch is `key = default`, followed by whether only HTTP services
-/// may change it, and by its flag and help in `p2pctl services register`.
+/// A row is `key: Type = default, read: function, show: function;`. `read` converts a YAML value to the type, and `show`
+/// converts it back.
 macro_rules! settings {
-    (
-        $($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, read: $read:expr, show: $show:expr;)+
-        @switches
-        $(
-            $(#[$about:meta])+
-            $switch:ident = $is_on:literal, http_only: $http_only:literal, flag: $flag:literal, help: $help:literal;
-        )+
-    ) => {
+    ($($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, read: $read:expr, show: $show:expr;)+) => {
         /// An entry of `services:`.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct UpstreamConfig {
             /// Where the process listens.
             pub upstream: UpstreamAddress,
-            /// What it speaks.
+            /// The protocol that the process speaks.
             pub protocol: Protocol,
             /// The server that the scheme of `upstream` declares.
             pub database: Option<Database>,
             $($(#[$doc])+ pub $key: $type,)+
-            $($(#[$about])+ pub $switch: bool,)+
         }
 
-        const KEYS: &[&str] = &["upstream", "protocol", $(stringify!($key),)+ $(stringify!($switch),)+];
-
-        /// The on/off settings that travel by name.
-        pub const SWITCHES: &[Switch] =
-            &[$(Switch { key: stringify!($switch), default: $is_on, flag: $flag, help: $help },)+];
+        const KEYS: &[&str] = &["upstream", "protocol", $(stringify!($key),)+];
 
         impl UpstreamConfig {
             /// An entry for the process at `upstream`, with the defaults of all other settings.
             pub fn at(upstream: UpstreamAddress, protocol: Protocol) -> Self {
-                Self { upstream, protocol, database: None, $($key: $default,)+ $($switch: $is_on,)+ }
+                Self { upstream, protocol, database: None, $($key: $default,)+ }
             }
 
+            /// Reads the settings that the YAML mapping `entry` has, and leaves the others as they are.
             fn read_settings(&mut self, entry: &Value) -> Result<(), InvalidValue> {
                 $(if let Some(value) = entry.get(stringify!($key)) {
                     self.$key = $read(value)?;
                 })+
-                $(if let Some(value) = entry.get(stringify!($switch)) {
-                    self.$switch = bool::read(value)?;
-                })+
                 Ok(())
             }
 
-            /// The keys and values for [`Setting::show`]. Those that are null are left out.
-            fn show_settings(&self) -> impl Iterator<Item = (&'static str, Value)> {
-                let switches = self.changed_switches().map(|switch| (switch.key, Value::Bool(!switch.default)));
-                [$((stringify!($key), $show(&self.$key)),)+].into_iter().chain(switches)
-            }
-
-            /// The switches that do not have their default.
-            pub fn changed_switches(&self) -> impl Iterator<Item = &'static Switch> + use<> {
-                let values = SWITCHES.iter().zip([$(self.$switch,)+]);
-                values.filter(|(switch, value)| switch.default != *value).map(|(switch, _)| switch)
-            }
-
-            fn switch_mut(&mut self, key: &str) -> Option<&mut bool> {
-                match key {
-                    $(stringify!($switch) => Some(&mut self.$switch),)+
-                    _ => None,
-                }
-            }
-
-            /// The mistake if a switch is set that means nothing for the protocol.
-            pub(super) fn misplaced_switch(&self) -> Option<&'static str> {
-                if self.protocol == Protocol::Http {
-                    return None;
-                }
-                $(if $http_only && self.$switch != $is_on {
-                    return Some(concat!(stringify!($switch), " is for `protocol: http`"));
-                })+
-                None
+            /// All rows of the table, with their values in this entry.
+            fn rows(&self) -> Vec<Row> {
+                let defaults = Self::at(self.upstream.clone(), self.protocol);
+                vec![$(Row { key: stringify!($key), value: $show(&self.$key), is_default: self.$key == defaults.$key },)+]
             }
         }
     };
@@ -118,31 +67,31 @@ macro_rules! settings {
 
 settings! {
     /// A service or package pattern; `None` for each service that the descriptors or reflection list.
-    name: Option<ServiceName> = None, read: service_name, show: show_text;
+    name: Option<ServiceName> = None, read: service_name, show: show_some;
     /// Which of the service's processes on this host it is.
-    instance: InstanceName = InstanceName::default(), read: from_text, show: show_instance;
+    instance: InstanceName = InstanceName::default(), read: from_text, show: show_text;
     /// The namespace that keeps it apart from services of the same name.
-    namespace: Option<Namespace> = None, read: some_text, show: show_text;
+    namespace: Option<Namespace> = None, read: some_text, show: show_some;
     /// A file with its `FileDescriptorSet`.
     descriptors: Option<PathBuf> = None, read: some, show: Setting::show;
     /// Its .proto files, in place of `descriptors`.
-    proto: Vec<PathBuf> = Vec::new(), read: paths, show: show_paths;
+    proto: Vec<PathBuf> = Vec::new(), read: paths, show: show_list;
     /// The directories in which their imports are searched.
-    import_paths: Vec<PathBuf> = Vec::new(), read: paths, show: show_paths;
+    import_paths: Vec<PathBuf> = Vec::new(), read: paths, show: show_list;
     /// Whether its reflection is used if there are no descriptors.
-    reflection: bool = true, read: Setting::read, show: show_if_off;
+    reflection: bool = true, read: Setting::read, show: Setting::show;
     /// How its health is checked.
-    health: HealthCheck = HealthCheck::Auto, read: from_text, show: show_health;
+    health: HealthCheck = HealthCheck::Auto, read: from_text, show: show_text;
     /// Replaces the check that `health` names. If it fails, a gRPC or TCP server gets no call, and its streams end; see `fence`.
-    health_url: Option<HealthUrl> = None, read: some_text, show: show_text;
+    health_url: Option<HealthUrl> = None, read: some_text, show: show_some;
     /// The interval of the checks.
     health_interval: Duration = HEALTH_INTERVAL, read: Setting::read, show: Setting::show;
     /// How long a check may take.
-    health_timeout: Duration = HEALTH_TIMEOUT, read: Setting::read, show: show_health_timeout;
+    health_timeout: Duration = HEALTH_TIMEOUT, read: Setting::read, show: Setting::show;
     /// The `Host` in requests for `health_url`, in place of its address.
-    health_host: Option<HealthHost> = None, read: some_text, show: show_text;
+    health_host: Option<HealthHost> = None, read: some_text, show: show_some;
     /// Whether `health_url` says which instance may serve at all. If not, it says whether this one is ready, as for HTTP.
-    fence: bool = true, read: Setting::read, show: show_if_off;
+    fence: bool = true, read: Setting::read, show: Setting::show;
     /// Replaces the node's `source_address`.
     source_address: Option<SourceAddress> = None, read: some, show: Setting::show;
     /// Maximum number of concurrent calls.
@@ -159,17 +108,19 @@ settings! {
     timeout: Option<Duration> = None, read: some, show: Setting::show;
     /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
     stream_idle_timeout: Option<Duration> = None, read: some, show: Setting::show;
-
-    @switches
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
-    share_connections = false, http_only: true, flag: "share-connections",
-        help: "Share connections to an HTTP server among the clients that have the same identity and entry node";
+    share_connections: bool = false, read: Setting::read, show: Setting::show;
     /// Whether a body that begins with a request line is withheld from a server that responds without it.
-    check_bodies = true, http_only: true, flag: "no-check-bodies",
-        help: "Take no precautions for HTTP bodies that start like a request. Safe if the server discards unread bodies";
+    check_bodies: bool = true, read: Setting::read, show: Setting::show;
     /// Whether it fails its health check on purpose while another instance is the active one.
-    standby = false, http_only: false, flag: "standby",
-        help: "The instance is a standby, which fails its health check on purpose while another instance is active";
+    standby: bool = false, read: Setting::read, show: Setting::show;
+}
+
+/// One setting of an entry.
+struct Row {
+    key: &'static str,
+    value: Value,
+    is_default: bool,
 }
 
 impl UpstreamConfig {
@@ -181,17 +132,32 @@ impl UpstreamConfig {
         }
     }
 
-    /// Sets switches by their keys.
-    ///
-    /// # Errors
-    ///
-    /// One is unknown to this release, or not for the protocol.
-    pub fn set_switches(&mut self, switches: &BTreeMap<String, bool>) -> Result<(), String> {
-        for (key, value) in switches {
-            let unknown = || format!("this node does not know the setting {key:?}; upgrade it");
-            *self.switch_mut(key).ok_or_else(unknown)? = *value;
+    /// The settings that do not have their default, as text by their keys. Lists and mappings, such as `labels`, are left out.
+    pub fn changed_settings(&self) -> BTreeMap<String, String> {
+        let mut settings = BTreeMap::new();
+        for row in self.rows() {
+            if row.is_default {
+                continue;
+            }
+            let text = match row.value {
+                Value::String(text) => text,
+                Value::Bool(value) => value.to_string(),
+                Value::Number(number) => number.to_string(),
+                Value::Null | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => continue,
+            };
+            settings.insert(row.key.to_owned(), text);
         }
-        self.misplaced_switch().map_or(Ok(()), |why| Err(why.to_owned()))
+        settings
+    }
+
+    /// Sets the setting `key` from the text that [`Self::changed_settings`] has for it.
+    pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+        if !self.rows().iter().any(|row| row.key == key) {
+            return Err(format!("this node does not know the setting {key:?}; upgrade it"));
+        }
+        let entry = show_fields([(key, Value::from(text))]);
+        self.read_settings(&entry)
+            .map_err(|invalid| invalid.why.unwrap_or_else(|| format!("{key} cannot be {}", invalid.found)))
     }
 }
 
@@ -209,20 +175,26 @@ impl Setting for UpstreamConfig {
             .map_err(|why| InvalidValue::because(value, why))?;
         let mut entry = Self { database: target.database, ..Self::at(target.address, protocol) };
         entry.read_settings(value)?;
-        if let Some(why) = entry.contradiction() {
-            return Err(InvalidValue::because(value, why));
-        }
+        entry.validate(entry.named_files()).map_err(|error| InvalidValue::because(value, error))?;
         Ok(entry)
     }
 
     fn show(&self) -> Value {
-        let (naming, others): (Vec<_>, Vec<_>) =
-            self.show_settings().partition(|(key, _)| NAMING_KEYS.contains(key));
-        let mut fields = naming;
-        fields.push(("upstream", self.declared_target().to_string().into()));
-        fields.push(("protocol", show_protocol(self.protocol)));
-        fields.extend(others);
-        show_fields(fields)
+        let mut first = Vec::new();
+        let mut rest = Vec::new();
+        for Row { key, value, is_default } in self.rows() {
+            if is_default && !ALWAYS_SHOWN.contains(&key) {
+                continue;
+            }
+            if NAMING_KEYS.contains(&key) {
+                first.push((key, value));
+            } else {
+                rest.push((key, value));
+            }
+        }
+        first.push(("upstream", self.declared_target().to_string().into()));
+        first.push(("protocol", show_protocol(self.protocol)));
+        show_fields(first.into_iter().chain(rest))
     }
 }
 
@@ -260,26 +232,10 @@ fn paths(value: &Value) -> Result<Vec<PathBuf>, InvalidValue> {
     }
 }
 
-fn show_text(value: &Option<impl ToString>) -> Value {
-    value.as_ref().map(ToString::to_string).show()
+fn show_text(value: &impl ToString) -> Value {
+    value.to_string().into()
 }
 
-fn show_instance(instance: &InstanceName) -> Value {
-    if instance.as_str().is_empty() { Value::Null } else { instance.as_str().into() }
-}
-
-fn show_paths(paths: &[PathBuf]) -> Value {
-    if paths.is_empty() { Value::Null } else { show_list(paths) }
-}
-
-fn show_if_off(is_on: &bool) -> Value {
-    if *is_on { Value::Null } else { Value::Bool(false) }
-}
-
-fn show_health_timeout(timeout: &Duration) -> Value {
-    if *timeout == HEALTH_TIMEOUT { Value::Null } else { timeout.show() }
-}
-
-fn show_health(health: &HealthCheck) -> Value {
-    health.as_str().into()
+fn show_some(value: &Option<impl ToString>) -> Value {
+    value.as_ref().map_or(Value::Null, show_text)
 }

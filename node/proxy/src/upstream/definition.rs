@@ -1,9 +1,9 @@
 //! The definition of an upstream, configured or registered.
 
 use super::{
-    ClientCertificateFiles,
     connection::{dial::DialError, trust::Trust},
     problem::Problem,
+    read_client_certificate,
     schema::{descriptors::MAX_BYTES, interner::Interner},
 };
 use crate::registry::Timeouts;
@@ -130,8 +130,8 @@ impl Definition {
             ca_pem.map(|pem| p2p_types::text::decode(&pem).into()),
         );
         Trust::of(&settings).map_err(unusable)?;
-        if let Some(files) = settings.client_certificate()
-            && let Err(why) = files.read()
+        if let Some(files) = settings.certificate_paths()
+            && let Err(why) = read_client_certificate(&files)
         {
             return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), why }).into()));
         }
@@ -189,15 +189,19 @@ fn load_descriptors(config: &UpstreamConfig) -> Result<Option<Bytes>, LoadError>
 impl Settings {
     /// Keeps of `entry` what says how the process is reached and checked, so that a change of the rest does not replace it.
     pub fn new(mut entry: UpstreamConfig, descriptors: Option<Bytes>, ca_pem: Option<Bytes>) -> Self {
-        (entry.name, entry.instance) = Default::default();
-        (entry.descriptors, entry.proto, entry.import_paths) = Default::default();
+        entry.name = None;
+        entry.instance = InstanceName::default();
+        entry.descriptors = None;
+        entry.proto.clear();
+        entry.import_paths.clear();
         let descriptors = descriptors.map(|set| DESCRIPTOR_SETS.get(&set, || set.clone()));
         Self { entry, descriptors, ca_pem }
     }
 
-    /// What this node presents if the process demands a certificate.
-    pub(crate) fn client_certificate(&self) -> Option<ClientCertificateFiles> {
-        Some(ClientCertificateFiles { cert: self.tls_cert.clone()?, key: self.tls_key.clone()? })
+    /// Like [`Self::new`], for a request or a stored registration. There, a file that was not given is empty.
+    pub fn of_registration(entry: UpstreamConfig, descriptors: Bytes, ca_pem: Bytes) -> Self {
+        let if_given = |bytes: Bytes| if bytes.is_empty() { None } else { Some(bytes) };
+        Self::new(entry, if_given(descriptors), if_given(ca_pem))
     }
 
     /// The timeouts published with the service.
@@ -207,11 +211,6 @@ impl Settings {
 
     pub(super) fn protocol(&self) -> Protocol {
         self.protocol
-    }
-
-    /// Whether the process or its `health_url` is reached over TLS.
-    pub fn uses_tls(&self) -> bool {
-        self.upstream.is_tls() || self.health_url.as_ref().is_some_and(|url| url.server.tls)
     }
 
     /// Whether it must get no call unless its check passes.

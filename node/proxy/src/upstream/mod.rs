@@ -36,7 +36,7 @@ pub use call::{ConnectionGuard, StreamEnd, TcpInstance};
 pub(crate) use call::{QueueTicket, Seniority, Upstream, UpstreamCall, hang_up};
 pub use change::orders::{Registered, Selector, Terms};
 pub(crate) use connection::http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION};
-pub use connection::{client_certificate::ClientCertificateFiles, source::NodeNetwork};
+pub use connection::{client_certificate::read_client_certificate, source::NodeNetwork};
 pub(crate) use definition::UpstreamId;
 pub use definition::{Definition, LoadError, Settings};
 pub use lease::{Covered, Deploy, LeaseState, Leases, Rivals};

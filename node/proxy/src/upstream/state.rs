@@ -1,17 +1,15 @@
 //! The persistent state of upstreams: registrations, and which services are drained or disabled.
 
 use super::{
-    ClientCertificateFiles,
     definition::{MAX_CA_BYTES, Settings},
     lease::StoredLease,
     schema::descriptors::MAX_BYTES,
 };
-use crate::registry::Timeouts;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use p2p_config::{
-    FileName, HealthCheck, Labels,
-    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget},
+    FileName,
+    service::{DecodedSettings, EncodedSettings, HEALTH_INTERVAL, HEALTH_INTERVALS},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::ServiceState;
@@ -21,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    num::NonZeroU32,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -113,18 +110,13 @@ impl StoredService {
 /// A registration by an admin.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct StoredRegistration {
-    pub(super) upstream: String,
+    #[serde(flatten)]
+    encoded: EncodedSettings,
     #[serde(default)]
     pub(super) registered_by: String,
     /// 0 for a registration without a lease.
     #[serde(default)]
     pub(super) lease_seconds: u64,
-    #[serde(default)]
-    health: String,
-    #[serde(default)]
-    health_interval_ms: u64,
-    #[serde(default)]
-    max_concurrent: u32,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     descriptors: String,
     /// The key in [`Stored::descriptor_sets`] that takes the place of `descriptors`.
@@ -132,26 +124,7 @@ pub(super) struct StoredRegistration {
     descriptor_set: Option<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     ca_pem: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    client_certificate: Option<ClientCertificateFiles>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    labels: BTreeMap<String, String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    no_reflection: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    timeout_ms: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    stream_idle_timeout_ms: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    namespace: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    health_url: Option<String>,
-    /// The switches that do not have their default.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    switches: BTreeMap<String, bool>,
-    /// The options that do not have their default.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    options: BTreeMap<String, String>,
+    /// Fields of a newer release.
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -160,76 +133,53 @@ pub(super) struct StoredRegistration {
 const RESTRICTED: &str = "restricted:";
 
 impl StoredRegistration {
-    pub(super) fn new(spec: &Settings, registered_by: String, lease: Option<Duration>) -> Self {
+    pub(super) fn new(settings: &Settings, registered_by: String, lease: Option<Duration>) -> Self {
         let base64 = |bytes: Option<&Bytes>| bytes.map(|bytes| STANDARD.encode(bytes)).unwrap_or_default();
-        let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts().to_millis();
         Self {
-            upstream: spec.target().encode(spec.protocol),
-            namespace: spec.namespace.as_ref().map(ToString::to_string),
-            health_url: spec.health_url.as_ref().map(ToString::to_string),
+            encoded: EncodedSettings::of(settings),
             registered_by,
             lease_seconds: lease.map_or(0, |lease| lease.as_secs()),
-            health: spec.health.as_str().to_owned(),
-            health_interval_ms: u64::try_from(spec.health_interval.as_millis()).unwrap_or(u64::MAX),
-            max_concurrent: spec.max_concurrent.map_or(0, NonZeroU32::get),
-            descriptors: base64(spec.descriptors.as_deref()),
+            descriptors: base64(settings.descriptors.as_deref()),
             descriptor_set: None,
-            ca_pem: base64(spec.ca_pem.as_ref()),
-            client_certificate: spec.client_certificate(),
-            labels: spec.labels.as_map().clone(),
-            no_reflection: !spec.reflection,
-            timeout_ms,
-            stream_idle_timeout_ms,
-            switches: spec
-                .changed_switches()
-                .map(|switch| (switch.key.to_owned(), !switch.default))
-                .collect(),
-            options: spec.changed_options(),
+            ca_pem: base64(settings.ca_pem.as_ref()),
             unknown: Map::new(),
         }
     }
 
     /// The settings of the upstream; `None` if the file was edited by hand and is invalid.
     pub(super) fn settings(&self, shared: &DescriptorSets) -> Option<Settings> {
+        let mut encoded = self.encoded.clone();
+        if let Some(address) = self.encoded.upstream.strip_prefix(RESTRICTED) {
+            address.clone_into(&mut encoded.upstream);
+        }
+        let DecodedSettings { mut entry, skipped } = encoded.decode().ok()?;
+        for problem in skipped {
+            p2p_types::warn!(
+                upstream = encoded.upstream,
+                problem,
+                "a setting of a registered service is ignored"
+            );
+        }
+        if !HEALTH_INTERVALS.contains(&entry.health_interval) {
+            entry.health_interval = HEALTH_INTERVAL;
+        }
         let descriptors = match &self.descriptor_set {
             Some(digest) => shared.get(digest)?,
             None => &self.descriptors,
         };
-        // Decodes a field of at most `most` bytes: `Some(None)` if it is empty, and `None` if it is invalid.
-        let bytes = |text: &str, most: usize| match text {
-            "" => Some(None),
-            text => STANDARD
-                .decode(text)
-                .ok()
-                .filter(|bytes| bytes.len() <= most)
-                .map(|bytes| Some(Bytes::from(bytes))),
-        };
-        let interval = Duration::from_millis(self.health_interval_ms);
-        let mut entry =
-            UpstreamTarget::decode(self.upstream.strip_prefix(RESTRICTED).unwrap_or(&self.upstream)).ok()?;
-        entry.namespace = self.namespace.as_deref().map(str::parse).transpose().ok()?;
-        entry.health_url = self.health_url.as_deref().map(str::parse).transpose().ok()?;
-        entry.reflection = !self.no_reflection;
-        let timeouts = Timeouts::from_millis(self.timeout_ms, self.stream_idle_timeout_ms);
-        (entry.timeout, entry.stream_idle_timeout) = (timeouts.call, timeouts.stream_idle);
-        entry.health = self.health.parse().unwrap_or(HealthCheck::Auto);
-        entry.health_interval = if HEALTH_INTERVALS.contains(&interval) { interval } else { HEALTH_INTERVAL };
-        entry.max_concurrent = NonZeroU32::new(self.max_concurrent);
-        (entry.tls_cert, entry.tls_key) =
-            self.client_certificate.clone().map(|pair| (pair.cert, pair.key)).unzip();
-        entry.labels = Labels::try_from(self.labels.clone()).ok()?;
-        entry.set_switches(&self.switches).ok()?;
-        for (key, value) in &self.options {
-            if let Err(problem) = entry.set_option(key, value) {
-                p2p_types::warn!(
-                    upstream = self.upstream,
-                    problem,
-                    "a setting of a registered service is ignored"
-                );
-            }
-        }
-        Some(Settings::new(entry, bytes(descriptors, MAX_BYTES)?, bytes(&self.ca_pem, MAX_CA_BYTES)?))
+        let descriptors = decode_base64(descriptors, MAX_BYTES)?;
+        let ca_pem = decode_base64(&self.ca_pem, MAX_CA_BYTES)?;
+        Some(Settings::of_registration(entry, descriptors, ca_pem))
     }
+}
+
+/// `None` if `text` is no base64, or stands for more than `max_bytes`.
+fn decode_base64(text: &str, max_bytes: usize) -> Option<Bytes> {
+    let bytes = STANDARD.decode(text).ok()?;
+    if bytes.len() > max_bytes {
+        return None;
+    }
+    Some(bytes.into())
 }
 
 /// Parses the requested state in the file.
@@ -346,8 +296,8 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p_config::UpstreamConfig;
-    use std::fs;
+    use p2p_config::{HealthCheck, Labels, UpstreamConfig};
+    use std::{fs, num::NonZeroU32};
 
     fn spec() -> Settings {
         let mut entry =
@@ -440,7 +390,7 @@ mod tests {
         (spec.namespace, spec.health_url) = ("staging".parse().ok(), None);
         let mut registration = StoredRegistration::new(&spec, String::new(), None);
         assert_eq!(format!("{:?}", registration.settings(&BTreeMap::new())), format!("{:?}", Some(&spec)));
-        registration.upstream.insert_str(0, RESTRICTED);
+        registration.encoded.upstream.insert_str(0, RESTRICTED);
         assert_eq!(format!("{:?}", registration.settings(&BTreeMap::new())), format!("{:?}", Some(&spec)));
     }
 
@@ -467,7 +417,7 @@ mod tests {
     fn what_cannot_be_an_upstream_is_not_started_and_a_damaged_file_is_moved_aside() {
         let whole = StoredRegistration::new(&spec(), String::new(), None);
         for broken in [
-            StoredRegistration { upstream: "nowhere".to_owned(), ..whole.clone() },
+            StoredRegistration { encoded: EncodedSettings::default(), ..whole.clone() },
             StoredRegistration { descriptors: "no base64".to_owned(), ..whole.clone() },
             StoredRegistration { descriptor_set: Some("unknown".to_owned()), ..whole.clone() },
             StoredRegistration { ca_pem: "?".to_owned(), ..whole.clone() },

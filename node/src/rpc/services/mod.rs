@@ -7,7 +7,7 @@ mod register;
 
 pub(super) use lease::lease;
 pub(super) use list::list;
-pub(super) use register::register;
+pub(super) use register::{Registration, register};
 
 use super::{NodeContext, permit::Permitted};
 use p2p_config::InstanceName;

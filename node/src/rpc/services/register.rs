@@ -3,59 +3,102 @@
 use super::{invalid, list, name, with_instance};
 use crate::rpc::NodeContext;
 use bytes::Bytes;
-use p2p_config::{
-    HealthCheck, Labels,
-    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
-};
-use p2p_proto::v1::{
-    RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, UpstreamInfo,
-};
-use p2p_proxy::{
-    registry::Timeouts,
-    upstream::{ClientCertificateFiles, Definition, Settings, Terms},
-};
+use p2p_config::service::{CertificatePaths, DecodedSettings, EncodedSettings, ServiceFiles};
+use p2p_proto::v1::{RegisterServiceResponse, RegisterWithOptionsRequest, ServiceInfo, UpstreamInfo};
+use p2p_proxy::upstream::{Definition, Settings, Terms, read_client_certificate};
 use p2p_transport::error::Fault;
 use p2p_types::ServiceName;
-use std::{collections::BTreeMap, fmt::Display, num::NonZeroU32, str::FromStr, time::Duration};
+use std::time::Duration;
 
 /// Maximum lease: a hundred years, beyond which clocks may overflow.
 const MAX_LEASE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
+/// A request to register, whichever of the four methods has carried it.
+pub(in crate::rpc) struct Registration {
+    /// `NAME` or `NAME@INSTANCE`. The name may be empty.
+    pub name: String,
+    pub settings: EncodedSettings,
+    descriptors: Bytes,
+    ca_pem: Bytes,
+    lease: Duration,
+    keeps_health_url: bool,
+}
+
+impl From<RegisterWithOptionsRequest> for Registration {
+    /// Flattens the request. Each method wraps the request of the method before it.
+    fn from(request: RegisterWithOptionsRequest) -> Self {
+        let with_settings = request.registration.unwrap_or_default();
+        let upstream = with_settings.upstream.unwrap_or_default();
+        let service = upstream.service.unwrap_or_default();
+        let mut client_certificate = None;
+        if !upstream.tls_cert_file.is_empty() || !upstream.tls_key_file.is_empty() {
+            client_certificate = Some(CertificatePaths {
+                cert: upstream.tls_cert_file.into(),
+                key: upstream.tls_key_file.into(),
+            });
+        }
+        let settings = EncodedSettings {
+            upstream: service.upstream,
+            namespace: upstream.namespace,
+            health: service.health,
+            health_url: upstream.health_url,
+            health_interval_ms: service.health_interval_ms,
+            max_concurrent: service.max_concurrent,
+            client_certificate,
+            labels: service.labels,
+            no_reflection: service.no_reflection,
+            timeout_ms: service.timeout_ms,
+            stream_idle_timeout_ms: service.stream_idle_timeout_ms,
+            switches: with_settings.switches,
+            options: request.options,
+        };
+        Self {
+            name: service.name,
+            settings,
+            descriptors: service.file_descriptor_set,
+            ca_pem: service.ca_pem,
+            lease: Duration::from_secs(service.lease_seconds),
+            keeps_health_url: request.keep_health_url,
+        }
+    }
+}
+
+impl Registration {
+    /// Decodes and validates the settings.
+    fn definition(&self) -> Result<Definition, Fault> {
+        let (service, instance) = with_instance(&self.name)?;
+        let name = if service.is_empty() { None } else { Some(name(service)?) };
+        let DecodedSettings { mut entry, skipped } = self.settings.decode().map_err(invalid)?;
+        if let Some(error) = skipped.first() {
+            return Err(invalid(error));
+        }
+        entry.name.clone_from(&name);
+        let files =
+            ServiceFiles { has_schema: !self.descriptors.is_empty(), has_ca: !self.ca_pem.is_empty() };
+        entry.validate(files).map_err(invalid)?;
+        let settings = Settings::of_registration(entry, self.descriptors.clone(), self.ca_pem.clone());
+        Ok(Definition { name, instance: instance.unwrap_or_default(), settings })
+    }
+}
+
 /// Registers an upstream.
 pub(in crate::rpc) async fn register(
     context: &NodeContext,
-    request: RegisterUpstreamRequest,
-    switches: BTreeMap<String, bool>,
-    options: BTreeMap<String, String>,
-    keeps_health_url: bool,
+    registration: Registration,
     by: String,
 ) -> Result<RegisterServiceResponse, Fault> {
-    let RegisterUpstreamRequest { service, tls_cert_file, tls_key_file, namespace, health_url, .. } = request;
-    let service = service.unwrap_or_default();
-    let lease = Duration::from_secs(service.lease_seconds);
-    let mut definition = definition(service)?;
-    let settings = &mut definition.settings;
-    settings.set_switches(&switches).map_err(invalid)?;
-    settings.namespace = parse_optional(&namespace)?;
-    settings.health_url = parse_optional(&health_url)?;
-    for (key, value) in &options {
-        settings.set_option(key, value).map_err(invalid)?;
+    let definition = registration.definition()?;
+    if let Some(paths) = definition.settings.certificate_paths() {
+        check_client_certificate(paths).await?;
     }
-
-    check_settings(definition.name.as_ref(), settings)?;
-    if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
-        let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
-        let ClientCertificateFiles { cert, key } = usable(files, settings).await?;
-        settings.tls_cert = Some(cert);
-        settings.tls_key = Some(key);
-    }
-    if lease > MAX_LEASE {
+    if registration.lease > MAX_LEASE {
         return Err(invalid("a lease is at most 36500d; 0 means for ever"));
     }
-    check_is_not_this_node(context, settings)?;
+    check_is_not_this_node(context, &definition.settings)?;
 
-    let lease = if lease.is_zero() { None } else { Some(lease) };
-    let registered = context.upstreams.add(definition, Terms { by, lease, keeps_health_url }).await?;
+    let lease = if registration.lease.is_zero() { None } else { Some(registration.lease) };
+    let terms = Terms { by, lease, keeps_health_url: registration.keeps_health_url };
+    let registered = context.upstreams.add(definition, terms).await?;
     let services = served_by(context, &registered.names);
     Ok(RegisterServiceResponse {
         service: services.first().cloned(),
@@ -63,35 +106,8 @@ pub(in crate::rpc) async fn register(
         replaced: registered.replaced,
         unchanged: !registered.changed,
         warnings: registered.warnings,
+        dropped_settings: registered.dropped_settings,
     })
-}
-
-/// Parses a field of the request that may be empty.
-fn parse_optional<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, Fault> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    text.parse().map(Some).map_err(invalid)
-}
-
-/// Refuses settings that contradict each other, or the service's `name`.
-fn check_settings(name: Option<&ServiceName>, settings: &Settings) -> Result<(), Fault> {
-    if let Some(why) = settings.misplaced_option() {
-        return Err(invalid(why));
-    }
-    let uses_grpc = settings.health == HealthCheck::Grpc || settings.descriptors.is_some();
-    if let Some(why) = protocol_conflict(settings.protocol, name, uses_grpc, settings.health_url.as_ref()) {
-        return Err(invalid(why));
-    }
-    if settings.health_url.is_some() && settings.health != HealthCheck::Auto {
-        return Err(invalid("give either a health check or a health URL"));
-    }
-    if settings.uses_tls() != settings.ca_pem.is_some() {
-        return Err(invalid(
-            "an https upstream or health URL needs the certificate of its CA (--tls-ca), and an http one takes none",
-        ));
-    }
-    Ok(())
 }
 
 /// Refuses an upstream at this node's own socket, and an upstream or a health URL at one of its listeners.
@@ -122,49 +138,28 @@ fn served_by(context: &NodeContext, names: &[ServiceName]) -> Vec<ServiceInfo> {
     services
 }
 
-/// Returns the `files` if the upstream takes a client certificate, and this node can read them.
-async fn usable(files: ClientCertificateFiles, settings: &Settings) -> Result<ClientCertificateFiles, Fault> {
-    if !settings.uses_tls() {
-        return Err(invalid("a client certificate is for https upstreams and health URLs"));
-    }
-    if !files.cert.is_absolute() || !files.key.is_absolute() {
+/// Checks that this node can read a client certificate and its key.
+async fn check_client_certificate(paths: CertificatePaths) -> Result<(), Fault> {
+    if !paths.cert.is_absolute() || !paths.key.is_absolute() {
         return Err(invalid("the client certificate and its key are absolute paths on the node's host"));
     }
-    let read = tokio::task::spawn_blocking(move || files.read().map(|_| files)).await;
-    read.map_err(|_| Fault::internal("the client certificate could not be read"))?.map_err(invalid)
-}
-
-/// Parses the fields of `RegisterService`. An empty field, or 0, means the default.
-fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
-    let (text, instance) = with_instance(&request.name)?;
-    let name = if text.is_empty() { None } else { Some(name(text)?) };
-    let mut entry = UpstreamTarget::decode(&request.upstream).map_err(invalid)?;
-    let health: HealthCheck = parse_optional(&request.health)?.unwrap_or_default();
-    let health_interval = match request.health_interval_ms {
-        0 => HEALTH_INTERVAL,
-        ms => Duration::from_millis(ms),
-    };
-    if !HEALTH_INTERVALS.contains(&health_interval) {
-        return Err(invalid("the health interval is 100ms to 1h"));
-    }
-    let timeouts = Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms);
-
-    entry.reflection = !request.no_reflection;
-    entry.health = health;
-    entry.health_interval = health_interval;
-    entry.max_concurrent = NonZeroU32::new(request.max_concurrent);
-    entry.labels = Labels::try_from(request.labels).map_err(invalid)?;
-    entry.timeout = timeouts.call;
-    entry.stream_idle_timeout = timeouts.stream_idle;
-    let if_given = |bytes: Bytes| if bytes.is_empty() { None } else { Some(bytes) };
-    let settings = Settings::new(entry, if_given(request.file_descriptor_set), if_given(request.ca_pem));
-    Ok(Definition { name, instance: instance.unwrap_or_default(), settings })
+    let read = tokio::task::spawn_blocking(move || read_client_certificate(&paths)).await;
+    read.map_err(|_| Fault::internal("the client certificate could not be read"))?.map_err(invalid)?;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p_config::InstanceName;
+    use p2p_config::{HealthCheck, InstanceName, service::HEALTH_INTERVAL};
+    use p2p_proto::v1::{RegisterServiceRequest, RegisterUpstreamRequest, RegisterWithSettingsRequest};
+
+    fn definition(service: RegisterServiceRequest) -> Result<Definition, Fault> {
+        let upstream = RegisterUpstreamRequest { service: Some(service), ..Default::default() };
+        let with_settings = RegisterWithSettingsRequest { upstream: Some(upstream), ..Default::default() };
+        let request = RegisterWithOptionsRequest { registration: Some(with_settings), ..Default::default() };
+        Registration::from(request).definition()
+    }
 
     fn request(name: &str) -> RegisterServiceRequest {
         RegisterServiceRequest {

@@ -132,7 +132,7 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
             "register_remote_upstreams true",
         ),
         (registration("http://127.0.0.1"), Code::InvalidArgument, "port is missing"),
-        (registration("https://127.0.0.1:1"), Code::InvalidArgument, "needs the certificate of its CA"),
+        (registration("https://127.0.0.1:1"), Code::InvalidArgument, "needs tls_ca"),
         (
             RegisterServiceRequest {
                 name: "p2p.v1.ClusterService".to_owned(),

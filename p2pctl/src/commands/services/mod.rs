@@ -3,11 +3,11 @@
 mod connect;
 mod deploy;
 pub(crate) mod deregister;
+mod dropped;
 pub(crate) mod list;
 pub(crate) mod register;
 pub(crate) mod state;
 pub(crate) mod stats;
-mod switches;
 
 use crate::{error::Outcome, output::Output, session::Session};
 use clap::{Args, Subcommand};

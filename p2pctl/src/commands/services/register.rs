@@ -1,6 +1,6 @@
 //! `p2pctl services register`
 
-use super::{list, switches::Switches, with_instance};
+use super::{dropped, list, with_instance};
 use crate::{
     commands::labels,
     error::{Exit, Failure, Outcome},
@@ -11,8 +11,10 @@ use anyhow::Context as _;
 use clap::Args;
 use p2p_client::Connection;
 use p2p_config::{
-    HealthCheck, InstanceName, UpstreamAddress, UpstreamConfig,
-    service::{HEALTH_TIMEOUT, HealthHost, HealthUrl, SourceAddress, UpstreamTarget},
+    HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig,
+    service::{
+        EncodedSettings, HEALTH_TIMEOUT, HealthHost, HealthUrl, InvalidService, SourceAddress, UpstreamTarget,
+    },
 };
 use p2p_policy::listener_target;
 use p2p_proto::v1::{
@@ -23,7 +25,6 @@ use p2p_proto::v1::{
 use p2p_schema::compile::compile;
 use p2p_types::{Database, Protocol, ServiceName, namespace::Namespace, text};
 use std::{
-    collections::BTreeMap,
     fs::File,
     io::Read as _,
     net::IpAddr,
@@ -161,8 +162,15 @@ pub(crate) struct RegisterArgs {
     /// Label to publish with the service, as shown by `services list -o wide`; may be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = labels::pair)]
     labels: Vec<(String, String)>,
-    #[command(flatten)]
-    switches: Switches,
+    /// Share connections to an HTTP server among the clients that have the same identity and entry node
+    #[arg(long)]
+    share_connections: bool,
+    /// Take no precautions for HTTP bodies that start like a request. Safe if the server discards unread bodies
+    #[arg(long)]
+    no_check_bodies: bool,
+    /// The instance is a standby, which fails its health check on purpose while another instance is active
+    #[arg(long)]
+    standby: bool,
     /// Drop the health URL of an earlier registration without asking. Required for that in a script
     #[arg(long, short)]
     yes: bool,
@@ -170,13 +178,17 @@ pub(crate) struct RegisterArgs {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let request = request(args)?;
+    let mut request = request(args)?;
     let connection = session.connect().await?;
     let mut may_drop_health_url = args.yes;
     if args.health_url.is_none() && !args.yes {
         may_drop_health_url = confirm_dropped_health_url(args, &connection, session).await?;
     }
-    let response = register(args, request, may_drop_health_url, &connection, session).await?;
+    request.keep_health_url = !may_drop_health_url;
+    // The node checks the process before it responds.
+    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
+    let slow_connection = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
+    let response = session.response(slow_connection.register(request)).await?;
 
     let output = &output.changed(!response.unchanged);
     let service = response.service.clone().unwrap_or_default();
@@ -198,34 +210,6 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     Ok(Exit::Success)
 }
 
-/// Sends `request`, together with the flags that it has no fields for.
-async fn register(
-    args: &RegisterArgs,
-    request: RegisterServiceRequest,
-    may_drop_health_url: bool,
-    connection: &Connection,
-    session: &Session<'_>,
-) -> Result<RegisterServiceResponse, Failure> {
-    let upstream = RegisterUpstreamRequest {
-        service: Some(request),
-        tls_cert_file: args.tls_cert.as_deref().map(absolute).transpose()?.unwrap_or_default(),
-        tls_key_file: args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default(),
-        namespace: args.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
-        health_url: args.health_url.as_ref().map(ToString::to_string).unwrap_or_default(),
-    };
-    let registration =
-        RegisterWithSettingsRequest { upstream: Some(upstream), switches: args.switches.given.clone() };
-    let request = RegisterWithOptionsRequest {
-        registration: Some(registration),
-        options: options(args),
-        keep_health_url: !may_drop_health_url,
-    };
-    // The node checks the process before it responds.
-    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
-    let patient = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
-    session.response(patient.register(request)).await
-}
-
 /// What the registration has replaced, and what to beware of.
 fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String> {
     let mut notes = Vec::new();
@@ -234,6 +218,9 @@ fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String>
     }
     for warning in &response.warnings {
         notes.push(format!("warning: {warning}"));
+    }
+    for (key, value) in &response.dropped_settings {
+        notes.push(dropped::warning(key, value));
     }
     if let Some(source) = source_address(args, response) {
         let trust = if source.is_loopback() { ", and may trust them as local" } else { "" };
@@ -244,7 +231,7 @@ fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String>
     }
     notes.extend(suggested_scheme(args));
     let is_fenced = args.health_url.is_some() && !args.no_fence;
-    if args.upstream.tcp && is_fenced && !args.switches.given.contains_key("standby") {
+    if args.upstream.tcp && is_fenced && !args.standby {
         notes.push(FENCE.to_owned());
     }
     notes
@@ -273,17 +260,6 @@ fn source_address(args: &RegisterArgs, response: &RegisterServiceResponse) -> Op
     let upstreams = &response.service.as_ref()?.upstreams;
     let registered = upstreams.iter().find(|upstream| upstream.instance == args.instance.as_str())?;
     registered.source_address.parse().ok()
-}
-
-/// The options whose flags were given, by their keys.
-fn options(args: &RegisterArgs) -> BTreeMap<String, String> {
-    let mut entry = UpstreamConfig::at(args.upstream.address.clone(), Protocol::default());
-    entry.database = args.upstream.database;
-    entry.health_timeout = args.health_timeout;
-    entry.health_host.clone_from(&args.health_host);
-    entry.fence = !args.no_fence;
-    entry.source_address = args.source_address;
-    entry.changed_options()
 }
 
 /// Asks before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients off a
@@ -333,44 +309,105 @@ fn next_command(args: &RegisterArgs) -> String {
     format!("p2pctl policy allow {service} --workload NAME --user USER --nodes NODES --by-name")
 }
 
-fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
-    let protocol = args.upstream.protocol(args.protocol).map_err(Failure::usage)?;
-    let lease_seconds = match args.lease {
-        lease if lease.is_zero() => 0,
-        // 0 would mean for ever.
-        lease => lease.as_secs().max(1),
+/// The entry of `services:` that the flags describe.
+fn entry(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
+    let upstream = match &args.upstream.address {
+        UpstreamAddress::Unix(path) => UpstreamAddress::Unix(absolute(path)?),
+        tcp @ UpstreamAddress::Tcp(_) => tcp.clone(),
     };
+    let labels = Labels::try_from(labels::by_name(&args.labels)?);
+    Ok(UpstreamConfig {
+        upstream,
+        protocol: args.upstream.protocol(args.protocol).map_err(Failure::usage)?,
+        database: args.upstream.database,
+        name: args.name.clone(),
+        instance: args.instance.clone(),
+        namespace: args.namespace.clone(),
+        descriptors: args.descriptors.clone(),
+        proto: args.proto.clone(),
+        import_paths: args.import_paths.clone(),
+        reflection: !args.no_reflection,
+        health: args.health,
+        health_url: args.health_url.clone(),
+        health_interval: args.health_interval,
+        health_timeout: args.health_timeout,
+        health_host: args.health_host.clone(),
+        fence: !args.no_fence,
+        source_address: args.source_address,
+        max_concurrent: args.max_concurrent,
+        tls_ca: args.tls_ca.clone(),
+        tls_cert: args.tls_cert.as_deref().map(absolute).transpose()?,
+        tls_key: args.tls_key.as_deref().map(absolute).transpose()?,
+        labels: labels.map_err(|error| Failure::usage(error.to_string()))?,
+        timeout: args.call_timeout,
+        stream_idle_timeout: args.stream_idle_timeout,
+        share_connections: args.share_connections,
+        check_bodies: !args.no_check_bodies,
+        standby: args.standby,
+    })
+}
+
+/// The request for the flags, with the contents of the files that they name.
+fn request(args: &RegisterArgs) -> Result<RegisterWithOptionsRequest, Failure> {
+    let entry = entry(args)?;
+    entry.validate(entry.named_files()).map_err(invalid_flags)?;
     let descriptors = match &args.proto[..] {
         [] => args.descriptors.as_deref().map(read).transpose()?.unwrap_or_default(),
         files => compile(files, &args.import_paths).map_err(|error| Failure::usage(error.to_string()))?,
     };
-    let upstream = match &args.upstream.address {
-        // The node has another working directory.
-        UpstreamAddress::Unix(path) => {
-            UpstreamAddress::Unix(std::path::absolute(path).context("no working directory")?)
-        }
-        tcp @ UpstreamAddress::Tcp(_) => tcp.clone(),
-    };
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Ok(RegisterServiceRequest {
+    let ca_pem = args.tls_ca.as_deref().map(read).transpose()?.unwrap_or_default();
+    // A lease of 0 is permanent, so a fraction of a second is rounded up.
+    let lease_seconds = if args.lease.is_zero() { 0 } else { args.lease.as_secs().max(1) };
+
+    let settings = EncodedSettings::of(&entry);
+    let certificate = settings.client_certificate.unwrap_or_default();
+    let service = RegisterServiceRequest {
         name: with_instance(args.name.as_ref().map_or("", ServiceName::as_str), args.instance.as_str()),
-        upstream: UpstreamTarget::plain(upstream, protocol).encode(protocol),
+        upstream: settings.upstream,
         file_descriptor_set: descriptors.into(),
-        no_reflection: args.no_reflection,
-        timeout_ms: args.call_timeout.map(millis),
-        stream_idle_timeout_ms: args.stream_idle_timeout.map(millis),
-        health: args.health.as_str().to_owned(),
-        health_interval_ms: millis(args.health_interval),
-        max_concurrent: args.max_concurrent.map_or(0, NonZeroU32::get),
-        ca_pem: text::decode(&args.tls_ca.as_deref().map(read).transpose()?.unwrap_or_default()).into(),
+        no_reflection: settings.no_reflection,
+        timeout_ms: settings.timeout_ms,
+        stream_idle_timeout_ms: settings.stream_idle_timeout_ms,
+        health: settings.health,
+        health_interval_ms: settings.health_interval_ms,
+        max_concurrent: settings.max_concurrent,
+        ca_pem: text::decode(&ca_pem).into(),
         lease_seconds,
-        labels: labels::by_name(&args.labels)?,
+        labels: settings.labels,
+    };
+    let upstream = RegisterUpstreamRequest {
+        service: Some(service),
+        tls_cert_file: path_text(&certificate.cert)?,
+        tls_key_file: path_text(&certificate.key)?,
+        namespace: settings.namespace,
+        health_url: settings.health_url,
+    };
+    Ok(RegisterWithOptionsRequest {
+        registration: Some(RegisterWithSettingsRequest {
+            upstream: Some(upstream),
+            switches: settings.switches,
+        }),
+        options: settings.options,
+        keep_health_url: true,
     })
 }
 
+/// Adds the flag that is missing to an error, which names the keys of `services:`.
+fn invalid_flags(error: InvalidService) -> Failure {
+    let failure = Failure::usage(error.to_string());
+    match error {
+        InvalidService::NotHttp(_) => failure.hint("For an HTTP service, add --protocol http"),
+        InvalidService::NoCa(_) => failure.hint("Add --tls-ca FILE"),
+        InvalidService::Conflict(_) => failure,
+    }
+}
+
 /// The node has another working directory.
-fn absolute(path: &Path) -> Result<String, Failure> {
-    let path = std::path::absolute(path).context("no working directory")?;
+fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+    Ok(std::path::absolute(path).context("no working directory")?)
+}
+
+fn path_text(path: &Path) -> Result<String, Failure> {
     path.to_str().map(str::to_owned).ok_or_else(|| Failure::usage(format!("{} is not UTF-8", path.display())))
 }
 

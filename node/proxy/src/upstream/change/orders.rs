@@ -1,7 +1,7 @@
 //! Commands of admins: register, deregister, set the state. Each is written to disk before it takes effect, and completes even if
 //! its caller disconnects, so that disk and memory agree.
 
-use super::{dropped::Flags, newcomer};
+use super::{dropped::ChangedSettings, newcomer};
 use crate::{
     registry::Cause,
     upstream::{
@@ -22,7 +22,7 @@ use p2p_proto::v1::{ServiceState, UpstreamInfo};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{ServiceName, suggest};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -75,22 +75,20 @@ pub struct Registered {
     pub names: Vec<ServiceName>,
     /// The registrations that they replaced.
     pub replaced: Vec<UpstreamInfo>,
+    /// The settings that the replaced registrations had, and the new ones lack.
+    pub dropped_settings: BTreeMap<String, String>,
     /// What could not be checked, or was left out.
     pub warnings: Vec<String>,
 }
 
 impl Registered {
-    /// Records that a registration with `settings` and `lease` has replaced `before`, and warns of the settings that it drops.
+    /// Records that a registration with `settings` and `lease` has replaced `before`, and which settings it drops.
     fn record_replaced(&mut self, before: &Hosted, settings: &Settings, lease: Option<Duration>) {
         if differs(before, settings, lease) {
             self.changed = true;
         }
-        let flags = Flags::of(settings, lease);
-        for warning in Flags::of(&before.upstream.settings, before.lease()).dropped_by(&flags) {
-            if !self.warnings.contains(&warning) {
-                self.warnings.push(warning);
-            }
-        }
+        let previous = ChangedSettings::of(&before.upstream.settings, before.lease());
+        self.dropped_settings.extend(previous.dropped_by(&ChangedSettings::of(settings, lease)));
         self.replaced.push(before.info());
     }
 }
@@ -219,8 +217,8 @@ impl Orders {
         let Some(hosted) = services.get(id) else { return Ok(()) };
         let Some(url) = &hosted.upstream.settings.health_url else { return Ok(()) };
         let why = format!(
-            "{id} has the health URL {}, without which it gets calls even as a standby; repeat --health-url, or pass \
-             --yes to drop it",
+            "{id} has the health URL {}, without which it gets calls even as a standby; repeat it, or confirm that it is to be \
+             dropped",
             url.redacted()
         );
         Err(Fault::new(Reason::Precondition, why))
@@ -604,7 +602,7 @@ pub(crate) mod tests {
         };
         register(Some("http://127.0.0.1:9/primary"), true).await.unwrap();
         let refusal = register(None, true).await.unwrap_err();
-        assert!(refusal.message.contains("--yes"), "{refusal}");
+        assert!(refusal.message.contains("has the health URL"), "{refusal}");
         assert!(register(None, false).await.unwrap().changed);
         assert!(!register(None, true).await.unwrap().changed);
     }

@@ -1,55 +1,42 @@
 //! The certificate that this node presents to an upstream that demands one.
 
+use p2p_config::service::CertificatePaths;
 use p2p_identity::public::read_key_pair;
 use p2p_types::lock;
 use rustls::{SignatureScheme, client::ResolvesClientCert, sign::CertifiedKey};
-use serde::{Deserialize, Serialize};
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// `tls_cert` and `tls_key`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientCertificateFiles {
-    /// The certificate and its chain.
-    pub cert: PathBuf,
-    /// Its private key.
-    pub key: PathBuf,
-}
-
-impl ClientCertificateFiles {
-    /// Reads both. Blocks on the disk.
-    ///
-    /// # Errors
-    ///
-    /// A sentence on why they are unusable.
-    pub fn read(&self) -> Result<Arc<CertifiedKey>, String> {
-        read_key_pair(&self.cert, &self.key, "tls_key").map_err(|error| format!("tls_cert: {error}"))
-    }
+/// Reads a client certificate and its key. Blocks on the disk.
+///
+/// # Errors
+///
+/// A sentence on why they are unusable.
+pub fn read_client_certificate(paths: &CertificatePaths) -> Result<Arc<CertifiedKey>, String> {
+    read_key_pair(&paths.cert, &paths.key, "tls_key").map_err(|error| format!("tls_cert: {error}"))
 }
 
 /// The client certificate of one upstream, if it has any.
 #[derive(Debug, Default)]
 pub(crate) struct ClientCertificate {
-    files: Option<ClientCertificateFiles>,
+    files: Option<CertificatePaths>,
     /// Stands in while the files are unusable, as between the renewal of one and that of the other.
     last: Mutex<Option<Arc<CertifiedKey>>>,
 }
 
 impl ClientCertificate {
-    pub(crate) fn new(files: Option<ClientCertificateFiles>) -> Self {
+    pub(crate) fn new(files: Option<CertificatePaths>) -> Self {
         Self { files, last: Mutex::default() }
     }
 
     /// What to present in the next handshake, as the files are now.
     pub(crate) async fn offer(&self) -> Result<Arc<Offer>, String> {
         let Some(files) = self.files.clone() else { return Ok(Arc::default()) };
-        let read =
-            tokio::task::spawn_blocking(move || files.read()).await.map_err(|error| error.to_string())?;
+        let read = tokio::task::spawn_blocking(move || read_client_certificate(&files))
+            .await
+            .map_err(|error| error.to_string())?;
         let mut last = lock(&self.last);
         match read {
             Ok(key) => *last = Some(key),

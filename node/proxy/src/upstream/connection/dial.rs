@@ -163,7 +163,7 @@ impl Dialler {
             host: Host::new(authority(&url.address)),
             tls: Trust::of(settings)?.filter(|_| url.address.is_tls()),
             url,
-            certificate: ClientCertificate::new(settings.client_certificate()),
+            certificate: ClientCertificate::new(settings.certificate_paths()),
             own: Arc::default(),
             is_for_clients: false,
             fixed_source: settings.source_address.map(SourceAddress::ip),

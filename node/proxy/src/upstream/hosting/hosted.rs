@@ -279,7 +279,7 @@ impl Hosted {
             && old.health_host == new.health_host
             && old.fence == new.fence
             && old.ca_pem == new.ca_pem
-            && old.client_certificate() == new.client_certificate()
+            && old.certificate_paths() == new.certificate_paths()
         {
             self.health = before.health;
             self.starting_since = before.starting_since;
