@@ -5,7 +5,7 @@
 
 use super::{
     HEALTH_INTERVAL, HEALTH_TIMEOUT, HealthCheck, HealthHost, HealthUrl, InstanceName, SourceAddress,
-    UpstreamAddress, UpstreamTarget, known_fields, parsed, show_protocol,
+    TlsServerName, UpstreamAddress, UpstreamTarget, known_fields, parsed, show_protocol,
 };
 use crate::{
     name::Labels,
@@ -102,6 +102,8 @@ settings! {
     tls_cert: Option<PathBuf> = None, read: some, show: Setting::show;
     /// A file with its private key.
     tls_key: Option<PathBuf> = None, read: some, show: Setting::show;
+    /// The name that the server's certificate must have, and that TLS asks for, in place of the URL's host.
+    tls_server_name: Option<TlsServerName> = None, read: some_text, show: show_some;
     /// The labels published with the service.
     labels: Labels = Labels::default(), read: Setting::read, show: Setting::show;
     /// Replaces `rpc_default_timeout`; zero for no limit.

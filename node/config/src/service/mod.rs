@@ -10,13 +10,14 @@
 //! | file | contents |
 //! |---|---|
 //! | `entry` | the table of settings |
-//! | `upstream` `health` `source` | the types of their values |
+//! | `upstream` `health` `source` `server_name` | the types of their values |
 //! | `validate` | the rules across settings |
 //! | `encoded` | the settings in a request to register, and in a stored registration |
 
 mod encoded;
 mod entry;
 mod health;
+mod server_name;
 mod source;
 mod upstream;
 mod validate;
@@ -27,6 +28,7 @@ pub use health::{
     HEALTH_INTERVAL, HEALTH_INTERVALS, HEALTH_TIMEOUT, HealthCheck, HealthHost, HealthUrl, InvalidHealthUrl,
     UnknownHealthCheck,
 };
+pub use server_name::TlsServerName;
 pub use source::SourceAddress;
 pub use upstream::{InvalidUpstream, UpstreamAddress, UpstreamTarget, UpstreamUrl};
 pub use validate::{InvalidService, ServiceFiles};

@@ -138,6 +138,9 @@ impl UpstreamConfig {
         if !self.uses_tls() && self.tls_cert.is_some() {
             return Err(Conflict("tls_cert is for https upstreams and health URLs"));
         }
+        if !self.uses_tls() && self.tls_server_name.is_some() {
+            return Err(Conflict("tls_server_name is for https upstreams and health URLs"));
+        }
         Ok(())
     }
 
@@ -202,6 +205,8 @@ mod tests {
             ("source_address: '10.0.0.5:80'", "without a port"),
             ("source_address: 'fd00::5'", "both be IPv4"),
             ("health_host: shop.example", "is for a health_url"),
+            ("tls_server_name: api.internal", "is for https"),
+            ("tls_server_name: 'api.internal:443'", "without a scheme, a port"),
             ("fence: false", "is for a health_url"),
             ("health_url: 'http://h/', health_host: 'http://shop.example'", "without a scheme"),
             ("health_url: 'http://h/', health_host: \"a\\r\\nb: c\"", "is a name such as"),

@@ -1,4 +1,4 @@
-//! Processes that demand a client certificate.
+//! The certificates of https upstreams: the name in the server's, and the client certificate that a server may demand.
 
 use super::{
     process::{Kind, Process},
@@ -7,8 +7,8 @@ use super::{
 };
 use crate::support::{Binary, Certificates, Client, TestNode, eventually};
 use p2p_proto::v1::{
-    RegisterServiceRequest, RegisterUpstreamRequest, ServiceState,
-    registry_service_client::RegistryServiceClient,
+    RegisterServiceRequest, RegisterUpstreamRequest, RegisterWithOptionsRequest, RegisterWithSettingsRequest,
+    ServiceState, registry_service_client::RegistryServiceClient,
 };
 use std::{fs, path::Path};
 use tonic::{Code, Status};
@@ -81,4 +81,41 @@ async fn a_client_certificate_is_asked_for_presented_renewed_and_remembered() {
     let client = certificates.client(&node, "admin").await;
     awaits(&client, ServiceState::Serving).await;
     assert_eq!(client.hello("x").await.unwrap().node, "renewed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_server_name_is_verified_and_outlasts_a_restart() {
+    let server = pair("api.internal");
+    let process = Process::start("process", Kind { tls: Some(server.clone()), ..Kind::default() }).await;
+    let service = RegisterServiceRequest {
+        ca_pem: server.0.into(),
+        ..registration(&format!("https://{}", process.address))
+    };
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let client = certificates.client(&node, "admin").await;
+    let register_as = async |name: &str| {
+        let upstream = RegisterUpstreamRequest { service: Some(service.clone()), ..Default::default() };
+        let request = RegisterWithOptionsRequest {
+            registration: Some(RegisterWithSettingsRequest {
+                upstream: Some(upstream),
+                ..Default::default()
+            }),
+            options: [("tls_server_name".to_owned(), name.to_owned())].into(),
+            keep_health_url: false,
+        };
+        RegistryServiceClient::new(client.channel.clone()).register_with_options(request).await
+    };
+
+    let without = register(&client, service.clone()).await.unwrap_err();
+    assert!(without.message().contains("set tls_server_name"), "{without}");
+    let wrong = register_as("other.internal").await.unwrap_err();
+    assert!(wrong.message().contains("other.internal"), "{wrong}");
+    register_as("api.internal").await.unwrap();
+
+    node.signal(rustix::process::Signal::TERM);
+    let node = node.start_again(Binary::Node).await;
+    let client = certificates.client(&node, "admin").await;
+    awaits(&client, ServiceState::Serving).await;
+    assert_eq!(client.hello("x").await.unwrap().node, "process");
 }

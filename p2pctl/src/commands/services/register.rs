@@ -13,7 +13,8 @@ use p2p_client::Connection;
 use p2p_config::{
     HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig,
     service::{
-        EncodedSettings, HEALTH_TIMEOUT, HealthHost, HealthUrl, InvalidService, SourceAddress, UpstreamTarget,
+        EncodedSettings, HEALTH_TIMEOUT, HealthHost, HealthUrl, InvalidService, SourceAddress, TlsServerName,
+        UpstreamTarget,
     },
 };
 use p2p_policy::listener_target;
@@ -151,6 +152,10 @@ pub(crate) struct RegisterArgs {
     /// Private key (PEM) for --tls-cert. The file must be on the node's host
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    /// Name that the certificate of an https upstream or health URL must have, such as api.internal. The node
+    /// also sends this name to the server (SNI). Default: the host in the URL
+    #[arg(long, value_name = "NAME", requires = "tls_ca")]
+    tls_server_name: Option<TlsServerName>,
     /// Address from which the node connects to a server on loopback. With 127.0.0.1, the server may let every
     /// allowed client in without a password. Default: the node's source_address, or else the host's own address
     #[arg(long, value_name = "IP")]
@@ -338,6 +343,7 @@ fn entry(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
         tls_ca: args.tls_ca.clone(),
         tls_cert: args.tls_cert.as_deref().map(absolute).transpose()?,
         tls_key: args.tls_key.as_deref().map(absolute).transpose()?,
+        tls_server_name: args.tls_server_name.clone(),
         labels: labels.map_err(|error| Failure::usage(error.to_string()))?,
         timeout: args.call_timeout,
         stream_idle_timeout: args.stream_idle_timeout,

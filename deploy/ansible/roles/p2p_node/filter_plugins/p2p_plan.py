@@ -15,7 +15,7 @@ LISTENER_FIELDS = {"namespace", "workload", "allowed_origins"}
 SERVICE_FIELDS = {
     *("upstream", "protocol", "namespace", "instance", "labels", "reflection", "proto", "import_paths", "descriptors"),
     *("health", "health_url", "health_interval", "standby", "max_concurrent", "timeout", "stream_idle_timeout"),
-    *("tls_ca", "tls_cert", "tls_key", "share_connections", "check_bodies"),
+    *("tls_ca", "tls_cert", "tls_key", "tls_server_name", "share_connections", "check_bodies"),
     *("health_timeout", "health_host", "fence", "source_address"),
 }
 LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"

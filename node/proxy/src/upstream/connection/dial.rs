@@ -11,7 +11,7 @@ use crate::upstream::{Settings, problem::Problem};
 use http::uri::Scheme;
 use p2p_config::{
     SeedHost, UpstreamAddress, hardening,
-    service::{SourceAddress, UpstreamTarget},
+    service::{SourceAddress, TlsServerName, UpstreamTarget},
 };
 use p2p_transport::{
     connect::{Host, HostError, dialled},
@@ -20,6 +20,7 @@ use p2p_transport::{
     settings::Outbound,
 };
 use p2p_types::{error_chain, lock};
+use rustls::CertificateError;
 use rustls_pki_types::ServerName;
 use std::{
     io,
@@ -137,6 +138,7 @@ pub(crate) struct Dialler {
     pub(crate) url: UpstreamTarget,
     host: Host,
     tls: Option<Trust>,
+    tls_server_name: Option<TlsServerName>,
     certificate: ClientCertificate,
     own: Arc<OwnAddresses>,
     /// Whether its connections carry the calls of clients, and so must not come from loopback.
@@ -157,12 +159,13 @@ impl Dialler {
         Ok(Self { own, ..Self::at(settings.target(), settings)? })
     }
 
-    /// Dials `url` for the node's own requests. If that is https, it uses the CA and the client certificate of `settings`.
+    /// Dials `url` for the node's own requests. If that is https, it uses the TLS settings in `settings`.
     pub(crate) fn at(url: UpstreamTarget, settings: &Settings) -> Result<Self, Problem> {
         Ok(Self {
             host: Host::new(authority(&url.address)),
             tls: Trust::of(settings)?.filter(|_| url.address.is_tls()),
             url,
+            tls_server_name: settings.tls_server_name.clone(),
             certificate: ClientCertificate::new(settings.certificate_paths()),
             own: Arc::default(),
             is_for_clients: false,
@@ -358,9 +361,10 @@ impl Dialler {
         start: impl FnOnce(TlsStream<TcpStream>) -> F,
     ) -> Result<T, DialError> {
         let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
-        let name = match host {
-            SeedHost::Ip(ip) => ServerName::IpAddress((*ip).into()),
-            SeedHost::Name(name) => {
+        let name = match (&self.tls_server_name, host) {
+            (Some(TlsServerName(name)), _) => name.clone(),
+            (None, SeedHost::Ip(ip)) => ServerName::IpAddress((*ip).into()),
+            (None, SeedHost::Name(name)) => {
                 ServerName::try_from(name.clone()).map_err(|error| tls_error(error.to_string()))?
             }
         };
@@ -370,24 +374,32 @@ impl Dialler {
         config.client_auth_cert_resolver = offer.clone();
         let opened = async {
             let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
-            let tls = tls.map_err(|error| match error.kind() == io::ErrorKind::InvalidData {
-                // With TLS 1.2, the refusal is part of the handshake.
-                true if let Some(rustls::Error::AlertReceived(_)) =
-                    error.get_ref().and_then(|inner| inner.downcast_ref())
-                    && let Some(refusal) = offer.refusal() =>
-                {
-                    tls_error(format!("{refusal} ({error})"))
-                }
-                true => tls_error(error.to_string()),
-                // No response, as from a port forwarder whose process is gone.
-                false => self.failed(io::Error::other(format!("no TLS connection: {error}"))),
-            })?;
+            let tls = tls.map_err(|error| self.handshake_failed(&error, offer.refusal()))?;
             start(tls).await
         };
         opened.await.map_err(|error| match (offer.refusal(), error) {
             (Some(refusal), DialError::Network { .. }) => tls_error(refusal.to_owned()),
             (_, error) => error,
         })
+    }
+
+    /// The error for a failed TLS handshake. `refusal` says what it would mean if the server has refused the client certificate.
+    fn handshake_failed(&self, error: &io::Error, refusal: Option<&str>) -> DialError {
+        // No response, as from a port forwarder whose process is gone.
+        if error.kind() != io::ErrorKind::InvalidData {
+            return self.failed(io::Error::other(format!("no TLS connection: {error}")));
+        }
+        let why = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            // With TLS 1.2, the refusal is part of the handshake.
+            Some(rustls::Error::AlertReceived(_)) if let Some(refusal) = refusal => {
+                format!("{refusal} ({error})")
+            }
+            Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
+                format!("{error}; set tls_server_name to a name that the certificate has")
+            }
+            Some(_) | None => error.to_string(),
+        };
+        DialError::Tls { url: self.url.clone(), why }
     }
 
     /// Starts HTTP/2, and waits until the process responds: the kernel completes TCP connections even if the process does not

@@ -279,6 +279,7 @@ impl Hosted {
             && old.health_host == new.health_host
             && old.fence == new.fence
             && old.ca_pem == new.ca_pem
+            && old.tls_server_name == new.tls_server_name
             && old.certificate_paths() == new.certificate_paths()
         {
             self.health = before.health;
