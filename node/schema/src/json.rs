@@ -196,6 +196,19 @@ mod tests {
     }
 
     #[test]
+    fn every_printed_float_is_accepted() {
+        let pool = prost_reflect::DescriptorPool::global();
+        let float = pool.get_message_by_name("google.protobuf.FloatValue").unwrap();
+        let below_max = f32::MAX.next_down();
+        for value in [f32::MAX, f32::MIN, below_max, -below_max, f32::MIN_POSITIVE, 1e-45, 0.1, f32::INFINITY]
+        {
+            let bytes = Bytes::from(value.encode_to_vec());
+            let printed = decode_json(&float, bytes.clone(), 100).unwrap().unwrap();
+            assert_eq!(encode_json(&float, &printed).expect(&printed), bytes, "{printed}");
+        }
+    }
+
+    #[test]
     fn json_that_does_not_fit_names_the_field() {
         for (name, bad, field) in [
             ("p2p.v1.EchoRequest", r#"{"massage":"x"}"#, Some("massage")),

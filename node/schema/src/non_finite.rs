@@ -41,7 +41,11 @@ impl<S: Serializer> Serializer for Spelled<S> {
     }
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
-        if value.is_finite() { self.0.serialize_f32(value) } else { self.serialize_f64(value.into()) }
+        // The shortest form of the largest float, 3.4028235e38, is rounded up. prost-reflect would refuse it as out of range.
+        if !value.is_finite() || value.abs() == f32::MAX {
+            return self.serialize_f64(value.into());
+        }
+        self.0.serialize_f32(value)
     }
 
     fn serialize_seq(self, length: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     gateway::Gateway,
-    rpc::{self, NodeContext, NodeFacts},
+    rpc::{self, NodeContext, NodeFacts, generic::GenericCalls},
     server::{
         CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound, resume::handover::Sockets,
     },
@@ -384,7 +384,16 @@ impl Host {
             Rotation::new(rotation, identity.clone(), anchors.clone(), gossip.view(), Box::new(inherit));
         rotation.follow(gossip.expected_members().clone());
         let remote = config.register_remote_upstreams;
+        let limits = Arc::new(Limits::new(config, metrics));
+        let generic = GenericCalls {
+            registry: registry.clone(),
+            auth: auth.clone(),
+            limits: limits.clone(),
+            audit: self.audit.clone(),
+            router: router.clone(),
+        };
         NodeContext {
+            generic,
             facts: Arc::new(NodeFacts {
                 node: self.id.name.clone(),
                 cluster: self.cluster.clone(),
@@ -394,7 +403,7 @@ impl Host {
                 started_at: Instant::now(),
             }),
             upstreams: Upstreams::new(registry.clone(), identity.clone(), services, remote, metrics),
-            limits: Arc::new(Limits::new(config, metrics)),
+            limits,
             audit: self.audit.clone(),
             gossip: gossip.clone(),
             enrolment,

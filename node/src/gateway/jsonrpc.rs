@@ -2,29 +2,28 @@
 //! JSON. Batches and notifications are supported.
 
 use super::respond;
-use crate::{
-    rpc::{CALL, NodeContext, generic_audit_event},
-    server::stack::namespace,
+use crate::rpc::{
+    CALL, NodeContext,
+    generic::{GenericRequest, Message, OuterRequest},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use p2p_auth::{Caller, TARGET_NODE, audit::AuditEvent};
+use p2p_auth::{Caller, TARGET_NODE};
 use p2p_proxy::{
     limit::{RateClass, Slot, Weight},
     registry::Method,
-    router::{Inherited, ResponseLimit, RouteSettings, Target, UnaryCall, within},
+    router::{Inherited, ResponseLimit, within},
 };
-use p2p_telemetry::code_label;
 use p2p_transport::error::{Fault, Reason};
-use p2p_types::{MethodPath, NodeId, method::StreamingKind};
+use p2p_types::{MethodPath, NodeId};
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
 use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::{Code, body::Body};
+use tonic::body::Body;
 
 /// Maximum number of calls in a batch.
 const BATCH_LIMIT: usize = 50;
@@ -227,59 +226,25 @@ impl Batch<'_> {
 
     /// Makes the call, and returns the method's response as JSON.
     async fn perform(&self, call: &Call<'_>) -> Result<String, Failure> {
-        let router = &self.context.router;
-        let path: MethodPath = namespace::method(self.headers, &call.method).map_err(|error| Failure {
+        let outer = OuterRequest { method: CALL, caller: self.caller, headers: self.headers };
+        let path = outer.path_of(&call.method).map_err(|fault| Failure {
             code: METHOD_NOT_FOUND,
-            message: format!("{:?}: {error}", call.method),
+            message: fault.message,
             data: json!({"reason": "UNKNOWN_METHOD"}),
         })?;
-        let method = self.admit(&path)?;
-        let route = RouteSettings::of(router, &method);
-        let (deadline, source) = router.deadline_as(
-            StreamingKind::Unary,
-            &method,
-            &route,
-            self.headers,
-            tokio::time::Instant::now(),
-        );
-        let params = self.request_json(call, &method, &path).await;
-        let inherited = &Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers));
-        let node = self.target_node()?;
-        let target = node.as_ref().map_or(Target::Any, Target::Node);
-        let mut audit_event = generic_audit_event(self.context, path.as_str(), self.caller);
-        let note = audit_event.as_ref().map(AuditEvent::note);
-        let unary = UnaryCall {
-            method: &method,
-            caller: self.caller,
-            target,
-            deadline,
+        let generic = &self.context.generic;
+        let method = generic.resolve(outer, &path).await?;
+        let request = GenericRequest {
+            message: Message::Json(self.request_json(call, &method, &path).await.to_owned()),
+            node: self.target_node()?,
+            inherited: Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers)),
             limit: self.limit,
-            inherited,
-            note,
         };
-        let started = Instant::now();
-        let made = router.call_json(unary, params).await.map_err(|fault| source.explain(fault));
-        let code = match &made {
-            Ok((_, Ok(_))) => Code::Ok,
-            Ok((_, Err(status))) => status.code(),
-            Err(fault) => fault.reason.row().code,
-        };
-        if let Some(audit_event) = &mut audit_event {
-            audit_event.ended(code_label(code));
+        match generic.call(outer, &method, request).await?.result {
+            Ok(Message::Json(json)) => Ok(json),
+            Ok(Message::Binary(_)) => Err(Fault::internal("a JSON call got a binary response").into()),
+            Err(status) => Err(from_status(&status)),
         }
-        method.metrics.called(code, started.elapsed());
-        let (_node, result) = made?;
-        result.map_err(|status| from_status(&status))
-    }
-
-    /// Finds the method at `path`, if the caller's namespace, its rights for generic calls and its rate limit admit the call.
-    fn admit(&self, path: &MethodPath) -> Result<Arc<Method>, Fault> {
-        let registry = &self.context.registry;
-        namespace::confine(registry, namespace::of(self.headers).as_ref(), path.service())?;
-        p2p_auth::rights::check_generic(self.caller, CALL, path.as_str())?;
-        let method = registry.resolve(path.as_wire())?;
-        self.context.limits.charge_target(path.as_str(), CALL, self.caller)?;
-        Ok(method)
     }
 
     /// The request message of `call`. Libraries send an empty list for no arguments, so that stands for an empty message, unless

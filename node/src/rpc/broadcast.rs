@@ -1,10 +1,7 @@
 //! `RpcService.Broadcast`: calls one method on many nodes at once, and streams their results as they arrive.
 
-use super::{
-    BROADCAST, NodeContext,
-    call::{error, method_path},
-    caller, generic_audit_event,
-};
+use super::{BROADCAST, NodeContext, call::error, caller, generic::OuterRequest};
+use crate::server::stack::unlisted;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use p2p_auth::{Caller, audit::AuditNote};
@@ -106,13 +103,16 @@ pub(super) async fn broadcast(
     let BroadcastRequest { method, payload, role, labels } = request.into_inner();
     let filter = Filter::new(&role, labels)?;
     let router = &context.router;
-    let method = context.registry.resolve(method_path(context, &headers, &method)?.as_wire())?;
-    p2p_auth::rights::check_generic(&caller, BROADCAST, method.info.path.as_str())?;
+    let outer = OuterRequest { method: BROADCAST, caller: &caller, headers: &headers };
+    let method = context.generic.resolve(outer, &outer.path_of(&method)?).await?;
     router.check_generic(&method, &caller)?;
-    context.limits.charge_target(method.info.path.as_str(), BROADCAST, &caller)?;
-    let mut audit_event = generic_audit_event(context, method.info.path.as_str(), &caller);
+    let mut audit_event = context.generic.begin_audit(&method, &caller);
     let started = Instant::now();
-    let end = router.deadline(&method, &headers).unwrap_or_else(|| started + router.own_timeout());
+    let mut end = router.deadline(&method, &headers).unwrap_or_else(|| started + router.own_timeout());
+    // A wait in `resolve` may have used up part of the caller's time.
+    if let Some(deadline) = unlisted::deadline_of_caller(&headers, &caller) {
+        end = end.min(deadline);
+    }
     let room = router.begin_broadcast()?;
     let payload = payload.unwrap_or_else(|| Payload::Json("{}".to_owned()));
     let encoded = encode(context, method.described(), &payload).await?;

@@ -17,7 +17,7 @@
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, RegisterWithSettings, RegisterWithOptions, DeregisterService, SetServiceState, EndStreams, CheckDrain, ControlService, Lease; coordinators: ControlNodeService, NodeLease | `registry` `services` `permit` |
 //! | `p2p.v1.InsightService` | nodes, admins; admins: Tap, CountUnserved; nodes: CountNodeUnserved; coordinators: TapNode | `insight` |
-//! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` |
+//! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` `generic` |
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
@@ -44,6 +44,7 @@ mod call;
 mod enrollment;
 mod evict;
 mod exchange;
+pub(crate) mod generic;
 mod gossip;
 mod health;
 pub(crate) mod insight;
@@ -70,8 +71,8 @@ pub(crate) use system::NodeFacts;
 
 use p2p_auth::{
     Auth, Caller,
-    audit::{Audit, AuditEvent, AuditNote},
-    audit_entry, is_audited, not_coordinator,
+    audit::{Audit, AuditNote},
+    not_coordinator,
     revocation::Revocations,
     token::Issuer,
 };
@@ -159,6 +160,8 @@ pub(crate) struct NodeContext {
     pub limits: Arc<Limits>,
     /// The audit log.
     pub audit: Arc<Audit>,
+    /// Generic calls.
+    pub generic: generic::GenericCalls,
     /// Processes behind this node.
     pub upstreams: Arc<Upstreams>,
     /// Peer streams.
@@ -277,16 +280,6 @@ fn root_coordinator_only(context: &NodeContext) -> Result<(), Fault> {
     let identity = context.gossip.pool().identity().current();
     p2p_auth::check_acts_for_admins(identity.spiffe(), &context.gossip.view().borrow())?;
     coordinator_only(context)
-}
-
-/// Begins an audit log entry if a generic call of the method `path` by `caller` is an audited action. Begin it before the call,
-/// because the caller may not wait for the end. The stack records calls that are not generic.
-pub(crate) fn generic_audit_event(context: &NodeContext, path: &str, caller: &Caller) -> Option<AuditEvent> {
-    if !context.audit.is_on() || !is_audited(path) {
-        return None;
-    }
-    let entry = audit_entry(path, &caller.connection, caller.address, Some(caller));
-    Some(AuditEvent::begin(&context.audit, entry))
 }
 
 /// Records for the audit log what an act concerns; never a secret.

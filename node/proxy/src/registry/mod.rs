@@ -305,11 +305,6 @@ impl Registry {
         table.methods.get(path).cloned().or_else(|| table.undescribed.method(path))
     }
 
-    /// Like [`Self::find`], for callers that may learn the names of methods: the error suggests the nearest one.
-    pub fn resolve(&self, path: &str) -> Result<Arc<Method>, Fault> {
-        self.find(path).ok_or_else(|| self.absent(path).unwrap_or_else(|| self.unknown(path)))
-    }
-
     /// Whether the method at `path` is known and unary.
     pub fn is_unary(&self, path: &str) -> bool {
         let table = self.table.load();

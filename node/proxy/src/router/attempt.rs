@@ -372,7 +372,7 @@ mod tests {
     fn process() -> (Arc<Endpoint>, Arc<Method>) {
         let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
         host_orders(&registry, StreamingKind::Unary, ServiceState::Serving);
-        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let method = registry.find("/shop.Orders/Get").expect("known");
         (method.instances[0].clone(), method)
     }
 

@@ -9,7 +9,7 @@
 //! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
 //! | `loopback` | whether a request comes from a program on this host |
 //! | `call` `http_only` | the steps around the router; what only requests to HTTP services need |
-//! | `unlisted` | the wait of a call whose method no provider has listed yet |
+//! | `unlisted` | the refusal or the wait of a call whose method no provider has listed |
 //! | `faults` | the metrics of failed requests |
 
 mod call;
@@ -26,7 +26,7 @@ mod loopback;
 pub(crate) mod namespace;
 mod steps;
 mod traced;
-mod unlisted;
+pub(crate) mod unlisted;
 
 use super::{
     body::response::ResponseBody, connection::rejections::H2Rejection, resume::Parking,

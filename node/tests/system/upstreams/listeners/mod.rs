@@ -1,5 +1,6 @@
 //! Listeners for gRPC, and namespaces.
 
+mod generic;
 mod raw;
 
 use super::{
