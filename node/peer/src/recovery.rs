@@ -210,7 +210,7 @@ impl PeerPool {
         now: tokio::time::Instant,
     ) -> Option<PeerStream> {
         let stream = self.stream_at(node, address, now)?;
-        let liveness = stream.0.liveness();
+        let liveness = stream.liveness();
         if stream.0.opened_by_peer || !liveness.is_monitored() {
             let peer_address = (node.clone(), address);
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
@@ -311,10 +311,10 @@ impl PeerPool {
 
 /// Sends a probe over a peer stream, and records a sign of life when it ends.
 async fn probe_stream(shared: Weak<crate::stream::Shared>) {
-    let Some(stream) = shared.upgrade().map(p2p_transport::stream::PeerStream) else { return };
+    let Some(stream) = shared.upgrade().map(PeerStream) else { return };
     // A stream that is full or closing cannot be probed, which is no evidence against it.
     drop(stream.call(&probe_request()).await);
-    stream.0.liveness().received();
+    stream.liveness().received();
 }
 
 /// Runs while a connection is silent: reports the peer as unreachable, which dials it anew, and at last closes the connection,

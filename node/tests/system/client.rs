@@ -1,12 +1,13 @@
 //! The client library: certificates and tokens, generated clients, several entry nodes.
 
 use crate::support::{
-    self, Binary, Client, Cluster, TIMEOUT, TestNode,
+    self, Binary, Cluster, TIMEOUT, TestNode,
     greeter::{HelloRequest, RepeatRequest, greeter_client::GreeterClient},
 };
 use p2p_client::{CallError, Channel, ConnectError, ConnectOptions, Connection, ErrorKind, Identity, Token};
 use p2p_proto::v1::{
-    EchoRequest, GetInfoRequest, IssueTokenRequest, MemberState, system_service_client::SystemServiceClient,
+    EchoRequest, GetInfoRequest, IssueTokenRequest, MemberState, PeerFrame, PeerHello, peer_frame::Kind,
+    peer_service_client::PeerServiceClient, system_service_client::SystemServiceClient,
 };
 use rustix::process::Signal;
 use std::{
@@ -93,103 +94,33 @@ async fn generated_clients_call_with_a_certificate_or_a_token() {
     assert_eq!(reply.caller, "spiffe://test/admin/admin");
 }
 
-/// Makes calls until the channel has opened its stream to `entry`.
-async fn awaits_stream(greeter: &mut GreeterClient<Channel>, entry: &Client) {
-    support::eventually("a client's stream", async || {
-        let hello = HelloRequest { name: "you".to_owned() };
-        greeter.say_hello(hello).await.map_err(|status| status.to_string())?;
-        // The other stream leads to the provider.
-        match support::sample(&entry.metrics().await, "p2p_peer_streams") {
-            Some(2.0) => Ok(()),
-            other => Err(format!("{other:?} are open")),
-        }
-    })
-    .await;
-}
-
+/// A client of 0.11.0 calls this method with any token, and then goes on over the same connection.
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_over_a_clients_stream_are_checked_like_any_other() {
-    let limited = |config: support::NodeConfig| {
-        let twice = "[{methods: [demo.v1.Greeter/Gather], requests: 1, burst: 2}]";
-        config.set("rate_limit_enabled", "true").set("rate_limit_overrides", twice)
-    };
-    let cluster = Cluster::start_with(limited).await;
-    let observer = cluster.certificates.observer(&cluster.c1).await;
+async fn client_calls_is_unimplemented_for_a_token() {
+    let cluster = Cluster::start().await;
     let admin = Connection::connect(&as_admin(&cluster, &[&cluster.c1])).await.expect("connected");
-    let mut greeter = GreeterClient::new(admin.channel());
-    awaits_stream(&mut greeter, &observer).await;
-    let hello = HelloRequest { name: "you".to_owned() };
-    let response = greeter.say_hello(hello.clone()).await.expect("greeted");
-    let call_id = response.metadata().get("p2p-call-id").expect("on every answer").clone();
-    let reply = response.into_inner();
-    assert_eq!((reply.node.as_str(), reply.caller.as_str()), ("g1", "spiffe://test/admin/admin"));
-    let status = greeter.say_hello(HelloRequest::default()).await.expect_err("refused by the service");
-    assert_eq!(status.code(), Code::InvalidArgument);
-    let next = status.metadata().get("p2p-call-id").expect("on errors, too");
-    assert!(call_id.len() == 16 && *next != call_id, "{call_id:?} {next:?}");
-    // A response above the stream's credit, in many parts; then one that the caller abandons.
-    let name = "x".repeat(40_000);
-    let repeat = RepeatRequest { name, count: 20, pause_ms: 0 };
-    let mut replies = greeter.repeat(repeat.clone()).await.expect("open").into_inner();
-    let mut count = 0;
-    while let Some(reply) = replies.message().await.expect("a reply") {
-        assert!(reply.message.len() > 40_000);
-        count += 1;
-    }
-    assert_eq!(count, 20);
-    drop(greeter.repeat(repeat).await.expect("open"));
-    let refused = "p2p_peer_stream_refusals_total{reason=\"not_unary\"}";
-    assert_eq!(
-        support::sample(&observer.metrics().await, refused),
-        Some(1.0),
-        "passed through, and remembered"
-    );
-    // A request whose messages arrive over time is passed through.
-    let (more, names) = tokio::sync::mpsc::channel(1);
-    let gathered = tokio::spawn({
-        let mut greeter = greeter.clone();
-        async move { greeter.gather(tokio_stream::wrappers::ReceiverStream::new(names)).await }
-    });
-    for name in ["a", "b"] {
-        more.send(HelloRequest { name: name.to_owned() }).await.expect("read");
-    }
-    drop(more);
-    let reply = gathered.await.expect("no panic").expect("gathered").into_inner();
-    assert_eq!(reply.message, "Hello, a and b!");
-
-    // Each call is charged to the rate limit.
-    let gather = async || {
-        let names = [HelloRequest { name: "a".to_owned() }, HelloRequest { name: "b".to_owned() }];
-        greeter.clone().gather(tokio_stream::iter(names)).await
-    };
-    gather().await.expect("the second of two");
-    let limited = gather().await.expect_err("the third");
-    assert_eq!(limited.code(), Code::ResourceExhausted, "{limited}");
-    assert!(support::error_details(&limited).retry_info().is_some());
-
     let request = IssueTokenRequest {
         subject: "ci".to_owned(),
         scope: vec!["demo.v1.Greeter/SayHello".to_owned()],
         ..IssueTokenRequest::default()
     };
     let token = admin.issue_token(request).await.expect("issued").token;
-    let bearer = ConnectOptions {
-        token: Some(token.parse::<Token>().expect("a token")),
-        ..options(&cluster, &[&cluster.w1])
-    };
-    let observer = cluster.certificates.observer(&cluster.w1).await;
-    observer.awaits_verdict(&token, "").await;
-    let mut greeter = GreeterClient::new(Channel::connect(&bearer).await.expect("connected"));
-    awaits_stream(&mut greeter, &observer).await;
-    assert_eq!(greeter.say_hello(hello.clone()).await.expect("greeted").into_inner().caller, "ci");
-    let refused = greeter.repeat(RepeatRequest::default()).await.expect_err("outside the scope");
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    // Once the token is revoked, no call gets through, whichever way it takes.
-    let revoke = p2p_proto::v1::revoke_token_request::What::Token(token.clone());
-    cluster.admin(&cluster.c1).await.revoke(revoke).await.expect("revoked");
-    observer.awaits_verdict(&token, "revoked").await;
-    let refused = greeter.say_hello(hello).await.expect_err("revoked");
-    assert_matches!(refused.code(), Code::Unauthenticated | Code::Unavailable, "{refused}");
+    cluster.certificates.observer(&cluster.c1).await.awaits_verdict(&token, "").await;
+    let token: Token = token.parse().expect("a token");
+    let bearer = ConnectOptions { token: Some(token), ..options(&cluster, &[&cluster.c1]) };
+    let channel = Channel::connect(&bearer).await.expect("connected");
+
+    // Like that client, the test sends a hello and leaves its half of the stream open.
+    let (sender, frames) = tokio::sync::mpsc::channel(1);
+    sender.send(PeerFrame { call: 0, kind: Some(Kind::Hello(PeerHello::default())) }).await.expect("room");
+    let mut request = Request::new(tokio_stream::wrappers::ReceiverStream::new(frames));
+    request.set_timeout(TIMEOUT);
+    let status = PeerServiceClient::new(channel.clone()).client_calls(request).await.expect_err("no stream");
+    assert_eq!(status.code(), Code::Unimplemented, "{status}");
+
+    let hello = HelloRequest { name: "you".to_owned() };
+    let reply = GreeterClient::new(channel).say_hello(hello).await.expect("greeted").into_inner();
+    assert_eq!(reply.caller, "ci");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,7 @@ fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
 
 /// What `write` appends in many small pieces. Appending to a `Vec` costs a third of what it costs to a `BytesMut`, which pays for
 /// the copy.
-pub(crate) fn gathered(write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+pub fn gathered(write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut scratch = SCRATCH.take();
     write(&mut scratch);
     let bytes = written(scratch.len(), |buffer| buffer.extend_from_slice(&scratch));

@@ -12,10 +12,10 @@
 //! | [`connection`] [`liveness`] | one HTTP/2 client connection; whether it still responds |
 //! | [`settings`] | every HTTP/2 setting, of clients and servers |
 //! | [`flow`] | windows that follow the link, under one memory budget; bodies in both directions |
+//! | [`resets`] | detection of clients that cancel calls as soon as they have made them |
 //! | [`frame_head`] | the head of an HTTP/2 frame |
 //! | [`connect`] | TCP with last known addresses, and HTTP proxies |
 //! | `interfaces` | this host's interfaces and routes |
-//! | [`stream`] | the caller's half of the peer stream |
 //! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`lookup`] [`status`] | limits of headers; quick lookups of their names; statuses of servers that do not follow the specification |
@@ -26,13 +26,12 @@
 //! | [`error`](mod@error) | faults, and the one table that turns them into gRPC and HTTP responses |
 //! | [`shutdown`] [`seldom`] | the stop signal; waiting for such a signal beside a busy future |
 //!
-//! Three modules have no I/O, and run under property tests: [`window`] decides the sizes of windows, [`pump`] what an end of a
-//! TCP connection does next, and [`calls`] what the frames of a peer stream mean.
+//! Two modules have no I/O, and run under property tests: [`window`] decides the sizes of windows, and [`pump`] what an end of a
+//! TCP connection does next.
 //!
 //! Whom to trust is not decided here: each [`pool::Connector`] brings its own TLS.
 
 pub mod arena;
-pub mod calls;
 pub mod connect;
 pub mod connection;
 pub mod cork;
@@ -52,13 +51,13 @@ pub mod pool;
 pub mod pump;
 pub mod read_ahead;
 pub mod replay;
+pub mod resets;
 pub mod resumed;
 pub mod seldom;
 pub mod settings;
 pub mod shutdown;
 mod skew;
 pub mod status;
-pub mod stream;
 pub mod tap;
 pub mod tcp;
 pub mod tls;

@@ -1,16 +1,16 @@
 //! A call on its way to a provider, which can be resent if needed.
 
-use crate::{
-    calls::{REQUEST_MAX, cost},
-    replay::Replay,
-    resumed::Resumed,
-};
+use crate::{flow::cost, replay::Replay, resumed::Resumed};
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use http::{Request, Uri};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, Full};
 use tonic::{Status, body::Body};
+
+/// The maximum size of a small request, in bytes. Peer streams carry requests of up to this size, so it must be the same in all
+/// releases.
+pub const REQUEST_MAX: usize = 64 * 1024;
 
 /// How much of a request is read before it is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +141,7 @@ fn resumed(read: Parts, last: Option<Result<Frame<Bytes>, Status>>, rest: Body) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::calls::PART_MIN;
+    use crate::flow::PART_MIN;
     use http::HeaderMap;
     use http_body_util::StreamBody;
 

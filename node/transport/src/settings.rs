@@ -1,8 +1,8 @@
 //! Every HTTP/2 setting, of both directions. Windows only start here; [`crate::flow`] changes them.
 
 use crate::{
-    calls::Resets,
     head::{HEAD_TAKEN, HEAD_TAKEN_FROM_SERVICES},
+    resets::Resets,
     window::connection_window,
 };
 use std::time::Duration;

@@ -1,12 +1,15 @@
 //! The connector of a channel: which of its nodes gets the calls.
 
-use super::stream;
 use crate::{
     connection::ConnectOptions,
     dial::Dialler,
     endpoint::Endpoint,
     error::{ConnectError, combined},
     tls::client_config,
+};
+use http::header::AUTHORIZATION;
+use p2p_proto::health::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 use p2p_transport::{
     connect::first_of,
@@ -19,6 +22,7 @@ use std::{
     time::Duration,
 };
 use tokio::{task::JoinSet, time::Instant};
+use tonic::Request;
 
 /// How long a node has to answer before the next is tried in parallel.
 const HEAD_START: Duration = Duration::from_secs(2);
@@ -34,7 +38,6 @@ pub(super) const IDLE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 pub(super) struct Open {
     pub(super) connection: Connection,
-    pub(super) stream: Arc<stream::CachedStream>,
     /// The index of its node among the entries.
     pub(super) entry: usize,
 }
@@ -149,28 +152,21 @@ impl Entries {
         &self.diallers[state.entry().unwrap_or_else(|| state.order(self.len())[0])].endpoint
     }
 
-    /// `open` as a service for generated clients.
-    pub(super) fn for_clients(&self, open: &Open) -> stream::Authorized {
-        stream::Authorized::new(open.connection.clone(), self.endpoint(open), &self.options)
-    }
-
     fn dial(&self, entry: usize) -> impl Future<Output = Result<Open, ConnectError>> + Send + use<> {
         let dialler = self.diallers[entry].clone();
         let options = self.options.clone();
-        async move { Ok(Open { connection: dialler.dial(&options).await?, stream: Arc::default(), entry }) }
+        async move { Ok(Open { connection: dialler.dial(&options).await?, entry }) }
     }
 
     /// Opens a new connection to an entry, if the entry reports that it serves `service`.
     fn ask(&self, entry: usize, service: &str) -> impl Future<Output = Result<Open, ()>> + Send + use<> {
         let dialled = self.dial(entry);
         let service = service.to_owned();
-        let dialler = self.diallers[entry].clone();
         let options = self.options.clone();
         async move {
             let open = dialled.await.map_err(drop)?;
-            let serves =
-                stream::Authorized::new(open.connection.clone(), &dialler.endpoint, &options).serves(service);
-            let serves = tokio::time::timeout(options.timeout, serves).await.unwrap_or(false);
+            let check = is_serving(open.connection.clone(), &options, service);
+            let serves = tokio::time::timeout(options.timeout, check).await.unwrap_or(false);
             if serves { Ok(open) } else { Err(()) }
         }
     }
@@ -238,6 +234,16 @@ impl Entries {
         }
         pool.remove(&gone.connection);
     }
+}
+
+/// Whether the node at the other end of `connection` reports that it serves `service`, itself or through other nodes.
+async fn is_serving(connection: Connection, options: &ConnectOptions, service: String) -> bool {
+    let mut request = Request::new(HealthCheckRequest { service });
+    if let Some(token) = &options.token {
+        request.metadata_mut().as_mut().insert(AUTHORIZATION, token.header().clone());
+    }
+    let response = HealthClient::new(connection).check(request).await;
+    response.is_ok_and(|response| response.into_inner().status() == ServingStatus::Serving)
 }
 
 impl Connector for Entries {

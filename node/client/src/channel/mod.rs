@@ -10,7 +10,6 @@
 
 mod entries;
 pub(crate) mod pacing;
-mod stream;
 
 use crate::{
     connection::ConnectOptions,
@@ -18,17 +17,14 @@ use crate::{
     error::{ConnectError, Overdue, connect_error, innermost},
     files::{CredentialFiles, Follower},
 };
-use bytes::Bytes;
-use entries::{Entries, Open};
+use entries::Entries;
 use http::{HeaderMap, Request, Response, header::AUTHORIZATION};
-use p2p_proto::v1::PeerRefusalReason;
 use p2p_transport::{
     connection::{OutboundRequest, ResponseBody},
     outgoing::{Ahead, Outgoing},
     pool::Pool,
     replay::is_refusal,
     status::readable,
-    stream::{Excess, Unanswered},
     tcp::IsConnection,
 };
 use std::{
@@ -180,9 +176,6 @@ async fn call(
         if is_tcp {
             open.connection.pinger().tolerate_outages();
         }
-        if let Some(reply) = over_stream(entries, &open, call.small()).await {
-            return reply;
-        }
         let mut request = match call.small() {
             Some(request) => OutboundRequest::Complete(Box::new(request.clone())),
             None => OutboundRequest::Streaming(call.take()),
@@ -213,41 +206,6 @@ async fn call(
     }
     let reason = "the connection closed before the call was processed".to_owned();
     Err(not_connected(&ConnectError::Unreachable { endpoint: endpoint.clone(), reason }))
-}
-
-/// Sends a small call over the shared stream to the entry node. `None` if there is no stream or it does not carry the call;
-/// nothing was processed then.
-async fn over_stream(
-    entries: &Entries,
-    open: &Open,
-    small: Option<&Request<Bytes>>,
-) -> Option<Result<Response<Body>, Status>> {
-    let request = small?;
-    let stream = open.stream.stream(|| entries.for_clients(open))?;
-    let path = request.uri().path();
-    if !stream.0.takes(path) {
-        return None;
-    }
-    // The connection does not see the calls inside the stream.
-    let liveness = open.connection.liveness();
-    if liveness.is_monitored() {
-        liveness.expect();
-    }
-    match stream.call(request).await {
-        Ok(response) => {
-            if liveness.is_monitored() {
-                liveness.received();
-            }
-            Some(Ok(readable(response).map(Body::new)))
-        }
-        Err(Unanswered::NotCarried(why)) => {
-            if why == Excess::Refused(PeerRefusalReason::NotUnary) {
-                stream.0.exclude(path);
-            }
-            None
-        }
-        Err(Unanswered::Lost(lost)) => Some(Err(broken(&lost, entries.endpoint(open)))),
-    }
 }
 
 fn not_connected(error: &ConnectError) -> Status {

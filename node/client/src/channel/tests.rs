@@ -1,8 +1,9 @@
 use super::{
-    entries::{IDLE, LOOK_BACK},
+    entries::{IDLE, LOOK_BACK, Open},
     *,
 };
 use crate::{CallError, Connection};
+use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 use http_body::Frame;
 use http_body_util::StreamBody;

@@ -1,16 +1,19 @@
 //! The life cycle of one stream: a hello each way, frames both ways, and its end.
 
-use super::{Serving, StreamMetrics, shared::Shared, stream_client::StreamClient};
+use super::{
+    Serving, StreamMetrics,
+    asking::OutboundHalf,
+    calls::{CALLS_MAX, Violation},
+    frame::FRAME_MAX,
+    queue::{Outflow, Queue, queue},
+    shared::Shared,
+    tokens::TOKEN_SLOTS,
+};
 use crate::PeerConnection;
 use p2p_auth::Connection;
 use p2p_proto::v1::{PeerFrame, PeerHello, peer_frame::Kind, peer_service_client::PeerServiceClient};
-use p2p_transport::{
-    calls::{CALLS_MAX, Violation},
-    liveness::Liveness,
-    seldom::seldom,
-    shutdown::Phase,
-    stream::{FRAME_MAX, OutboundHalf, Outflow, Queue, TOKEN_SLOTS, queue},
-};
+use p2p_transport::{liveness::Liveness, seldom::seldom, shutdown::Phase};
+use p2p_types::NodeId;
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Status, Streaming};
 
@@ -77,12 +80,9 @@ pub(super) struct Opened {
 
 /// The other side of a stream.
 pub(super) struct Peer<'a> {
-    /// Its node id, or the principal of a client.
-    pub(super) name: &'a str,
+    pub(super) node: &'a NodeId,
     /// The connection to which its calls are attributed.
     pub(super) connection: Arc<Connection>,
-    /// The additional rules for a client; `None` for a node.
-    pub(super) stream_client: Option<StreamClient>,
 }
 
 /// Creates a queue whose first frame is this node's hello.
@@ -105,14 +105,13 @@ pub(super) async fn open(
     let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
     let response = tokio::time::timeout(HELLO_TIMEOUT, client.calls(flow)).await;
     let frames = response.map_err(|_elapsed| Fault::NoHello)?.map_err(Fault::Status)?.into_inner();
-    let peer =
-        Peer { name: connection.node.as_str(), connection: connection.caller.clone(), stream_client: None };
+    let peer = Peer { node: &connection.node, connection: connection.caller.clone() };
     greet(peer, Some(connection.liveness().clone()), frames, queue, serving, metrics).await
 }
 
 /// Reads the peer's hello. `dialled` is the liveness of the connection if this side dialled it, and `None` if the peer did.
 pub(super) async fn greet(
-    Peer { name, connection, stream_client }: Peer<'_>,
+    Peer { node, connection }: Peer<'_>,
     dialled: Option<Arc<Liveness>>,
     mut frames: Streaming<PeerFrame>,
     queue: Queue,
@@ -129,8 +128,8 @@ pub(super) async fn greet(
     };
     match first {
         Ok(hello) => {
-            let asking = OutboundHalf::new(name, &hello, queue);
-            let shared = Shared::new(asking, serving, connection, stream_client, dialled, metrics.clone());
+            let asking = OutboundHalf::new(node.as_str(), &hello, queue);
+            let shared = Shared::new(asking, serving, connection, dialled, metrics.clone());
             Ok(Opened { shared, address: hello.address, frames })
         }
         Err(fault) => {

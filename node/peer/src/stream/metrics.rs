@@ -1,9 +1,8 @@
 //! Metrics of peer streams.
 
-use super::link::Fault;
+use super::{asking::Excess, calls::CALLS_MAX, link::Fault};
 use p2p_proto::v1::PeerRefusalReason;
 use p2p_telemetry::Metrics;
-use p2p_transport::{calls::CALLS_MAX, stream::Excess};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -81,12 +80,8 @@ impl StreamMetrics {
 }
 
 /// All reasons for refusing a call on a stream.
-const REFUSALS: [PeerRefusalReason; 4] = [
-    PeerRefusalReason::Unspecified,
-    PeerRefusalReason::Busy,
-    PeerRefusalReason::Stopping,
-    PeerRefusalReason::NotUnary,
-];
+const REFUSALS: [PeerRefusalReason; 3] =
+    [PeerRefusalReason::Unspecified, PeerRefusalReason::Busy, PeerRefusalReason::Stopping];
 /// The labels of the reasons for excess that arise on this side.
 const EXCESS: [&str; 5] = ["body", "headers", "calls", "bytes", "closing"];
 /// The reason for refusing a stream of a peer that has too many.
@@ -107,9 +102,8 @@ fn excess_word(why: Excess) -> &'static str {
 
 fn word(reason: PeerRefusalReason) -> &'static str {
     match reason {
-        PeerRefusalReason::Unspecified => "other",
+        PeerRefusalReason::Unspecified | PeerRefusalReason::NotUnary => "other",
         PeerRefusalReason::Busy => "busy",
         PeerRefusalReason::Stopping => "stopping",
-        PeerRefusalReason::NotUnary => "not_unary",
     }
 }

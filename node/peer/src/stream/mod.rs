@@ -9,16 +9,17 @@
 //! |---|---|
 //! | `link` | the life cycle of a stream: hello, reading, end |
 //! | `shared` | the state of a stream, and the handling of each frame |
+//! | `ask` `asking` | the caller's half: a call and its response; the calls in flight |
 //! | `serve` | the provider's half |
-//! | `stream_client` | additional rules for clients' streams |
+//! | `calls` | the rules of calls and credit, without I/O |
+//! | `frame` | conversion between HTTP and frames |
+//! | `queue` | outgoing frames |
+//! | `tokens` | access tokens that travel only once |
 //! | `metrics` | metrics |
 //!
-//! The caller's half is `p2p_transport::stream`, which clients use as well: they open their own streams to their entry node
-//! ([`Opener::Client`]). The rules of calls and credit are in `p2p_transport::calls`.
-//!
 //! **Terms**: a stream is *dialled* at the side that has opened it, and *accepted* at the other. A *hello* is the first frame of
-//! each side. A *guest* is a peer that is a client, not a node. A *slot* is room for one call in flight. A stream's *liveness*
-//! tracks whether the peer still responds. A *lane* is one of the node's runtimes.
+//! each side. A *slot* is room for one call in flight. A stream's *liveness* tracks whether the peer still responds.
+//! A *lane* is one of the node's runtimes.
 //!
 //! **Limits**: calls in flight each way (1,024), bytes waiting to be sent (1 MiB), bytes of a response that its caller has not
 //! taken (its credit), streams opened by one node (`ACCEPTED_PER_NODE`). The reader never waits for a call: what it hands on is bounded
@@ -28,18 +29,24 @@
 //! announces that it makes no more calls, and refuses calls that cross with this. The other side does the same, and the stream
 //! ends with the last call in flight. So no call is lost, unless the other side has gone silent.
 
+mod ask;
+mod asking;
+mod calls;
+mod frame;
 mod link;
 mod metrics;
+mod queue;
 mod serve;
 mod shared;
-mod stream_client;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
+pub use ask::{PeerStream, Unanswered};
+pub use frame::{FRAME_MAX, Packed, pack};
 pub use metrics::Way;
-pub use p2p_transport::stream::{FRAME_MAX, Outflow, Unanswered};
+pub use queue::Outflow;
 pub(crate) use shared::Shared;
-pub(crate) use stream_client::IsUnary;
 
 use super::PeerConnection;
 use futures_util::future::BoxFuture;
@@ -58,12 +65,9 @@ use std::{
     sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant},
 };
-use stream_client::StreamClient;
 use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming, body::Body};
 
-/// Streams that one client's connection may have open here, including closing ones. An honest peer has one per connection.
-const ACCEPTED_MAX: usize = 8;
 /// Streams that one node may have open here: two for each of its call threads.
 const ACCEPTED_PER_NODE: usize = 48;
 /// Pause before reopening a stream over a connection where it has failed to open, or ended.
@@ -73,28 +77,8 @@ const RETRY: Duration = Duration::from_secs(30);
 pub type Service =
     Arc<dyn Fn(Arc<Connection>, Box<Request<Body>>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
-/// An open stream to a node.
-pub type PeerStream = p2p_transport::stream::PeerStream<Shared>;
-
-fn stream_of(shared: &Arc<Shared>) -> PeerStream {
-    p2p_transport::stream::PeerStream(shared.clone())
-}
-
-/// The peer that opened a stream to this node.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Opener {
-    /// A node, which also takes calls over the stream.
-    Node(NodeId),
-    /// A client, identified by the address in memory of its connection's state while that is open.
-    Client(usize),
-}
-
-impl Opener {
-    /// The client at the other end of `connection`.
-    pub fn client(connection: &Arc<Connection>) -> Self {
-        Self::Client(Arc::as_ptr(connection).addr())
-    }
-}
+/// Whether the method at a path is known and unary.
+pub type IsUnary = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// What all streams of a node share.
 struct Serving {
@@ -115,7 +99,7 @@ pub struct Streams {
     /// Unset while peer streams are switched off.
     serving: OnceLock<Serving>,
     /// The streams that others opened.
-    accepted: Mutex<HashMap<Opener, Vec<Accepted>>>,
+    accepted: Mutex<HashMap<NodeId, Vec<Accepted>>>,
     tasks: TaskTracker,
     metrics: Arc<StreamMetrics>,
 }
@@ -137,8 +121,8 @@ impl Streams {
         })
     }
 
-    /// Starts opening and accepting streams. `service` answers their calls, but those of clients only if the method
-    /// `is_unary`. `address` is this node's address as the cluster knows it.
+    /// Starts opening and accepting streams. `service` answers their calls. A response that nobody reads is abandoned if its
+    /// method `is_unary`. `address` is this node's address as the cluster knows it.
     pub fn switch_on(
         &self,
         service: Service,
@@ -161,14 +145,14 @@ impl Streams {
         self.tasks.wait().await;
     }
 
-    /// Accepts a stream that `opener` opens over `connection`.
+    /// Accepts a stream that `node` opens over `connection`.
     ///
     /// # Errors
     ///
     /// UNIMPLEMENTED while peer streams are switched off. If the peer has too many, the stream ends with RESOURCE_EXHAUSTED.
     pub fn accept(
         self: &Arc<Self>,
-        opener: Opener,
+        node: NodeId,
         connection: Arc<Connection>,
         frames: Streaming<PeerFrame>,
     ) -> Result<Outflow, Status> {
@@ -179,21 +163,15 @@ impl Streams {
         let streams = self.clone();
         self.tasks.spawn(async move {
             let Some(serving) = streams.serving.get() else { return };
-            let principal = connection.principal.to_string();
-            let name = connection.peer().map_or(principal.as_str(), NodeId::as_str);
-            let stream_client = match &opener {
-                Opener::Node(_) => None,
-                Opener::Client(_) => Some(StreamClient::new(serving.is_unary.clone())),
-            };
-            let peer = link::Peer { name, connection: connection.clone(), stream_client };
+            let peer = link::Peer { node: &node, connection: connection.clone() };
             let greeted = link::greet(peer, None, frames, queue, serving, &streams.metrics).await;
             let opened = match greeted {
                 Ok(opened) => opened,
                 Err(fault) => return streams.metrics.fault(fault.as_str()),
             };
             let shared = opened.shared.clone();
-            if streams.keep(&opener, &shared, opened.address.parse().ok()) {
-                let _registration = Registration { streams: &streams, opener, shared };
+            if streams.keep(&node, &shared, opened.address.parse().ok()) {
+                let _registration = Registration { streams: &streams, node, shared };
                 link::run(opened, connection.expired(), serving).await;
             } else {
                 streams.metrics.fault(metrics::TOO_MANY);
@@ -204,24 +182,23 @@ impl Streams {
         Ok(flow)
     }
 
-    /// Registers an accepted stream, unless its opener has too many. Returns whether it was registered.
-    fn keep(&self, opener: &Opener, shared: &Arc<Shared>, address: Option<SocketAddr>) -> bool {
+    /// Registers an accepted stream, unless its `node` has too many. Returns whether it was registered.
+    fn keep(&self, node: &NodeId, shared: &Arc<Shared>, address: Option<SocketAddr>) -> bool {
         let mut accepted = lock(&self.accepted);
-        let of_peer = accepted.entry(opener.clone()).or_default();
-        let limit = if matches!(opener, Opener::Node(_)) { ACCEPTED_PER_NODE } else { ACCEPTED_MAX };
-        let room = of_peer.len() < limit;
+        let of_peer = accepted.entry(node.clone()).or_default();
+        let room = of_peer.len() < ACCEPTED_PER_NODE;
         if room {
             of_peer.push(Accepted { shared: shared.clone(), address });
         }
         room
     }
 
-    fn forget(&self, opener: &Opener, shared: &Arc<Shared>) {
+    fn forget(&self, node: &NodeId, shared: &Arc<Shared>) {
         let mut accepted = lock(&self.accepted);
-        if let Some(of_peer) = accepted.get_mut(opener) {
+        if let Some(of_peer) = accepted.get_mut(node) {
             of_peer.retain(|kept| !Arc::ptr_eq(&kept.shared, shared));
             if of_peer.is_empty() {
-                accepted.remove(opener);
+                accepted.remove(node);
             }
         }
     }
@@ -234,8 +211,8 @@ impl Streams {
             let start = |view: &View| view.members.get(node).map(|member| member.epoch);
             start(before).is_some_and(|known| start(now) > Some(known))
         };
-        for (opener, of_peer) in lock(&self.accepted).iter() {
-            if matches!(opener, Opener::Node(node) if has_restarted(node)) {
+        for (node, of_peer) in lock(&self.accepted).iter() {
+            if has_restarted(node) {
                 of_peer.iter().for_each(|kept| kept.shared.close());
             }
         }
@@ -247,13 +224,13 @@ impl Streams {
         let open = |kept: &&Accepted| {
             kept.address == Some(address) && !kept.shared.is_closing() && !kept.shared.liveness().is_silent()
         };
-        let of_node = accepted.get(&Opener::Node(node.clone()))?;
+        let of_node = accepted.get(node)?;
         let lane = Lane::current();
         of_node
             .iter()
             .filter(open)
             .max_by_key(|kept| kept.shared.lane == lane)
-            .map(|kept| stream_of(&kept.shared))
+            .map(|kept| PeerStream(kept.shared.clone()))
     }
 }
 
@@ -310,7 +287,7 @@ impl PeerConnection {
             let Some(serving) = streams.serving.get() else { return };
             let opened = link::open(&connection, serving, &streams.metrics).await;
             let (now, opened) = match opened {
-                Ok(opened) => (State::Open(stream_of(&opened.shared)), Some(opened)),
+                Ok(opened) => (State::Open(PeerStream(opened.shared.clone())), Some(opened)),
                 Err(fault) => {
                     p2p_types::debug!(peer.id = %connection.node, %fault, "no peer stream; calls are passed through");
                     streams.metrics.fault(fault.as_str());
@@ -332,12 +309,12 @@ impl PeerConnection {
 /// The entry of an accepted stream, removed on drop however its reader ends.
 struct Registration<'a> {
     streams: &'a Streams,
-    opener: Opener,
+    node: NodeId,
     shared: Arc<Shared>,
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.streams.forget(&self.opener, &self.shared);
+        self.streams.forget(&self.node, &self.shared);
     }
 }

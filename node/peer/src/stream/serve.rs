@@ -3,20 +3,22 @@
 //! Many calls share the stream, so each has its own flow control: the caller grants credit, in bytes, as it reads the response.
 //! One `PeerAnswer` frame may hold the headers, a part of the body and the trailers, so a small response takes a single frame.
 
-use super::{metrics::NO_CREDIT, shared::Shared};
+use super::{
+    calls::{CHUNK_MAX, Violation, Window},
+    frame::{RESPONSE_HEADERS_MAX, pack as pack_within, room},
+    metrics::NO_CREDIT,
+    shared::Shared,
+};
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use http::{HeaderMap, Request, Response, StatusCode, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
 use p2p_proto::v1::{PeerAnswer, peer_frame::Kind};
-use p2p_transport::{
-    calls::{CHUNK_MAX, Violation, Window},
-    error::{Fault, Reason},
-    stream::{RESPONSE_HEADERS_MAX, lock, pack as pack_within, room},
-};
+use p2p_transport::error::{Fault, Reason};
+use p2p_types::lock;
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::{sync::Notify, task::AbortHandle};
 use tonic::{Status, body::Body};
@@ -29,8 +31,6 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct Serving {
     pub(super) task: AbortHandle,
     pub(super) credit: Arc<Credit>,
-    /// When the call began, if the other end is a client and no node. A client may cancel only a limited number of young calls.
-    pub(super) began: Option<Instant>,
 }
 
 /// How much of a response may be sent, with a notification when that grows.
@@ -79,7 +79,7 @@ pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body
         responder.send(&mut first, body).await;
     };
     let task = tokio::spawn(responding).abort_handle();
-    Serving { task, credit, began: shared.stream_client.is_some().then(Instant::now) }
+    Serving { task, credit }
 }
 
 /// Sends the response of one call.
@@ -236,7 +236,7 @@ fn trailers_of(status: &Status) -> HeaderMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p_transport::calls::CREDIT;
+    use crate::stream::calls::CREDIT;
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_goes_on_with_its_credit_and_is_given_up_without() {

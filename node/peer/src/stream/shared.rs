@@ -2,18 +2,16 @@
 
 use super::{
     IsUnary, Service, StreamMetrics,
-    metrics::Way,
+    asking::OutboundHalf,
+    calls::{CALLS_MAX, Served, Violation},
+    frame::request,
     serve::{self, Serving},
-    stream_client::StreamClient,
+    tokens::ReceivedTokens,
 };
 use p2p_auth::Connection;
 use p2p_proto::v1::{PeerCall, PeerFrame, PeerRefusal, PeerRefusalReason, peer_frame::Kind};
-use p2p_transport::{
-    calls::{CALLS_MAX, Served, Violation},
-    lane::Lane,
-    liveness::Liveness,
-    stream::{Carrier, Excess, OutboundHalf, ReceivedTokens, lock, request},
-};
+use p2p_transport::{lane::Lane, liveness::Liveness};
+use p2p_types::lock;
 use std::{
     fmt,
     sync::{
@@ -25,7 +23,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 /// One end of a stream, shared by its tasks.
-pub struct Shared {
+pub(crate) struct Shared {
     /// The calls that this side makes, and the queue to the peer.
     pub(super) asking: OutboundHalf,
     pub(super) served: Mutex<Served<Serving>>,
@@ -43,8 +41,6 @@ pub struct Shared {
     pub(super) service: Service,
     pub(super) is_unary: IsUnary,
     pub(super) connection: Arc<Connection>,
-    /// Set if the peer is a client.
-    pub(super) stream_client: Option<StreamClient>,
     /// The liveness of the connection if this side dialled it, otherwise the stream's own.
     liveness: Arc<Liveness>,
     /// Whether the peer opened the stream.
@@ -60,31 +56,12 @@ impl fmt::Debug for Shared {
     }
 }
 
-impl Carrier for Shared {
-    fn asking(&self) -> &OutboundHalf {
-        &self.asking
-    }
-
-    fn sent(&self) {
-        self.metrics.sent(Way::Stream);
-    }
-
-    fn excess(&self, why: Excess) {
-        self.metrics.excess(why);
-    }
-
-    fn ended(&self) {
-        self.end_if_over();
-    }
-}
-
 impl Shared {
     /// `dialled` is the liveness of the connection if this side dialled it, and `None` for an accepted stream.
     pub(super) fn new(
         asking: OutboundHalf,
         this_node: &super::Serving,
         connection: Arc<Connection>,
-        stream_client: Option<StreamClient>,
         dialled: Option<Arc<Liveness>>,
         metrics: Arc<StreamMetrics>,
     ) -> Arc<Self> {
@@ -100,7 +77,6 @@ impl Shared {
             service: this_node.service.clone(),
             is_unary: this_node.is_unary.clone(),
             connection,
-            stream_client,
             opened_by_peer: dialled.is_none(),
             lane: Lane::current(),
             liveness: dialled.unwrap_or_default(),
@@ -108,14 +84,8 @@ impl Shared {
         })
     }
 
-    pub fn liveness(&self) -> &Arc<Liveness> {
+    pub(super) fn liveness(&self) -> &Arc<Liveness> {
         &self.liveness
-    }
-
-    /// Whether it takes a call that may never end. Such calls leave half of the slots to unary ones, and need a connection that
-    /// this side probes when the peer is suspected.
-    pub fn takes_lasting_calls(&self) -> bool {
-        !self.opened_by_peer && self.asking.free_slots() > CALLS_MAX as usize / 2
     }
 
     /// Handles a received frame. Never waits.
@@ -136,14 +106,6 @@ impl Shared {
             Some(Kind::Cancel(_)) => {
                 if let Some(serving) = lock(&self.served).cancelled(call)? {
                     serving.task.abort();
-                    if let Some(stream_client) = &self.stream_client
-                        && let Some(began) = serving.began
-                    {
-                        let is_too_many = stream_client.record_cancellation(began);
-                        if is_too_many {
-                            return Err(Violation::Resets);
-                        }
-                    }
                 }
                 self.end_if_over();
                 Ok(())
@@ -168,18 +130,11 @@ impl Shared {
         if self.peer_closed.load(Ordering::Acquire) {
             return Err(Violation::AfterClosing);
         }
-        let mut request = request(call, &mut lock(&self.tokens))?;
-        let mut may_call = true;
-        if let Some(stream_client) = &self.stream_client {
-            stream_client.strip(request.headers_mut());
-            may_call = stream_client.may_call(request.uri().path());
-        }
+        let request = request(call, &mut lock(&self.tokens))?;
         let mut served = lock(&self.served);
         let has_room = served.admit(number)?;
         let refusal = if self.is_closing() {
             PeerRefusalReason::Stopping
-        } else if !may_call {
-            PeerRefusalReason::NotUnary
         } else if !has_room {
             PeerRefusalReason::Busy
         } else {

@@ -1,6 +1,6 @@
 //! Peers that break no rule but do not cooperate.
 
-use super::*;
+use super::{calls::CREDIT, *};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
@@ -10,10 +10,7 @@ use p2p_gossip::{
     record::{RecordView, Signer},
 };
 use p2p_proto::v1::{MemberState, NodeRecord, PeerCall, PeerHello, peer_frame::Kind};
-use p2p_transport::{
-    calls::CREDIT,
-    shutdown::{Phase, Shutdown},
-};
+use p2p_transport::shutdown::{Phase, Shutdown};
 use p2p_types::{Epoch, Principal, Role, SpiffeId};
 use prost::Message as _;
 use std::{assert_matches, net::Ipv4Addr};
@@ -57,7 +54,7 @@ fn open_with(metrics: &Metrics, frames: impl Iterator<Item = PeerFrame>) -> Open
     let body = StreamBody::new(encoded.chain(tokio_stream::pending()));
     let frames = Streaming::new_request(ProstDecoder::default(), body, None, None);
     let peer = Arc::new(Connection::new(Ipv4Addr::LOCALHOST.into(), Principal::Anonymous));
-    let flow = streams.accept(Opener::Node("w1".parse().unwrap()), peer, frames).unwrap();
+    let flow = streams.accept("w1".parse().unwrap(), peer, frames).unwrap();
     Opened { streams, flow, shutdown }
 }
 

@@ -5,7 +5,7 @@ use super::outcome::retry_reason;
 use http::{Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use p2p_transport::{calls::cost, resumed::Resumed};
+use p2p_transport::{flow::cost, resumed::Resumed};
 use std::collections::VecDeque;
 use tonic::body::Body;
 

@@ -4,7 +4,7 @@ use super::ends::Offence;
 use crate::server::ServerLimits;
 use p2p_proxy::limit::LATE_PER_SECOND;
 use p2p_telemetry::Metrics;
-use p2p_transport::{calls::RESETS_MAX, head::HEAD_MAX};
+use p2p_transport::{head::HEAD_MAX, resets::RESETS_MAX};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},

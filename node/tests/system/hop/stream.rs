@@ -4,12 +4,11 @@ use super::{Pair, Way, sent};
 use crate::support::{Client, TIMEOUT, eventually, greeter::HelloRequest, sample};
 use http::{HeaderName, HeaderValue};
 use p2p_auth::revocation::Live;
-use p2p_peer::dial;
+use p2p_peer::{dial, stream::pack};
 use p2p_proto::v1::{
     GetInfoRequest, PeerAnswer, PeerCall, PeerCancel, PeerFrame, PeerHello, PeerRefusalReason,
     peer_frame::Kind, peer_service_client::PeerServiceClient, revoke_token_request::What,
 };
-use p2p_transport::stream::pack;
 use prost::Message as _;
 use std::assert_matches;
 use tokio::sync::mpsc;

@@ -16,6 +16,17 @@ use tokio::sync::Notify;
 const DEFAULT_SIZE: usize = 256 << 20;
 /// The largest read from an HTTP/1 socket once there is no room for optional buffering, in bytes.
 const SMALL_READ: u64 = 8 << 10;
+/// The least that a part of a body costs, in bytes, which covers what its receiver needs to store it. Peer streams charge credit
+/// by it, so it must be the same in all releases.
+pub const PART_MIN: u32 = 256;
+
+/// The memory that a waiting part with `body` bytes takes. Small parts count as [`PART_MIN`].
+pub fn cost(body: usize) -> u32 {
+    match u32::try_from(body).unwrap_or(u32::MAX) {
+        0 => 0,
+        bytes => bytes.max(PART_MIN),
+    }
+}
 
 /// Counts the data that waits for its reader, and limits the windows of all connections by what is left. It refuses nothing.
 #[derive(Debug)]
@@ -75,7 +86,7 @@ impl Budget {
     }
 
     /// Counts `bytes` as held, until the result is dropped.
-    pub(crate) fn charge(&'static self, bytes: usize) -> Charge {
+    pub fn charge(&'static self, bytes: usize) -> Charge {
         let mut charge = Charge { budget: self, bytes: 0 };
         charge.set(bytes);
         charge
@@ -97,7 +108,7 @@ impl Budget {
     }
 
     /// A loan of nothing yet.
-    pub(crate) fn loan(&'static self) -> Loan {
+    pub fn loan(&'static self) -> Loan {
         Loan { budget: self, bytes: 0 }
     }
 
@@ -164,19 +175,20 @@ impl Drop for Charge {
 
 /// Credit on a peer stream beyond what each call starts with. All loans together get an eighth of the budget.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub struct Loan {
     budget: &'static Budget,
     bytes: usize,
 }
 
 impl Loan {
     /// How large the loan could be now, in bytes.
-    pub(crate) fn limit(&self) -> u32 {
+    pub fn limit(&self) -> u32 {
         let left = (self.budget.size() / 8).saturating_sub(self.budget.lent.load(Relaxed));
         u32::try_from(self.bytes + left).unwrap_or(u32::MAX).min(self.budget.window_limit())
     }
 
-    pub(crate) fn set(&mut self, bytes: u32) {
+    /// Changes the loan to `bytes`.
+    pub fn set(&mut self, bytes: u32) {
         let before = std::mem::replace(&mut self.bytes, bytes as usize);
         if before != self.bytes {
             self.budget.lent.fetch_add(self.bytes.wrapping_sub(before), Relaxed);

@@ -1,8 +1,7 @@
 //! What arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 does not tell before a reader asks.
 
-use super::{Shared, early_ack::EarlyAck};
+use super::{PART_MIN, Shared, early_ack::EarlyAck};
 use crate::{
-    calls::PART_MIN,
     frame_head::{
         FrameHead,
         flag::{ACK, END_HEADERS},

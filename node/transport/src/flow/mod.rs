@@ -25,13 +25,11 @@ mod send;
 mod tests;
 
 pub use backpressure::{Backpressure, Paced};
-pub(crate) use budget::Loan;
-pub use budget::{Budget, Charge};
+pub use budget::{Budget, Charge, Loan, PART_MIN, cost};
 pub(crate) use meter::Metered;
 pub use meter::fuzz_meter;
 pub use queue::connections_on_slow_links;
-pub(crate) use receive::MERGED_BELOW;
-pub use receive::RecvBody;
+pub use receive::{MERGED_BELOW, RecvBody};
 pub use send::BodySender;
 
 use crate::{

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// Smaller frames are copied together while they wait. Each would keep its whole read buffer alive, and a slot in h2.
-pub(crate) const MERGED_BELOW: usize = 8 * 1024;
+pub const MERGED_BELOW: usize = 8 * 1024;
 
 /// The data of a stream that its reader has not taken yet.
 #[derive(Debug)]

@@ -28,7 +28,7 @@ use crate::server::{ServerLimits, body::slow_reader::Unread};
 use arc_swap::ArcSwap;
 use p2p_auth::revocation::LiveConnection;
 use p2p_proxy::limit::client_address;
-use p2p_transport::calls::Resets;
+use p2p_transport::resets::Resets;
 use p2p_types::lock;
 use rustix::process::{Resource, getrlimit};
 use std::{

@@ -2,7 +2,7 @@
 
 use super::Entrance;
 use p2p_auth::revocation::LiveConnection;
-use p2p_transport::calls::Resets;
+use p2p_transport::resets::Resets;
 use p2p_types::{MonotonicTime, NodeId, lock};
 use std::{
     cmp::Reverse,

@@ -5,7 +5,7 @@ use super::{
     *,
 };
 use p2p_auth::revocation::Live;
-use p2p_transport::calls::{AT_ONCE, RESETS_MAX};
+use p2p_transport::resets::{AT_ONCE, RESETS_MAX};
 use p2p_types::Principal;
 
 pub(in crate::server) fn admission(connections: usize, per_address: usize, opening: usize) -> Arc<Admission> {

@@ -30,13 +30,13 @@ struct Counts {
 
 /// The sending end of the queue.
 #[derive(Debug)]
-pub struct Queue {
+pub(super) struct Queue {
     frames: mpsc::UnboundedSender<Outgoing>,
     counts: Arc<Counts>,
 }
 
 /// Creates a queue and its receiving end.
-pub fn queue() -> (Queue, Outflow) {
+pub(super) fn queue() -> (Queue, Outflow) {
     let (sender, frames) = mpsc::unbounded_channel();
     let counts = Arc::new(Counts::default());
     (Queue { frames: sender, counts: counts.clone() }, Outflow { frames, counts })
@@ -44,12 +44,12 @@ pub fn queue() -> (Queue, Outflow) {
 
 impl Queue {
     /// Queues a frame about the call `call`, and releases `permit` when it leaves. Frames queued after the end are lost.
-    pub fn send(&self, call: u64, kind: Kind, permit: Option<OwnedSemaphorePermit>) {
+    pub(super) fn send(&self, call: u64, kind: Kind, permit: Option<OwnedSemaphorePermit>) {
         self.put(Outgoing::Frame(PeerFrame { call, kind: Some(kind) }, permit));
     }
 
     /// Ends this side of the stream, gracefully or with an error.
-    pub fn end(&self, why: Option<Status>) {
+    pub(super) fn end(&self, why: Option<Status>) {
         self.put(Outgoing::End(why));
     }
 
@@ -61,7 +61,7 @@ impl Queue {
 
     /// The number of frames that have left so far; `None` if none is waiting. The same number twice means that the queue is
     /// stuck.
-    pub fn left_while_waiting(&self) -> Option<u64> {
+    pub(super) fn left_while_waiting(&self) -> Option<u64> {
         let taken = self.counts.taken.load(Ordering::Relaxed);
         (self.counts.put.load(Ordering::Relaxed) != taken && !self.frames.is_closed()).then_some(taken)
     }

@@ -1,4 +1,5 @@
 use super::*;
+use p2p_transport::flow::{PART_MIN, cost};
 use proptest::{prelude::*, sample::Index};
 use std::collections::BTreeMap;
 

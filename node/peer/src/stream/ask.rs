@@ -1,19 +1,22 @@
 //! The caller's side: sends requests as frames, and turns frames into responses.
 
 use super::{
-    Carrier, PeerStream,
     asking::Excess,
+    calls::{CALLS_MAX, Grants, HEADERS_MAX},
     frame::{self, Packed, RESPONSE_HEADERS_MAX, unpack},
+    metrics::Way,
+    shared::Shared,
     tokens::TOKEN_MAX,
-};
-use crate::{
-    calls::{Grants, HEADERS_MAX, REQUEST_MAX, cost},
-    flow::{Budget, Charge, Loan, MERGED_BELOW},
 };
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use p2p_proto::v1::{PeerAnswer, PeerCancel, PeerRefusalReason, peer_frame::Kind};
+use p2p_transport::{
+    flow::{Budget, Charge, Loan, MERGED_BELOW, cost},
+    liveness::Liveness,
+    outgoing::REQUEST_MAX,
+};
 use std::{
     pin::Pin,
     sync::Arc,
@@ -31,8 +34,8 @@ const USUAL_TRAILERS: usize = 3;
 pub struct Lost(Arc<str>);
 
 impl Lost {
-    pub(super) fn new(peer: &str, why: &str) -> Self {
-        Self(format!("the stream to {peer} ended: {why}").into())
+    pub(super) fn new(peer: &str, reason: &str) -> Self {
+        Self(format!("the stream to {peer} ended: {reason}").into())
     }
 }
 
@@ -79,26 +82,41 @@ pub(super) enum Reply {
 #[derive(Debug)]
 pub enum Unanswered {
     /// The stream did not carry it, and nothing was processed: send it as a request of its own.
-    NotCarried(Excess),
+    NotCarried,
     /// The stream ended, and the call may have been processed.
     Lost(Lost),
 }
 
-impl<C: Carrier> PeerStream<C> {
+/// An open stream to a node. Clones share it.
+#[derive(Clone, Debug)]
+pub struct PeerStream(pub(crate) Arc<Shared>);
+
+impl PeerStream {
+    /// Whether the peer still responds.
+    pub fn liveness(&self) -> &Arc<Liveness> {
+        self.0.liveness()
+    }
+
+    /// Whether it takes a call that may never end. Such calls leave half of the slots to unary ones, and need a connection that
+    /// this side probes when the peer is suspected.
+    pub fn takes_lasting_calls(&self) -> bool {
+        !self.0.opened_by_peer && self.0.asking.free_slots() > CALLS_MAX as usize / 2
+    }
+
     /// Counts a call that was not offered to the stream because its request is too large or has trailers.
     pub fn oversized(&self) {
-        self.0.excess(Excess::Body);
+        self.0.metrics.excess(Excess::Body);
     }
 
     /// Makes a unary call over the stream, if there is room. Dropping this future or the response cancels the call.
-    pub async fn call(&self, request: &Request<Bytes>) -> Result<Response<ResponseBody<C>>, Unanswered> {
+    pub async fn call(&self, request: &Request<Bytes>) -> Result<Response<ResponseBody>, Unanswered> {
         self.call_packed(&Packed::of(request)).await
     }
 
     /// Packs `request` for this stream alone. `token` is the last value of its `authorization`, if that is an access token.
     pub fn pack(&self, request: &Request<Bytes>, token: Option<&HeaderValue>) -> Packed {
         match token {
-            Some(token) if self.0.asking().has_token_slots && token.len() <= TOKEN_MAX => {
+            Some(token) if self.0.asking.has_token_slots && token.len() <= TOKEN_MAX => {
                 Packed::with_token_apart(request, Some(token))
             }
             Some(_) | None => Packed::of(request),
@@ -106,10 +124,10 @@ impl<C: Carrier> PeerStream<C> {
     }
 
     /// [`Self::call`] for a request that is already packed.
-    pub async fn call_packed(&self, request: &Packed) -> Result<Response<ResponseBody<C>>, Unanswered> {
-        let carrier = &self.0;
-        let why = match send(carrier, request) {
-            Err(why) => why,
+    pub async fn call_packed(&self, request: &Packed) -> Result<Response<ResponseBody>, Unanswered> {
+        let shared = &self.0;
+        let reason = match send(shared, request) {
+            Err(reason) => reason,
             Ok((in_flight, reply)) => match reply.await {
                 Ok(Reply::Answer(response, rest)) => {
                     let rest = rest.map(|parts| Box::new(Remainder::new(parts, request.call.path.clone())));
@@ -118,21 +136,21 @@ impl<C: Carrier> PeerStream<C> {
                 Ok(Reply::Lost(lost)) => return Err(Unanswered::Lost(lost)),
                 Ok(Reply::Refused(reason)) => Excess::Refused(reason),
                 Err(_) => {
-                    return Err(Unanswered::Lost(Lost::new(&carrier.asking().peer, "its reader has ended")));
+                    return Err(Unanswered::Lost(Lost::new(&shared.asking.peer, "its reader has ended")));
                 }
             },
         };
-        carrier.excess(why);
-        Err(Unanswered::NotCarried(why))
+        shared.metrics.excess(reason);
+        Err(Unanswered::NotCarried)
     }
 }
 
 /// Sends a call, if there is room.
-fn send<C: Carrier>(
-    carrier: &Arc<C>,
+fn send(
+    shared: &Arc<Shared>,
     Packed { call, token, head_size }: &Packed,
-) -> Result<(InFlight<C>, oneshot::Receiver<Reply>), Excess> {
-    let asking = carrier.asking();
+) -> Result<(InFlight, oneshot::Receiver<Reply>), Excess> {
+    let asking = &shared.asking;
     if call.body.len() > REQUEST_MAX {
         return Err(Excess::Body);
     }
@@ -159,37 +177,37 @@ fn send<C: Carrier>(
     // Queued under the lock, so that calls leave in the order of their numbers and tokens, and none after the closing frame.
     asking.queue.send(number, Kind::Request(call), Some(room));
     drop(book);
-    carrier.sent();
-    Ok((InFlight { carrier: carrier.clone(), number, slot: Some(slot) }, reply))
+    shared.metrics.sent(Way::Stream);
+    Ok((InFlight { shared: shared.clone(), number, slot: Some(slot) }, reply))
 }
 
 /// A call that the provider may be processing. If it is dropped before the response is complete, it is cancelled there.
 #[derive(Debug)]
-struct InFlight<C: Carrier> {
-    carrier: Arc<C>,
+struct InFlight {
+    shared: Arc<Shared>,
     number: u64,
     slot: Option<OwnedSemaphorePermit>,
 }
 
-impl<C: Carrier> Drop for InFlight<C> {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        let asking = self.carrier.asking();
+        let asking = &self.shared.asking;
         let cancelled = asking.book().asked.forget(self.number);
         if cancelled {
             // Its slot becomes free when the cancellation has been sent.
             asking.queue.send(self.number, Kind::Cancel(PeerCancel {}), self.slot.take());
-            self.carrier.ended();
+            self.shared.end_if_over();
         }
     }
 }
 
 /// The response whose first part is `response`. Malformed headers or trailers count as a lost call.
-fn answered<C: Carrier>(
-    in_flight: InFlight<C>,
+fn answered(
+    in_flight: InFlight,
     mut reply: PeerAnswer,
     rest: Option<Box<Remainder>>,
-) -> Result<Response<ResponseBody<C>>, Unanswered> {
-    let garbled = || Lost::new(&in_flight.carrier.asking().peer, "it sent malformed response headers");
+) -> Result<Response<ResponseBody>, Unanswered> {
+    let garbled = || Lost::new(&in_flight.shared.asking.peer, "it sent malformed response headers");
     let status = match reply.http_status {
         // The provider leaves the field unset for 200.
         0 => Some(StatusCode::OK),
@@ -226,15 +244,15 @@ impl Remainder {
 
 /// The body of a response, fed by its frames.
 #[derive(Debug)]
-pub struct ResponseBody<C: Carrier> {
+pub struct ResponseBody {
     data: Option<Bytes>,
     trailers: Option<HeaderMap>,
     ended: bool,
     rest: Option<Box<Remainder>>,
-    in_flight: Option<InFlight<C>>,
+    in_flight: Option<InFlight>,
 }
 
-impl<C: Carrier> ResponseBody<C> {
+impl ResponseBody {
     /// Makes a part of the response the next thing to be read. The last part also ends the call.
     fn absorb(&mut self, response: PeerAnswer) -> Result<(), Lost> {
         self.data = Some(response.body).filter(|body| !body.is_empty());
@@ -248,26 +266,26 @@ impl<C: Carrier> ResponseBody<C> {
         Ok(())
     }
 
-    fn lost(&self, why: &str) -> Lost {
+    fn lost(&self, reason: &str) -> Lost {
         match &self.in_flight {
-            Some(call) => Lost::new(&call.carrier.asking().peer, why),
-            None => Lost(why.into()),
+            Some(call) => Lost::new(&call.shared.asking.peer, reason),
+            None => Lost(reason.into()),
         }
     }
 
     /// Abandons the rest of the response.
-    fn end(&mut self, why: Lost) -> Lost {
+    fn end(&mut self, reason: Lost) -> Lost {
         (self.ended, self.data, self.in_flight) = (true, None, None);
-        why
+        reason
     }
 
     /// Counts `part` as read, and grants the provider new credit when enough was.
     fn grant(&mut self, part: &[u8]) -> Result<(), Lost> {
-        let (Some(InFlight { carrier, number, .. }), Some(rest)) = (&self.in_flight, &mut self.rest) else {
+        let (Some(InFlight { shared, number, .. }), Some(rest)) = (&self.in_flight, &mut self.rest) else {
             return Ok(());
         };
         let Some(wanted) = rest.grants.read(part) else { return Ok(()) };
-        let asking = carrier.asking();
+        let asking = &shared.asking;
         let granted = rest.grants.grant(wanted.min(rest.loan.limit()));
         rest.loan.set(rest.grants.extra());
         // A response that needs a grant counts as large.
@@ -284,7 +302,7 @@ impl<C: Carrier> ResponseBody<C> {
     }
 }
 
-impl<C: Carrier> HttpBody for ResponseBody<C> {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Lost;
 

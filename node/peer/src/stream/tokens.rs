@@ -4,14 +4,14 @@
 //! fills it. Both ends have the same table because frames arrive in order. The provider puts the token back into the request's
 //! headers, and so checks its expiry and revocation for every call.
 
-use crate::calls::Violation;
+use super::calls::Violation;
 use bytes::Bytes;
 use foldhash::HashMap;
 use http::HeaderValue;
 use p2p_proto::v1::PeerCall;
 
 /// The feature by which a hello says that its sender reads slots.
-pub const TOKEN_SLOTS: &str = "token-slots";
+pub(super) const TOKEN_SLOTS: &str = "token-slots";
 /// The number of slots. They are numbered from 1, because 0 stands for a call without a slot.
 const SLOTS: u32 = 64;
 /// The largest token that gets a slot, in bytes. A larger one stays in the headers.
@@ -41,7 +41,7 @@ impl SentTokens {
 
 /// The tokens that the peer has put into slots.
 #[derive(Default)]
-pub struct ReceivedTokens(HashMap<u32, HeaderValue>);
+pub(super) struct ReceivedTokens(HashMap<u32, HeaderValue>);
 
 impl ReceivedTokens {
     /// The token of `call`, if it names a slot. Pass every call of the stream, including those that will be refused.

@@ -1,13 +1,12 @@
 //! Detection of clients that cancel calls as soon as they have made them (rapid reset, CVE-2023-44487).
 
-use super::CALLS_MAX;
 use p2p_types::{MonotonicTime, bucket::LeakyBucket};
 use std::time::Duration;
 
 /// How many calls a client may keep cancelling immediately per `RESETS_WINDOW` without being cut off.
 pub const RESETS_MAX: u32 = 1000;
 /// The period of that rate.
-pub(crate) const RESETS_WINDOW: Duration = Duration::from_secs(10);
+const RESETS_WINDOW: Duration = Duration::from_secs(10);
 /// A call counts as cancelled immediately within this time. Later cancellations are legitimate: the caller ran
 /// out of time or changed its mind.
 pub const AT_ONCE: Duration = Duration::from_millis(50);
@@ -22,12 +21,6 @@ pub struct Resets {
     /// How many calls may be cancelled at once.
     burst: u32,
     bucket: LeakyBucket,
-}
-
-impl Default for Resets {
-    fn default() -> Self {
-        Self::for_streams(CALLS_MAX)
-    }
 }
 
 impl Resets {

@@ -1,11 +1,12 @@
 //! When a caller grants credit for a response, and how much.
 
-use super::{CREDIT, cost};
+use super::CREDIT;
+use p2p_transport::flow::cost;
 
 /// The caller's account of one response. Its window grows with what it reads, so that a large response does not take a round
 /// trip for each [`CREDIT`].
 #[derive(Debug)]
-pub struct Grants {
+pub(crate) struct Grants {
     window: u32,
     /// The credit used by the parts that were read since the last grant.
     used: u32,
@@ -24,7 +25,7 @@ impl Default for Grants {
 impl Grants {
     /// Records that the caller has read `part`. If a grant is due, returns the window that the response should have. Once half
     /// a window is read, that is four times as much, or the size of the first message if that is more.
-    pub fn read(&mut self, part: &[u8]) -> Option<u32> {
+    pub(crate) fn read(&mut self, part: &[u8]) -> Option<u32> {
         let first_message = *self.first_message.get_or_insert_with(|| announced_length(part));
         self.used += cost(part.len());
         self.read += part.len();
@@ -36,7 +37,7 @@ impl Grants {
     }
 
     /// Moves the window toward `window`, and returns the credit to grant. A window shrinks only by what was read.
-    pub fn grant(&mut self, window: u32) -> u32 {
+    pub(crate) fn grant(&mut self, window: u32) -> u32 {
         let unread = self.window - std::mem::take(&mut self.used);
         if window > self.window {
             self.read = 0;
@@ -46,7 +47,7 @@ impl Grants {
     }
 
     /// The part of the window beyond [`CREDIT`].
-    pub fn extra(&self) -> u32 {
+    pub(crate) fn extra(&self) -> u32 {
         self.window - CREDIT
     }
 }
@@ -60,10 +61,8 @@ fn announced_length(part: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        calls::{CHUNK_MAX, Window},
-        window::WINDOW_MAX,
-    };
+    use crate::stream::calls::{CHUNK_MAX, Window};
+    use p2p_transport::window::WINDOW_MAX;
     use proptest::prelude::*;
 
     /// The round trips that a body of `length` bytes takes in parts of `part`. Each grant is bounded by the next of `limits`.

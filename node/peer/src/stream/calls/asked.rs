@@ -5,13 +5,13 @@ use foldhash::HashMap;
 
 /// The shape of one part of a response.
 #[derive(Clone, Copy, Debug)]
-pub struct Part {
+pub(crate) struct Part {
     /// It contains the response's head.
-    pub head: bool,
+    pub(crate) head: bool,
     /// The number of body bytes in it.
-    pub body: usize,
+    pub(crate) body: usize,
     /// It is the last part.
-    pub end: bool,
+    pub(crate) end: bool,
 }
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ struct Call<T> {
 
 /// The recipient of a part.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Arrival<'a, T> {
+pub(crate) enum Arrival<'a, T> {
     /// The call continues.
     More(&'a mut T),
     /// The call has ended with this part.
@@ -35,7 +35,7 @@ pub enum Arrival<'a, T> {
 
 /// The calls in flight that this side has made, each with the party that waits for its response.
 #[derive(Debug)]
-pub struct OutboundCalls<T> {
+pub(crate) struct OutboundCalls<T> {
     /// The number of the latest call. Numbers begin at 1.
     last: u64,
     calls: HashMap<u64, Call<T>>,
@@ -49,7 +49,7 @@ impl<T> Default for OutboundCalls<T> {
 
 impl<T> OutboundCalls<T> {
     /// Adds a call and returns its number.
-    pub fn open(&mut self, waiter: T) -> u64 {
+    pub(crate) fn open(&mut self, waiter: T) -> u64 {
         self.last += 1;
         self.calls.insert(self.last, Call { waiter, begun: false, window: Window::default() });
         self.last
@@ -60,7 +60,7 @@ impl<T> OutboundCalls<T> {
     /// # Errors
     ///
     /// If it breaks a rule.
-    pub fn answered(&mut self, number: u64, part: Part) -> Result<Arrival<'_, T>, Violation> {
+    pub(crate) fn answered(&mut self, number: u64, part: Part) -> Result<Arrival<'_, T>, Violation> {
         if part.body > CHUNK_MAX {
             return Err(Violation::Chunk);
         }
@@ -87,7 +87,7 @@ impl<T> OutboundCalls<T> {
     /// # Errors
     ///
     /// If the call was never made, or has already been answered in part.
-    pub fn refused(&mut self, number: u64) -> Result<Option<T>, Violation> {
+    pub(crate) fn refused(&mut self, number: u64) -> Result<Option<T>, Violation> {
         match self.take_call(number)? {
             Some(call) if call.begun => Err(Violation::Head),
             call => Ok(call.map(|call| call.waiter)),
@@ -95,23 +95,23 @@ impl<T> OutboundCalls<T> {
     }
 
     /// Records that the caller has consumed parts that cost `bytes`. Returns whether the peer must be told.
-    pub fn taken(&mut self, number: u64, bytes: u32) -> bool {
+    pub(crate) fn taken(&mut self, number: u64, bytes: u32) -> bool {
         // A caller cannot consume more than was received, so this cannot overflow.
         self.calls.get_mut(&number).is_some_and(|call| call.window.grant(bytes).is_ok())
     }
 
     /// Forgets a call whose caller has given up. Returns whether the peer must be told.
-    pub fn forget(&mut self, number: u64) -> bool {
+    pub(crate) fn forget(&mut self, number: u64) -> bool {
         self.calls.remove(&number).is_some()
     }
 
     /// Whether no call is in flight.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
     /// Removes all calls and returns who waited for them.
-    pub fn drain(&mut self) -> impl Iterator<Item = T> {
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> {
         self.calls.drain().map(|(_, call)| call.waiter)
     }
 

@@ -1,21 +1,13 @@
 //! The credit of a response.
 
-use super::{CREDIT, PART_MIN, Violation};
-use crate::window::WINDOW_MAX;
+use super::{CREDIT, Violation};
+use p2p_transport::{flow::cost, window::WINDOW_MAX};
 
 /// How many more bytes of a response's body may be sent. Both sides keep count: the sender to stay within the limit, the
 /// receiver to enforce it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
+pub(crate) struct Window {
     left: u32,
-}
-
-/// The credit used by a part with `body` bytes. Small parts count as [`PART_MIN`], because storing them takes space, too.
-pub fn cost(body: usize) -> u32 {
-    match u32::try_from(body).unwrap_or(u32::MAX) {
-        0 => 0,
-        bytes => bytes.max(PART_MIN),
-    }
 }
 
 impl Default for Window {
@@ -26,7 +18,7 @@ impl Default for Window {
 
 impl Window {
     /// Reserves up to `wanted` bytes for one part. Returns 0 if nothing may be sent now.
-    pub fn take(&mut self, wanted: usize) -> usize {
+    pub(crate) fn take(&mut self, wanted: usize) -> usize {
         let taken = wanted.min(self.left as usize);
         match self.left.checked_sub(cost(taken)) {
             Some(left) => self.left = left,
@@ -50,7 +42,7 @@ impl Window {
     /// # Errors
     ///
     /// If that makes it larger than any window.
-    pub fn grant(&mut self, bytes: u32) -> Result<(), Violation> {
+    pub(crate) fn grant(&mut self, bytes: u32) -> Result<(), Violation> {
         let left = self.left.checked_add(bytes).filter(|left| *left <= WINDOW_MAX);
         self.left = left.ok_or(Violation::CreditOverflow)?;
         Ok(())

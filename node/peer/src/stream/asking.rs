@@ -2,13 +2,13 @@
 
 use super::{
     ask::{Lost, Queued, Reply, Waiter},
-    lock,
+    calls::{Arrival, CALLS_MAX, OutboundCalls, Part, Violation},
     queue::Queue,
     tokens::{SentTokens, TOKEN_SLOTS},
 };
-use crate::calls::{Arrival, CALLS_MAX, OutboundCalls, Part, Violation};
 use bytes::Bytes;
 use p2p_proto::v1::{PeerAnswer, PeerClosing, PeerHello, PeerRefusalReason, peer_frame::Kind};
+use p2p_types::lock;
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex, MutexGuard},
@@ -21,7 +21,7 @@ use tokio::{
 
 /// Maximum number of bytes of calls and responses in a stream's queue. Further calls are sent as requests of their own, further
 /// responses wait.
-pub(crate) const ROOM: usize = 1024 * 1024;
+const ROOM: usize = 1024 * 1024;
 /// Maximum number of credit frames in the queue. An honest peer reads its credit before it sends more of a response.
 const GRANTS_MAX: usize = 4 * CALLS_MAX as usize;
 /// How long the calls of a method are sent as requests of their own after it had a large response.
@@ -31,7 +31,7 @@ const LARGE_MAX: usize = 256;
 
 /// Why a stream does not carry a call, which is then sent as a request of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Excess {
+pub(super) enum Excess {
     /// Its body is too large, or a recent response of its method was.
     Body,
     /// Its headers are too large.
@@ -74,7 +74,7 @@ impl Book {
 
 /// The calls that one end of a stream makes.
 #[derive(Debug)]
-pub struct OutboundHalf {
+pub(super) struct OutboundHalf {
     pub(super) peer: Arc<str>,
     /// Whether the peer keeps access tokens in slots.
     pub(super) has_token_slots: bool,
@@ -89,7 +89,7 @@ pub struct OutboundHalf {
 
 impl OutboundHalf {
     /// No calls yet. `peer` is its name in errors, `hello` what it has announced, `queue` the queue towards it.
-    pub fn new(peer: &str, hello: &PeerHello, queue: Queue) -> Self {
+    pub(super) fn new(peer: &str, hello: &PeerHello, queue: Queue) -> Self {
         Self {
             peer: peer.into(),
             has_token_slots: hello.features.iter().any(|feature| feature == TOKEN_SLOTS),
@@ -102,17 +102,17 @@ impl OutboundHalf {
     }
 
     /// The name of the peer.
-    pub fn peer(&self) -> &str {
+    pub(super) fn peer(&self) -> &str {
         &self.peer
     }
 
     /// The queue towards the peer.
-    pub fn queue(&self) -> &Queue {
+    pub(super) fn queue(&self) -> &Queue {
         &self.queue
     }
 
     /// Permits for the `ROOM` in the queue.
-    pub fn room(&self) -> &Arc<Semaphore> {
+    pub(super) fn room(&self) -> &Arc<Semaphore> {
         &self.room
     }
 
@@ -125,7 +125,7 @@ impl OutboundHalf {
     /// # Errors
     ///
     /// The peer violated the protocol.
-    pub fn answered(&self, number: u64, response: PeerAnswer) -> Result<(), Violation> {
+    pub(super) fn answered(&self, number: u64, response: PeerAnswer) -> Result<(), Violation> {
         if (!response.head && !response.headers.is_empty())
             || (!response.end && !response.trailers.is_empty())
         {
@@ -155,7 +155,7 @@ impl OutboundHalf {
     /// # Errors
     ///
     /// The peer violated the protocol.
-    pub fn refused(&self, number: u64, reason: PeerRefusalReason) -> Result<(), Violation> {
+    pub(super) fn refused(&self, number: u64, reason: PeerRefusalReason) -> Result<(), Violation> {
         if let Some(Waiter::Head(waiter)) = self.book().asked.refused(number)? {
             // Fails if the caller has gone away.
             waiter.send(Reply::Refused(reason)).ok();
@@ -164,7 +164,7 @@ impl OutboundHalf {
     }
 
     /// Stops making calls, and tells the peer.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         let mut book = self.book();
         if !std::mem::replace(&mut book.closed, true) {
             self.queue.send(0, Kind::Closing(PeerClosing {}), None);
@@ -172,17 +172,17 @@ impl OutboundHalf {
     }
 
     /// Whether no call is in flight.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.book().asked.is_empty()
     }
 
     /// How many more calls may be in flight.
-    pub fn free_slots(&self) -> usize {
+    pub(super) fn free_slots(&self) -> usize {
         self.calls.available_permits()
     }
 
     /// Fails all calls with `why`, as the stream has ended.
-    pub fn fail(&self, why: &str) {
+    pub(super) fn fail(&self, why: &str) {
         let lost = Lost::new(&self.peer, why);
         let mut book = self.book();
         book.closed = true;

@@ -10,39 +10,33 @@
 //! | `window` `grants` | the credit of a response; how the caller renews and raises it |
 //! | `asked` | the calls that this side makes |
 //! | `served` | the calls that this side answers |
-//! | `resets` | detection of clients that cancel calls as soon as they have made them |
 
 mod asked;
 mod grants;
-mod resets;
 mod served;
 #[cfg(test)]
 mod tests;
 mod window;
 
-pub use asked::{Arrival, OutboundCalls, Part};
-pub use grants::Grants;
-pub(crate) use resets::RESETS_WINDOW;
-pub use resets::{AT_ONCE, RESETS_MAX, Resets};
-pub use served::Served;
-pub use window::{Window, cost};
+pub(crate) use asked::{Arrival, OutboundCalls, Part};
+pub(crate) use grants::Grants;
+pub(crate) use served::Served;
+pub(crate) use window::Window;
 
-/// The maximum size of a request, in bytes.
-pub const REQUEST_MAX: usize = 64 * 1024;
+use p2p_transport::{outgoing::REQUEST_MAX, window::WINDOW_MAX};
+
 /// The maximum number of body bytes in one part of a response.
-pub const CHUNK_MAX: usize = 16 * 1024;
+pub(crate) const CHUNK_MAX: usize = 16 * 1024;
 /// How many bytes of a response's body may be sent ahead of its reader, until the caller grants more.
-pub const CREDIT: u32 = 64 * 1024;
-/// The minimum credit that a part of a response uses, which covers what the receiver needs to store it.
-pub const PART_MIN: u32 = 256;
+pub(crate) const CREDIT: u32 = 64 * 1024;
 /// The maximum size of a call's headers, and of its trailers, in bytes.
-pub const HEADERS_MAX: usize = 32 * 1024;
+pub(crate) const HEADERS_MAX: usize = 32 * 1024;
 /// How many concurrent calls one side accepts over a stream.
-pub const CALLS_MAX: u32 = 1024;
+pub(crate) const CALLS_MAX: u32 = 1024;
 
 /// A rule of the stream that the peer has broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
+pub(crate) enum Violation {
     /// A frame for a call that was never made.
     #[error("a frame for a call that was never made")]
     UnknownCall,
@@ -65,7 +59,7 @@ pub enum Violation {
     #[error("more of an answer than its credit allows")]
     OverCredit,
     /// More credit than a response may have.
-    #[error("credit beyond {} bytes", crate::window::WINDOW_MAX)]
+    #[error("credit beyond {WINDOW_MAX} bytes")]
     CreditOverflow,
     /// A request over [`REQUEST_MAX`].
     #[error("a request of more than {REQUEST_MAX} bytes")]
@@ -82,9 +76,6 @@ pub enum Violation {
     /// A call after the peer announced that it would make no more.
     #[error("a call after the announced end of calls")]
     AfterClosing,
-    /// Too many calls that were cancelled as soon as they were made.
-    #[error("more than {RESETS_MAX} calls cancelled immediately per {} s", RESETS_WINDOW.as_secs())]
-    Resets,
     /// Too many calls beyond the agreed number, without reading the refusals.
     #[error("more calls than agreed")]
     Flood,

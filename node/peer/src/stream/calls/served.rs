@@ -5,7 +5,7 @@ use foldhash::HashMap;
 
 /// The calls in flight that the peer has made, each with its handler.
 #[derive(Debug)]
-pub struct Served<T> {
+pub(crate) struct Served<T> {
     /// The number of the latest call. Numbers begin at 1.
     last: u64,
     calls_max: usize,
@@ -15,7 +15,7 @@ pub struct Served<T> {
 
 impl<T> Served<T> {
     /// An empty set that admits at most `calls_max` calls.
-    pub fn new(calls_max: usize) -> Self {
+    pub(crate) fn new(calls_max: usize) -> Self {
         Self { last: 0, calls_max, calls: HashMap::default() }
     }
 
@@ -24,7 +24,7 @@ impl<T> Served<T> {
     /// # Errors
     ///
     /// If the number is not higher than the last one.
-    pub fn admit(&mut self, number: u64) -> Result<bool, Violation> {
+    pub(crate) fn admit(&mut self, number: u64) -> Result<bool, Violation> {
         if number <= self.last {
             return Err(Violation::NumberReused);
         }
@@ -33,7 +33,7 @@ impl<T> Served<T> {
     }
 
     /// Stores the handler of an admitted call.
-    pub fn begin(&mut self, number: u64, call: T) {
+    pub(crate) fn begin(&mut self, number: u64, call: T) {
         self.calls.insert(number, Some(call));
     }
 
@@ -42,7 +42,7 @@ impl<T> Served<T> {
     /// # Errors
     ///
     /// If the peer never made the call.
-    pub fn get(&mut self, number: u64) -> Result<Option<&mut T>, Violation> {
+    pub(crate) fn get(&mut self, number: u64) -> Result<Option<&mut T>, Violation> {
         self.check_was_made(number)?;
         Ok(self.calls.get_mut(&number).and_then(Option::as_mut))
     }
@@ -53,23 +53,23 @@ impl<T> Served<T> {
     /// # Errors
     ///
     /// If the peer never made the call.
-    pub fn cancelled(&mut self, number: u64) -> Result<Option<T>, Violation> {
+    pub(crate) fn cancelled(&mut self, number: u64) -> Result<Option<T>, Violation> {
         self.check_was_made(number)?;
         Ok(self.calls.get_mut(&number).and_then(Option::take))
     }
 
     /// Records that the handler of a call has ended. Returns whether the peer was still waiting for it.
-    pub fn end(&mut self, number: u64) -> bool {
+    pub(crate) fn end(&mut self, number: u64) -> bool {
         self.calls.remove(&number).flatten().is_some()
     }
 
     /// Whether no call is in flight.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
     /// Removes all calls and returns their handlers.
-    pub fn drain(&mut self) -> impl Iterator<Item = T> {
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> {
         self.calls.drain().filter_map(|(_, call)| call)
     }
 

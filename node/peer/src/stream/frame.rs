@@ -1,10 +1,8 @@
 //! Conversion between HTTP and the frames of a stream.
 
-use super::ReceivedTokens;
-use crate::{
-    arena,
-    calls::{CHUNK_MAX, HEADERS_MAX, REQUEST_MAX, Violation},
-    head::{HEAD_TAKEN, OVERHEAD},
+use super::{
+    calls::{CHUNK_MAX, HEADERS_MAX, Violation},
+    tokens::ReceivedTokens,
 };
 use bytes::{Buf as _, Bytes};
 use http::{
@@ -12,11 +10,16 @@ use http::{
 };
 use http_body_util::Full;
 use p2p_proto::v1::PeerCall;
+use p2p_transport::{
+    arena,
+    head::{HEAD_TAKEN, OVERHEAD},
+    outgoing::REQUEST_MAX,
+};
 use tonic::body::Body;
 
 /// Maximum size of a response's headers, and of its trailers, in bytes. It is the same as for ordinary requests, because a
 /// response cannot be resent over another path.
-pub const RESPONSE_HEADERS_MAX: usize = HEAD_TAKEN as usize;
+pub(super) const RESPONSE_HEADERS_MAX: usize = HEAD_TAKEN as usize;
 /// Maximum size of a frame, in bytes: a part of a response with headers and trailers, plus some margin. Requests are smaller.
 pub const FRAME_MAX: usize = 2 * RESPONSE_HEADERS_MAX + 2 * CHUNK_MAX;
 
@@ -154,7 +157,7 @@ fn take_length(lines: &mut Bytes) -> Result<usize, Violation> {
 }
 
 /// The room that a frame with `bytes` of headers and body takes in the queue.
-pub fn room(bytes: usize) -> u32 {
+pub(super) fn room(bytes: usize) -> u32 {
     u32::try_from(bytes + OVERHEAD).unwrap_or(u32::MAX)
 }
 
@@ -163,7 +166,7 @@ pub fn room(bytes: usize) -> u32 {
 /// # Errors
 ///
 /// The frame violates the protocol.
-pub fn request(call: PeerCall, tokens: &mut ReceivedTokens) -> Result<Box<Request<Body>>, Violation> {
+pub(super) fn request(call: PeerCall, tokens: &mut ReceivedTokens) -> Result<Box<Request<Body>>, Violation> {
     if call.body.len() > REQUEST_MAX {
         return Err(Violation::Request);
     }
@@ -189,7 +192,7 @@ fn request_of(
 }
 
 /// A body from memory.
-pub(crate) fn full(bytes: Bytes) -> Body {
+fn full(bytes: Bytes) -> Body {
     Body::new(Full::new(bytes))
 }
 
@@ -252,7 +255,7 @@ mod tests {
         let request = request.body(Bytes::new()).unwrap();
         let packed = Packed::with_token_apart(&request, Some(&token));
         assert!(packed.call.headers.ends_with(b"Basic own"));
-        assert_eq!(packed.head_size, crate::head::size(request.headers()));
+        assert_eq!(packed.head_size, p2p_transport::head::size(request.headers()));
         assert_eq!(packed.unpack().headers(), request.headers());
     }
 
