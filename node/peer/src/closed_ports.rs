@@ -1,6 +1,6 @@
 //! Members that are alive, but to which no new connection can be made. They still dial out, so gossip does not notice.
 
-use crate::{Class, DIAL_TIMEOUT, DialError, Paths, PeerAddress, PeerConnection, PeerPool};
+use crate::{Cluster, DialError, Dialler, PeerAddress, SlotTable};
 use futures_util::{StreamExt as _, stream};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_proto::v1::MemberState;
@@ -8,7 +8,7 @@ use p2p_types::{Epoch, NodeId, address::OUTBOUND_ONLY, lock};
 use std::{
     collections::{BTreeMap, HashMap},
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::Mutex,
     time::Duration,
 };
 use tokio::{
@@ -92,24 +92,11 @@ impl ClosedPorts {
     fn is_failing(&self, node: &NodeId) -> bool {
         lock(&self.failing).contains_key(node)
     }
-}
 
-impl PeerPool {
-    /// A new connection to a member, which stays out of the pool. An open one says nothing about a stateful firewall, and
-    /// neither does a tunnel over the open connections of a relay. So it is dialled as for a TCP stream, with legs of its own.
-    pub async fn connect_anew(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-    ) -> Result<PeerConnection, DialError> {
-        self.reach(DIAL_TIMEOUT, &(node.clone(), address), &Class::Transfers, Paths::Any).await
-    }
-
-    /// The members whose dials have failed for `CLOSED_AFTER`, each with the latest error. It is up to date only while
-    /// [`Self::check_ports`] runs.
-    pub fn closed_ports(&self) -> Vec<(NodeId, String)> {
+    /// The members whose dials have failed for [`CLOSED_AFTER`], each with the latest error.
+    pub(crate) fn list(&self) -> Vec<(NodeId, String)> {
         let mut closed = Vec::new();
-        for (node, failures) in lock(&self.closed_ports.failing).iter() {
+        for (node, failures) in lock(&self.failing).iter() {
             if failures.until - failures.since >= CLOSED_AFTER {
                 closed.push((node.clone(), failures.error.clone()));
             }
@@ -117,37 +104,36 @@ impl PeerPool {
         closed
     }
 
-    /// Dials each member once when it has become alive, and again for as long as its dials fail. Never returns. Only
-    /// coordinators run this, or the dials would grow quadratically.
-    pub async fn check_ports(self: Arc<Self>) {
-        let mut views = self.view.subscribe();
+    /// Dials each member once when it has become alive, and again for as long as its dials fail. Never returns.
+    pub(crate) async fn check(&self, cluster: &Cluster, slots: &SlotTable, dialler: &Dialler) {
+        let mut views = cluster.view.subscribe();
         let mut checked = HashMap::new();
         loop {
             sleep(ROUND_DELAY).await;
             let view = views.borrow_and_update().clone();
-            let due = self.ports_due(&view, &mut checked);
+            let due = self.ports_due(&view, &cluster.own_node(), &mut checked);
             drop(view);
             let paced = stream::iter(due).then(|peer_address| async {
                 sleep(DIAL_DELAY).await;
                 peer_address
             });
-            paced.for_each_concurrent(AT_ONCE, |peer_address| self.check_port(peer_address)).await;
+            paced
+                .for_each_concurrent(AT_ONCE, |peer_address| self.check_port(peer_address, slots, dialler))
+                .await;
             tokio::select! {
                 _ = views.changed() => {}
-                () = self.closed_ports.failed.notified() => {}
+                () = self.failed.notified() => {}
             }
         }
     }
 
     /// The members to dial in this round. `checked` has the start of each member that was dialled since it became alive.
-    fn ports_due(&self, view: &View, checked: &mut HashMap<NodeId, Epoch>) -> Vec<PeerAddress> {
-        let own = self.own_node();
+    fn ports_due(&self, view: &View, own: &NodeId, checked: &mut HashMap<NodeId, Epoch>) -> Vec<PeerAddress> {
         let before = std::mem::take(checked);
         let mut due = Vec::new();
         for (node, member) in view.members.iter() {
             let Some(address) = open_address(member) else { continue };
-            if *node != own && (before.get(node) != Some(&member.epoch) || self.closed_ports.is_failing(node))
-            {
+            if node != own && (before.get(node) != Some(&member.epoch) || self.is_failing(node)) {
                 due.push((node.clone(), address));
             }
             checked.insert(node.clone(), member.epoch);
@@ -155,10 +141,10 @@ impl PeerPool {
         due
     }
 
-    async fn check_port(self: &Arc<Self>, peer_address: PeerAddress) {
-        if self.closed_ports.is_failing(&peer_address.0) || !self.is_connected(&peer_address) {
+    async fn check_port(&self, peer_address: PeerAddress, slots: &SlotTable, dialler: &Dialler) {
+        if self.is_failing(&peer_address.0) || !slots.is_connected(&peer_address) {
             // The dial records its own result.
-            drop(self.connect_anew(&peer_address.0, peer_address.1).await);
+            drop(dialler.connect_anew(&peer_address.0, peer_address.1).await);
         }
     }
 }

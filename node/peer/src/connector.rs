@@ -1,6 +1,6 @@
 //! The connector of one peer.
 
-use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Key, PeerConnection, PeerPool};
+use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Dialler, Key, PeerConnection};
 use p2p_balancer::{SILENCE_TIMEOUT, TICK};
 use p2p_transport::{
     liveness::beside,
@@ -9,7 +9,7 @@ use p2p_transport::{
 use std::{
     io,
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -34,9 +34,9 @@ pub(crate) enum Paths {
 
 #[derive(Debug)]
 pub(crate) struct PeerConnector {
-    peers: Arc<OnceLock<Weak<PeerPool>>>,
+    dialler: Weak<Dialler>,
     pub(crate) key: Key,
-    /// When the slot was last used, in milliseconds since `peers` was created.
+    /// When the slot was last used, in milliseconds since its table was created.
     pub(crate) last_used: AtomicU64,
     /// When monitoring last asked for the slot, which does not count as a use.
     pub(crate) last_monitored: AtomicU64,
@@ -45,18 +45,14 @@ pub(crate) struct PeerConnector {
 }
 
 impl PeerConnector {
-    pub(crate) fn new(peers: Arc<OnceLock<Weak<PeerPool>>>, key: Key) -> Self {
+    pub(crate) fn new(dialler: Weak<Dialler>, key: Key) -> Self {
         Self {
-            peers,
+            dialler,
             key,
             last_used: AtomicU64::new(0),
             last_monitored: AtomicU64::new(0),
             has_calls: AtomicBool::new(false),
         }
-    }
-
-    fn peers(&self) -> Option<Arc<PeerPool>> {
-        self.peers.get()?.upgrade()
     }
 }
 
@@ -69,15 +65,15 @@ impl Connector for PeerConnector {
         let Key { peer_address, class, .. } = &self.key;
         let (_, address) = *peer_address;
         let stopped = || DialError::Network { address, error: io::Error::other("this node has stopped") };
-        let peers = self.peers().ok_or_else(stopped)?;
+        let dialler = self.dialler.upgrade().ok_or_else(stopped)?;
         // Reports the peer as unreachable if the dial is slow, calls have used this slot, and the lane has no connection for
         // calls.
         let overdue = async {
             // A dial through new legs takes many round trips. An open connection tells better whether the peer responds.
-            if class.carries_tcp() && peers.is_connected(peer_address) {
+            if class.carries_tcp() && dialler.slots.is_connected(peer_address) {
                 tokio::time::sleep(TICK).await;
-                peers.check_all(|other| other == peer_address);
-                while peers.is_connected(peer_address) {
+                dialler.recovery.check_all(|other| other == peer_address);
+                while dialler.slots.is_connected(peer_address) {
                     tokio::time::sleep(TICK).await;
                 }
             }
@@ -85,11 +81,11 @@ impl Connector for PeerConnector {
             while !self.has_calls.load(Ordering::Relaxed) {
                 tokio::time::sleep(TICK).await;
             }
-            if peers.slots.existing(peer_address).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
-                peers.unreachable.report(&peers, peer_address);
+            if dialler.slots.existing(peer_address).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
+                dialler.recovery.report_unreachable(peer_address);
             }
         };
-        beside(overdue, peers.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
+        beside(overdue, dialler.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {
@@ -105,16 +101,16 @@ impl Connector for PeerConnector {
         // A silent connection that has recovered meanwhile stays, with its streams.
         let Some(kept) = slot.peek(PeerConnection::channel) else { return };
         slot.retain(|open| open.as_ref().is(&kept));
-        if let Some(peers) = slot.connector().peers()
+        if let Some(dialler) = slot.connector().dialler.upgrade()
             && connection.as_ref().is(&kept)
         {
-            peers.relays.paths.record_detour(&peers, connection);
+            dialler.relays.paths.record_detour(connection);
         }
     }
 
     fn failed(slot: &Arc<PeerSlot>) {
-        if let Some(peers) = slot.connector().peers() {
-            peers.slots.forget(slot);
+        if let Some(dialler) = slot.connector().dialler.upgrade() {
+            dialler.slots.forget(slot);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A direct dial of a member, at all the addresses that it advertises.
 
-use crate::{Class, DialError, PeerAddress, PeerConnection, PeerPool, dial};
+use crate::{Class, Cluster, DialError, Handshaker, PeerAddress, PeerConnection, dial};
 use p2p_gossip::engine::View;
 use p2p_proto::v1::{EchoRequest, system_service_client::SystemServiceClient};
 use p2p_transport::connect::first_of;
@@ -9,7 +9,7 @@ use std::{
     collections::HashMap,
     net::SocketAddr,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -24,13 +24,19 @@ const AFTER_REFUSAL: Duration = Duration::from_millis(500);
 /// The size of the message that proves a path, in bytes: more than a jumbo frame.
 const PROOF_BYTES: usize = 10_000;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct DirectDialler {
+    cluster: Cluster,
+    handshaker: Arc<Handshaker>,
     /// The address that worked last, for members that have several.
     last_reached: Mutex<HashMap<NodeId, SocketAddr>>,
 }
 
 impl DirectDialler {
+    pub(crate) fn new(cluster: Cluster, handshaker: Arc<Handshaker>) -> Self {
+        Self { cluster, handshaker, last_reached: Mutex::default() }
+    }
+
     /// Forgets the addresses of nodes that are no longer members.
     pub(crate) fn follow(&self, view: &View) {
         lock(&self.last_reached).retain(|node, _| view.members.contains_key(node));
@@ -42,16 +48,15 @@ impl DirectDialler {
     /// The error is that of the preferred address: from here, the others may well lead to unrelated hosts.
     pub(crate) async fn dial(
         &self,
-        pool: &PeerPool,
         peer_address: &PeerAddress,
         class: &Class,
         needs_proof: impl Fn() -> bool,
         connected: &AtomicUsize,
     ) -> Result<PeerConnection, DialError> {
-        let addresses = self.addresses_of(peer_address, &pool.view.borrow());
+        let addresses = self.addresses_of(peer_address, &self.cluster.view.borrow());
         let (node, _) = peer_address;
         let dial = DirectDial {
-            pool,
+            handshaker: &self.handshaker,
             peer_address,
             class,
             needs_proof,
@@ -104,7 +109,7 @@ enum Failure {
 
 /// What the attempts of one [`DirectDialler::dial`] share.
 struct DirectDial<'a, P> {
-    pool: &'a PeerPool,
+    handshaker: &'a Handshaker,
     peer_address: &'a PeerAddress,
     class: &'a Class,
     needs_proof: P,
@@ -119,7 +124,7 @@ impl<P: Fn() -> bool> DirectDial<'_, P> {
         let tcp = self.connect(address, rank).await?;
         self.connected.fetch_add(1, Relaxed);
         let (node, known_address) = self.peer_address;
-        let handshake = self.pool.handshake(*known_address, self.class, tcp);
+        let handshake = self.handshaker.handshake(*known_address, self.class, tcp);
         let answered = dial::warn_if_stalled(address, handshake).await;
         match answered.and_then(|connection| connection.expect(node)) {
             Ok(connection) if (self.needs_proof)() => {

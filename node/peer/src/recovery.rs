@@ -1,23 +1,19 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
 use crate::{
-    Class, DialError, Paths, PeerAddress, PeerConnection, PeerPool, PeerSlot, PeerStream,
-    forgotten::{OUTAGE_MAX, RECOVERY_GRACE},
-    slots::is_in_use,
+    Cluster, PeerAddress, PeerConnection, PeerSlot, PeerStream, SlotTable,
+    departures::Departures,
+    forgotten::{LinkTests, OUTAGE_MAX, RECOVERY_GRACE},
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_balancer::TICK;
-use p2p_gossip::engine::{MemberView, View};
+use p2p_gossip::engine::View;
 use p2p_proto::v1::MemberState;
-use p2p_transport::{
-    lane::Lane,
-    liveness::{Liveness, probe_request},
-};
+use p2p_transport::liveness::{Liveness, beside, probe_request};
 use p2p_types::NodeId;
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
     time::Duration,
 };
 use tokio::{
@@ -25,95 +21,72 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// Pause between dials that only spare calls a change of threads.
-const OWN_DIAL_DELAY_MS: u64 = 100;
-/// Pause between dials of a member whose relay is restarting.
-pub(crate) const RELAY_DELAY: Duration = Duration::from_millis(100);
 /// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
 /// double its load.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
-impl PeerPool {
-    /// A connection for one stream of the TCP service `service`. It carries no calls, and survives short outages. Hold it as long
-    /// as the stream.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::get`].
-    pub async fn connection_for_tcp(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-        service: &str,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        let class = Class::Tcp(service.into());
-        self.monitored((node.clone(), address), |peer_address| self.slot_for(peer_address, &class)).await
-    }
-
-    /// [`Self::connection_for_tcp`] for an HTTP request whose body or response would delay other calls.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::get`].
-    pub async fn connection_for_transfer(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), |peer_address| self.slot_for(peer_address, &Class::Transfers))
-            .await
-    }
-
-    /// A connection to ask for metrics or statistics. It pushes no connection of calls out of the pool, and a
-    /// failed dial does not make the peer unreachable.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::get`].
-    pub async fn connection_for_monitoring(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        self.slots.attach(self);
-        let peer_address = (node.clone(), address);
-        self.across_relay_restart(&peer_address, || {
-            Self::get_from(self.slots.for_monitoring(&peer_address), Paths::Any)
-        })
-        .await
-    }
-
-    /// [`Self::connection_for_monitoring`] for one visit of many. A new connection stays out of the pool, and its dial ends
-    /// with this future.
-    pub async fn connection_for_visit(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        let peer_address = (node.clone(), address);
-        match self.slots.existing(&peer_address).and_then(|slot| slot.peek(PeerConnection::clone)) {
-            Some(open) => Ok(open),
-            None => Ok(self.reach(crate::DIAL_TIMEOUT, &peer_address, &Class::Calls, Paths::Any).await?),
-        }
-    }
+/// Monitors connections, and keeps the list of unreachable peers.
+#[derive(Debug)]
+pub(crate) struct Recovery {
+    cluster: Cluster,
+    slots: Arc<SlotTable>,
+    departures: Arc<Departures>,
+    pub(crate) link_tests: Arc<LinkTests>,
+    /// Each of these peers has one task that dials it, and takes it off this list.
+    unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
 
-impl PeerPool {
-    /// The members that do not respond to this node.
-    pub fn unreachable(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+impl Recovery {
+    pub(crate) fn new(
+        cluster: Cluster,
+        slots: Arc<SlotTable>,
+        departures: Arc<Departures>,
+        link_tests: Arc<LinkTests>,
+    ) -> Self {
+        Self { cluster, slots, departures, link_tests, unreachable: watch::Sender::default() }
+    }
+
+    pub(crate) fn unreachable(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.unreachable.subscribe()
     }
 
-    /// Follows the cluster. When a member is no longer alive, the connections that calls have used are probed, even if no call
-    /// waits there: they may carry idle streams. Gossip replaces its own connections, within its budget.
-    pub fn follow(self: &Arc<Self>, view: &Arc<View>) {
-        let before = self.view.send_replace(view.clone());
-        self.streams.close_earlier(&before, view);
-        self.direct.follow(view);
-        self.relays.paths.follow(self, view);
-        self.relays.lan.follow(self, &before, view);
-        self.departures.follow(view);
-        self.closed_ports.follow(view);
+    pub(crate) fn is_unreachable(&self, node: &NodeId) -> bool {
+        self.unreachable.borrow().contains(node)
+    }
+
+    /// Reports a peer as unreachable, and dials it until it responds or is gone.
+    pub(crate) fn report_unreachable(self: &Arc<Self>, peer_address: &PeerAddress) {
+        let (node, _address) = peer_address;
+        let is_new = self.unreachable.send_if_modified(|nodes| nodes.insert(node.clone()));
+        if !is_new {
+            return;
+        }
+        // What has cut off one connection has probably cut off those of the other lanes (runtimes) to this address.
+        self.check_all(|other| other == peer_address);
+        self.link_tests.start(|other| other == peer_address);
+        self.slots.request_relink(node);
+        let recovery = self.clone();
+        let peer_address = peer_address.clone();
+        tokio::spawn(async move { recovery.reconnect(&peer_address).await });
+    }
+
+    /// Dials `peer_address` until it responds or is gone, and then takes it off the list.
+    /// If that takes long, its connections are pinged once, and those on which nothing arrives are closed.
+    async fn reconnect(&self, peer_address: &PeerAddress) {
+        let (node, _address) = peer_address;
+        let slot = self.slots.for_calls(peer_address);
+        let close_silent = self.departures.expire_unreachable(node);
+        let redial = PeerSlot::restore(Arc::downgrade(&slot));
+        tokio::select! {
+            // Both run, but only `redial` ends the wait.
+            _ = beside(close_silent, redial) => {}
+            () = self.cluster.gone(peer_address) => {}
+        }
+        self.unreachable.send_if_modified(|nodes| nodes.remove(node));
+    }
+
+    /// Probes the connections to members that have ceased to be alive between the views `before` and `view`.
+    pub(crate) fn follow(self: &Arc<Self>, before: &View, view: &View) {
         // The state that the member at a place has just changed to, unless that is `Alive`.
         let new_state = |(node, address): &PeerAddress| {
             let known = before.members.get(node).filter(|known| known.address == Some(*address))?;
@@ -132,130 +105,6 @@ impl PeerPool {
         }
     }
 
-    /// Closes all connections, with their calls: the address that they were made from is gone.
-    pub fn sever(&self) {
-        for connection in self.slots.remove(|_, _| true).iter().flat_map(|slot| slot.all()) {
-            connection.liveness().closed.cancel();
-        }
-    }
-
-    /// [`Self::get`] for a call: a peer that does not respond is reported as [unreachable](Self::unreachable).
-    pub async fn connection_for_call(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), |peer_address| self.slot_for(peer_address, &Class::Calls))
-            .await
-    }
-
-    /// A connection from the slot that `slot_of` picks, for calls: its silence, or a slow dial, makes the peer unreachable.
-    async fn monitored(
-        self: &Arc<Self>,
-        peer_address: PeerAddress,
-        slot_of: impl Fn(&PeerAddress) -> Arc<PeerSlot>,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        let get = || {
-            let slot = slot_of(&peer_address);
-            slot.connector().has_calls.store(true, Ordering::Relaxed);
-            Self::get_from(slot, Paths::Any)
-        };
-        self.across_relay_restart(&peer_address, get).await.inspect(|connection| self.monitor(connection))
-    }
-
-    /// Repeats `get` while it fails only because a relay is restarting.
-    async fn across_relay_restart<F: Future<Output = Result<PeerConnection, Arc<DialError>>>>(
-        &self,
-        peer_address: &PeerAddress,
-        get: impl Fn() -> F,
-    ) -> F::Output {
-        let mut first_failure = None;
-        let mut held = None;
-        loop {
-            match get().await {
-                Err(_)
-                    if self.relays.paths.awaits_relay(self, peer_address)
-                        && first_failure.get_or_insert_with(Instant::now).elapsed()
-                            < MemberView::RESTART_TIMEOUT_MAX => {}
-                result => return result,
-            }
-            held.get_or_insert_with(|| self.relays().held_calls.guard());
-            sleep(RELAY_DELAY).await;
-        }
-    }
-
-    /// Whether a call waits for a restarting relay.
-    pub fn holds_calls(&self) -> bool {
-        self.relays().held_calls.get() > 0
-    }
-
-    /// Drops a connection that takes no more calls.
-    pub fn discard(&self, connection: &PeerConnection) {
-        for slot in self.slots.matching(|key, _| key.peer_address.0 == connection.node) {
-            slot.remove(connection.as_ref());
-        }
-    }
-
-    /// Drops the unused connections for TCP streams to `node`, after one has broken. What has cut off one has probably cut off
-    /// the others, and nothing probes them.
-    pub fn discard_unused(&self, node: &NodeId) {
-        self.slots.remove(|key, slot| key.node() == node && key.class.carries_tcp() && !is_in_use(slot));
-    }
-
-    /// The stream to `node` for a call. A peer that does not respond is reported as unreachable.
-    pub fn stream_for_call(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-        now: tokio::time::Instant,
-    ) -> Option<PeerStream> {
-        let stream = self.stream_at(node, address, now)?;
-        let liveness = stream.liveness();
-        if stream.0.opened_by_peer || !liveness.is_monitored() {
-            let peer_address = (node.clone(), address);
-            // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
-            match self.slots.existing(&peer_address) {
-                Some(own) => self.check(&own),
-                // The peer may have needed a relay where this node needs none.
-                None if stream.0.lane != Lane::current() || self.relays.lan.has_reached(node) => {
-                    self.dial_own(&peer_address)
-                }
-                None => {}
-            }
-            let shared = Arc::downgrade(&stream.0);
-            let carries_tcp = false;
-            liveness.monitor(
-                move || probe_stream(shared.clone()),
-                self.replacer(peer_address, liveness, carries_tcp),
-            );
-        }
-        Some(stream)
-    }
-
-    /// Dials in the background, for a lane whose calls take a stream that the peer has opened. The whole pool starts at most one
-    /// such dial per [`OWN_DIAL_DELAY_MS`].
-    fn dial_own(self: &Arc<Self>, peer_address: &PeerAddress) {
-        let now = self.slots.now();
-        let due = |next| (now >= next).then_some(now + OWN_DIAL_DELAY_MS);
-        if self.next_own_dial.try_update(Ordering::Relaxed, Ordering::Relaxed, due).is_ok() {
-            let (pool, (node, address)) = (self.clone(), peer_address.clone());
-            tokio::spawn(async move { drop(pool.get(&node, address).await) });
-        }
-    }
-
-    /// Whether any lane has a usable connection for calls or gossip to `peer_address`.
-    pub(crate) fn is_connected(&self, peer_address: &PeerAddress) -> bool {
-        let slots =
-            self.slots.matching(|key, _| key.peer_address == *peer_address && !key.class.carries_tcp());
-        slots.iter().any(|slot| slot.has(PeerConnection::is_usable))
-    }
-
-    /// Whether any lane has a connection to `peer_address` through a relay.
-    pub(crate) fn has_relayed_connection(&self, peer_address: &PeerAddress) -> bool {
-        let is_relayed = |connection: &PeerConnection| connection.via().is_some();
-        !self.slots.matching(|key, slot| key.peer_address == *peer_address && slot.has(is_relayed)).is_empty()
-    }
-
     /// Probes the connections of all lanes to the places that are `in_doubt`, except those with TCP streams: after a lost probe,
     /// the kernel's backoff would stall an idle stream beyond the end of the outage.
     pub(crate) fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&PeerAddress) -> bool) {
@@ -266,7 +115,7 @@ impl PeerPool {
     }
 
     /// Asks each connection of `slot` for a sign of life, so that a dead one is found without a call.
-    fn check(self: &Arc<Self>, slot: &PeerSlot) {
+    pub(crate) fn check(self: &Arc<Self>, slot: &PeerSlot) {
         for connection in slot.all() {
             self.monitor(&connection);
             connection.liveness().expect();
@@ -285,6 +134,17 @@ impl PeerPool {
         }
     }
 
+    /// [`Self::monitor`] for a peer stream.
+    pub(crate) fn monitor_stream(self: &Arc<Self>, stream: &PeerStream, peer_address: PeerAddress) {
+        let liveness = stream.liveness();
+        let shared = Arc::downgrade(&stream.0);
+        let carries_tcp = false;
+        liveness.monitor(
+            move || probe_stream(shared.clone()),
+            self.replacer(peer_address, liveness, carries_tcp),
+        );
+    }
+
     /// What a monitor runs whenever its connection falls silent: [`replace`].
     fn replacer(
         self: &Arc<Self>,
@@ -292,20 +152,9 @@ impl PeerPool {
         liveness: &Arc<Liveness>,
         carries_tcp: bool,
     ) -> impl Fn() -> BoxFuture<'static, ()> + use<> {
-        let (pool, silent) = (Arc::downgrade(self), liveness.clone());
-        move || replace(pool.clone(), peer_address.clone(), silent.clone(), carries_tcp).boxed()
-    }
-
-    /// Waits until the cluster knows no running node at `peer_address`.
-    pub(crate) async fn gone(&self, (node, address): &PeerAddress) {
-        let is_gone = |view: &Arc<View>| {
-            view.members.get(node).is_none_or(|member| {
-                matches!(member.state, MemberState::Down | MemberState::Left)
-                    || member.address != Some(*address)
-            })
-        };
-        // Never an error: `self` holds the sender.
-        self.view.subscribe().wait_for(is_gone).await.ok();
+        let recovery = Arc::downgrade(self);
+        let silent = liveness.clone();
+        move || replace(recovery.clone(), peer_address.clone(), silent.clone(), carries_tcp).boxed()
     }
 }
 
@@ -319,19 +168,24 @@ async fn probe_stream(shared: Weak<crate::stream::Shared>) {
 
 /// Runs while a connection is silent: reports the peer as unreachable, which dials it anew, and at last closes the connection,
 /// unless it carries TCP streams. Calls that cannot be repeated stay on it for as long as it may recover.
-async fn replace(pool: Weak<PeerPool>, peer_address: PeerAddress, silent: Arc<Liveness>, carries_tcp: bool) {
-    let Some(pool) = pool.upgrade() else { return };
+async fn replace(
+    recovery: Weak<Recovery>,
+    peer_address: PeerAddress,
+    silent: Arc<Liveness>,
+    carries_tcp: bool,
+) {
+    let Some(recovery) = recovery.upgrade() else { return };
     let since = Instant::now();
-    pool.unreachable.report(&pool, &peer_address);
+    recovery.report_unreachable(&peer_address);
     let replaced = async {
-        pool.unreachable().wait_for(|nodes| !nodes.contains(&peer_address.0)).await.ok();
+        recovery.unreachable().wait_for(|nodes| !nodes.contains(&peer_address.0)).await.ok();
         sleep(CATCH_UP).await;
         if silent.is_silent() {
             silent.replaced.cancel();
         }
         // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
         let mut last_chance = Instant::now() + since.elapsed() + RECOVERY_GRACE;
-        if pool.has_relayed_connection(&peer_address) {
+        if recovery.slots.has_relayed_connection(&peer_address) {
             // A tunnel does not show that the outage of the silent connection's path has ended.
             last_chance = last_chance.max(since + OUTAGE_MAX);
         }
@@ -339,7 +193,7 @@ async fn replace(pool: Weak<PeerPool>, peer_address: PeerAddress, silent: Arc<Li
     };
     tokio::select! {
         () = replaced => {}
-        () = pool.gone(&peer_address) => {
+        () = recovery.cluster.gone(&peer_address) => {
             // The verdict may come within a short outage. If the node stays down, `departures` ends the connection.
             while silent.is_guarded() {
                 sleep(TICK).await;

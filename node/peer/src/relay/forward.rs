@@ -1,11 +1,12 @@
 //! The relay's part: it joins two legs, of members only, and never dials an address that a request names.
 
 use super::{
-    Data, Tunnel, lock,
-    path::direct,
-    tunnel::{self, holding},
+    Data, Tunnel,
+    legs::Legs,
+    lock,
+    tunnel::{self, holding, pipe},
 };
-use crate::{Class, PeerPool};
+use crate::Class;
 use futures_util::{StreamExt as _, stream::BoxStream};
 use http::HeaderName;
 use p2p_gossip::engine::View;
@@ -151,20 +152,20 @@ impl Forwarder {
         })
     }
 
-    pub(super) fn ends(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn ends(&self) -> BTreeSet<NodeId> {
         lock(&self.tunnels).open.values().flatten().map(|open| open.to.clone()).collect()
     }
 
-    pub(super) fn carries_tcp(&self) -> bool {
+    pub(crate) fn carries_tcp(&self) -> bool {
         lock(&self.tunnels).open.values().flatten().any(|tunnel| tunnel.carries_tcp)
     }
 
-    pub(super) fn both_ends(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn both_ends(&self) -> BTreeSet<NodeId> {
         let open = &lock(&self.tunnels).open;
         open.keys().chain(open.values().flatten().map(|tunnel| &tunnel.to)).cloned().collect()
     }
 
-    pub(super) fn open_server(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
+    pub(crate) fn open_server(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
         self.server.get_or_init(|| sender);
         tunnels
@@ -175,16 +176,22 @@ impl Forwarder {
         if taken { Ok(()) } else { Err(Status::unavailable("the node accepts no connections now")) }
     }
 
-    pub(super) async fn forward(
+    /// Hands a tunnel that ends here to the server, and returns its other direction.
+    pub(crate) fn deliver(&self, relay: NodeId, incoming: Data) -> Result<Data, Status> {
+        let (writer, outgoing) = pipe();
+        self.serve(relay, Tunnel::new(incoming, writer)).map(|()| outgoing)
+    }
+
+    pub(crate) async fn forward(
         self: &Arc<Self>,
-        pool: &Arc<PeerPool>,
+        legs: &Legs,
         leg: &Class,
         from: &NodeId,
         to: &NodeId,
         towards: Data,
     ) -> Result<Data, Status> {
-        let permit = self.permit(&pool.view.borrow(), leg, from, to)?;
-        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(pool, to, leg, permit.watch(towards))).await;
+        let permit = self.permit(&legs.cluster.view.borrow(), leg, from, to)?;
+        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(legs, to, leg, permit.watch(towards))).await;
         let back =
             back.map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
         let watched = Arc::downgrade(&permit);
@@ -250,16 +257,16 @@ impl Forwarder {
     /// Opens the leg to `to`.
     pub(super) async fn far_leg(
         &self,
-        pool: &Arc<PeerPool>,
+        legs: &Legs,
         to: &NodeId,
         leg: &Class,
         towards: Data,
     ) -> Result<Data, Status> {
         // Why a dial failed stays here: a member chooses its own address, and could scan this node's network.
         let unreachable = || Status::unavailable(format!("the relay cannot reach {to}"));
-        let address = pool.view.borrow().members.get(to).and_then(|member| member.address);
+        let address = legs.cluster.view.borrow().members.get(to).and_then(|member| member.address);
         if address != Some(OUTBOUND_ONLY) {
-            let connection = direct(pool, to, leg).await.map_err(|_| unreachable())?;
+            let connection = legs.connection(to, leg).await.map_err(|_| unreachable())?;
             return tunnel::open(connection, TUNNEL_TO, to.as_str(), towards)
                 .await
                 .map_err(|_| unreachable());
@@ -277,7 +284,7 @@ impl Forwarder {
         accepted.await.map_err(|_| unreachable())
     }
 
-    pub(super) fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
+    pub(crate) fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
         let pending = {
             let mut tunnels = lock(&self.tunnels);
             let is_for_it = tunnels.pending.get(&id).is_some_and(|pending| pending.to == *by);
@@ -287,7 +294,7 @@ impl Forwarder {
         joined.ok_or_else(|| Status::not_found("no such tunnel is waiting"))
     }
 
-    pub(super) fn listener(
+    pub(crate) fn listener(
         &self,
         node: &NodeId,
         mut shutdown: ShutdownWatch,

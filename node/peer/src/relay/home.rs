@@ -2,10 +2,11 @@
 
 use super::{
     TUNNEL_ID, Tunnel,
-    path::{dialable_address, direct},
+    forward::Forwarder,
+    legs::{Legs, dialable_address},
     tunnel::{self, pipe},
 };
-use crate::{Class, DIAL_TIMEOUT, Paths, PeerConnection, PeerPool};
+use crate::{Class, DIAL_TIMEOUT, Dialler, Paths, PeerConnection};
 use futures_util::{
     StreamExt as _,
     stream::{FuturesUnordered, select_all},
@@ -16,7 +17,7 @@ use p2p_telemetry::Metrics;
 use p2p_types::{MonotonicTime, NodeId};
 use prometheus_client::metrics::gauge::Gauge;
 use rand::seq::IteratorRandom as _;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 use tokio::{
     sync::{Semaphore, watch},
     time::{interval, sleep, timeout},
@@ -43,6 +44,7 @@ const ACCEPTING_MAX: usize = 256;
 /// Whether others can reach this node, and through which relays.
 #[derive(Debug)]
 pub(crate) struct Reachability {
+    legs: Legs,
     /// The relays at which this outbound-only node listens.
     homes: watch::Sender<BTreeSet<NodeId>>,
     home_count: Gauge,
@@ -52,8 +54,9 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    pub(super) fn register(metrics: &Metrics) -> Self {
+    pub(super) fn register(legs: Legs, metrics: &Metrics) -> Self {
         Self {
+            legs,
             homes: watch::Sender::default(),
             home_count: metrics.create("relays", "Relays that this outbound-only node is connected to"),
             undialable: metrics
@@ -67,15 +70,16 @@ impl Reachability {
     }
 
     /// Listens at the relays that `Homes` chooses, and replaces those that are lost. Never returns.
-    pub(super) async fn keep_relays(&self, pool: &Arc<PeerPool>) {
-        let own = pool.own_node();
+    pub(crate) async fn keep_relays(&self, forwarder: &Forwarder) {
+        let Legs { cluster, slots, .. } = &self.legs;
+        let own = cluster.own_node();
         let mut homes = Homes::default();
-        let now = || MonotonicTime::at(Duration::from_millis(pool.slots.now()));
+        let now = || MonotonicTime::at(Duration::from_millis(slots.now()));
         let mut sessions = FuturesUnordered::new();
         loop {
-            let view = pool.view.borrow().clone();
+            let view = cluster.view.borrow().clone();
             while let Some(relay) = { homes.next(now(), &view, &own, &mut rand::rng()) } {
-                sessions.push(async { (self.listen_at(pool, &relay).await, relay) });
+                sessions.push(async { (self.listen_at(forwarder, &relay).await, relay) });
             }
             drop(view);
             // With two relays, the search goes on slowly: one in this node's zone may still be missing.
@@ -94,13 +98,14 @@ impl Reachability {
     }
 
     /// Accepts the tunnels that `relay` offers, until the relay is lost. The error says why it was.
-    async fn listen_at(&self, pool: &Arc<PeerPool>, relay: &NodeId) -> Result<!, Status> {
-        let (mut connection, incoming) = listen(pool, relay).await?;
+    async fn listen_at(&self, forwarder: &Forwarder, relay: &NodeId) -> Result<!, Status> {
+        let Legs { cluster, recovery, .. } = &self.legs;
+        let (mut connection, incoming) = listen(&self.legs, relay).await?;
         let mut incoming = select_all([incoming]);
         self.homes.send_if_modified(|homes| homes.insert(relay.clone()));
         self.home_count.inc();
         p2p_types::info!(%relay, "reachable through a relay");
-        let (mut heartbeat, mut view) = (interval(HEARTBEAT), pool.view.subscribe());
+        let (mut heartbeat, mut view) = (interval(HEARTBEAT), cluster.view.subscribe());
         // Resolves when the relay is down or unknown. One that is leaving still has calls of its own, and ends the stream itself.
         let leaves = async {
             view.wait_for(|view| {
@@ -118,7 +123,7 @@ impl Reachability {
                 message = incoming.next(), if accepting.len() < ACCEPTING_MAX => match message.transpose()? {
                     // The id 0 only keeps the stream alive.
                     Some(tunnel) if tunnel.id == 0 => {}
-                    Some(tunnel) => accepting.push(accept(pool, connection.clone(), tunnel)),
+                    Some(tunnel) => accepting.push(accept(&self.legs, forwarder, connection.clone(), tunnel)),
                     None => return Err(Status::unavailable("it is stopping")),
                 },
                 Some(()) = accepting.next() => {}
@@ -130,7 +135,7 @@ impl Reachability {
                             return Err(Status::unavailable("its connections do not last"));
                         }
                         let stream;
-                        (connection, stream) = listen(pool, relay).await?;
+                        (connection, stream) = listen(&self.legs, relay).await?;
                         incoming.push(stream);
                     }
                     connection.liveness().expect();
@@ -138,8 +143,8 @@ impl Reachability {
                 _ = &mut leaves => return Err(Status::unavailable("it is down")),
                 () = connection.liveness().fell_silent() => {
                     // A NAT that has forgotten one connection has probably forgotten all.
-                    pool.check_all(|_| true);
-                    pool.test_links(|_| true);
+                    recovery.check_all(|_| true);
+                    recovery.link_tests.start(|_| true);
                     return Err(Status::unavailable("it has stopped responding"));
                 }
             }
@@ -173,18 +178,54 @@ impl Reachability {
         }
     }
 
-    pub(super) fn is_undialable(&self) -> bool {
+    pub(crate) fn is_undialable(&self) -> bool {
         self.undialable.get() > 0
+    }
+
+    /// Whether `node` responds to a probe over a new direct connection. An open one says nothing about a stateful firewall.
+    pub(crate) async fn dial_back(&self, dialler: &Dialler, node: &NodeId) -> bool {
+        let Some(address) = dialable_address(&self.legs.cluster.view.borrow(), node) else { return false };
+        let peer_address = (node.clone(), address);
+        let _permit = self.dial_backs.acquire().await;
+        let probe = async {
+            match dialler.reach(DIAL_TIMEOUT, &peer_address, &Class::Calls, Paths::Direct).await {
+                Ok(connection) => connection.as_ref().probe().await,
+                Err(_) => false,
+            }
+        };
+        timeout(REQUEST_TIMEOUT, probe).await == Ok(true)
+    }
+
+    /// Whether one of a few members reaches this node; `None` if none responds.
+    pub(crate) async fn request_dial_back(&self) -> Option<bool> {
+        let own = self.legs.cluster.own_node();
+        let view = self.legs.cluster.view.borrow().clone();
+        let others =
+            view.members.iter().filter(|(node, member)| **node != own && relay::can_be_dialled(member));
+        let asked = others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED);
+        let mut reached = None;
+        drop(view);
+        for node in asked {
+            let ask = async {
+                tunnel::client(&self.legs.connection(&node, &Class::Calls).await?)
+                    .dial_back(DialBackRequest {})
+                    .await
+            };
+            let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
+            // A member that does not respond leaves the earlier answer: `None` is less than `Some(false)`.
+            reached = reached.max(response.map(|response| response.into_inner().reached));
+            if reached == Some(true) {
+                break;
+            }
+        }
+        reached
     }
 }
 
 /// Asks `relay` to offer this node the tunnels that lead to it. Returns the connection, and the stream of offers.
-async fn listen(
-    pool: &Arc<PeerPool>,
-    relay: &NodeId,
-) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
+async fn listen(legs: &Legs, relay: &NodeId) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
     let listen = async {
-        let connection = direct(pool, relay, &Class::Calls).await?;
+        let connection = legs.connection(relay, &Class::Calls).await?;
         connection.liveness().expect();
         let incoming = tunnel::client(&connection).listen(ListenRequest {}).await?.into_inner();
         Ok::<_, Status>((connection, incoming))
@@ -193,49 +234,14 @@ async fn listen(
 }
 
 /// Opens this node's leg of the `offered` tunnel, and hands the tunnel to the server. A failure drops the tunnel.
-async fn accept(pool: &Arc<PeerPool>, relay: PeerConnection, offered: IncomingTunnel) {
+async fn accept(legs: &Legs, forwarder: &Forwarder, relay: PeerConnection, offered: IncomingTunnel) {
     let (writer, outgoing) = pipe();
     let open = async {
-        let leg = if offered.tcp { direct(pool, &relay.node, &Class::TcpLeg).await? } else { relay.clone() };
+        let leg =
+            if offered.tcp { legs.connection(&relay.node, &Class::TcpLeg).await? } else { relay.clone() };
         tunnel::open(leg, TUNNEL_ID, &offered.id.to_string(), outgoing).await
     };
     if let Ok(Ok(incoming)) = timeout(REQUEST_TIMEOUT, open).await {
-        pool.relays.forwarder.serve(relay.node, Tunnel::new(incoming, writer)).ok();
+        forwarder.serve(relay.node, Tunnel::new(incoming, writer)).ok();
     }
-}
-
-/// Whether `node` responds to a probe over a new direct connection. An open one says nothing about a stateful firewall.
-pub(super) async fn dial_back(pool: &Arc<PeerPool>, node: &NodeId) -> bool {
-    let Some(address) = dialable_address(&pool.view.borrow(), node) else { return false };
-    let peer_address = (node.clone(), address);
-    let _permit = pool.relays.reachability.dial_backs.acquire().await;
-    let probe = async {
-        match pool.reach(DIAL_TIMEOUT, &peer_address, &Class::Calls, Paths::Direct).await {
-            Ok(connection) => connection.as_ref().probe().await,
-            Err(_) => false,
-        }
-    };
-    timeout(REQUEST_TIMEOUT, probe).await == Ok(true)
-}
-
-/// Whether one of a few members reaches this node; `None` if none responds.
-pub(super) async fn request_dial_back(pool: &Arc<PeerPool>) -> Option<bool> {
-    let own = pool.own_node();
-    let view = pool.view.borrow().clone();
-    let others = view.members.iter().filter(|(node, member)| **node != own && relay::can_be_dialled(member));
-    let asked = others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED);
-    let mut reached = None;
-    drop(view);
-    for node in asked {
-        let ask = async {
-            tunnel::client(&direct(pool, &node, &Class::Calls).await?).dial_back(DialBackRequest {}).await
-        };
-        let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
-        // A member that does not respond leaves the earlier answer: `None` is less than `Some(false)`.
-        reached = reached.max(response.map(|response| response.into_inner().reached));
-        if reached == Some(true) {
-            break;
-        }
-    }
-    reached
 }

@@ -2,8 +2,10 @@
 //!
 //! Another office may use the same addresses, so a failure here is no evidence against a member, and no fault.
 
-use super::{lock, migration::retire};
-use crate::{Class, DIAL_TIMEOUT, DialError, PeerConnection, PeerPool, direct::prove_path};
+use super::lock;
+use crate::{
+    Class, Cluster, DIAL_TIMEOUT, DialError, Handshaker, PeerConnection, SlotTable, direct::prove_path,
+};
 use p2p_gossip::{engine::View, lan};
 use p2p_transport::{connect, interfaces};
 use p2p_types::{Epoch, NodeId, address::OUTBOUND_ONLY};
@@ -35,24 +37,12 @@ pub(super) struct Target {
 
 impl Target {
     /// `None` unless `node` may be on this node's network.
-    pub(super) fn of(pool: &PeerPool, node: &NodeId) -> Option<Self> {
-        let view = pool.view.borrow().clone();
+    pub(super) fn of(cluster: &Cluster, node: &NodeId) -> Option<Self> {
+        let view = cluster.view.borrow().clone();
         let member = view.members.get(node).filter(|member| !member.evicted)?;
-        let own = view.members.get(&pool.own_node())?;
+        let own = view.members.get(&cluster.own_node())?;
         let address = lan::address(&own.records.node, &member.records.node, interfaces::distance)?;
         Some(Self { node: node.clone(), epoch: member.epoch, address })
-    }
-
-    /// Connects to the target, and proves the path if the member is unreachable. `connected` counts whether TCP connects.
-    pub(super) async fn dial(
-        &self,
-        pool: &PeerPool,
-        class: &Class,
-        connected: &AtomicUsize,
-    ) -> Result<PeerConnection, DialError> {
-        let connection = dial(pool, &self.node, self.address, class, connected).await?;
-        let is_in_doubt = pool.unreachable.contains(&self.node);
-        Ok(if is_in_doubt { prove_path(connection).await } else { connection })
     }
 }
 
@@ -65,13 +55,48 @@ struct Probed {
 }
 
 /// What this node has found at the local addresses of others.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct LanPaths {
+    cluster: Cluster,
+    handshaker: Arc<Handshaker>,
+    slots: Arc<SlotTable>,
     reached: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
     probed: Mutex<BTreeMap<NodeId, Probed>>,
 }
 
 impl LanPaths {
+    pub(super) fn new(cluster: Cluster, handshaker: Arc<Handshaker>, slots: Arc<SlotTable>) -> Self {
+        Self { cluster, handshaker, slots, reached: watch::Sender::default(), probed: Mutex::default() }
+    }
+
+    /// Connects to `node` at its local `address`, never through an HTTP proxy. The connection is known by the address of all
+    /// outbound-only nodes. `connected` counts whether TCP connects.
+    pub(crate) async fn dial(
+        &self,
+        node: &NodeId,
+        address: SocketAddr,
+        class: &Class,
+        connected: &AtomicUsize,
+    ) -> Result<PeerConnection, DialError> {
+        // Never `Refused`, which would accuse the member.
+        let tcp = connect::dial(address).await.map_err(|error| DialError::Network { address, error })?;
+        tcp.set_nodelay(true).ok();
+        connected.fetch_add(1, Relaxed);
+        self.handshaker.handshake(OUTBOUND_ONLY, class, tcp).await?.expect(node)
+    }
+
+    /// [`Self::dial`] for `target`, which also passes a large message if `needs_proof`.
+    pub(super) async fn dial_target(
+        &self,
+        target: &Target,
+        class: &Class,
+        needs_proof: impl Fn() -> bool,
+        connected: &AtomicUsize,
+    ) -> Result<PeerConnection, DialError> {
+        let connection = self.dial(&target.node, target.address, class, connected).await?;
+        Ok(if needs_proof() { prove_path(connection).await } else { connection })
+    }
+
     pub(super) fn reached(&self) -> watch::Receiver<BTreeMap<NodeId, SocketAddr>> {
         self.reached.subscribe()
     }
@@ -85,29 +110,29 @@ impl LanPaths {
     }
 
     /// Records that `target` has responded, and has new calls leave the relays.
-    pub(super) fn succeeded(&self, pool: &PeerPool, Target { node, address, .. }: &Target) {
+    pub(super) fn succeeded(&self, Target { node, address, .. }: &Target) {
         lock(&self.probed).remove(node);
         if self.reached.send_if_modified(|reached| reached.insert(node.clone(), *address) != Some(*address)) {
             p2p_types::info!(peer.id = %node, peer.address = %address, "reaching the outbound-only peer directly");
-            retire(pool, |peer_address, slot| {
+            self.slots.retire(|peer_address, slot| {
                 peer_address.0 == *node && slot.has(|open| open.via().is_some())
             });
         }
     }
 
     /// Records that `target` needs a relay.
-    pub(super) fn failed(&self, pool: &Arc<PeerPool>, target: Target) {
+    pub(super) fn failed(self: &Arc<Self>, target: Target) {
         if self.forget(&target.node) {
             p2p_types::info!(peer.id = %target.node, "reaching the outbound-only peer through a relay again");
         }
-        self.probe(pool, target, true);
+        self.probe(target, true);
     }
 
     /// Tries the local address of `node` in the background, unless the result is known.
-    pub(super) fn look_for(&self, pool: &Arc<PeerPool>, node: &NodeId) {
-        match Target::of(pool, node) {
+    pub(crate) fn look_for(self: &Arc<Self>, node: &NodeId) {
+        match Target::of(&self.cluster, node) {
             Some(_) if self.has_reached(node) => {}
-            Some(target) => self.probe(pool, target, false),
+            Some(target) => self.probe(target, false),
             // This host may have left that network or zone.
             None => _ = self.forget(node),
         }
@@ -120,7 +145,7 @@ impl LanPaths {
 
     /// Starts to try `target` in the background, unless that is under way. If a dial `has_failed`, the first try comes after a
     /// pause.
-    fn probe(&self, pool: &Arc<PeerPool>, target: Target, has_failed: bool) {
+    fn probe(self: &Arc<Self>, target: Target, has_failed: bool) {
         let mut probed = lock(&self.probed);
         if let Some(known) = probed.get_mut(&target.node).filter(|known| known.target == target) {
             known.has_failed |= has_failed;
@@ -128,14 +153,14 @@ impl LanPaths {
         }
         probed.insert(target.node.clone(), Probed { target: target.clone(), has_failed });
         tokio::spawn(keep_trying(
-            Arc::downgrade(pool),
+            Arc::downgrade(self),
             target,
             if has_failed { RETRY } else { Duration::ZERO },
         ));
     }
 
     /// Forgets members that are gone or have moved, and tries the new address of those that are relayed.
-    pub(crate) fn follow(&self, pool: &Arc<PeerPool>, before: &View, view: &View) {
+    pub(crate) fn follow(self: &Arc<Self>, before: &View, view: &View) {
         for change in view.changes(before) {
             let [old, new] =
                 [change.before, change.now].map(|member| Some(&member?.records.node.local_address));
@@ -144,20 +169,19 @@ impl LanPaths {
                 continue;
             }
             self.forget(change.node);
-            if !pool.slots.matching(|key, _| key.peer_address.0 == *change.node).is_empty() {
-                self.look_for(pool, change.node);
+            if !self.slots.matching(|key, _| key.peer_address.0 == *change.node).is_empty() {
+                self.look_for(change.node);
             }
         }
     }
 }
 
 /// Tries `target` until it responds, or its member has restarted, moved or gone.
-async fn keep_trying(pool: Weak<PeerPool>, target: Target, mut pause: Duration) {
+async fn keep_trying(lan: Weak<LanPaths>, target: Target, mut pause: Duration) {
     loop {
         sleep(pause).await;
-        let Some(pool) = pool.upgrade() else { return };
-        let lan = &pool.relays.lan;
-        let is_current = Target::of(&pool, &target.node).as_ref() == Some(&target);
+        let Some(lan) = lan.upgrade() else { return };
+        let is_current = Target::of(&lan.cluster, &target.node).as_ref() == Some(&target);
         {
             let mut probed = lock(&lan.probed);
             // A dial has succeeded meanwhile, or another task tries a newer target.
@@ -170,12 +194,11 @@ async fn keep_trying(pool: Weak<PeerPool>, target: Target, mut pause: Duration) 
             }
         }
         let attempt = async {
-            let dialled =
-                dial(&pool, &target.node, target.address, &Class::Calls, &AtomicUsize::new(0)).await;
+            let dialled = lan.dial(&target.node, target.address, &Class::Calls, &AtomicUsize::new(0)).await;
             Some(prove_path(dialled.ok()?).await)
         };
         if let Ok(Some(_)) = timeout(DIAL_TIMEOUT, attempt).await {
-            return lan.succeeded(&pool, &target);
+            return lan.succeeded(&target);
         }
         // A dial may have reached it meanwhile.
         if let Some(probed) = lock(&lan.probed).get_mut(&target.node).filter(|probe| probe.target == target) {
@@ -183,20 +206,4 @@ async fn keep_trying(pool: Weak<PeerPool>, target: Target, mut pause: Duration) 
         }
         pause = (2 * pause).clamp(RETRY, RETRY_MAX);
     }
-}
-
-/// Connects to `node` at its local `address`, never through an HTTP proxy. The connection is known by the address of all
-/// outbound-only nodes.
-pub(super) async fn dial(
-    pool: &PeerPool,
-    node: &NodeId,
-    address: SocketAddr,
-    class: &Class,
-    connected: &AtomicUsize,
-) -> Result<PeerConnection, DialError> {
-    // Never `Refused`, which would accuse the member.
-    let tcp = connect::dial(address).await.map_err(|error| DialError::Network { address, error })?;
-    tcp.set_nodelay(true).ok();
-    connected.fetch_add(1, Relaxed);
-    pool.handshake(OUTBOUND_ONLY, class, tcp).await?.expect(node)
 }

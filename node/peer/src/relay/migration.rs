@@ -1,7 +1,7 @@
 //! When an open connection leaves its relay: for a nearer one, or because that relay is leaving or gone.
 
-use super::lock;
-use crate::{Class, PeerAddress, PeerConnection, PeerPool, PeerSlot};
+use super::{lock, release::Releases};
+use crate::{Class, PeerConnection, PeerSlot, SlotTable};
 use p2p_gossip::{engine::View, relay};
 use p2p_transport::liveness::Liveness;
 use p2p_types::NodeId;
@@ -19,21 +19,20 @@ pub(super) struct Migration {
 }
 
 impl Migration {
-    /// Drops the connections whose relays no longer suit them in the new `view`.
-    pub(super) fn follow(&self, pool: &PeerPool, view: &View) {
-        let own = pool.own_node();
-        self.leave_remote_relays(pool, view, &own);
-        leave_departed_relays(pool, view, &own);
+    /// Drops the connections whose relays no longer suit them in the new `view`. `own` is this node.
+    pub(super) fn follow(&self, slots: &SlotTable, releases: &Releases, view: &View, own: &NodeId) {
+        self.leave_remote_relays(slots, view, own);
+        leave_departed_relays(slots, releases, view, own);
     }
 
     /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
-    fn leave_remote_relays(&self, pool: &PeerPool, view: &View, own: &NodeId) {
+    fn leave_remote_relays(&self, slots: &SlotTable, view: &View, own: &NodeId) {
         let mut moved = lock(&self.moved);
         moved.retain(|node| relay::lists_near(view, own, node));
-        let slots =
-            pool.slots.matching(|key, slot| !moved.contains(key.node()) && has_nearer_relay(view, own, slot));
-        let due: BTreeSet<NodeId> = slots.iter().map(|slot| slot.connector().key.node().clone()).collect();
-        retire(pool, |(node, _), slot| due.contains(node) && has_nearer_relay(view, own, slot));
+        let remote =
+            slots.matching(|key, slot| !moved.contains(key.node()) && has_nearer_relay(view, own, slot));
+        let due: BTreeSet<NodeId> = remote.iter().map(|slot| slot.connector().key.node().clone()).collect();
+        slots.retire(|(node, _), slot| due.contains(node) && has_nearer_relay(view, own, slot));
         moved.extend(due);
     }
 }
@@ -48,8 +47,8 @@ fn has_nearer_relay(view: &View, own: &NodeId, slot: &PeerSlot) -> bool {
 }
 
 /// Moves away from relays that are leaving, and closes the connections through those that are gone.
-fn leave_departed_relays(pool: &PeerPool, view: &View, own: &NodeId) {
-    retire(pool, |_, slot| match fate_of(pool, view, own, slot) {
+fn leave_departed_relays(slots: &SlotTable, releases: &Releases, view: &View, own: &NodeId) {
+    slots.retire(|_, slot| match fate_of(releases, view, own, slot) {
         Fate::Keep => false,
         Fate::Retire => true,
         Fate::Close(liveness) => {
@@ -69,7 +68,7 @@ enum Fate {
 }
 
 /// Decides whether the relayed connection of `slot` stays. A slot without one always does.
-fn fate_of(pool: &PeerPool, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate {
+fn fate_of(releases: &Releases, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate {
     // Asked first, because the clone of the connection below would count as a stream.
     let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
     let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
@@ -83,7 +82,7 @@ fn fate_of(pool: &PeerPool, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate 
     // The last requests of a relay that has left may need the TCP connections through it.
     let key = &slot.connector().key;
     if matches!(key.class, Class::Tcp(_))
-        && let Some(left) = pool.relays.releases.tunnel_lasts(view, own, via, key.node())
+        && let Some(left) = releases.tunnel_lasts(view, own, via, key.node())
         && left > Duration::ZERO
     {
         return Fate::Keep;
@@ -100,14 +99,4 @@ fn fate_of(pool: &PeerPool, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate 
         return Fate::Retire;
     }
     Fate::Close(connection.liveness().clone())
-}
-
-/// Lets go of connections, which close when their calls have ended. Streams that can move are told to open anew.
-pub(super) fn retire(pool: &PeerPool, which: impl Fn(&PeerAddress, &PeerSlot) -> bool) {
-    for slot in pool.slots.remove(|key, slot| which(&key.peer_address, slot)) {
-        let key = &slot.connector().key;
-        if !key.class.carries_tcp() {
-            pool.relays.relink.send(key.node().clone()).ok();
-        }
-    }
 }

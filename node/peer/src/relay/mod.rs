@@ -11,6 +11,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `path` | the dialler: direct or through which relay, and the return to the direct path |
+//! | `legs` | the connections that carry legs |
 //! | `migration` | when an open connection leaves its relay |
 //! | `lan` | the direct path to outbound-only members on this node's own network |
 //! | `forward` | the relay, and the delivery of tunnels to this node's server |
@@ -21,6 +22,7 @@
 mod forward;
 mod home;
 mod lan;
+mod legs;
 mod migration;
 mod path;
 mod release;
@@ -31,45 +33,49 @@ pub use path::DetourCause;
 pub(crate) use tunnel::Data;
 pub use tunnel::{DATA_MAX, Tunnel, received};
 
-use crate::{Class, DialError, PeerConnection, PeerPool};
-use futures_util::stream::BoxStream;
-use p2p_proto::v1::IncomingTunnel;
+use crate::{Cluster, Handshaker, Recovery, SlotTable, direct::DirectDialler};
 use p2p_telemetry::Metrics;
-use p2p_transport::{count::GuardCount, shutdown::ShutdownWatch};
 use p2p_types::{NodeId, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, atomic::AtomicUsize},
-    time::Duration,
+    sync::Arc,
 };
-use tokio::sync::{broadcast, mpsc, watch};
-use tonic::Status;
+use tokio::sync::{broadcast, watch};
 
 /// What a pool knows about relays.
 #[derive(Debug)]
 pub struct Relays {
-    pub(crate) paths: path::PathFinder,
-    pub(crate) lan: lan::LanPaths,
+    pub(crate) paths: Arc<path::PathFinder>,
+    pub(crate) lan: Arc<lan::LanPaths>,
     pub(crate) reachability: home::Reachability,
-    forwarder: Arc<forward::Forwarder>,
-    /// Names members whose streams should move to a new connection.
-    pub(crate) relink: broadcast::Sender<NodeId>,
-    /// The calls that wait for a restarting relay.
-    pub(crate) held_calls: GuardCount,
-    releases: release::Releases,
+    pub(crate) forwarder: Arc<forward::Forwarder>,
+    pub(crate) releases: release::Releases,
+    pub(crate) legs: legs::Legs,
 }
 
 impl Relays {
-    pub(crate) fn new(metrics: &Metrics) -> Self {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        handshaker: &Arc<Handshaker>,
+        direct: &Arc<DirectDialler>,
+        slots: &Arc<SlotTable>,
+        recovery: &Arc<Recovery>,
+        metrics: &Metrics,
+    ) -> Self {
+        let legs = legs::Legs { cluster: cluster.clone(), slots: slots.clone(), recovery: recovery.clone() };
         Self {
-            paths: path::PathFinder::register(metrics),
-            lan: lan::LanPaths::default(),
-            reachability: home::Reachability::register(metrics),
+            paths: Arc::new(path::PathFinder::register(
+                cluster.clone(),
+                slots.clone(),
+                direct.clone(),
+                metrics,
+            )),
+            lan: Arc::new(lan::LanPaths::new(cluster.clone(), handshaker.clone(), slots.clone())),
+            reachability: home::Reachability::register(legs.clone(), metrics),
             forwarder: forward::Forwarder::register(metrics),
-            relink: broadcast::Sender::new(1024),
-            held_calls: GuardCount::default(),
             releases: release::Releases::default(),
+            legs,
         }
     }
 
@@ -95,124 +101,6 @@ impl Relays {
 
     /// Members whose long-lived streams should be opened again, because their connection is silent or no longer the best.
     pub fn relinks(&self) -> broadcast::Receiver<NodeId> {
-        self.relink.subscribe()
-    }
-}
-
-impl PeerPool {
-    /// The members to which this node relays tunnels of others.
-    pub fn tunnel_ends(&self) -> BTreeSet<NodeId> {
-        self.relays.forwarder.ends()
-    }
-
-    /// The members at either end of those tunnels.
-    pub fn both_tunnel_ends(&self) -> BTreeSet<NodeId> {
-        self.relays.forwarder.both_ends()
-    }
-
-    /// Whether any of those tunnels is for TCP streams.
-    pub fn relays_tcp(&self) -> bool {
-        self.relays.forwarder.carries_tcp()
-    }
-
-    /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.
-    pub async fn forward_tcp(
-        self: &Arc<Self>,
-        from: &NodeId,
-        to: &NodeId,
-        towards: Data,
-    ) -> Result<Data, Status> {
-        self.relays.forwarder.forward(self, &Class::TcpLeg, from, to, towards).await
-    }
-
-    /// Lets go of the connections for which this node is its own relay, since their legs keep its server from stopping.
-    pub fn release_own_tunnels(&self) {
-        let own = self.own_node();
-        migration::retire(self, |_, slot| slot.has(|open| open.via() == Some(&own)));
-    }
-
-    /// Records that `relay` has no more requests.
-    pub fn release_tunnels(&self, relay: &NodeId) {
-        let view = self.view.borrow().clone();
-        self.relays.releases.record(&view, relay);
-        self.relays.paths.follow(self, &view);
-    }
-
-    /// Whether the member `to` is ending this node's tunnels through the relay `via`.
-    pub fn is_tunnel_ending(&self, via: &NodeId, to: &NodeId) -> bool {
-        let view = self.view.borrow().clone();
-        let own = self.own_node();
-        *via != own && self.relays.releases.tunnel_lasts(&view, &own, via, to) == Some(Duration::ZERO)
-    }
-
-    /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`.
-    pub async fn tunnel_ending(&self, from: &NodeId, via: &NodeId) {
-        self.relays.releases.tunnel_ending(self, from, via).await;
-    }
-}
-
-impl PeerPool {
-    /// Returns the tunnels that end at this node, each with its relay. Until this is called, none are accepted.
-    pub fn tunnels(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
-        self.relays.forwarder.open_server()
-    }
-
-    /// Hands a tunnel that ends here to the server, and returns its other direction.
-    pub fn deliver(&self, relay: NodeId, incoming: Data) -> Result<Data, Status> {
-        let (writer, outgoing) = tunnel::pipe();
-        self.relays.forwarder.serve(relay, Tunnel::new(incoming, writer)).map(|()| outgoing)
-    }
-
-    /// Relays a tunnel of the member `from` to the member `to`, and returns its other direction.
-    pub async fn forward(
-        self: &Arc<Self>,
-        from: &NodeId,
-        to: &NodeId,
-        towards: Data,
-    ) -> Result<Data, Status> {
-        self.relays.forwarder.forward(self, &Class::Calls, from, to, towards).await
-    }
-
-    /// Joins the leg by which the outbound-only node `by` accepts the tunnel `id`.
-    pub fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
-        self.relays.forwarder.accept_tunnel(by, id, back)
-    }
-
-    /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
-    pub fn listener(&self, node: &NodeId, shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
-        self.relays.forwarder.listener(node, shutdown)
-    }
-
-    /// Whether the outbound-only `node` is reached without a relay. If that is not known, it is tried in the background.
-    pub fn look_on_lan(self: &Arc<Self>, node: &NodeId) -> bool {
-        self.relays.lan.look_for(self, node);
-        self.relays.lan.has_reached(node)
-    }
-
-    /// [`Self::get_any`] for an outbound-only `node` whose records may not be here, at its last local `address`.
-    pub async fn get_on_lan(&self, node: &NodeId, address: SocketAddr) -> Result<PeerConnection, DialError> {
-        let connected = AtomicUsize::new(0);
-        Ok(self
-            .adopt(self.checked(address, lan::dial(self, node, address, &Class::Calls, &connected)).await?))
-    }
-
-    /// Keeps this outbound-only node connected to its relays.
-    pub async fn keep_relays(self: Arc<Self>) {
-        self.relays.reachability.keep_relays(&self).await;
-    }
-
-    /// Whether this node reaches `node` directly.
-    pub async fn dial_back(self: &Arc<Self>, node: &NodeId) -> bool {
-        home::dial_back(self, node).await
-    }
-
-    /// Asks members from time to time to dial this node. Gossip cannot tell: it works over the connections that this node opens.
-    pub async fn check_dialable(self: Arc<Self>) {
-        self.relays.reachability.repeat_dial_checks(|| home::request_dial_back(&self)).await;
-    }
-
-    /// Whether the members that were last asked could not dial this node.
-    pub fn is_undialable(&self) -> bool {
-        self.relays.reachability.is_undialable()
+        self.legs.slots.relinks()
     }
 }

@@ -11,16 +11,22 @@ use super::{
     Data, TUNNEL_TO, Tunnel,
     lan::Target,
     lock,
-    migration::{Migration, retire},
+    migration::Migration,
+    release::Releases,
     tunnel::{self, holding, pipe},
 };
 use crate::{
-    BackgroundDial, Class, DIAL_TIMEOUT, DialError, Paths, PeerAddress, PeerConnection, PeerPool, PeerSlot,
-    recovery::RELAY_DELAY,
+    BackgroundDial, Class, Cluster, DIAL_TIMEOUT, DialError, Dialler, Paths, PeerAddress, PeerConnection,
+    PeerSlot, SlotTable, direct::DirectDialler,
 };
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use p2p_gossip::{engine::View, relay, relay::DirectPath};
+use p2p_gossip::{
+    engine::{MemberView, View},
+    relay,
+    relay::DirectPath,
+};
 use p2p_telemetry::Metrics;
+use p2p_transport::count::GuardCount;
 use p2p_types::{NodeId, address::OUTBOUND_ONLY};
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::{
@@ -51,6 +57,8 @@ const HANDSHAKE_HEAD_START: Duration = Duration::from_secs(2);
 const STAGGER: Duration = Duration::from_millis(300);
 /// A member that refuses connections for so long, and is still alive, is behind a firewall. Before, it has probably stopped.
 const REFUSING: Duration = Duration::from_secs(1);
+/// Pause between dials of a member whose relay is restarting.
+const RELAY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a member that could be dialled is reached through a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -114,6 +122,9 @@ impl Drop for TunnelGuard {
 /// Finds the path to a member, and remembers what earlier dials have found.
 #[derive(Debug)]
 pub(crate) struct PathFinder {
+    cluster: Cluster,
+    slots: Arc<SlotTable>,
+    direct: Arc<DirectDialler>,
     /// The members that are reached through a relay although they have an address, each with that relay.
     detours: watch::Sender<BTreeMap<NodeId, NodeId>>,
     /// Why each detour began.
@@ -121,19 +132,30 @@ pub(crate) struct PathFinder {
     /// Since when members have refused connections.
     refusing: Mutex<BTreeMap<NodeId, Instant>>,
     migration: Migration,
+    /// The calls that wait for a restarting relay.
+    held_calls: GuardCount,
     /// The number of open connections through each relay.
     relayed_connections: Family<RelayLabel, Gauge>,
 }
 
 impl PathFinder {
-    pub(super) fn register(metrics: &Metrics) -> Self {
+    pub(super) fn register(
+        cluster: Cluster,
+        slots: Arc<SlotTable>,
+        direct: Arc<DirectDialler>,
+        metrics: &Metrics,
+    ) -> Self {
         let relayed_connections =
             metrics.create("peer_connections_relayed", "Connections from this node to peers through a relay");
         Self {
+            cluster,
+            slots,
+            direct,
             detours: watch::Sender::default(),
             causes: Mutex::default(),
             refusing: Mutex::default(),
             migration: Migration::default(),
+            held_calls: GuardCount::default(),
             relayed_connections,
         }
     }
@@ -155,14 +177,14 @@ impl PathFinder {
     /// Boxed, because the dial of a relay comes here again.
     pub(crate) fn reach<'a>(
         &'a self,
-        pool: &'a Arc<PeerPool>,
+        dialler: &'a Dialler,
         peer_address: &'a PeerAddress,
         class: &'a Class,
         paths: Paths,
         past_tcp: &'a AtomicUsize,
     ) -> BoxFuture<'a, Result<PeerConnection, DialError>> {
         async move {
-            let dial = Dial { finder: self, pool, peer_address, class, past_tcp };
+            let dial = Dial { finder: self, dialler, peer_address, class, past_tcp };
             if dial.address() == OUTBOUND_ONLY {
                 return dial.reach_outbound_only().await;
             }
@@ -185,7 +207,7 @@ impl PathFinder {
     }
 
     /// Records a detour if the pool's new `connection` is one. The first to a member starts the probes of its direct path.
-    pub(crate) fn record_detour(&self, pool: &Arc<PeerPool>, connection: &PeerConnection) {
+    pub(crate) fn record_detour(self: &Arc<Self>, connection: &PeerConnection) {
         let Some(relay) = connection.via() else { return };
         if connection.address == OUTBOUND_ONLY {
             return;
@@ -201,38 +223,38 @@ impl PathFinder {
         }
         let cause = self.cause(node);
         p2p_types::warn!(peer.id = %node, via = %relay, %cause, "no direct connection to the peer; using a relay");
-        let pool = pool.clone();
+        let finder = self.clone();
         let peer_address = (node.clone(), connection.address);
-        tokio::spawn(async move { pool.relays.paths.end_detour_when_possible(&pool, peer_address).await });
+        tokio::spawn(async move { finder.end_detour_when_possible(peer_address).await });
     }
 
     /// Waits until the detour to `peer_address` is no longer needed, or the member is gone. Then has new calls dial it anew.
-    async fn end_detour_when_possible(&self, pool: &PeerPool, peer_address: PeerAddress) {
+    async fn end_detour_when_possible(&self, peer_address: PeerAddress) {
         let (node, _) = &peer_address;
         futures_util::future::select(
-            pin!(self.probe_direct_path(pool, &peer_address)),
-            pin!(pool.gone(&peer_address)),
+            pin!(self.probe_direct_path(&peer_address)),
+            pin!(self.cluster.gone(&peer_address)),
         )
         .await;
         self.detours.send_modify(|detours| {
             detours.remove(node);
         });
-        retire(pool, |other, slot| *other == peer_address && is_relayed(slot));
+        self.slots.retire(|other, slot| *other == peer_address && is_relayed(slot));
     }
 
     /// Dials `peer_address` directly from time to time. Returns once that works reliably, or nothing uses the detour.
-    async fn probe_direct_path(&self, pool: &PeerPool, peer_address: &PeerAddress) {
+    async fn probe_direct_path(&self, peer_address: &PeerAddress) {
         let (node, _) = peer_address;
         let mut path = DirectPath::default();
         loop {
             sleep(DirectPath::PROBE_DELAY).await;
-            if !pool.has_relayed_connection(peer_address) && !self.awaits_relay(pool, peer_address) {
+            if !self.slots.has_relayed_connection(peer_address) && !self.awaits_relay(peer_address) {
                 // The next dial finds out which path works.
                 return;
             }
             let past_tcp = AtomicUsize::new(0);
             let needs_proof = || true;
-            let dial = pool.direct.dial(pool, peer_address, &Class::Calls, needs_proof, &past_tcp);
+            let dial = self.direct.dial(peer_address, &Class::Calls, needs_proof, &past_tcp);
             let has_succeeded = matches!(timeout(DirectPath::PROBE_DELAY, dial).await, Ok(Ok(_)));
             let is_reliable = path.probed(has_succeeded);
             if is_reliable {
@@ -243,8 +265,8 @@ impl PathFinder {
     }
 
     /// Whether the member at `peer_address` needs a relay, and may lack one only because it or a relay is restarting.
-    pub(crate) fn awaits_relay(&self, pool: &PeerPool, (node, address): &PeerAddress) -> bool {
-        let view = pool.view.borrow().clone();
+    fn awaits_relay(&self, (node, address): &PeerAddress) -> bool {
+        let view = self.cluster.view.borrow().clone();
         let is_outbound_only = *address == OUTBOUND_ONLY;
         let needs_relay = is_outbound_only || self.is_detoured(node);
         if !needs_relay || !may_serve(&view, node) {
@@ -254,7 +276,7 @@ impl PathFinder {
         let is_restarting =
             |node: &NodeId| view.members.get(node).is_some_and(|member| member.may_be_restarting(now));
         let any_relay = |_: &NodeId| true;
-        let relays = relay::towards(&view, &pool.own_node(), node, any_relay, &mut rand::rng());
+        let relays = relay::towards(&view, &self.cluster.own_node(), node, any_relay, &mut rand::rng());
         if relays.is_empty() {
             // The member's record may no longer name the relay that it has lost, so that may be any member.
             return view.members.keys().any(is_restarting);
@@ -266,11 +288,37 @@ impl PathFinder {
         relays.iter().all(is_restarting)
     }
 
+    /// Repeats `get` while it fails only because a relay is restarting.
+    pub(crate) async fn across_relay_restart<F: Future<Output = Result<PeerConnection, Arc<DialError>>>>(
+        &self,
+        peer_address: &PeerAddress,
+        get: impl Fn() -> F,
+    ) -> F::Output {
+        let mut first_failure = None;
+        let mut held = None;
+        loop {
+            match get().await {
+                Err(_)
+                    if self.awaits_relay(peer_address)
+                        && first_failure.get_or_insert_with(tokio::time::Instant::now).elapsed()
+                            < MemberView::RESTART_TIMEOUT_MAX => {}
+                result => return result,
+            }
+            held.get_or_insert_with(|| self.held_calls.guard());
+            sleep(RELAY_DELAY).await;
+        }
+    }
+
+    /// Whether a call waits for a restarting relay.
+    pub(crate) fn holds_calls(&self) -> bool {
+        self.held_calls.get() > 0
+    }
+
     /// Follows the cluster: forgets members that are gone, and moves connections to the relays that suit them now.
-    pub(crate) fn follow(&self, pool: &PeerPool, view: &View) {
+    pub(crate) fn follow(&self, releases: &Releases, view: &View) {
         lock(&self.refusing).retain(|node, _| may_serve(view, node));
         lock(&self.causes).retain(|node, _| view.members.contains_key(node));
-        self.migration.follow(pool, view);
+        self.migration.follow(&self.slots, releases, view, &self.cluster.own_node());
     }
 }
 
@@ -384,7 +432,7 @@ impl Race<'_> {
 /// One dial of a member, and the paths that it can take.
 struct Dial<'a> {
     finder: &'a PathFinder,
-    pool: &'a Arc<PeerPool>,
+    dialler: &'a Dialler,
     peer_address: &'a PeerAddress,
     class: &'a Class,
     /// The number of direct attempts whose TCP has connected. A member may have several addresses.
@@ -427,10 +475,10 @@ impl Dial<'_> {
         sleep(delay).await;
         let needs_proof = || match proof {
             PathProof::Always => true,
-            PathProof::IfUnreachable => self.pool.unreachable.contains(self.node()),
+            PathProof::IfUnreachable => self.dialler.recovery.is_unreachable(self.node()),
         };
         let dialled =
-            self.pool.direct.dial(self.pool, self.peer_address, self.class, needs_proof, self.past_tcp).await;
+            self.finder.direct.dial(self.peer_address, self.class, needs_proof, self.past_tcp).await;
         if self.is_past_tcp() {
             lock(&self.finder.refusing).remove(self.node());
         }
@@ -439,8 +487,8 @@ impl Dial<'_> {
 
     /// Connects to an outbound-only member: on this node's own network (LAN) if it may be there, and otherwise through a relay.
     async fn reach_outbound_only(&self) -> Result<PeerConnection, DialError> {
-        let lan = &self.pool.relays.lan;
-        let Some(target) = Target::of(self.pool, self.node()) else {
+        let lan = &self.dialler.relays.lan;
+        let Some(target) = Target::of(&self.dialler.cluster, self.node()) else {
             lan.forget(self.node());
             return self.relayed(RelayChoice::Any).await;
         };
@@ -450,10 +498,10 @@ impl Dial<'_> {
             self.race_lan_against_relays(&target).await
         };
         match &dialled {
-            Ok(connection) if connection.via().is_none() => lan.succeeded(self.pool, &target),
+            Ok(connection) if connection.via().is_none() => lan.succeeded(&target),
             // A member that no relay reaches either may be restarting, and its address is still good.
             Err(_) if lan.has_reached(self.node()) => {}
-            Ok(_) | Err(_) => lan.failed(self.pool, target),
+            Ok(_) | Err(_) => lan.failed(target),
         }
         dialled
     }
@@ -464,9 +512,11 @@ impl Dial<'_> {
             self.wait_out_head_start().await;
             self.relayed_across_restarts(RelayChoice::Any).await
         };
+        let needs_proof = || self.dialler.recovery.is_unreachable(self.node());
+        let lan = &self.dialler.relays.lan;
         tokio::select! {
             biased;
-            direct = target.dial(self.pool, self.class, self.past_tcp) => match direct {
+            direct = lan.dial_target(target, self.class, needs_proof, self.past_tcp) => match direct {
                 Ok(connection) => Ok(connection),
                 Err(_) => self.relayed(RelayChoice::Any).await,
             },
@@ -479,7 +529,7 @@ impl Dial<'_> {
     async fn relayed_across_restarts(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
         loop {
             match self.relayed(choice).await {
-                Err(_) if self.finder.awaits_relay(self.pool, self.peer_address) => sleep(RELAY_DELAY).await,
+                Err(_) if self.finder.awaits_relay(self.peer_address) => sleep(RELAY_DELAY).await,
                 result => return result,
             }
         }
@@ -488,7 +538,7 @@ impl Dial<'_> {
     /// Connects through the first relay that works. The next one is tried whenever one fails, or has taken [`STAGGER`]. The
     /// error is that of the last to fail.
     async fn relayed(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
-        let own = self.pool.own_node();
+        let own = self.dialler.cluster.own_node();
         let mut untried = self.relays_to_try(&own, choice).into_iter();
         let mut attempts = FuturesUnordered::new();
         let mut last_error = "no relay is connected to it".to_owned();
@@ -510,22 +560,22 @@ impl Dial<'_> {
 
     /// The relays that may reach the member, best first. `own` is this node.
     fn relays_to_try(&self, own: &NodeId, choice: RelayChoice) -> Vec<NodeId> {
-        let view = self.pool.view.borrow().clone();
+        let view = self.dialler.cluster.view.borrow().clone();
         let preferred = match choice {
             RelayChoice::Any => BTreeSet::new(),
-            RelayChoice::Connected | RelayChoice::One => connected_members(self.pool),
+            RelayChoice::Connected | RelayChoice::One => self.dialler.slots.connected_members(),
         };
         let is_preferred = |relay: &NodeId| preferred.contains(relay);
         // A leg is always direct.
         let is_usable =
-            |relay: &NodeId| !self.pool.unreachable.contains(relay) && !self.finder.is_detoured(relay);
+            |relay: &NodeId| !self.dialler.recovery.is_unreachable(relay) && !self.finder.is_detoured(relay);
         let mut relays =
             relay::towards_preferring(&view, own, self.node(), is_usable, is_preferred, &mut rand::rng());
         if choice == RelayChoice::One {
             relays.truncate(1);
         }
         // This node may be the member's relay although the view does not say so: while it leaves, or has only just become one.
-        if relays.is_empty() && self.pool.relays.forwarder.has_listener(self.node()) {
+        if relays.is_empty() && self.dialler.relays.forwarder.has_listener(self.node()) {
             relays.push(own.clone());
         }
         relays
@@ -542,7 +592,8 @@ impl Dial<'_> {
         let counted = TunnelGuard::new(&self.finder.relayed_connections, &relay);
         let Tunnel(tunnel) = Tunnel::new(holding(incoming, counted), writer);
         let describe = |error: DialError| format!("via {relay}: {error}");
-        let connection = self.pool.handshake(self.address(), self.class, tunnel).await.map_err(describe)?;
+        let connection =
+            self.dialler.handshaker.handshake(self.address(), self.class, tunnel).await.map_err(describe)?;
         let connection = connection.expect(self.node()).map_err(describe)?;
         Ok(connection.through(relay))
     }
@@ -551,52 +602,21 @@ impl Dial<'_> {
     async fn open_tunnel(&self, relay: &NodeId, own: &NodeId) -> Result<(Data, DuplexStream), Status> {
         let class = self.class.of_legs();
         let (writer, outgoing) = pipe();
+        let relays = &self.dialler.relays;
         let incoming = if relay == own {
             // This node is the relay itself, so only the leg to the member is needed.
-            self.pool.relays.forwarder.far_leg(self.pool, self.node(), &class, outgoing).await?
+            relays.forwarder.far_leg(&relays.legs, self.node(), &class, outgoing).await?
         } else {
-            let leg = direct(self.pool, relay, &class).await?;
+            let leg = relays.legs.connection(relay, &class).await?;
             tunnel::open(leg, TUNNEL_TO, self.node().as_str(), outgoing).await?
         };
         Ok((incoming, writer))
     }
 }
 
-/// The monitored, direct connection to a member, for a leg of a tunnel.
-pub(super) async fn direct(
-    pool: &Arc<PeerPool>,
-    node: &NodeId,
-    class: &Class,
-) -> Result<PeerConnection, Status> {
-    let Some(address) = dialable_address(&pool.view.borrow(), node) else {
-        return Err(Status::unavailable("it has no address"));
-    };
-    let slot = pool.slot_for(&(node.clone(), address), class);
-    let connection = PeerPool::get_from(slot, Paths::Direct)
-        .await
-        .map_err(|error| Status::unavailable(error.to_string()))?;
-    if connection.via().is_some() {
-        return Err(Status::unavailable("it is reached through a relay itself"));
-    }
-    pool.monitor(&connection);
-    Ok(connection)
-}
-
-/// The address of `node`, unless it is unknown or outbound-only.
-pub(super) fn dialable_address(view: &View, node: &NodeId) -> Option<SocketAddr> {
-    let address = view.members.get(node)?.address?;
-    if address == OUTBOUND_ONLY { None } else { Some(address) }
-}
-
 /// Whether `node` is a member that may take calls.
 fn may_serve(view: &View, node: &NodeId) -> bool {
     view.members.get(node).is_some_and(|member| member.may_serve())
-}
-
-/// The members to which a usable connection is open.
-fn connected_members(pool: &PeerPool) -> BTreeSet<NodeId> {
-    let slots = pool.slots.matching(|_, slot| slot.has(PeerConnection::is_usable));
-    slots.iter().map(|slot| slot.connector().key.node().clone()).collect()
 }
 
 fn is_relayed(slot: &PeerSlot) -> bool {

@@ -1,6 +1,6 @@
 //! When the tunnels through a relay that has left must end. Its last requests may need the TCP connections in them.
 
-use crate::PeerPool;
+use crate::Cluster;
 use p2p_gossip::{engine::View, relay};
 use p2p_types::{Epoch, NodeId, unix::unix_ms};
 use std::{collections::BTreeMap, time::Duration};
@@ -8,14 +8,14 @@ use tokio::{sync::watch, time::sleep};
 
 /// The relays that have released their tunnels, because they have no more requests.
 #[derive(Debug, Default)]
-pub(super) struct Releases {
+pub(crate) struct Releases {
     /// Each with the start that did so: a release does not apply to the relay's next process.
     released: watch::Sender<BTreeMap<NodeId, Epoch>>,
 }
 
 impl Releases {
     /// Records that `relay` has released its tunnels, and forgets relays that are no longer members.
-    pub(super) fn record(&self, view: &View, relay: &NodeId) {
+    pub(crate) fn record(&self, view: &View, relay: &NodeId) {
         self.released.send_modify(|released| {
             released.retain(|node, _| view.members.contains_key(node));
             if let Some(member) = view.members.get(relay) {
@@ -26,7 +26,7 @@ impl Releases {
 
     /// How much longer a tunnel may be used whose relay `via` has left; `None` if it has not. That is [`relay::tunnel_lasts`],
     /// unless the relay has released its tunnels.
-    pub(super) fn tunnel_lasts(
+    pub(crate) fn tunnel_lasts(
         &self,
         view: &View,
         from: &NodeId,
@@ -40,19 +40,19 @@ impl Releases {
     }
 
     /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`.
-    pub(super) async fn tunnel_ending(&self, pool: &PeerPool, from: &NodeId, via: &NodeId) {
+    pub(crate) async fn tunnel_ending(&self, cluster: &Cluster, from: &NodeId, via: &NodeId) {
         if from == via {
             // A relay ends its own calls itself.
             return std::future::pending().await;
         }
-        let own = pool.own_node();
-        let mut views = pool.view.subscribe();
+        let own = cluster.own_node();
+        let mut views = cluster.view.subscribe();
         let mut released = self.released.subscribe();
         loop {
             let view = views.borrow_and_update().clone();
             let left = self.tunnel_lasts(&view, from, via, &own);
             drop(view);
-            // Never an error: the pool holds both senders.
+            // Never an error: `cluster` and `self` hold the senders.
             tokio::select! {
                 _ = views.changed() => {}
                 _ = released.changed() => {}

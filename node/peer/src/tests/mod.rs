@@ -2,12 +2,21 @@
 
 mod relay;
 
-use super::{connector::TIMEOUT_SHARED, *};
+use crate::{
+    BackgroundDial, DIAL_TIMEOUT, IDLE_MAX, Key, PeerPool, connector::TIMEOUT_SHARED, dialler::DialLabels,
+};
 use http::{Request, Response};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use p2p_identity::{Expected, GenerateRequest, IdentityFiles, UnixTime, generate};
+use p2p_auth::revocation::Revocations;
+use p2p_identity::{Expected, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
+use p2p_telemetry::Metrics;
 use p2p_types::Role;
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::watch,
@@ -44,8 +53,8 @@ fn pool(directory: &std::path::Path, limit: usize) -> Arc<PeerPool> {
     };
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).unwrap());
     let metrics = Metrics::default();
-    let pool = PeerPool::new(identity, Revocations::new(&metrics), limit, &metrics);
-    Arc::new(PeerPool { slots: pool.slots.started_at(std::time::Instant::now() - 3 * IDLE_MAX), ..pool })
+    let start = std::time::Instant::now() - 3 * IDLE_MAX;
+    Arc::new(PeerPool::started_at(start, identity, Revocations::new(&metrics), limit, &metrics))
 }
 
 /// An address at which that node accepts one connection, and the task that ends with it.
@@ -126,7 +135,7 @@ async fn connections_in_use_take_no_room_from_others() {
             drop(pool.get(&node, address).await.unwrap());
         }
     }
-    assert_eq!(pool.dials.get_or_create(&DialLabels { result: "ok" }).get(), 4);
+    assert_eq!(pool.dialler.dials.get_or_create(&DialLabels { result: "ok" }).get(), 4);
     assert_eq!(pool.slots.open(), 4);
 }
 
@@ -152,7 +161,7 @@ async fn a_dial_goes_on_without_its_caller_and_its_timeout_is_shared_for_a_momen
     // The kernel accepts the connection, but nobody speaks TLS.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let (node, address) = ("w".parse().unwrap(), silent.local_addr().unwrap());
-    let timeouts = || pool.dials.get_or_create(&DialLabels { result: "timeout" }).get();
+    let timeouts = || pool.dialler.dials.get_or_create(&DialLabels { result: "timeout" }).get();
 
     let impatient = tokio::time::timeout(Duration::from_secs(2), pool.get(&node, address)).await;
     assert!(impatient.is_err() && timeouts() == 0);

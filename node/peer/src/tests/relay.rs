@@ -41,7 +41,7 @@ async fn a_tunnel_lasts_until_its_pings_stop() {
     let relay = pool(directory.path(), 8);
     let from = "a".parse().unwrap();
     let to = "b".parse().unwrap();
-    relay.view.send_replace(Arc::new([&from, &to].into_iter().map(outbound_only).collect()));
+    relay.cluster.view.send_replace(Arc::new([&from, &to].into_iter().map(outbound_only).collect()));
     let (_shutdown, watch) = Shutdown::new();
     let mut incoming = relay.listener(&to, watch).filter(|tunnel| ready(tunnel.id != 0));
     let pings = stream::iter(0..PINGS).then(|_| async {
@@ -81,7 +81,7 @@ async fn an_open_connection_does_not_prove_that_a_node_can_be_dialled() {
     let advertise = |address| {
         let (node, member) = outbound_only(&"c".parse().unwrap());
         let member = MemberView { address: Some(address), ..member };
-        pool.view.send_replace(Arc::new([(node.clone(), member)].into_iter().collect()));
+        pool.cluster.view.send_replace(Arc::new([(node.clone(), member)].into_iter().collect()));
         node
     };
     let (open, _serving) = accepting(&pool).await;
