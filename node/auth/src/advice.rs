@@ -1,6 +1,6 @@
 //! Tells a refused caller of a user service what would admit it. Nothing here decides about a call.
 
-use super::{Caller, connection::Via};
+use super::{Caller, connection::ListenerConnection};
 use p2p_config::Listener;
 use p2p_policy::{Decision, InterfaceGlob, Policy, Requester};
 use p2p_types::{NodeId, Principal};
@@ -25,8 +25,8 @@ pub(super) fn for_denied_call(
     match requester.principal {
         Principal::Anonymous => {
             let uid = requester.uid?;
-            if let Some(via) = &caller.connection.via
-                && let Some(command) = command_to_allow_local(caller, via, policy, path)
+            if let Some(accepted) = caller.connection.as_listener_connection()
+                && let Some(command) = command_to_allow_local(caller, accepted, policy, path)
             {
                 return Some(format!("an admin can allow it with `{command}`"));
             }
@@ -52,7 +52,7 @@ pub(super) fn for_denied_call(
 /// a shell would interpret.
 pub(super) fn command_to_allow_local(
     caller: &Caller,
-    via: &Via,
+    accepted: &ListenerConnection,
     policy: Option<&Policy>,
     path: &str,
 ) -> Option<String> {
@@ -61,7 +61,7 @@ pub(super) fn command_to_allow_local(
     }
     let target = target_to_allow(policy, path)?;
     let command = format!("p2pctl policy allow {target}");
-    let node = &via.node;
+    let node = &accepted.node;
     if let Some(workload) = caller.workload() {
         return Some(format!("{command} --workload {workload} --nodes {node}"));
     }

@@ -31,7 +31,7 @@ pub fn audit_entry(path: &str, connection: &Connection, origin: IpAddr, caller: 
         return entry;
     };
     entry.by = if caller.token().is_some() { caller.name() } else { caller.principal.to_string() };
-    entry.uid = connection.user.map(|user| user.uid);
+    entry.uid = connection.user().map(|user| user.uid);
     entry.forwarded_by = caller.forwarded_by.as_ref().map(ToString::to_string);
     entry.token_id = caller.token().map(|token| token.holder.jti.to_string());
     entry.evidence = match (caller.proven(), connection.is_locally_trusted()) {

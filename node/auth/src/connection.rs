@@ -23,25 +23,34 @@ use std::{
 pub struct Connection {
     /// The peer's address.
     pub address: IpAddr,
-    /// The principal that its certificate names.
+    /// The principal that its certificate names, or that its user has at the socket.
     pub principal: Principal,
-    /// The certificate, if there is one.
-    pub certificate: Option<Arc<PeerCertificate>>,
-    session: Option<Arc<Session>>,
+    kind: ConnectionKind,
     /// `principal` as a value for `p2p-principal`; `None` for an anonymous client.
     pub(super) principal_header: Option<HeaderValue>,
     /// Closes the connection, for example when its credentials are revoked.
     live: Option<LiveConnection>,
-    /// The user who opened it over the local socket or a listener, as reported by the system.
-    pub user: Option<LocalUser>,
-    /// The name of `user`. The lookup can fail and succeed later, so all copies of the connection share one cell.
-    user_name: Option<Arc<OnceLock<String>>>,
-    /// The listener that has accepted it, if one has.
-    pub(super) via: Option<Box<Via>>,
     /// The request header that made [`Self::for_page`] drop the connection's rights. A refusal names it.
     pub(super) page_header: Option<&'static str>,
     /// Caches the names of the first workload that has called over the connection. Only a new policy changes the workload.
     pub(super) workload_names: OnceLock<Arc<WorkloadNames>>,
+}
+
+/// Where a client has connected, with what identifies it there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum ConnectionKind {
+    /// Nothing identifies the client: it has no certificate, or the node runs without TLS.
+    Unidentified,
+    /// The node's port, with a client certificate.
+    Certified {
+        certificate: Arc<PeerCertificate>,
+        /// Lets the client prove a renewed certificate without a new handshake.
+        session: Option<Arc<Session>>,
+    },
+    /// The node's Unix socket.
+    Socket(UnixUser),
+    /// A listener.
+    Listener(Box<ListenerConnection>),
 }
 
 /// A user of this host.
@@ -53,16 +62,41 @@ pub struct LocalUser {
     pub operator: bool,
 }
 
-/// The listener that has accepted a connection.
+/// The user who has opened a connection, as the system reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Via {
+pub struct UnixUser {
+    id: LocalUser,
+    /// The lookup of the name can fail and succeed later, so all copies of the connection share one cell.
+    name: Arc<OnceLock<String>>,
+}
+
+impl UnixUser {
+    /// The user `id`, with its name if that is known.
+    pub fn new(id: LocalUser, name: Option<String>) -> Self {
+        Self { id, name: Arc::new(name.map(OnceLock::from).unwrap_or_default()) }
+    }
+}
+
+/// What this host knows about the client of a listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenerClient {
+    /// Nothing.
+    Unknown,
+    /// It runs as this user.
+    User(UnixUser),
+    /// It runs in a container on this bridge.
+    Container(Arc<str>),
+}
+
+/// A connection that a listener has accepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ListenerConnection {
     pub(super) listener: Arc<Listener>,
     /// This node.
     pub(super) node: NodeId,
+    client: ListenerClient,
     /// The listener's `workload` as a value for `p2p-principal`. [`Connection::anonymous`] clears it.
     workload_header: Option<HeaderValue>,
-    /// The bridge of the client's container. [`Connection::anonymous`] clears it.
-    bridge: Option<Arc<str>>,
     /// Whether the connection carries calls of TCP or HTTP services, which admit only callers that a rule names.
     pub(super) is_tcp_or_http: bool,
     /// When the listener last admitted a request.
@@ -106,13 +140,9 @@ impl Connection {
         Self {
             address,
             principal,
-            certificate: None,
-            session: None,
+            kind: ConnectionKind::Unidentified,
             principal_header,
             live: None,
-            user: None,
-            user_name: None,
-            via: None,
             page_header: None,
             workload_names: OnceLock::new(),
         }
@@ -121,121 +151,170 @@ impl Connection {
     /// A connection from `address` that was opened with a verified `certificate`.
     pub fn with_certificate(address: IpAddr, certificate: PeerCertificate) -> Self {
         let principal = Principal::Certificate(certificate.spiffe.clone());
-        Self { certificate: Some(Arc::new(certificate)), ..Self::new(address, principal) }
+        let kind = ConnectionKind::Certified { certificate: Arc::new(certificate), session: None };
+        Self { kind, ..Self::new(address, principal) }
     }
 
-    /// Lets a client with a certificate prove renewed certificates in `session`.
-    pub fn with_session(self, session: Arc<Session>) -> Self {
-        Self { session: Some(session), ..self }
+    /// A connection of `user` to the node's socket, where that user has `principal`.
+    pub fn at_socket(address: IpAddr, principal: Principal, user: UnixUser) -> Self {
+        Self { kind: ConnectionKind::Socket(user), ..Self::new(address, principal) }
+    }
+
+    /// A connection of `client` to a `listener` of `node`, which records its requests in `admitted`.
+    pub fn at_listener(
+        address: IpAddr,
+        client: ListenerClient,
+        listener: Arc<Listener>,
+        admitted: Arc<LastUse>,
+        node: &SpiffeId,
+    ) -> Self {
+        let accepted = ListenerConnection {
+            node: node.name.clone(),
+            client,
+            workload_header: listener.workload.as_ref().and_then(|name| workload_header(&node.cluster, name)),
+            is_tcp_or_http: listener.service.is_some(),
+            admitted,
+            listener,
+        };
+        Self {
+            kind: ConnectionKind::Listener(Box::new(accepted)),
+            ..Self::new(address, Principal::Anonymous)
+        }
+    }
+
+    /// The client's certificate, if it has presented one.
+    pub fn certificate(&self) -> Option<&Arc<PeerCertificate>> {
+        let ConnectionKind::Certified { certificate, .. } = &self.kind else { return None };
+        Some(certificate)
+    }
+
+    /// Lets a client with a certificate prove renewed certificates in `new_session`.
+    pub fn with_session(mut self, new_session: Arc<Session>) -> Self {
+        if let ConnectionKind::Certified { session, .. } = &mut self.kind {
+            *session = Some(new_session);
+        }
+        self
     }
 
     /// Its session, if the client has presented a certificate.
     pub fn session(&self) -> Option<&Session> {
-        self.session.as_deref()
+        let ConnectionKind::Certified { session, .. } = &self.kind else { return None };
+        session.as_deref()
     }
 
-    /// Marks it as opened by a user of this host.
-    pub fn of_user(self, user: LocalUser) -> Self {
-        Self { user: Some(user), ..self }
+    /// The connection with the certificate that its client has proved in the session since, if there is one.
+    pub fn renewed(&self) -> Option<Self> {
+        let ConnectionKind::Certified { certificate, session: Some(session) } = &self.kind else {
+            return None;
+        };
+        let latest = session.certificate();
+        if Arc::ptr_eq(certificate, &latest) {
+            return None;
+        }
+        let kind = ConnectionKind::Certified { certificate: latest, session: Some(session.clone()) };
+        Some(Self { kind, ..self.clone() })
     }
 
-    /// Sets the name of that user.
-    pub fn with_user_name(self, name: Option<String>) -> Self {
-        Self { user_name: Some(Arc::new(name.map(OnceLock::from).unwrap_or_default())), ..self }
+    fn unix_user(&self) -> Option<&UnixUser> {
+        match &self.kind {
+            ConnectionKind::Socket(user) => Some(user),
+            ConnectionKind::Listener(accepted) if let ListenerClient::User(user) = &accepted.client => {
+                Some(user)
+            }
+            ConnectionKind::Listener(_) | ConnectionKind::Certified { .. } | ConnectionKind::Unidentified => {
+                None
+            }
+        }
+    }
+
+    /// The user who has opened it, at the socket or at a listener.
+    pub fn user(&self) -> Option<LocalUser> {
+        self.unix_user().map(|user| user.id)
+    }
+
+    /// The name of its Unix user, if that is known.
+    pub fn user_name(&self) -> Option<&str> {
+        self.unix_user()?.name.get().map(String::as_str)
     }
 
     /// The id of its user, if the name is unknown.
     pub fn unnamed_user(&self) -> Option<u32> {
-        self.user.filter(|_| self.user_name().is_none()).map(|user| user.uid)
+        let user = self.unix_user()?;
+        if user.name.get().is_some() { None } else { Some(user.id.uid) }
     }
 
-    /// Sets the name that [`Self::with_user_name`] lacked.
+    /// Sets the name of its user, which was unknown when the connection was opened.
     pub fn name_user(&self, name: String) {
-        if let Some(known) = &self.user_name {
-            known.get_or_init(|| name);
+        if let Some(user) = self.unix_user() {
+            user.name.get_or_init(|| name);
         }
     }
 
-    /// Marks it as accepted by a `listener` of `node`, which records its requests in `admitted`.
-    pub fn through(self, listener: Arc<Listener>, admitted: Arc<LastUse>, node: &SpiffeId) -> Self {
-        let workload_header =
-            listener.workload.as_ref().and_then(|name| workload_header(&node.cluster, name));
-        let is_tcp_or_http = listener.service.is_some();
-        Self {
-            via: Some(Box::new(Via {
-                listener,
-                node: node.name.clone(),
-                workload_header,
-                bridge: None,
-                is_tcp_or_http,
-                admitted,
-            })),
-            ..self
-        }
-    }
-
-    /// Marks a connection of a listener as that of a container on `bridge`.
-    pub fn behind(self, bridge: Option<Arc<str>>) -> Self {
-        Self { via: self.via.map(|via| Box::new(Via { bridge, ..*via })), ..self }
-    }
-
-    /// The bridge of the container that has opened it.
-    pub fn bridge(&self) -> Option<&str> {
-        self.via.as_ref()?.bridge.as_deref()
-    }
-
-    /// The same connection of a listener, for requests to HTTP services: only a rule admits its caller.
-    pub fn for_http_services(&self) -> Self {
-        let via = self.via.clone().map(|via| Box::new(Via { is_tcp_or_http: true, ..*via }));
-        Self { via, ..self.clone() }
+    pub(super) fn as_listener_connection(&self) -> Option<&ListenerConnection> {
+        let ConnectionKind::Listener(accepted) = &self.kind else { return None };
+        Some(accepted)
     }
 
     /// The listener that has accepted it.
     pub fn listener(&self) -> Option<&Listener> {
-        self.via.as_ref().map(|via| &*via.listener)
+        Some(&self.as_listener_connection()?.listener)
+    }
+
+    /// The bridge of the container that has opened it.
+    pub fn bridge(&self) -> Option<&str> {
+        let ListenerClient::Container(bridge) = &self.as_listener_connection()?.client else { return None };
+        Some(bridge)
+    }
+
+    /// The same connection of a listener, for requests to HTTP services: only a rule admits its caller.
+    pub fn for_http_services(&self) -> Self {
+        let mut connection = self.clone();
+        if let ConnectionKind::Listener(accepted) = &mut connection.kind {
+            accepted.is_tcp_or_http = true;
+        }
+        connection
     }
 
     /// Records at its listener, if it has one, that a request was admitted.
     pub fn record_admission(&self, now: tokio::time::Instant) {
-        if let Some(via) = &self.via {
-            via.admitted.record(now);
+        if let Some(accepted) = self.as_listener_connection() {
+            accepted.admitted.record(now);
         }
     }
 
     /// The workload that the listener's configuration makes of every client, and its value for `p2p-principal`.
     pub(super) fn listener_workload(&self) -> Option<(&NodeId, &HeaderValue)> {
-        let via = self.via.as_ref()?;
-        let name = via.listener.workload.as_ref()?;
-        let header = via.workload_header.as_ref()?;
+        let accepted = self.as_listener_connection()?;
+        let name = accepted.listener.workload.as_ref()?;
+        let header = accepted.workload_header.as_ref()?;
         Some((name, header))
-    }
-
-    /// The name of its Unix user, if that is known.
-    pub fn user_name(&self) -> Option<&str> {
-        self.user_name.as_ref()?.get().map(String::as_str)
     }
 
     /// The node at the other end, if another node has opened the connection. An operator at the local socket has the principal
     /// of this node, but is no peer.
     pub fn peer(&self) -> Option<&NodeId> {
-        self.principal.node().filter(|_| self.user.is_none())
+        if self.user().is_some() { None } else { self.principal.node() }
     }
 
     /// Returns this connection if only the client at `origin` uses it. A node or a proxy makes the calls of many clients over
     /// one connection.
     pub fn used_only_by(&self, origin: IpAddr) -> Option<&Self> {
-        (self.peer().is_none() && origin == self.address).then_some(self)
-    }
-
-    /// The same connection, coming from `address`.
-    pub fn from_address(&self, address: IpAddr) -> Self {
-        Self { address, ..self.clone() }
+        if self.peer().is_none() && origin == self.address { Some(self) } else { None }
     }
 
     /// The same connection, without its certificate, user, bridge and workload.
     pub fn anonymous(&self) -> Self {
-        let via = self.via.clone().map(|via| Box::new(Via { workload_header: None, bridge: None, ..*via }));
-        Self { live: self.live.clone(), via, ..Self::new(self.address, Principal::Anonymous) }
+        let mut kind = ConnectionKind::Unidentified;
+        // The listener still says which namespace and services a request is for.
+        if let Some(accepted) = self.as_listener_connection() {
+            let accepted = ListenerConnection {
+                client: ListenerClient::Unknown,
+                workload_header: None,
+                ..accepted.clone()
+            };
+            kind = ConnectionKind::Listener(Box::new(accepted));
+        }
+        Self { kind, live: self.live.clone(), ..Self::new(self.address, Principal::Anonymous) }
     }
 
     /// [`Self::anonymous`], for a request whose `header` shows that a web page may have sent it. Any site can make a browser
@@ -255,14 +334,15 @@ impl Connection {
 
     /// Whether this host tells who the client is: a Unix user, a container on a bridge, or the workload of a listener.
     pub fn has_local_identity(&self) -> bool {
-        self.user.is_some() || self.listener_workload().is_some() || self.bridge().is_some()
+        self.user().is_some() || self.listener_workload().is_some() || self.bridge().is_some()
     }
 
     /// Whether the client is *locally trusted*: it has rights without having presented credentials. Either it has a local
     /// identity (a Unix user, a bridge or a listener's workload), or the node runs without TLS and gives every client the same
     /// principal.
     pub fn is_locally_trusted(&self) -> bool {
-        let has_principal_without_tls = self.certificate.is_none() && self.principal != Principal::Anonymous;
+        let has_principal_without_tls =
+            self.certificate().is_none() && self.principal != Principal::Anonymous;
         self.has_local_identity() || has_principal_without_tls
     }
 

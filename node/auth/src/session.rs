@@ -171,28 +171,18 @@ impl Session {
 }
 
 impl Connection {
-    /// The connection with the certificate that its node has proved since, if there is one.
-    pub fn renewed(&self) -> Option<Self> {
-        let proved = self.session()?.certificate();
-        (!Arc::ptr_eq(self.certificate.as_ref()?, &proved)).then(|| {
-            let mut renewed = self.clone();
-            renewed.certificate = Some(proved);
-            renewed
-        })
-    }
-
     /// Whether the certificate last proved on it no longer allows new calls.
     pub fn is_expired(&self) -> bool {
         let is_over = |certificate: &PeerCertificate| certificate.not_after < UnixTime::now();
         match self.session() {
             Some(session) => session.expired.is_cancelled() || is_over(&session.certificate()),
-            None => self.certificate.as_deref().is_some_and(is_over),
+            None => self.certificate().is_some_and(|certificate| is_over(certificate)),
         }
     }
 
     /// Waits until it [is expired](Self::is_expired); for ever if it has no certificate.
     pub async fn expired(&self) {
-        match (self.session(), &self.certificate) {
+        match (self.session(), self.certificate()) {
             (Some(session), _) => session.expired.cancelled().await,
             (None, Some(certificate)) => passed(certificate.not_after).await,
             (None, None) => std::future::pending().await,

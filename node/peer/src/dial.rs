@@ -157,7 +157,7 @@ pub struct PeerConnection {
 impl PeerConnection {
     /// The certificate that the peer showed in the handshake.
     pub fn peer_certificate(&self) -> Option<&PeerCertificate> {
-        self.caller.certificate.as_deref()
+        self.caller.certificate().map(Arc::as_ref)
     }
 
     /// Refuses the connection if a node other than `node` answered.

@@ -22,7 +22,7 @@ impl Scrapers {
             && connection
                 .listener()
                 .is_some_and(|listener| listener.service.is_none() && listener.workload.is_none())
-            && connection.user.is_some_and(|user| {
+            && connection.user().is_some_and(|user| {
                 self.0.load().iter().any(|scraper| scraper.is(user.uid, connection.user_name()))
             })
     }

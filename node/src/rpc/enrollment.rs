@@ -70,7 +70,7 @@ impl EnrollmentService for Enrollment {
         let request = enrol::RenewRequest {
             from: caller.connection.address,
             forwarded: caller.forwarded_by.is_some(),
-            presented: caller.connection.certificate.clone(),
+            presented: caller.connection.certificate().cloned(),
             csr: message.csr.into(),
         };
         let mut remark = None;

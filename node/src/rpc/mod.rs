@@ -340,7 +340,11 @@ fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
 /// word that one has asked counts for nothing.
 fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
     from_coordinator(extensions)?;
-    if caller(extensions)?.connection.certificate.as_deref().is_some_and(p2p_auth::has_joined) {
+    if caller(extensions)?
+        .connection
+        .certificate()
+        .is_some_and(|certificate| p2p_auth::has_joined(certificate))
+    {
         return Err(Fault::new(Reason::Denied, "a coordinator that has joined may not call this").to_status());
     }
     Ok(())

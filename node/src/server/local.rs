@@ -9,7 +9,7 @@
 //! Towards user services, a user whom the cluster's policy declares a workload is that workload instead.
 
 use super::stop::fdstore;
-use p2p_auth::{Connection, LocalUser};
+use p2p_auth::{Connection, LocalUser, UnixUser};
 use p2p_identity::IdentityStore;
 use p2p_persist::{owner, owner::Pinned};
 use p2p_types::{NodeId, Principal, Role, SpiffeId};
@@ -109,9 +109,8 @@ pub(super) async fn connection_of(stream: &UnixStream, identity: &IdentityStore)
 pub(crate) async fn connection_of_user(uid: u32, identity: &IdentityStore) -> Connection {
     let own = identity.current().spiffe().clone();
     let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
-    Connection::new(ADDRESS, principal)
-        .of_user(LocalUser { uid, operator })
-        .with_user_name(super::listener::users::name_of(uid).await)
+    let name = super::listener::users::name_of(uid).await;
+    Connection::at_socket(ADDRESS, principal, UnixUser::new(LocalUser { uid, operator }, name))
 }
 
 /// The principal of the user `uid` at the node `own`, which runs as `own_uid`, and whether that user operates the node.

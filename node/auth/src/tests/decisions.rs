@@ -75,13 +75,18 @@ fn at_port(id: Option<&str>) -> Connection {
 
 /// The operator of a node counts as that node, or as an admin at a coordinator.
 fn at_socket(uid: u32, operates_as: Option<&str>) -> Connection {
-    at_port(operates_as).of_user(LocalUser { uid, operator: operates_as.is_some() })
+    of_user(at_port(operates_as), LocalUser { uid, operator: operates_as.is_some() })
 }
 
 fn at_listener(connection: Connection, listener: &str) -> Connection {
     let config = Config::from_yaml(&format!("node_id: w\nlisteners: [{listener}]\n"), "test").expect("valid");
     let listener = config.listeners.first().expect("one listener").clone();
-    connection.through(Arc::new(listener), Arc::default(), &WORKER.parse().expect("an id"))
+    let client = match connection.user() {
+        Some(user) => ListenerClient::User(UnixUser::new(user, None)),
+        None => ListenerClient::Unknown,
+    };
+    let node = WORKER.parse().expect("an id");
+    Connection::at_listener(connection.address, client, Arc::new(listener), Arc::default(), &node)
 }
 
 fn callers(gate: &Gate) -> Vec<(&'static str, Caller)> {
@@ -89,7 +94,7 @@ fn callers(gate: &Gate) -> Vec<(&'static str, Caller)> {
     let asserted = |who| enter(gate, at_port(Some(WORKER)), &[(HOP, "1"), (PRINCIPAL, who)]);
     let forwarded =
         |scope| enter(gate, at_port(Some(WORKER)), &[(HOP, "1"), (AUTHORIZATION, &gate.header(scope))]);
-    let masqueraded = at_port(None).from_address([172, 17, 0, 1].into());
+    let masqueraded = Connection::new([172, 17, 0, 1].into(), Principal::Anonymous);
     let mut user_workload = direct(at_socket(1002, None));
     user_workload.set_workload(&"c".parse().expect("an id"), &"app".parse().expect("an id"));
     let root_with_token = enter(gate, at_socket(0, Some(WORKER)), &[(AUTHORIZATION, &gate.header("*"))]);
@@ -114,7 +119,7 @@ fn callers(gate: &Gate) -> Vec<(&'static str, Caller)> {
         (
             "root-at-listener",
             direct(at_listener(
-                at_port(None).of_user(LocalUser { uid: 0, operator: true }),
+                of_user(at_port(None), LocalUser { uid: 0, operator: true }),
                 "{listen: 7000}",
             )),
         ),

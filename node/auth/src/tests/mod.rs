@@ -19,6 +19,11 @@ fn connection(id: Option<&str>) -> Arc<Connection> {
     Arc::new(Connection::new(IpAddr::from([127, 0, 0, 1]), principal))
 }
 
+/// A connection of `user` to the socket, with the address and principal of `connection`.
+fn of_user(connection: Connection, user: LocalUser) -> Connection {
+    Connection::at_socket(connection.address, connection.principal, UnixUser::new(user, None))
+}
+
 fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
     let value = |text: &str| HeaderValue::from_str(text).expect("a value");
     pairs.iter().map(|(name, text)| (name.clone(), value(text))).collect()
@@ -280,7 +285,7 @@ fn users_of_this_host_are_known_by_their_number() {
     let list = "p2p.v1.ClusterService/ListNodes";
     let gate = Gate::with_rules("[{methods: [p2p.v1.ClusterService/ListNodes], allow: ['uid:1000', admin]}]");
     let local = |id: Option<&str>, uid: u32, operator: bool| {
-        let connection = Arc::new(connection(id).as_ref().clone().of_user(LocalUser { uid, operator }));
+        let connection = Arc::new(of_user(Connection::clone(&connection(id)), LocalUser { uid, operator }));
         let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
         authenticate::read_credentials(
             &connection,

@@ -370,7 +370,7 @@ impl Scenario {
             }
             Client::User(uid) => {
                 let operator = if self.entry == COORDINATOR { "spiffe://c/admin/uid-0" } else { self.entry };
-                connect((uid == 0).then_some(operator)).of_user(LocalUser { uid, operator: uid == 0 })
+                of_user(connect((uid == 0).then_some(operator)), LocalUser { uid, operator: uid == 0 })
             }
         };
         let entry = self.node(self.entry, &self.entry_access, verifier);

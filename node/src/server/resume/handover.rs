@@ -77,7 +77,7 @@ impl Client {
             listen: listener.listen,
             settings: Self::settings_of(listener),
             address: connection.address,
-            uid: connection.user.map(|user| user.uid),
+            uid: connection.user().map(|user| user.uid),
             bridge: connection.bridge().map(str::to_owned),
             provider,
         }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// Refuses a caller without credentials, unless it has come through a listener or the local socket.
 pub(super) fn authorize(caller: &Caller) -> Result<(), Fault> {
     let connection = &caller.connection;
-    let is_local = connection.listener().is_some() || connection.user.is_some();
+    let is_local = connection.listener().is_some() || connection.user().is_some();
     if !is_local && connection.principal == Principal::Anonymous && caller.token().is_none() {
         let text = "without credentials, HTTP services are served only at listeners";
         return Err(Fault::new(Reason::Unauthenticated, text));
