@@ -37,6 +37,7 @@ pub mod diagnose;
 pub mod gateway;
 #[doc(hidden)]
 pub mod host;
+mod local_node;
 mod rpc;
 #[doc(hidden)]
 pub mod server;

@@ -135,7 +135,7 @@ impl NodeBuilder {
         state
             .known_services
             .restore(&data_plane.registry, membership.has_cluster() && !host.is_coordinator());
-        let context = host.build_context(
+        let parts = host.build_parts(
             data_plane,
             &membership,
             state.tokens,
@@ -143,9 +143,9 @@ impl NodeBuilder {
             state.services,
             reload_source,
         );
-        let stack = host.build_stack(&context, &membership, services)?;
+        let stack = host.build_stack(&parts, &membership, services)?;
         let (mut node, listeners) =
-            host.serve_peers(ports, context, stack, membership, prepared, state.taken_ports).await?;
+            host.serve_peers(ports, parts, stack, membership, prepared, state.taken_ports).await?;
 
         node.follow_signers(state.signers);
         node.remember_services(state.known_services);

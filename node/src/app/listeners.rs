@@ -3,19 +3,17 @@
 //! A listener of the policy that cannot open never fails a start, a reload or the policy. It keeps a problem, which is a finding.
 
 use super::{host::Host, taken_ports::TakenPorts};
-use crate::{
-    rpc::NodeContext,
-    server::{
-        Server,
-        listener::{Bound, is_port_of_another_program},
-        stop::fdstore,
-    },
+use crate::server::{
+    Server,
+    listener::{Bound, is_port_of_another_program},
+    stop::fdstore,
 };
-use p2p_auth::PolicyState;
+use p2p_auth::{Auth, PolicyState};
 use p2p_config::{
     Config, Listener,
     declared::{Declared, plan},
 };
+use p2p_proxy::upstream::Upstreams;
 use p2p_types::lock;
 use std::{
     collections::BTreeSet,
@@ -32,7 +30,8 @@ pub(super) const TAKEN: &str =
 /// Adds the policy's listeners to the node's own. The caller makes one change at a time.
 #[derive(Debug)]
 pub(super) struct AllListeners {
-    shared: NodeContext,
+    auth: Arc<Auth>,
+    upstreams: Arc<Upstreams>,
     server: Arc<Server>,
     /// The policy's entries for this node; `None` until it knows the policy.
     entries: Mutex<Option<Vec<Listener>>>,
@@ -48,7 +47,8 @@ pub(super) struct AllListeners {
 
 impl AllListeners {
     pub(super) fn new(
-        shared: NodeContext,
+        auth: Arc<Auth>,
+        upstreams: Arc<Upstreams>,
         server: Arc<Server>,
         declared: watch::Sender<Vec<Declared>>,
         declared_version: watch::Sender<u64>,
@@ -56,7 +56,8 @@ impl AllListeners {
         host: Host,
     ) -> Self {
         Self {
-            shared,
+            auth,
+            upstreams,
             server,
             entries: Mutex::default(),
             declared,
@@ -87,7 +88,7 @@ impl AllListeners {
 
     /// Takes the entries of the policy in force, and returns whether they have changed. A missing policy closes nothing.
     pub(super) fn read_policy(&self) -> bool {
-        let state = self.shared.auth.cluster_policy();
+        let state = self.auth.cluster_policy();
         let entries = match &**state {
             PolicyState::Awaited(_) => return false,
             PolicyState::Absent => Vec::new(),
@@ -119,7 +120,7 @@ impl AllListeners {
         let declared = self.bind(config, entries.as_deref().unwrap_or_default(), &mut bound);
         self.server.listeners().bind_second_sockets(&mut bound, &mut lock(&self.second_sockets_failed));
         let addresses = open_addresses(&declared);
-        self.shared.upstreams.set_own_addresses(bound.addresses(), config.listen_socket.clone());
+        self.upstreams.set_own_addresses(bound.addresses(), config.listen_socket.clone());
         open(bound);
         fdstore::retain(config, entries.is_some().then_some(&addresses));
         self.record(declared);
@@ -129,12 +130,12 @@ impl AllListeners {
     pub(super) fn never_dial(&self, config: &Config, own: &Bound) {
         let mut addresses = own.addresses();
         addresses.extend(open_addresses(&self.declared.borrow()));
-        self.shared.upstreams.set_own_addresses(addresses, config.listen_socket.clone());
+        self.upstreams.set_own_addresses(addresses, config.listen_socket.clone());
     }
 
     /// Adds those of the policy's `entries` to `bound` that the host allows, and that can be bound.
     fn bind(&self, config: &Config, entries: &[Listener], bound: &mut Bound) -> Vec<Declared> {
-        let mut declared = plan(config, entries, &self.shared.upstreams.addresses());
+        let mut declared = plan(config, entries, &self.upstreams.addresses());
         for Declared { listener, problem } in &mut declared {
             if problem.is_none() {
                 *problem = self.bind_one(listener, bound).err();

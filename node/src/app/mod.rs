@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `builder` `start` | start-up, in order; its steps |
+//! | `parts` `built_in` | the parts that a start has built; the built-in services, each with the handles that it uses |
 //! | `node` `stop` `tunnel_ends` | a running node; the steps of its stop, in order; a relay's part in them |
 //! | `error` | errors that keep a node from starting |
 //! | `state` | the state on disk at start |
@@ -26,6 +27,7 @@ mod address;
 mod arguments;
 mod buffers;
 mod builder;
+mod built_in;
 mod certificate;
 mod error;
 mod host;
@@ -33,6 +35,7 @@ mod listen;
 mod listeners;
 mod name;
 mod node;
+mod parts;
 #[doc(hidden)]
 pub mod preflight;
 mod publish;

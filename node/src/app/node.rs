@@ -1,6 +1,7 @@
 //! A running node, and its background tasks.
 
 use super::{
+    parts::Parts,
     publish::{self, Publisher, keep_rotating},
     ready,
     reload::{Live, ReloadError},
@@ -10,7 +11,7 @@ use super::{
 };
 use crate::{
     diagnose::node::ports::check_ports,
-    rpc::{NodeContext, insight::export_findings},
+    rpc::insight::export_findings,
     server::{Server, listener::Bound, resume::handover::Sockets},
 };
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -34,8 +35,7 @@ const OWN_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// The parts of a running node.
 #[derive(Debug)]
 pub(super) struct NodeHandles {
-    /// Those that the built-in services use, too.
-    pub(super) shared: NodeContext,
+    pub(super) parts: Parts,
     pub(super) membership: Membership,
     /// The configuration in force, and the parts that follow it.
     pub(super) live: Live,
@@ -65,7 +65,8 @@ impl Node {
         ca_renewer: CaRenewer,
     ) -> Result<Self, Refusal> {
         let publisher = context.publisher.clone();
-        let NodeContext { gossip, registry, upstreams, limits, .. } = &context.shared;
+        let Parts { local, registry, upstreams, limits, .. } = &context.parts;
+        let gossip = &local.gossip;
         ready::upstreams(upstreams).await;
         publisher.publish().await?;
         // Renewal starts first: if the certificate has expired since it was loaded, the publication waits for its successor.
@@ -93,7 +94,7 @@ impl Node {
             public.map(|files| tokio::spawn(upkeep::watch_public(files, publisher.identity.clone()))),
         );
         background.extend(renewing);
-        if context.shared.facts.role == Role::Coordinator {
+        if local.is_coordinator() {
             background.push(tokio::spawn(gossip.clone().sign_retirements()));
         }
         let autosave = context.live.config().state_autosave_interval;
@@ -125,9 +126,9 @@ impl Node {
 
     /// Starts to follow the cluster's keys for verifying access tokens.
     pub(super) fn follow_signers(&mut self, file: SignerFile) {
-        let verifier = self.context.shared.auth.verifier().clone();
+        let verifier = self.context.parts.auth.verifier().clone();
         let (identity, view) =
-            (self.context.publisher.identity.clone(), self.context.shared.gossip.coordinators());
+            (self.context.publisher.identity.clone(), self.context.parts.local.gossip.coordinators());
         let orphaned = publish::follow_orphaned_signers(self.context.publisher.clone(), verifier.clone());
         self.background.push(tokio::spawn(orphaned));
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
@@ -138,17 +139,18 @@ impl Node {
         let Membership { policy, wait, .. } = &self.context.membership;
         self.background.push(tokio::spawn(policy.clone().run(*wait)));
         self.background.push(tokio::spawn(publish::follow_policy(self.context.publisher.clone())));
-        tokio::join!(policy.started(), ready::cluster(&self.context.shared, policy, *wait));
+        let Parts { local, registry, .. } = &self.context.parts;
+        tokio::join!(policy.started(), ready::cluster(&local.gossip, registry, policy, *wait));
     }
 
     /// Starts to serve clients.
     pub(super) async fn open(&self, listeners: Bound, parked: Sockets) {
-        let NodeHandles { shared, live, metrics, membership, .. } = &self.context;
-        tokio::spawn(export_findings(shared.clone(), metrics));
-        tokio::spawn(check_ports(shared.clone()));
+        let NodeHandles { parts, live, metrics, membership, .. } = &self.context;
+        tokio::spawn(export_findings(parts.statistics(), parts.shutdown.clone(), metrics));
+        tokio::spawn(check_ports(parts.local.clone(), parts.shutdown.clone()));
         live.open(listeners, parked).await;
         tokio::spawn(live.clone().follow_policy(membership.policy.standing()));
-        tokio::spawn(live.clone().retry_unavailable(shared.shutdown.clone()));
+        tokio::spawn(live.clone().retry_unavailable(parts.shutdown.clone()));
     }
 
     /// Starts to keep relays, or to follow the host's address.
@@ -164,7 +166,7 @@ impl Node {
 
     /// Starts to save the names of the cluster's services.
     pub(super) fn remember_services(&mut self, known: p2p_proxy::registry::KnownServices) {
-        self.background.push(tokio::spawn(known.follow(self.context.shared.registry.clone())));
+        self.background.push(tokio::spawn(known.follow(self.context.parts.registry.clone())));
     }
 
     /// On a coordinator, creates and publishes the keys that sign access tokens, and starts to rotate them.
@@ -217,7 +219,7 @@ impl Node {
 
     /// Whether gossip, the node's only source of knowledge about others, answers within `patience`.
     pub(super) async fn answers(&self, patience: Duration) -> bool {
-        let gossip = &self.context.shared.gossip;
+        let gossip = &self.context.parts.local.gossip;
         let own = self.context.publisher.identity.current().spiffe().name.clone();
         tokio::time::timeout(patience, gossip.why(own)).await.is_ok()
     }

@@ -1,6 +1,6 @@
 //! Publication of the node's own records, and the certificates in them.
 
-use crate::rpc::NodeContext;
+use super::parts::Parts;
 use bytes::Bytes;
 use p2p_auth::token::Issuer;
 use p2p_cluster::{gossip::Gossip, policy::Standing};
@@ -100,7 +100,7 @@ impl Publisher {
         config: &Config,
         identity: &Arc<IdentityStore>,
         anchors: &Arc<Anchors>,
-        shared: &NodeContext,
+        parts: &Parts,
         advertised: &[SocketAddr],
         policy: watch::Receiver<Standing>,
         metrics: &Metrics,
@@ -108,10 +108,10 @@ impl Publisher {
         let expiry = Expiry { certificate: metrics.create("certificate_expiry_timestamp_seconds", "Expiry of this node's certificate, as Unix time"), renewal: metrics.create("certificate_renewal_timestamp_seconds", "Time at which this node's certificate is due for renewal, as Unix time"), ca: metrics.create("ca_certificate_expiry_timestamp_seconds", "Expiry of the root certificate that vouches for this node's certificate, as Unix time; 0 without a CA") };
         Arc::new(Self {
             identity: identity.clone(),
-            issuer: shared.issuer.clone(),
+            issuer: parts.issuer.clone(),
             anchors: anchors.clone(),
-            gossip: shared.gossip.clone(),
-            registry: shared.registry.clone(),
+            gossip: parts.local.gossip.clone(),
+            registry: parts.registry.clone(),
             advertised: advertised.to_vec().into(),
             local_address: watch::Sender::default(),
             relay_enabled: config.relay_enabled,

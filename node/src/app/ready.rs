@@ -1,6 +1,5 @@
 //! What a starting node waits for, so that its first call works. Each wait is bounded: a node that is alone must serve, too.
 
-use crate::rpc::NodeContext;
 use p2p_cluster::{
     gossip::Gossip,
     policy::{PolicyStore, Wait},
@@ -23,11 +22,7 @@ pub(super) async fn upstreams(upstreams: &Upstreams) {
 }
 
 /// Waits for the cluster's routes and its current policy, and for a relay if the node needs one.
-pub(super) async fn cluster(
-    NodeContext { gossip, registry, .. }: &NodeContext,
-    policy: &PolicyStore,
-    wait: Wait,
-) {
+pub(super) async fn cluster(gossip: &Gossip, registry: &Registry, policy: &PolicyStore, wait: Wait) {
     let has_met_member = || current_view(gossip).members.len() > 1;
     until(CLUSTER_TIMEOUT, || has_met_member() || is_alone(gossip, registry, wait)).await;
     if !has_met_member() {

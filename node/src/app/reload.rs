@@ -13,13 +13,18 @@ use super::{
     publish::Publisher,
 };
 use crate::{
-    rpc::NodeContext,
+    local_node::LocalNode,
     server::{Server, Stack, listener::Bound, resume::handover::Sockets},
 };
+use p2p_auth::Auth;
 use p2p_cluster::policy::Standing;
 use p2p_config::{Config, ConfigErrors, ReloadReport, TakesEffect};
 use p2p_identity::{IdentityError, Reloaded};
-use p2p_proxy::{insight::AccessLog, upstream::LoadError};
+use p2p_proxy::{
+    insight::{AccessLog, Insight},
+    limit::Limits,
+    upstream::{LoadError, Upstreams},
+};
 use p2p_telemetry::Metrics;
 use p2p_transport::shutdown::{Phase, ShutdownWatch};
 use prometheus_client::{
@@ -98,7 +103,11 @@ struct Labels {
 /// The parts of a node that follow its configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Reloadable {
-    pub(super) shared: NodeContext,
+    pub(super) local: LocalNode,
+    pub(super) auth: Arc<Auth>,
+    pub(super) upstreams: Arc<Upstreams>,
+    pub(super) insight: Arc<Insight>,
+    pub(super) limits: Arc<Limits>,
     /// The coordinators that the node's join token has named.
     pub(super) joined_at: Vec<p2p_config::SeedAddress>,
     /// Whether its join has made the node ephemeral, if the coordinator could tell.
@@ -303,9 +312,9 @@ impl Live {
 
     /// What is valid in a new configuration, but probably a mistake in this cluster.
     fn warnings_of(&self, prepared: &Prepared) -> Vec<String> {
-        let shared = &self.context.shared;
-        let policy = shared.auth.cluster_policy().policy().cloned().unwrap_or_default();
-        let mut warnings = shared.upstreams.warnings_of(&prepared.definitions());
+        let Reloadable { auth, upstreams, .. } = &self.context;
+        let policy = auth.cluster_policy().policy().cloned().unwrap_or_default();
+        let mut warnings = upstreams.warnings_of(&prepared.definitions());
         warnings.extend(prepared.config.warnings_of_callers(&policy));
         warnings
     }
@@ -320,7 +329,7 @@ impl Live {
         let read = spawn_blocking(move || load().map(|config| prepare(&config, &in_force, &[])));
         let mut prepared = in_time(read).await??;
         applied.refuse_new_issues(&mut prepared, &self.config())?;
-        match self.context.shared.upstreams.excess_with(&prepared.definitions()) {
+        match self.context.upstreams.excess_with(&prepared.definitions()) {
             0 => Ok(prepared),
             excess => Err(ReloadError::TooManyServices(excess)),
         }
@@ -362,7 +371,7 @@ impl Live {
 
     /// Opens the access log; a failure becomes an issue of `prepared`.
     async fn open_log(&self, prepared: &mut Prepared) -> Result<Option<AccessLog>, JoinError> {
-        let insight = self.context.shared.insight.clone();
+        let insight = self.context.insight.clone();
         let config = prepared.config.clone();
         Ok(spawn_blocking(move || insight.open_log(&config)).await?.unwrap_or_else(|error| {
             prepared.issues.push(Issue::access_log(&prepared.config, error.to_string()));
@@ -389,26 +398,26 @@ impl Live {
         if before.coordinator_addresses != config.coordinator_addresses {
             context.publisher.gossip.set_seeds(super::state::seeds(&config, &context.joined_at)).await;
         }
-        context.shared.gossip.expected_members().set_absent_after(config.member_absent_after);
+        context.local.gossip.expected_members().set_absent_after(config.member_absent_after);
         context.publisher.ephemeral.send_replace(config.ephemeral.or(context.joined_ephemeral));
         let keeps_name = match config.ephemeral {
             Some(is_ephemeral) => !is_ephemeral,
             None => context.has_joined_as_permanent,
         };
         context.publisher.keeps_name.send_replace(keeps_name);
-        context.shared.limits.reconfigure(&config);
+        context.limits.reconfigure(&config);
         context.server.limit_to((&config).into());
         context.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
         context.stack.gateway().scrapers.set(config.metrics_users.clone());
         context.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
         context.stack.allow_origins(config.cors_allowed_origins);
         if log.is_some() || config.access_log.is_none() {
-            context.shared.insight.log_to(log);
+            context.insight.log_to(log);
         }
         super::source::inform(&self.config.subscribe(), context);
-        context.shared.upstreams.allow_remote(config.register_remote_upstreams);
-        context.shared.auth.reconfigure(config.access, config.trusted_proxies);
-        let have_services_changed = context.shared.upstreams.reconfigure(prepared.definitions()).await;
+        context.upstreams.allow_remote(config.register_remote_upstreams);
+        context.auth.reconfigure(config.access, config.trusted_proxies);
+        let have_services_changed = context.upstreams.reconfigure(prepared.definitions()).await;
         let has_record_changed = before.zone != config.zone
             || before.labels != config.labels
             || before.ephemeral != config.ephemeral;

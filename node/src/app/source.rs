@@ -17,7 +17,7 @@ const MEMBERS: usize = 4;
 
 /// Keeps the upstreams informed for as long as the node runs.
 pub(super) async fn follow(config: watch::Receiver<Config>, context: Reloadable) {
-    let mut view = context.shared.gossip.view();
+    let mut view = context.local.gossip.view();
     loop {
         let lives_on_loopback = inform(&config, &context);
         tokio::select! {
@@ -42,7 +42,7 @@ pub(super) fn inform(config: &watch::Receiver<Config>, context: &Reloadable) -> 
         && members.is_empty();
     let source_address = config.source_address.map(SourceAddress::ip);
     let network = NodeNetwork { source_address, lives_on_loopback, advertised, members };
-    context.shared.upstreams.follow_network(network);
+    context.upstreams.follow_network(network);
     lives_on_loopback
 }
 
@@ -57,9 +57,9 @@ fn advertised(config: &Config, context: &Reloadable) -> Vec<IpAddr> {
 }
 
 fn members_off_loopback(context: &Reloadable) -> Vec<SocketAddr> {
-    let view = context.shared.gossip.view();
+    let view = context.local.gossip.view();
     let view = view.borrow();
-    let others = view.members.iter().filter(|(node, _)| **node != context.shared.facts.node);
+    let others = view.members.iter().filter(|(node, _)| **node != context.local.id);
     let addresses = others.filter_map(|(_, member)| member.address);
     addresses
         .filter(|address| *address != OUTBOUND_ONLY && !address.ip().is_loopback())

@@ -1,11 +1,12 @@
 //! The steps of a start, in their order. [`NodeBuilder`](super::NodeBuilder) takes them.
 
 use super::{
-    certificate,
+    built_in, certificate,
     error::StartError,
     listen::{listen, listen_locally, security},
     listeners::AllListeners,
     node::{Node, NodeHandles},
+    parts::Parts,
     preflight::{self, Prepared},
     publish::Publisher,
     reload::{Live, Reloadable},
@@ -15,11 +16,14 @@ use super::{
 };
 use crate::{
     gateway::Gateway,
-    rpc::{self, NodeContext, NodeFacts, generic::GenericCalls},
+    local_node::LocalNode,
+    rpc::system::NodeFacts,
     server::{
         CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound, resume::handover::Sockets,
+        stack::StackSetup,
     },
 };
+use arc_swap::ArcSwap;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_auth::{
     Auth, PolicyState,
@@ -355,8 +359,8 @@ impl Host {
         enrolment
     }
 
-    /// Builds what the built-in services and the gateway use.
-    pub(super) fn build_context(
+    /// Builds the remaining parts that the stack, the gateway and the built-in services use.
+    pub(super) fn build_parts(
         &self,
         DataPlane { router, registry, auth, insight, tracer }: DataPlane,
         membership: &Membership,
@@ -364,8 +368,8 @@ impl Host {
         rotation: RotationFile,
         services: ServiceFile,
         reload_source: Option<ReloadSource>,
-    ) -> NodeContext {
-        let Self { config, identity, anchors, revocations, pool, metrics, .. } = self;
+    ) -> Parts {
+        let Self { config, identity, anchors, revocations, metrics, .. } = self;
         let gossip = &membership.gossip;
         let enrolment = self.enrolment(membership, tokens);
         let revoked = revocations.clone();
@@ -385,27 +389,24 @@ impl Host {
         rotation.follow(gossip.expected_members().clone());
         let remote = config.register_remote_upstreams;
         let limits = Arc::new(Limits::new(config, metrics));
-        let generic = GenericCalls {
-            registry: registry.clone(),
-            auth: auth.clone(),
-            limits: limits.clone(),
-            audit: self.audit.clone(),
-            router: router.clone(),
-        };
-        NodeContext {
-            generic,
-            facts: Arc::new(NodeFacts {
+        Parts {
+            facts: NodeFacts {
                 node: self.id.name.clone(),
                 cluster: self.cluster.clone(),
                 role: self.id.role,
                 epoch: membership.file.epoch(),
                 started: SystemTime::now(),
                 started_at: Instant::now(),
-            }),
+            },
+            local: LocalNode {
+                id: self.id.name.clone(),
+                role: self.id.role,
+                gossip: gossip.clone(),
+                revocations: revocations.clone(),
+            },
             upstreams: Upstreams::new(registry.clone(), identity.clone(), services, remote, metrics),
             limits,
             audit: self.audit.clone(),
-            gossip: gossip.clone(),
             enrolment,
             issuer,
             rotation,
@@ -414,10 +415,7 @@ impl Host {
             auth,
             insight,
             tracer,
-            revocations: revocations.clone(),
-            streams: pool.streams().clone(),
             shutdown: self.shutdown.clone(),
-            max_message_bytes: config.rpc_max_message_bytes as usize,
             running: Running::new(self.in_force.subscribe(), reload_source)
                 .with_unavailable(self.unavailable.subscribe())
                 .with_declared(self.declared.subscribe(), self.declared_version.subscribe())
@@ -428,16 +426,37 @@ impl Host {
     /// Builds the request stack, and installs the program's `services` and the built-in ones.
     pub(super) fn build_stack(
         &self,
-        context: &NodeContext,
+        parts: &Parts,
         membership: &Membership,
         mut services: Vec<LocalService>,
     ) -> Result<Arc<Stack>, StartError> {
-        let gateway = Gateway::new(context.clone(), self.metrics.clone(), self.config.metrics_require_auth);
-        let stack = Stack::new(context, gateway, self.config.rpc_stream_idle_timeout, &self.metrics);
-        services.extend(rpc::built_in(context)?);
-        services.push(rpc::policy::service(context, membership.policy.clone())?);
-        services.push(rpc::tunnel_end::service(stack.in_flight.clone(), self.pool.clone())?);
-        context.registry.install(services)?;
+        let Self { config, metrics, .. } = self;
+        let gateway = Gateway {
+            local: parts.local.clone(),
+            auth: parts.auth.clone(),
+            shutdown: parts.shutdown.clone(),
+            statistics: parts.statistics(),
+            generic: parts.generic_calls(),
+            max_message_bytes: config.rpc_max_message_bytes as usize,
+            metrics: metrics.clone(),
+            metrics_require_auth: ArcSwap::from_pointee(config.metrics_require_auth),
+            scrapers: Default::default(),
+        };
+        let setup = StackSetup {
+            router: parts.router.clone(),
+            registry: parts.registry.clone(),
+            auth: parts.auth.clone(),
+            insight: parts.insight.clone(),
+            tracer: parts.tracer.clone(),
+            gateway,
+            limits: parts.limits.clone(),
+            audit: parts.audit.clone(),
+            shutdown: parts.shutdown.clone(),
+        };
+        let stack = Stack::new(setup, config.rpc_stream_idle_timeout, metrics);
+        let built_in = built_in::services(parts, config, membership.policy.clone(), stack.in_flight.clone())?;
+        services.extend(built_in);
+        parts.registry.install(services)?;
         Ok(Arc::new(stack))
     }
 
@@ -445,7 +464,7 @@ impl Host {
     pub(super) async fn serve_peers(
         &self,
         ports: Ports,
-        shared: NodeContext,
+        parts: Parts,
         stack: Arc<Stack>,
         membership: Membership,
         prepared: Prepared,
@@ -458,12 +477,12 @@ impl Host {
             security(config, identity, &self.cluster),
             self.revocations.clone(),
             ServerLimits::from(config),
-            shared.gossip.view(),
+            parts.local.gossip.view(),
             metrics,
         );
         let standing = membership.policy.standing();
         let publisher =
-            Publisher::new(config, identity, anchors, &shared, &self.advertised, standing, metrics);
+            Publisher::new(config, identity, anchors, &parts, &self.advertised, standing, metrics);
         if config.outbound_only {
             super::address::follow_local_address(self.listening, &publisher);
         }
@@ -474,12 +493,17 @@ impl Host {
         let reloadable = Reloadable {
             joined_ephemeral,
             has_joined_as_permanent,
-            shared: shared.clone(),
+            local: parts.local.clone(),
+            auth: parts.auth.clone(),
+            upstreams: parts.upstreams.clone(),
+            insight: parts.insight.clone(),
+            limits: parts.limits.clone(),
             joined_at: self.joined_at.clone(),
             stack: stack.clone(),
             server: server.clone(),
             listeners: Arc::new(AllListeners::new(
-                shared.clone(),
+                parts.auth.clone(),
+                parts.upstreams.clone(),
                 server.clone(),
                 self.declared.clone(),
                 self.declared_version.clone(),
@@ -491,20 +515,21 @@ impl Host {
         let live = Live::new(self.in_force.clone(), self.unavailable.clone(), reloadable, metrics);
         let listeners = live.start(prepared).await?;
         if config.peer_stream_enabled && !self.is_alone {
-            let registry = shared.registry.clone();
+            let registry = parts.registry.clone();
             let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
-            shared.streams.switch_on(calls_of_peers(stack), is_unary, self.address(), self.shutdown.clone());
+            let streams = self.pool.streams();
+            streams.switch_on(calls_of_peers(stack), is_unary, self.address(), self.shutdown.clone());
         }
         let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
-        let renewal = (!self.is_alone).then(|| self.renewal(&shared, &publisher));
-        let ca_renewer = self.ca_renewer(&shared.gossip);
+        let renewal = (!self.is_alone).then(|| self.renewal(&parts, &publisher));
+        let ca_renewer = self.ca_renewer(&parts.local.gossip);
         let memory = || {
-            Memory::new(membership.file.clone(), self.id.name.clone(), shared.gossip.view())
+            Memory::new(membership.file.clone(), self.id.name.clone(), parts.local.gossip.view())
                 .with_lan(self.pool.relays().on_lan())
         };
         let context = NodeHandles {
             memory: (!self.is_alone).then(memory),
-            shared,
+            parts,
             membership,
             live,
             publisher,
@@ -534,16 +559,16 @@ impl Host {
     }
 
     /// The task that renews the node's certificate.
-    fn renewal(&self, shared: &NodeContext, publisher: &Arc<Publisher>) -> BoxFuture<'static, ()> {
+    fn renewal(&self, parts: &Parts, publisher: &Arc<Publisher>) -> BoxFuture<'static, ()> {
         let renewer = Renewer {
             identity: self.identity.clone(),
             pool: self.pool.clone(),
-            view: shared.gossip.view(),
+            view: parts.local.gossip.view(),
             seeds: self.config.coordinator_addresses.clone(),
             names: certificate::names(&self.config, &self.advertised),
             ttl: self.config.enrolled_certificate_ttl,
         };
-        upkeep::renew(publisher.clone(), renewer, self.renewals.clone(), shared.enrolment.clone()).boxed()
+        upkeep::renew(publisher.clone(), renewer, self.renewals.clone(), parts.enrolment.clone()).boxed()
     }
 
     fn ca_renewer(&self, gossip: &Gossip) -> CaRenewer {

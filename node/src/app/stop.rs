@@ -3,16 +3,13 @@
 //! Inbound calls may need the host's listeners, so those close last. `crate::server::stop::wait` decides which calls each step waits for,
 //! and docs/design/restarts.md has the reasons.
 
-use super::{node::NodeHandles, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
-use crate::{
-    rpc::NodeContext,
-    server::{
-        resume::DETACH_TIMEOUT,
-        stop::{
-            drain::{STREAM_GRACE, TUNNEL_FLUSH},
-            in_flight::POLL_INTERVAL,
-            wait::{Direction, LEAVE_MIN, Step},
-        },
+use super::{node::NodeHandles, parts::Parts, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
+use crate::server::{
+    resume::DETACH_TIMEOUT,
+    stop::{
+        drain::{STREAM_GRACE, TUNNEL_FLUSH},
+        in_flight::POLL_INTERVAL,
+        wait::{Direction, LEAVE_MIN, Step},
     },
 };
 use futures_util::future::{join, join_all, join3};
@@ -64,7 +61,7 @@ pub(super) struct Stop<'a> {
 
 impl<'a> Stop<'a> {
     pub(super) fn new(node: &'a NodeHandles) -> Self {
-        Self { node, pool: node.shared.gossip.pool(), grace: node.live.config().shutdown_grace }
+        Self { node, pool: node.parts.local.gossip.pool(), grace: node.live.config().shutdown_grace }
     }
 
     /// Stops the node, whose tasks are `server` and `background`.
@@ -128,7 +125,7 @@ impl<'a> Stop<'a> {
     /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.
     async fn cut_over(&self, server: JoinHandle<()>, ends: Option<TunnelEnds>) {
         let began = Instant::now();
-        self.node.shared.router.close_queue(self.grace);
+        self.node.parts.router.close_queue(self.grace);
         self.node.shutdown.advance(Phase::Draining);
         self.leave_gossip().await;
         tokio::select! {
@@ -146,13 +143,13 @@ impl<'a> Stop<'a> {
         for task in background {
             task.abort();
         }
-        self.node.shared.upstreams.close();
+        self.node.parts.upstreams.close();
         self.pool.close();
-        let NodeContext { audit, insight, gossip, upstreams, .. } = &self.node.shared;
+        let Parts { audit, insight, local, upstreams, .. } = &self.node.parts;
         tokio::join!(
             audit.flush(),
             insight.flush(),
-            gossip.expected_members().save(),
+            local.gossip.expected_members().save(),
             upstreams.leases().save()
         );
         tracing::info!("stopped");
@@ -164,7 +161,7 @@ impl Stop<'_> {
     /// Whether the node has listeners for HTTP or gRPC, and is the only provider of a TCP service but of no HTTP or gRPC one.
     /// The only provider of an HTTP or gRPC method cannot stop this way: its requests cannot move, and may need the listeners.
     fn is_database_host(&self) -> bool {
-        self.node.shared.router.is_needed_only_for_tcp() && self.node.server.has_request_listeners()
+        self.node.parts.router.is_needed_only_for_tcp() && self.node.server.has_request_listeners()
     }
 
     /// Lets the requests from this host end first: they may need its database, which other nodes stop reaching once it leaves.
@@ -181,7 +178,7 @@ impl Stop<'_> {
         let exits_within = longest_exit(self.grace);
         self.node.publisher.announce(Departure::Leaving { exits_within, detaching: false, releases }).await;
         // If gossip refuses, `announce` has just logged why.
-        self.node.shared.gossip.announce_leaving().await.ok();
+        self.node.parts.local.gossip.announce_leaving().await.ok();
     }
 
     /// Waits until an announcement has spread, the inbound calls have ended, and nobody needs the listeners.
@@ -196,7 +193,7 @@ impl Stop<'_> {
     /// Whether no call is held, and no client may be about to reuse its connection. Held calls count because a node that has
     /// left gossip would not hear that their provider or relay is back.
     fn are_listeners_unused(&self) -> bool {
-        let holds_calls = self.node.shared.registry.holds_calls() || self.pool.holds_calls();
+        let holds_calls = self.node.parts.registry.holds_calls() || self.pool.holds_calls();
         !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_DELAY)
     }
 
@@ -217,7 +214,7 @@ impl Stop<'_> {
     }
 
     async fn connect_to_tunnel_ends(&self) -> TunnelEnds {
-        let view = self.node.shared.gossip.view().borrow().clone();
+        let view = self.node.parts.local.view();
         TunnelEnds::connect(self.pool, &view, &self.pool.both_tunnel_ends()).await
     }
 
@@ -237,7 +234,7 @@ impl Stop<'_> {
 impl Stop<'_> {
     /// Ends the gossip streams, which would never end by themselves.
     async fn leave_gossip(&self) {
-        if timeout(FAREWELL, self.node.shared.gossip.leave()).await.is_err() {
+        if timeout(FAREWELL, self.node.parts.local.gossip.leave()).await.is_err() {
             tracing::warn!("gossip did not leave the cluster in time");
         }
     }
@@ -318,7 +315,7 @@ impl Stop<'_> {
     /// Sends the last spans, within what is left of the grace.
     async fn flush_traces(&self, began: Instant) {
         let time_left = self.grace.saturating_sub(began.elapsed());
-        if timeout(time_left, self.node.shared.tracer.close()).await.is_err() {
+        if timeout(time_left, self.node.parts.tracer.close()).await.is_err() {
             tracing::warn!("the trace collector did not accept the last spans in time");
         }
     }
@@ -382,6 +379,6 @@ impl Stop<'_> {
     }
 
     fn address_of(&self, member: &NodeId) -> Option<SocketAddr> {
-        self.node.shared.gossip.view().borrow().members.get(member)?.address
+        self.node.parts.local.gossip.view().borrow().members.get(member)?.address
     }
 }

@@ -3,8 +3,8 @@
 
 use super::respond;
 use crate::rpc::{
-    CALL, NodeContext,
-    generic::{GenericRequest, Message, OuterRequest},
+    CALL,
+    generic::{GenericCalls, GenericRequest, Message, OuterRequest},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
@@ -61,7 +61,7 @@ fn present<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<&'de Raw
 
 /// What all calls of a request share.
 struct Batch<'a> {
-    context: &'a NodeContext,
+    generic: &'a GenericCalls,
     caller: &'a Arc<Caller>,
     headers: &'a HeaderMap,
     limit: ResponseLimit,
@@ -69,15 +69,16 @@ struct Batch<'a> {
 
 /// Answers an HTTP request with a call or a batch.
 pub(super) async fn respond_to_request(
-    context: &NodeContext,
+    generic: &GenericCalls,
+    max_message_bytes: usize,
     caller: &Arc<Caller>,
     request: &mut Request<Body>,
 ) -> Result<Response<Body>, Fault> {
     check_content_headers(request.headers())?;
     let headers = request.headers().clone();
-    let timeout = context.router.own_timeout();
+    let timeout = generic.router.own_timeout();
     let deadline = Instant::from(caller.arrived).checked_add(timeout);
-    let read = within(deadline, read(request.body_mut(), context.max_message_bytes)).await;
+    let read = within(deadline, read(request.body_mut(), max_message_bytes)).await;
     let text = read.map_err(|_late| {
         let text = format!(
             "the request body did not arrive within {} s (rpc_default_timeout)",
@@ -85,7 +86,7 @@ pub(super) async fn respond_to_request(
         );
         Fault::new(Reason::RequestLate, text)
     })??;
-    let mut batch = Batch { context, caller, headers: &headers, limit: context.router.response_limit() };
+    let mut batch = Batch { generic, caller, headers: &headers, limit: generic.router.response_limit() };
     let results = match calls(&text) {
         Err(response) => Some(response),
         Ok(Calls::One(call)) => batch.run(call, Ok(None)).await,
@@ -187,8 +188,8 @@ impl Batch<'_> {
 
     /// Charges the caller for one more call, and counts that as in progress. A refusal has the time to wait.
     fn enter(&self) -> Result<Slot, Fault> {
-        self.context.limits.charge_caller(RateClass::Rpc, CALL, self.caller)?;
-        self.context.limits.enter(Weight::Client, RateClass::Rpc, self.caller)
+        self.generic.limits.charge_caller(RateClass::Rpc, CALL, self.caller)?;
+        self.generic.limits.enter(Weight::Client, RateClass::Rpc, self.caller)
     }
 
     /// Runs a call, which counts as in progress until the slot in `entered` is dropped. A notification, which has no id, gets no
@@ -232,15 +233,14 @@ impl Batch<'_> {
             message: fault.message,
             data: json!({"reason": "UNKNOWN_METHOD"}),
         })?;
-        let generic = &self.context.generic;
-        let method = generic.resolve(outer, &path).await?;
+        let method = self.generic.resolve(outer, &path).await?;
         let request = GenericRequest {
             message: Message::Json(self.request_json(call, &method, &path).await.to_owned()),
             node: self.target_node()?,
             inherited: Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers)),
             limit: self.limit,
         };
-        match generic.call(outer, &method, request).await?.result {
+        match self.generic.call(outer, &method, request).await?.result {
             Ok(Message::Json(json)) => Ok(json),
             Ok(Message::Binary(_)) => Err(Fault::internal("a JSON call got a binary response").into()),
             Err(status) => Err(from_status(&status)),
@@ -255,8 +255,8 @@ impl Batch<'_> {
         if !is_empty_list {
             return params;
         }
-        let router = &self.context.router;
-        let takes_list = self.context.auth.allows(self.caller, method.access, path.as_str())
+        let router = &self.generic.router;
+        let takes_list = self.generic.auth.allows(self.caller, method.access, path.as_str())
             && router.json_method(method).await.is_ok_and(|codec| codec.encode(params).is_ok());
         if takes_list { params } else { "{}" }
     }

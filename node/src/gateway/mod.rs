@@ -36,16 +36,19 @@ pub(crate) use accept::takes_gzip;
 pub use endpoint::Endpoint;
 pub(crate) use metadata::is_metadata;
 
-use crate::rpc::{self, NodeContext, cluster};
+use crate::{
+    local_node::LocalNode,
+    rpc::{self, cluster, generic::GenericCalls, insight::Statistics},
+};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
-use p2p_auth::{Access, Caller, access_of};
+use p2p_auth::{Access, Auth, Caller, access_of};
 use p2p_telemetry::{Format, Metrics};
 use p2p_transport::{
     error::{Fault, Reason},
-    shutdown::Phase,
+    shutdown::{Phase, ShutdownWatch},
 };
 use serde_json::json;
 use std::{io::Write as _, sync::Arc};
@@ -79,27 +82,19 @@ pub(crate) fn secure(headers: &mut HeaderMap) {
 /// The gateway of one node.
 #[derive(Debug)]
 pub(crate) struct Gateway {
-    context: NodeContext,
-    metrics: Arc<Metrics>,
-    metrics_require_auth: ArcSwap<Option<bool>>,
-    pub(crate) scrapers: scrapers::Scrapers,
+    pub local: LocalNode,
+    pub auth: Arc<Auth>,
+    pub shutdown: ShutdownWatch,
+    pub statistics: Statistics,
+    pub generic: GenericCalls,
+    /// Maximum size of the body of `POST /rpc`, in bytes.
+    pub max_message_bytes: usize,
+    pub metrics: Arc<Metrics>,
+    pub metrics_require_auth: ArcSwap<Option<bool>>,
+    pub scrapers: scrapers::Scrapers,
 }
 
 impl Gateway {
-    /// A gateway to `context`.
-    pub(crate) fn new(
-        context: NodeContext,
-        metrics: Arc<Metrics>,
-        metrics_require_auth: Option<bool>,
-    ) -> Self {
-        Self {
-            context,
-            metrics,
-            metrics_require_auth: ArcSwap::from_pointee(metrics_require_auth),
-            scrapers: Default::default(),
-        }
-    }
-
     /// Sets whether metrics require authentication from now on; `None` requires it except on loopback.
     pub(crate) fn require_auth_for_metrics(&self, required: Option<bool>) {
         self.metrics_require_auth.store(Arc::new(required));
@@ -162,19 +157,19 @@ impl Gateway {
             },
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.page(cluster::members(&self.context));
+                let list = query.page(cluster::members(&self.local.gossip));
                 packed(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::ClusterEvents => {
                 let query = events::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.list(rpc::events::kept(&self.context).await?);
+                let list = query.list(rpc::events::kept(&self.local.gossip).await?);
                 packed(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {
-                let nodes: Vec<_> = self.context.gossip.expected_members().with(|expected, view| {
+                let nodes: Vec<_> = self.local.gossip.expected_members().with(|expected, view| {
                     cluster::nodes(view).into_iter().chain(cluster::absent(expected, view)).collect()
                 });
-                let groups = targets::groups(self.context.gossip.cluster(), &nodes);
+                let groups = targets::groups(self.local.gossip.cluster(), &nodes);
                 Ok(json_response(StatusCode::OK, &groups))
             }
             Endpoint::Jwks => Ok(self.jwks()),
@@ -182,31 +177,30 @@ impl Gateway {
                 let document = OPENAPI.replace("VERSION", env!("CARGO_PKG_VERSION"));
                 Ok(respond(StatusCode::OK, JSON, document))
             }
-            Endpoint::Rpc => jsonrpc::respond_to_request(&self.context, caller, request).await,
+            Endpoint::Rpc => {
+                jsonrpc::respond_to_request(&self.generic, self.max_message_bytes, caller, request).await
+            }
             Endpoint::Ui => Ok(ui::respond(request.headers())),
         }
     }
 
     pub(crate) fn pool(&self) -> &Arc<p2p_peer::PeerPool> {
-        self.context.gossip.pool()
+        self.local.gossip.pool()
     }
 
     /// Whether the node is in its running phase, which is only one of the conditions of `/readyz`.
     fn is_ready(&self) -> bool {
-        self.context.shutdown.phase() == Phase::Running
+        self.shutdown.phase() == Phase::Running
     }
 
     /// The response to `/readyz`: 503 while the node stops or lacks the cluster's policy.
     fn ready(&self, query: Option<&str>) -> Response<Body> {
-        let view = self.context.gossip.view();
-        let is_stopping = view
-            .borrow()
-            .members
-            .get(&self.context.facts.node)
-            .is_some_and(|member| member.records.node.stopping);
+        let view = self.local.gossip.view();
+        let is_stopping =
+            view.borrow().members.get(&self.local.id).is_some_and(|member| member.records.node.stopping);
         let (code, word) = if !self.is_ready() || is_stopping {
             (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
-        } else if self.context.auth.cluster_policy().awaited().is_some() {
+        } else if self.auth.cluster_policy().awaited().is_some() {
             (StatusCode::SERVICE_UNAVAILABLE, "waiting for the policy")
         } else {
             (StatusCode::OK, "ready")
@@ -215,7 +209,7 @@ impl Gateway {
         if has_flag(query, "verbose") {
             // Only `serving` decides: a node whose cluster is degraded is still better than none.
             let serving = if code == StatusCode::OK { "ok" } else { word };
-            let healthy = cluster::status(&self.context).problems.is_empty();
+            let healthy = cluster::status(&self.local, &self.auth).problems.is_empty();
             response["checks"] =
                 json!({"serving": serving, "cluster": if healthy { "ok" } else { "degraded" }});
         }
@@ -224,7 +218,7 @@ impl Gateway {
 
     /// The status for everybody; reasons, cluster and version for members only.
     async fn health(&self, caller: &Caller, query: Option<&str>) -> Response<Body> {
-        let status = cluster::status(&self.context);
+        let status = cluster::status(&self.local, &self.auth);
         let (code, word) = if !self.is_ready() {
             (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
         } else if status.problems.is_empty() {
@@ -234,17 +228,17 @@ impl Gateway {
         };
         let mut response = json!({"status": word});
         let details = "p2p.v1.ClusterService/GetStatus";
-        if self.context.auth.allows(caller, access_of(details), details) {
+        if self.auth.allows(caller, access_of(details), details) {
             response["reasons"] = json!(status.problems);
             response["cluster"] = json!(status);
             response["version"] = json!(env!("CARGO_PKG_VERSION"));
             if has_flag(query, "callers") {
-                response["callers"] = self.context.auth.callers().iter().map(|pair| json!(**pair)).collect();
+                response["callers"] = self.auth.callers().iter().map(|pair| json!(**pair)).collect();
             }
         }
         let stats = "p2p.v1.InsightService/GetStats";
-        if has_flag(query, "stats") && self.context.auth.allows(caller, access_of(stats), stats) {
-            response["stats"] = json!(rpc::insight::of_cluster(&self.context).await);
+        if has_flag(query, "stats") && self.auth.allows(caller, access_of(stats), stats) {
+            response["stats"] = json!(self.statistics.of_cluster().await);
         }
         json_response(code, &response)
     }
@@ -252,7 +246,7 @@ impl Gateway {
     /// The member whose metrics `query` asks for, unless that is this node.
     fn other_node_in(&self, query: Option<&str>) -> Option<String> {
         for (name, node) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
-            if name == "node" && node != self.context.facts.node.as_str() {
+            if name == "node" && node != self.local.id.as_str() {
                 return Some(node.into_owned());
             }
         }
@@ -269,9 +263,9 @@ impl Gateway {
     ) -> Result<Response<Body>, Fault> {
         if !self.scrapers.admit(Endpoint::Metrics, &caller.connection) {
             let what = "the metrics of another node";
-            self.context.auth.authorize(caller, Access::Member, Endpoint::Metrics.method(), what)?;
+            self.auth.authorize(caller, Access::Member, Endpoint::Metrics.method(), what)?;
         }
-        scrape::of_member(&self.context.gossip, node, headers).await
+        scrape::of_member(&self.local.gossip, node, headers).await
     }
 
     /// This node's own metrics, in the format that the client prefers.
@@ -285,9 +279,8 @@ impl Gateway {
 
     /// The keys that verify access tokens, for use outside the cluster.
     fn jwks(&self) -> Response<Body> {
-        let signers = self.context.auth.verifier().signers().all();
-        let signers =
-            signers.iter().filter(|signer| !self.context.revocations.is_evicted(&signer.issuer.name));
+        let signers = self.auth.verifier().signers().all();
+        let signers = signers.iter().filter(|signer| !self.local.revocations.is_evicted(&signer.issuer.name));
         let keys: Vec<_> = signers.map(|signer| signer.key.jwk()).collect();
         let mut response = json_response(StatusCode::OK, &json!({"keys": keys}));
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static(JWKS_MAX_AGE));

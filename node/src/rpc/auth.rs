@@ -1,10 +1,11 @@
 //! `p2p.v1.AuthService`: access tokens, issued by coordinators and verified anywhere.
 
-use super::{NodeContext, caller, note, note_made, revoke};
+use super::{caller, note, note_made, revoke};
+use crate::local_node::LocalNode;
 use p2p_auth::{
-    Caller, not_coordinator,
+    Auth, Caller, not_coordinator,
     token::{
-        AccessToken, Delegation, IssueError, MAX_MINTERS, NewAccessToken,
+        AccessToken, Delegation, IssueError, Issuer, MAX_MINTERS, NewAccessToken,
         issuer::{DEFAULT_TTL, Issued},
     },
 };
@@ -19,11 +20,15 @@ use p2p_proto::{
 };
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{Principal, Scope, Subject};
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct AccessTokens(pub(super) NodeContext);
+pub(crate) struct AccessTokens {
+    pub local: LocalNode,
+    pub issuer: Arc<Issuer>,
+    pub auth: Arc<Auth>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -60,8 +65,8 @@ impl AuthService for AccessTokens {
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<RevokeTokenResponse>, Status> {
         let by = caller(request.extensions())?.proven().clone();
-        note(request.extensions(), || revoke::named(&self.0, request.get_ref()));
-        let revoked = revoke::revoke(&self.0, request.into_inner(), &by).await;
+        note(request.extensions(), || revoke::named(self.auth.verifier(), request.get_ref()));
+        let revoked = revoke::revoke(&self.local, self.auth.verifier(), request.into_inner(), &by).await;
         revoked.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -69,7 +74,7 @@ impl AuthService for AccessTokens {
         &self,
         _request: Request<ListRevocationsRequest>,
     ) -> Result<Response<ListRevocationsResponse>, Status> {
-        Ok(Response::new(revoke::list(&self.0)))
+        Ok(Response::new(revoke::list(&self.local)))
     }
 }
 
@@ -109,7 +114,7 @@ impl AccessTokens {
         now: UnixTime,
     ) -> Result<IssueTokenResponse, Fault> {
         let may_issue = delegation.may_issue.iter().map(ToString::to_string).collect();
-        let (issuer, asked) = (self.0.issuer.clone(), new.clone());
+        let (issuer, asked) = (self.issuer.clone(), new.clone());
         let made = tokio::task::spawn_blocking(move || issuer.issue(&asked, &delegation, now)).await;
         let made = made.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
         let (token, issued) = made.map_err(|error| self.fault(error))?;
@@ -123,11 +128,8 @@ impl AccessTokens {
     fn fault(&self, error: IssueError) -> Fault {
         let message = error.to_string();
         match error {
-            IssueError::NotHere(why) => {
-                let view = self.0.gossip.view().borrow().clone();
-                let (cluster, facts) = (self.0.gossip.cluster().clone(), &self.0.facts);
-                let own = p2p_types::SpiffeId::new(cluster, facts.role, facts.node.clone());
-                not_coordinator(&own, why, &view)
+            IssueError::NotHere(reason) => {
+                not_coordinator(&self.local.spiffe_id(), reason, &self.local.view())
             }
             IssueError::Ttl | IssueError::CaEnds | IssueError::TooLarge(_) => {
                 Fault::new(Reason::InvalidArgument, message)
@@ -139,8 +141,8 @@ impl AccessTokens {
 
     /// Whether this node accepts a token. Anonymous callers learn no more than a request with the token would tell them.
     fn judge(&self, caller: &Caller, token: &str) -> VerifyTokenResponse {
-        let node_id = self.0.facts.node.to_string();
-        let verdict = self.0.auth.verifier().verify(token, UnixTime::now());
+        let node_id = self.local.id.to_string();
+        let verdict = self.auth.verifier().verify(token, UnixTime::now());
         let stranger = matches!(caller.proven(), Principal::Anonymous);
         match verdict {
             Ok(token) => VerifyTokenResponse {
@@ -148,7 +150,7 @@ impl AccessTokens {
                 accepted: true,
                 reason: String::new(),
                 message: String::new(),
-                info: Some(info(&token, self.0.gossip.cluster())),
+                info: Some(info(&token, self.local.gossip.cluster())),
             },
             Err(refusal) => VerifyTokenResponse {
                 node_id,

@@ -1,10 +1,16 @@
 //! `RpcService.Broadcast`: calls one method on many nodes at once, and streams their results as they arrive.
 
-use super::{BROADCAST, NodeContext, call::error, caller, generic::OuterRequest};
+use super::{
+    BROADCAST,
+    call::error,
+    caller,
+    generic::{GenericCalls, OuterRequest},
+};
 use crate::server::stack::unlisted;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use p2p_auth::{Caller, audit::AuditNote};
+use p2p_cluster::gossip::Gossip;
 use p2p_gossip::engine::MemberView;
 use p2p_proto::v1::{
     BroadcastRequest, BroadcastResponse, MemberState, broadcast_request::Payload,
@@ -12,7 +18,7 @@ use p2p_proto::v1::{
 };
 use p2p_proxy::{
     registry::{Endpoint, Method},
-    router::{Inherited, JsonMethod, ResponseLimit, Target, UnaryCall, within},
+    router::{Inherited, JsonMethod, ResponseLimit, Router, Target, UnaryCall, within},
 };
 use p2p_telemetry::code_label;
 use p2p_transport::error::{Fault, Reason};
@@ -80,7 +86,7 @@ struct Encoded {
 
 /// A broadcast in progress.
 struct Broadcast {
-    context: NodeContext,
+    router: Arc<Router>,
     method: Arc<Method>,
     caller: Arc<Caller>,
     payload: Payload,
@@ -95,18 +101,19 @@ struct Broadcast {
 
 /// Starts a broadcast. The stream yields the results, and ends after the last.
 pub(super) async fn broadcast(
-    context: &NodeContext,
+    generic: &GenericCalls,
+    gossip: &Gossip,
     request: Request<BroadcastRequest>,
 ) -> Result<Results, Fault> {
     let caller = caller(request.extensions())?;
     let headers = request.metadata().clone().into_headers();
     let BroadcastRequest { method, payload, role, labels } = request.into_inner();
     let filter = Filter::new(&role, labels)?;
-    let router = &context.router;
+    let router = &generic.router;
     let outer = OuterRequest { method: BROADCAST, caller: &caller, headers: &headers };
-    let method = context.generic.resolve(outer, &outer.path_of(&method)?).await?;
+    let method = generic.resolve(outer, &outer.path_of(&method)?).await?;
     router.check_generic(&method, &caller)?;
-    let mut audit_event = context.generic.begin_audit(&method, &caller);
+    let mut audit_event = generic.begin_audit(&method, &caller);
     let started = Instant::now();
     let mut end = router.deadline(&method, &headers).unwrap_or_else(|| started + router.own_timeout());
     // A wait in `resolve` may have used up part of the caller's time.
@@ -115,8 +122,8 @@ pub(super) async fn broadcast(
     }
     let room = router.begin_broadcast()?;
     let payload = payload.unwrap_or_else(|| Payload::Json("{}".to_owned()));
-    let encoded = encode(context, method.described(), &payload).await?;
-    let targets = targets(context, &method, &filter);
+    let encoded = encode(router, method.described(), &payload).await?;
+    let targets = targets(gossip, generic.registry.node(), &method, &filter);
     if targets.is_empty() {
         let path = &method.info.path;
         let text = format!(
@@ -128,7 +135,7 @@ pub(super) async fn broadcast(
     let kept = (end.saturating_duration_since(started) / KEPT_SHARE).min(KEPT_MAX);
     let nodes = u32::try_from(targets.len()).unwrap_or(u32::MAX);
     let broadcast = Broadcast {
-        context: context.clone(),
+        router: router.clone(),
         method,
         caller,
         payload,
@@ -159,11 +166,11 @@ pub(super) async fn broadcast(
     Ok(complete(receiver, nodes).boxed())
 }
 
-async fn encode(context: &NodeContext, method: &Method, payload: &Payload) -> Result<Encoded, Fault> {
+async fn encode(router: &Router, method: &Method, payload: &Payload) -> Result<Encoded, Fault> {
     match payload {
         Payload::Binary(message) => Ok(Encoded { message: message.clone(), json: None }),
         Payload::Json(text) => {
-            let json = context.router.json_method(method).await?;
+            let json = router.json_method(method).await?;
             let message = json.encode(text)?;
             Ok(Encoded { message, json: Some(json) })
         }
@@ -190,9 +197,8 @@ fn complete(
 
 /// Alive and suspect members that provide the method and match the filter. The suspect ones come last, because
 /// they may take all the time.
-fn targets(context: &NodeContext, method: &Method, filter: &Filter) -> Vec<Arc<Endpoint>> {
-    let view = context.gossip.view().borrow().clone();
-    let own = context.registry.node();
+fn targets(gossip: &Gossip, own: &NodeId, method: &Method, filter: &Filter) -> Vec<Arc<Endpoint>> {
+    let view = gossip.view().borrow().clone();
     let providers: BTreeMap<_, _> =
         method.providers.iter().map(|provider| (&provider.node, provider)).collect();
     let mut targets = Vec::new();
@@ -234,7 +240,7 @@ impl Broadcast {
 
     async fn response_of(&self, provider: &Arc<Endpoint>) -> BroadcastResponse {
         let result = self.ask(provider).await.unwrap_or_else(|fault| Err(fault.to_status()));
-        self.context.router.count_result(result.is_ok());
+        self.router.count_result(result.is_ok());
         let elapsed = self.started.elapsed().as_millis();
         BroadcastResponse {
             node: provider.node.to_string(),
@@ -250,7 +256,7 @@ impl Broadcast {
         if method.descriptor_digest == self.method.described().descriptor_digest {
             return Ok(None);
         }
-        within(Some(self.deadline), encode(&self.context, method, &self.payload)).await?.map(Some)
+        within(Some(self.deadline), encode(&self.router, method, &self.payload)).await?.map(Some)
     }
 
     /// Calls one provider. The outer error is a fault on the way, and the inner one is the provider's own status.
@@ -272,7 +278,7 @@ impl Broadcast {
             inherited: &self.inherited,
             note: self.note.as_ref(),
         };
-        let response = match self.context.router.send(call, message).await?.result {
+        let response = match self.router.send(call, message).await?.result {
             Ok(response) => response,
             Err(status) => return Ok(Err(status)),
         };

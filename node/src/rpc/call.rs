@@ -1,10 +1,11 @@
 //! `p2p.v1.RpcService`: calls to any unary method by name.
 
 use super::{
-    CALL, NodeContext, broadcast, caller,
-    generic::{GenericRequest, Message, OuterRequest},
+    CALL, broadcast, caller,
+    generic::{GenericCalls, GenericRequest, Message, OuterRequest},
 };
 use bytes::Bytes;
+use p2p_cluster::gossip::Gossip;
 use p2p_proto::v1::{
     BroadcastRequest, CallError, CallRequest, CallResponse, call_request::Payload,
     call_response::Result as CallResult, rpc_service_server::RpcService,
@@ -15,7 +16,10 @@ use p2p_types::NodeId;
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct CallService(pub(super) NodeContext);
+pub(crate) struct CallService {
+    pub generic: GenericCalls,
+    pub gossip: Gossip,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -30,7 +34,7 @@ impl RpcService for CallService {
         &self,
         request: Request<BroadcastRequest>,
     ) -> Result<Response<broadcast::Results>, Status> {
-        let results = broadcast::broadcast(&self.0, request).await;
+        let results = broadcast::broadcast(&self.generic, &self.gossip, request).await;
         results.map(Response::new).map_err(|fault| fault.to_status())
     }
 }
@@ -47,7 +51,7 @@ impl CallService {
             Some(Payload::Json(json)) => Message::Json(json),
             None => Message::Json("{}".to_owned()),
         };
-        let generic = &self.0.generic;
+        let generic = &self.generic;
         let request = GenericRequest {
             message,
             node: chosen_node(&node)?,

@@ -1,7 +1,9 @@
 //! `p2p.v1.ClusterService`: the cluster as this node sees it. The gateway shows the same.
 
-use super::{NodeContext, caller, events, evict, note};
-use crate::diagnose::cluster as findings;
+use super::{caller, events, evict, note};
+use crate::{diagnose::cluster as findings, local_node::LocalNode};
+use p2p_auth::Auth;
+use p2p_cluster::{enrol::Enrolment, gossip::Gossip};
 use p2p_gossip::engine::{
     MemberView, View, expectations, expectations::Expectations, expected::ExpectedMember,
 };
@@ -13,12 +15,18 @@ use p2p_proto::{
         WhyResponse, cluster_service_server::ClusterService,
     },
 };
+use p2p_transport::shutdown::ShutdownWatch;
 use p2p_types::{NodeId, Role, grant::Grant, unix::unix_now};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct Cluster(pub(super) NodeContext);
+pub(crate) struct Cluster {
+    pub local: LocalNode,
+    pub auth: Arc<Auth>,
+    pub enrolment: Arc<Enrolment>,
+    pub shutdown: ShutdownWatch,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -27,39 +35,39 @@ impl ClusterService for Cluster {
         &self,
         _request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        Ok(Response::new(ListNodesResponse { nodes: members(&self.0) }))
+        Ok(Response::new(ListNodesResponse { nodes: members(&self.local.gossip) }))
     }
 
     async fn get_status(
         &self,
         _request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
-        Ok(Response::new(status(&self.0)))
+        Ok(Response::new(status(&self.local, &self.auth)))
     }
 
     async fn why(&self, request: Request<WhyRequest>) -> Result<Response<WhyResponse>, Status> {
-        let why = events::why(&self.0, &request.into_inner().node_id).await;
+        let why = events::why(&self.local, &request.into_inner().node_id).await;
         why.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     type EventsStream = events::Events;
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<events::Events>, Status> {
-        let events = events::events(&self.0, request.into_inner().follow).await;
+        let events = events::events(&self.local.gossip, &self.shutdown, request.into_inner().follow).await;
         events.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn evict(&self, request: Request<EvictRequest>) -> Result<Response<EvictResponse>, Status> {
         let by = caller(request.extensions())?.principal.clone();
         note(request.extensions(), || format!("node {}", request.get_ref().node_id));
-        let evicted = evict::evict(&self.0, request.into_inner(), &by).await;
+        let evicted = evict::evict(&self.local, &self.enrolment, request.into_inner(), &by).await;
         evicted.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn readmit(&self, request: Request<ReadmitRequest>) -> Result<Response<ReadmitResponse>, Status> {
         let by = caller(request.extensions())?.principal.clone();
         note(request.extensions(), || format!("node {}", request.get_ref().node_id));
-        let readmitted = evict::readmit(&self.0, request.into_inner(), &by).await;
+        let readmitted = evict::readmit(&self.local, request.into_inner(), &by).await;
         readmitted.map(Response::new).map_err(|fault| fault.to_status())
     }
 }
@@ -70,20 +78,20 @@ pub(crate) fn nodes(view: &View) -> Vec<NodeInfo> {
 }
 
 /// [`nodes`], with the relays through which this node reaches them, and with the [`missing`] ones.
-pub(crate) fn members(context: &NodeContext) -> Vec<NodeInfo> {
-    context.gossip.expected_members().with(|expected, view| listed(context, expected, view, |_| true))
+pub(crate) fn members(gossip: &Gossip) -> Vec<NodeInfo> {
+    gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| true))
 }
 
 /// The [`members`] that `view` lacks, and the members of `view` that are `wanted`.
 pub(crate) fn listed(
-    context: &NodeContext,
+    gossip: &Gossip,
     expected: &Expectations,
     view: &View,
     wanted: impl Fn(&MemberView) -> bool,
 ) -> Vec<NodeInfo> {
     let shown = view.members.iter().filter(|(_, member)| wanted(member)).map(|(node, member)| NodeInfo {
-        via: via(context, node, member),
-        local_address: local_address(context, node, member),
+        via: via(gossip, node, member),
+        local_address: local_address(gossip, node, member),
         absent_at: expected.absent_at(node).map(timestamp_ms),
         ..node_info(node, member)
     });
@@ -116,17 +124,17 @@ pub(crate) fn absent<'a>(expected: &'a Expectations, view: &'a View) -> impl Ite
 }
 
 /// The [`absent`] members that count as down or left.
-pub(super) fn missing(context: &NodeContext) -> Vec<NodeInfo> {
-    context.gossip.expected_members().with(|expected, view| listed(context, expected, view, |_| false))
+pub(super) fn missing(gossip: &Gossip) -> Vec<NodeInfo> {
+    gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| false))
 }
 
 /// The relays through which this node reaches a member: none on the same LAN, else its detour, else those that the member
 /// lists.
-pub(super) fn via(context: &NodeContext, node: &NodeId, member: &MemberView) -> Vec<String> {
-    if !local_address(context, node, member).is_empty() {
+pub(super) fn via(gossip: &Gossip, node: &NodeId, member: &MemberView) -> Vec<String> {
+    if !local_address(gossip, node, member).is_empty() {
         return Vec::new();
     }
-    let detour = context.gossip.pool().relays().detours().borrow().get(node).map(ToString::to_string);
+    let detour = gossip.pool().relays().detours().borrow().get(node).map(ToString::to_string);
     match detour {
         Some(relay) => vec![relay],
         None => relays(member),
@@ -134,11 +142,11 @@ pub(super) fn via(context: &NodeContext, node: &NodeId, member: &MemberView) -> 
 }
 
 /// Where this node reaches an outbound-only member directly; empty if it does not.
-pub(super) fn local_address(context: &NodeContext, node: &NodeId, member: &MemberView) -> String {
+pub(super) fn local_address(gossip: &Gossip, node: &NodeId, member: &MemberView) -> String {
     if !member.may_serve() {
         return String::new();
     }
-    context.gossip.pool().relays().on_lan().borrow().get(node).map(ToString::to_string).unwrap_or_default()
+    gossip.pool().relays().on_lan().borrow().get(node).map(ToString::to_string).unwrap_or_default()
 }
 
 /// The relays that a live outbound-only member lists. A member may list anything, so only three valid names are shown.
@@ -186,22 +194,21 @@ pub(super) fn timestamp_ms(unix_ms: u64) -> Timestamp {
 }
 
 /// The state of the cluster in numbers, and its problems.
-pub(crate) fn status(context: &NodeContext) -> ClusterStatus {
-    let view = context.gossip.view().borrow().clone();
-    let unwell = context
-        .gossip
-        .expected_members()
-        .with(|expected, view| listed(context, expected, view, |member| member.state != MemberState::Alive));
+pub(crate) fn status(local: &LocalNode, auth: &Auth) -> ClusterStatus {
+    let view = local.view();
+    let unwell = local.gossip.expected_members().with(|expected, view| {
+        listed(&local.gossip, expected, view, |member| member.state != MemberState::Alive)
+    });
     let count = |state| {
         u32::try_from(unwell.iter().filter(|member| member.state() == state).count()).unwrap_or(u32::MAX)
     };
-    let own = own_problems(context, &view).into_iter().map(|(what, _fix)| what);
+    let own = own_problems(local, auth, &view).into_iter().map(|(what, _fix)| what);
     let alive = view.members.values().filter(|member| member.state == MemberState::Alive);
     let coordinators = alive.clone().filter(|member| member.role() == Role::Coordinator).count();
     let services: BTreeSet<_> = alive.flat_map(|member| member.records.services.keys()).collect();
     ClusterStatus {
-        cluster_id: context.gossip.cluster().to_string(),
-        node_id: context.facts.node.to_string(),
+        cluster_id: local.gossip.cluster().to_string(),
+        node_id: local.id.to_string(),
         alive: u32::try_from(view.count(MemberState::Alive)).unwrap_or(u32::MAX),
         suspect: count(MemberState::Suspect),
         down: count(MemberState::Down),
@@ -213,30 +220,30 @@ pub(crate) fn status(context: &NodeContext) -> ClusterStatus {
 }
 
 /// What this node lacks, each with its fix.
-pub(crate) fn own_problems(context: &NodeContext, view: &View) -> Vec<(String, &'static str)> {
+pub(crate) fn own_problems(local: &LocalNode, auth: &Auth, view: &View) -> Vec<(String, &'static str)> {
     const READ_LOG: &str = "`journalctl -u p2p-node -p warning` on its host has the details";
     let mut problems = Vec::new();
-    if !context.gossip.seeds().is_empty() && view.members.len() <= 1 {
+    if !local.gossip.seeds().is_empty() && view.members.len() <= 1 {
         problems.push((
             "this node has reached none of its coordinator_addresses; see its log for each address"
                 .to_owned(),
             READ_LOG,
         ));
     }
-    if context.revocations.is_incomplete() {
+    if local.revocations.is_incomplete() {
         problems.push((
             "revocations were lost, and no other node has restored them yet: no admin certificate and no access token is accepted here"
                 .to_owned(),
             READ_LOG,
         ));
     }
-    if let Some(why) = context.auth.cluster_policy().awaited() {
+    if let Some(why) = auth.cluster_policy().awaited() {
         problems.push((
             format!("this node refuses calls of user services until it has the cluster's policy: {why}"),
             READ_LOG,
         ));
     }
-    let own = view.members.get(&context.facts.node).map(|own| &own.records.node);
+    let own = view.members.get(&local.id).map(|own| &own.records.node);
     if own.is_some_and(|own| own.outbound_only && own.relays.is_empty()) {
         problems.push((
             "this outbound-only node is connected to no relay, so nodes beyond its LAN cannot reach it".to_owned(),
@@ -246,7 +253,7 @@ pub(crate) fn own_problems(context: &NodeContext, view: &View) -> Vec<(String, &
     }
     if let Some(own) = own
         && let Some(address) = own.addresses.first()
-        && context.gossip.pool().is_undialable()
+        && local.gossip.pool().is_undialable()
     {
         problems.push((
             format!(

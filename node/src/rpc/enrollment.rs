@@ -20,10 +20,10 @@ use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 use tonic::{Extensions, Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct Enrollment {
-    pub(super) enrolment: Arc<Enrolment>,
-    pub(super) rotation: Arc<Rotation>,
-    pub(super) gossip: Gossip,
+pub(crate) struct Enrollment {
+    pub enrolment: Arc<Enrolment>,
+    pub rotation: Arc<Rotation>,
+    pub gossip: Gossip,
 }
 
 impl Enrollment {

@@ -1,7 +1,9 @@
 //! Evidence for and against members, as this node has observed it: for one member, or as a stream.
 
-use super::{NodeContext, cluster::timestamp_ms};
+use super::cluster::timestamp_ms;
+use crate::local_node::LocalNode;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use p2p_cluster::gossip::Gossip;
 use p2p_gossip::engine;
 use p2p_proto::v1::{EventsResponse, Evidence, MemberState, NodeInfo, WhyResponse, events_response::Event};
 use p2p_transport::{
@@ -17,16 +19,17 @@ use tonic::Status;
 pub(super) type Events = BoxStream<'static, Result<EventsResponse, Status>>;
 
 /// Why this node considers a member to be in its present state.
-pub(super) async fn why(context: &NodeContext, name: &str) -> Result<WhyResponse, Fault> {
+pub(super) async fn why(local: &LocalNode, name: &str) -> Result<WhyResponse, Fault> {
     let node: NodeId = name.parse().map_err(|error| {
         Fault::new(Reason::InvalidArgument, format!("{name:?} is not a node id: {error}"))
     })?;
-    if let Some(missing) = super::cluster::missing(context).into_iter().find(|member| member.node_id == name)
+    if let Some(missing) =
+        super::cluster::missing(&local.gossip).into_iter().find(|member| member.node_id == name)
     {
-        return Ok(why_missing(context, missing));
+        return Ok(why_missing(&local.id, missing));
     }
-    let evidence = context.gossip.why(node.clone()).await;
-    let view = context.gossip.view().borrow().clone();
+    let evidence = local.gossip.why(node.clone()).await;
+    let view = local.view();
     let member = view.members.get(&node);
     let (state, since) = if let Some(member) = member {
         (member.state, member.since_unix_ms)
@@ -35,7 +38,7 @@ pub(super) async fn why(context: &NodeContext, name: &str) -> Result<WhyResponse
         (newest.to, newest.unix_ms)
     } else {
         let known = view.members.keys().map(NodeId::as_str);
-        let fault = Fault::new(Reason::NotFound, format!("{} knows no node {name}", context.facts.node));
+        let fault = Fault::new(Reason::NotFound, format!("{} knows no node {name}", local.id));
         return Err(fault.suggesting(suggest::nearest(name, known)));
     };
     Ok(WhyResponse {
@@ -44,18 +47,18 @@ pub(super) async fn why(context: &NodeContext, name: &str) -> Result<WhyResponse
         since: Some(timestamp_ms(since)),
         evicted: member.is_some_and(|member| member.evicted),
         outbound_only: member.is_some_and(|member| member.records.node.outbound_only),
-        via: member.map(|member| super::cluster::via(context, &node, member)).unwrap_or_default(),
+        via: member.map(|member| super::cluster::via(&local.gossip, &node, member)).unwrap_or_default(),
         local_address: member
-            .map(|member| super::cluster::local_address(context, &node, member))
+            .map(|member| super::cluster::local_address(&local.gossip, &node, member))
             .unwrap_or_default(),
-        seen_by: context.facts.node.to_string(),
+        seen_by: local.id.to_string(),
         evidence: evidence.iter().map(|evidence| message(evidence)).collect(),
     })
 }
 
 /// The response for an expected member of which this node has no records.
 fn why_missing(
-    context: &NodeContext,
+    here: &NodeId,
     NodeInfo { node_id, state, last_change, outbound_only, .. }: NodeInfo,
 ) -> WhyResponse {
     let reason = if state == i32::from(MemberState::Left) {
@@ -71,7 +74,7 @@ fn why_missing(
         reason: reason.to_owned(),
         ..Evidence::default()
     }];
-    let seen_by = context.facts.node.to_string();
+    let seen_by = here.to_string();
     WhyResponse {
         node_id,
         state,
@@ -88,8 +91,8 @@ fn why_missing(
 /// # Errors
 ///
 /// If the node is shutting down.
-pub(crate) async fn kept(context: &NodeContext) -> Result<Vec<Evidence>, Fault> {
-    let (kept, _coming) = context.gossip.watch().await.ok_or_else(stopping)?;
+pub(crate) async fn kept(gossip: &Gossip) -> Result<Vec<Evidence>, Fault> {
+    let (kept, _coming) = gossip.watch().await.ok_or_else(stopping)?;
     Ok(kept.iter().map(|evidence| message(evidence)).collect())
 }
 
@@ -98,14 +101,14 @@ fn stopping() -> Fault {
 }
 
 /// The events that this node keeps and, with `follow`, new ones until the caller disconnects or the node stops.
-pub(super) async fn events(context: &NodeContext, follow: bool) -> Result<Events, Fault> {
-    let (kept, coming) = context.gossip.watch().await.ok_or_else(stopping)?;
+pub(super) async fn events(gossip: &Gossip, shutdown: &ShutdownWatch, follow: bool) -> Result<Events, Fault> {
+    let (kept, coming) = gossip.watch().await.ok_or_else(stopping)?;
     let kept = stream::iter(kept).map(|evidence| found(&evidence));
     if !follow {
         return Ok(kept.map(Ok).boxed());
     }
     let stopped = stream::once(async { Err(stopping().to_status()) });
-    Ok(kept.chain(following(coming, context.shutdown.clone())).map(Ok).chain(stopped).boxed())
+    Ok(kept.chain(following(coming, shutdown.clone())).map(Ok).chain(stopped).boxed())
 }
 
 /// The events to come, until gossip ends or the node drains.

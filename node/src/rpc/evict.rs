@@ -1,7 +1,11 @@
 //! Evicts and readmits nodes, at a coordinator.
 
-use super::{NodeContext, coordinator_only};
-use p2p_cluster::gossip::{Receipt, Revoke};
+use super::coordinator_only;
+use crate::local_node::LocalNode;
+use p2p_cluster::{
+    enrol::Enrolment,
+    gossip::{Gossip, Receipt, Revoke},
+};
 use p2p_gossip::engine::View;
 use p2p_identity::PeerCertificate;
 use p2p_proto::v1::{BanChanges, EvictRequest, EvictResponse, MemberState, ReadmitRequest, ReadmitResponse};
@@ -10,21 +14,22 @@ use p2p_types::{NodeId, Principal, Role, suggest};
 
 /// Evicts a node, and waits until all alive members have enforced it.
 pub(super) async fn evict(
-    context: &NodeContext,
+    local: &LocalNode,
+    enrolment: &Enrolment,
     request: EvictRequest,
     by: &Principal,
 ) -> Result<EvictResponse, Fault> {
-    coordinator_only(context)?;
+    coordinator_only(local)?;
     let node = node_id(&request.node_id)?;
-    if node == context.facts.node {
+    if node == local.id {
         return Err(Fault::new(
             Reason::InvalidArgument,
             format!("{node} is this coordinator itself; evict it through another one, or stop it"),
         ));
     }
-    let view = context.gossip.view().borrow().clone();
+    let view = local.view();
     let is_known =
-        view.members.contains_key(&node) || context.gossip.expected_members().absent().contains_key(&node);
+        view.members.contains_key(&node) || local.gossip.expected_members().absent().contains_key(&node);
     if !request.unknown_too && !is_known {
         return Err(Fault::new(
             Reason::NotFound,
@@ -34,15 +39,15 @@ pub(super) async fn evict(
             ),
         ));
     }
-    let already = context.revocations.is_evicted(&node);
+    let already = local.revocations.is_evicted(&node);
     let banned_with = dependants(&view, &node);
-    let may_hold_root = may_hold_root(context, &view, &node);
-    let (receipt, ban_changes) = announce(context, &node, Statement::Evict, &banned_with).await?;
+    let may_hold_root = may_hold_root(enrolment, &view, &node);
+    let (receipt, ban_changes) = announce(&local.gossip, &node, Statement::Evict, &banned_with).await?;
     // The statements of an evicted coordinator do not count.
-    if !context.revocations.is_evicted(&node) {
+    if !local.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
-            format!("{} cannot evict {node}: it is evicted itself", context.facts.node),
+            format!("{} cannot evict {node}: it is evicted itself", local.id),
         ));
     }
     tracing::info!(member = %node, %by, enforced = receipt.enforced, nodes = receipt.nodes, "node evicted");
@@ -77,8 +82,8 @@ pub(super) fn dependants(view: &View, coordinator: &NodeId) -> Vec<NodeId> {
 
 /// Whether `node` may hold the key of a root: it is a coordinator whose certificate the root has issued directly, and this
 /// node does not hold that key. The first certificate of a coordinator that joined looks the same.
-fn may_hold_root(context: &NodeContext, view: &View, node: &NodeId) -> bool {
-    if context.enrolment.holds_root() {
+fn may_hold_root(enrolment: &Enrolment, view: &View, node: &NodeId) -> bool {
+    if enrolment.holds_root() {
         return false;
     }
     let Some(member) = view.members.get(node) else { return false };
@@ -87,23 +92,23 @@ fn may_hold_root(context: &NodeContext, view: &View, node: &NodeId) -> bool {
 
 /// Readmits an evicted node.
 pub(super) async fn readmit(
-    context: &NodeContext,
+    local: &LocalNode,
     request: ReadmitRequest,
     by: &Principal,
 ) -> Result<ReadmitResponse, Fault> {
-    coordinator_only(context)?;
+    coordinator_only(local)?;
     let node = node_id(&request.node_id)?;
-    if !context.revocations.is_evicted(&node) {
+    if !local.revocations.is_evicted(&node) {
         // The limit applies only to tokens and subjects; evicted nodes are always listed.
-        let evicted = context.revocations.list(0).nodes;
+        let evicted = local.revocations.list(0).nodes;
         let hint = meant(&node, &evicted);
         return Err(Fault::new(Reason::NotFound, format!("node {node} is not evicted{hint}")));
     }
-    let (receipt, ban_changes) = announce(context, &node, Statement::Readmit, &[]).await?;
-    if context.revocations.is_evicted(&node) {
+    let (receipt, ban_changes) = announce(&local.gossip, &node, Statement::Readmit, &[]).await?;
+    if local.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
-            format!("{} cannot readmit {node}: it is evicted itself", context.facts.node),
+            format!("{} cannot readmit {node}: it is evicted itself", local.id),
         ));
     }
     tracing::info!(member = %node, %by, "node readmitted");
@@ -124,22 +129,22 @@ enum Statement {
 
 /// Publishes the eviction or readmission, and waits for all other members to enforce it, except those `banned_with` the node.
 async fn announce(
-    context: &NodeContext,
+    gossip: &Gossip,
     node: &NodeId,
     statement: Statement,
     banned_with: &[NodeId],
 ) -> Result<(Receipt, BanChanges), Fault> {
     let readmit = statement == Statement::Readmit;
-    let before = context.gossip.bans().await?;
+    let before = gossip.bans().await?;
     let segments =
-        context.gossip.revoke_and_notify(Revoke::Node { node: node.clone(), readmit }, banned_with).await?;
-    let closed = context.gossip.closed_here().await?;
-    let changes = context.gossip.bans().await?.changes(&before, node);
+        gossip.revoke_and_notify(Revoke::Node { node: node.clone(), readmit }, banned_with).await?;
+    let closed = gossip.closed_here().await?;
+    let changes = gossip.bans().await?.changes(&before, node);
     if changes != BanChanges::default() {
         tracing::warn!(member = %node, ?changes, "the bans of other nodes have changed with this one's");
     }
     let but = banned_with.iter().chain([node]).cloned().collect();
-    Ok((context.gossip.enforce_everywhere(&segments, &but, closed).await, changes))
+    Ok((gossip.enforce_everywhere(&segments, &but, closed).await, changes))
 }
 
 pub(super) fn node_id(text: &str) -> Result<NodeId, Fault> {

@@ -1,24 +1,28 @@
 //! `p2p.v1.TokenExchangeService`: issues access tokens to the holders of ID tokens.
 
-use super::{NodeContext, auth::AccessTokens, caller, coordinator_only, note_made};
+use super::{auth::AccessTokens, caller, coordinator_only, note_made};
 use p2p_auth::{
     audit::AuditNote,
     exchange::{Claims, IdTokenVerifier, VerifyError, find_rule},
     token::{Delegation, NewAccessToken},
 };
+use p2p_config::Running;
 use p2p_identity::UnixTime;
 use p2p_proto::v1::{
     AccessTokenInfo, ExchangeTokenRequest, IssueTokenResponse,
     token_exchange_service_server::TokenExchangeService,
 };
+use p2p_proxy::limit::Limits;
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::log::Throttle;
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 use tonic::{Extensions, Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct TokenExchange {
-    context: NodeContext,
+pub(crate) struct TokenExchange {
+    tokens: AccessTokens,
+    limits: Arc<Limits>,
+    running: Running,
     verifier: IdTokenVerifier,
     refusal_lines: Throttle,
 }
@@ -43,8 +47,8 @@ impl TokenExchangeService for TokenExchange {
 }
 
 impl TokenExchange {
-    pub(super) fn new(context: NodeContext) -> Self {
-        Self { context, verifier: IdTokenVerifier::default(), refusal_lines: Throttle::new() }
+    pub(crate) fn new(tokens: AccessTokens, limits: Arc<Limits>, running: Running) -> Self {
+        Self { tokens, limits, running, verifier: IdTokenVerifier::default(), refusal_lines: Throttle::new() }
     }
 
     async fn exchange(
@@ -53,17 +57,16 @@ impl TokenExchange {
         address: IpAddr,
         extensions: &Extensions,
     ) -> Result<IssueTokenResponse, Fault> {
-        coordinator_only(&self.context)?;
-        self.context.limits.failures().admit_token(address)?;
+        coordinator_only(&self.tokens.local)?;
+        self.limits.failures().admit_token(address)?;
         let claims = self.verify(&request.id_token, address).await?;
         if let Some(note) = extensions.get::<AuditNote>() {
             note.set_claims(claims.for_audit());
         }
         let new = self.token_for(&claims, &request.audience, address)?;
         super::note(extensions, || format!("subject {}, scope {}", new.subject, new.scope));
-        let issued = AccessTokens(self.context.clone())
-            .sign(&new, Delegation::default(), &claims.to_string(), UnixTime::now())
-            .await?;
+        let issued =
+            self.tokens.sign(&new, Delegation::default(), &claims.to_string(), UnixTime::now()).await?;
         if let Some(AccessTokenInfo { jti, expires_at: Some(end), .. }) = &issued.info {
             note_made(extensions, &format!("token {jti}, expires {end}"));
         }
@@ -71,7 +74,7 @@ impl TokenExchange {
     }
 
     async fn verify(&self, id_token: &str, address: IpAddr) -> Result<Claims, Fault> {
-        let rules = self.context.running.in_force().token_exchange;
+        let rules = self.running.in_force().token_exchange;
         let error = match self.verifier.verify(id_token, &rules).await {
             Ok(claims) => return Ok(claims),
             Err(error) => error,
@@ -96,17 +99,17 @@ impl TokenExchange {
     /// Counts `fault` as a failed authentication, like a bad access token. Beyond the budget of `address`, the caller is
     /// refused as rate-limited instead.
     fn count_failure(&self, address: IpAddr, fault: Fault) -> Fault {
-        let failures = self.context.limits.failures();
+        let failures = self.limits.failures();
         let budget = failures.check_budget(address);
         failures.record_token(address);
-        self.context.auth.count_refused_id_token();
+        self.tokens.auth.count_refused_id_token();
         budget.err().unwrap_or(fault)
     }
 
     /// The access token that the rules give to the holder of `claims`. Reads the rules again, because a reload may
     /// have removed one while the issuer's keys were fetched.
     fn token_for(&self, claims: &Claims, audience: &str, address: IpAddr) -> Result<NewAccessToken, Fault> {
-        let rules = self.context.running.in_force().token_exchange;
+        let rules = self.running.in_force().token_exchange;
         let audience = if audience.is_empty() { None } else { Some(audience) };
         match find_rule(&rules, claims, audience) {
             Ok(rule) => Ok(NewAccessToken {

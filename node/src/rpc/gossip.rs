@@ -6,7 +6,7 @@ use p2p_proto::v1::{EnforceReceipt, GossipFrame, gossip_service_server::GossipSe
 use tonic::{Request, Response, Status, Streaming};
 
 #[derive(Debug)]
-pub(super) struct GossipFrames(pub(super) Gossip);
+pub(crate) struct GossipFrames(pub Gossip);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

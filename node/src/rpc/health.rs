@@ -23,9 +23,9 @@ const LIST_LIMIT: usize = 4_096;
 const RESTART_POLL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
-pub(super) struct Health {
-    pub(super) registry: Arc<Registry>,
-    pub(super) shutdown: ShutdownWatch,
+pub(crate) struct Health {
+    pub registry: Arc<Registry>,
+    pub shutdown: ShutdownWatch,
 }
 
 fn status(up: bool) -> ServingStatus {

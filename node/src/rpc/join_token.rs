@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct JoinTokens(pub(super) Arc<Enrolment>);
+pub(crate) struct JoinTokens(pub Arc<Enrolment>);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

@@ -7,10 +7,10 @@ use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status};
 
 /// Maximum size of a request, in bytes.
-pub(super) const REQUEST_MAX: usize = 1024;
+pub(crate) const REQUEST_MAX: usize = 1024;
 
 #[derive(Debug)]
-pub(super) struct Links(pub(super) Arc<PeerPool>);
+pub(crate) struct Links(pub Arc<PeerPool>);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
 #[derive(Debug)]
-pub(super) struct PeerCalls(pub(super) Arc<Streams>);
+pub(crate) struct PeerCalls(pub Arc<Streams>);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status, codegen::BoxStream};
 
 /// Maximum size of a request, in bytes.
-pub(super) const REQUEST_MAX: usize = 64 * 1024;
+pub(crate) const REQUEST_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Tickets(pub(super) Arc<Router>);
+pub(crate) struct Tickets(pub Arc<Router>);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

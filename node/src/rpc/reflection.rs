@@ -38,10 +38,10 @@ const NAMING_TIMEOUT: Duration = Duration::from_secs(1);
 const AT_ONCE: usize = 4;
 
 #[derive(Clone, Debug)]
-pub(super) struct Reflection {
-    pub(super) router: Arc<Router>,
-    pub(super) registry: Arc<Registry>,
-    pub(super) auth: Arc<Auth>,
+pub(crate) struct Reflection {
+    pub router: Arc<Router>,
+    pub registry: Arc<Registry>,
+    pub auth: Arc<Auth>,
 }
 
 /// The services that one caller may see.

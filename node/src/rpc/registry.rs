@@ -1,11 +1,15 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
 use super::{
-    NodeContext, caller, coordinator_only, from_coordinator, from_root_coordinator, note, note_made,
-    permit::Permitted, reflection::may_see, root_coordinator_only, services,
+    caller, coordinator_only, from_coordinator, from_root_coordinator, note, note_made,
+    permit::Permitted,
+    reflection::may_see,
+    root_coordinator_only,
+    services::{self, DeployLeases, UserServices},
 };
-use crate::server::stack::namespace;
-use p2p_auth::{Access, Caller};
+use crate::{local_node::LocalNode, server::stack::namespace};
+use p2p_auth::{Access, Auth, Caller};
+use p2p_config::Running;
 use p2p_proto::v1::{
     CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
     DeregisterServiceRequest, DeregisterServiceResponse, EndStreamsRequest, EndStreamsResponse,
@@ -15,9 +19,12 @@ use p2p_proto::v1::{
     RegisterWithSettingsRequest, ServiceState, SetServiceStateRequest, SetServiceStateResponse,
     registry_service_client::RegistryServiceClient, registry_service_server::RegistryService,
 };
-use p2p_proxy::registry::{Method, Registry};
+use p2p_proxy::{
+    registry::{Method, Registry},
+    router::Router,
+};
 use p2p_transport::error::{Fault, Reason};
-use p2p_types::{NodeId, Principal, Role, suggest};
+use p2p_types::{NodeId, Principal, suggest};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -26,7 +33,15 @@ const GET_DESCRIPTORS: &str = "p2p.v1.RegistryService/GetDescriptors";
 const LEASE_RESPONSE_MAX: usize = 16 << 20;
 
 #[derive(Debug)]
-pub(super) struct Methods(pub(super) NodeContext);
+pub(crate) struct Methods {
+    pub local: LocalNode,
+    pub registry: Arc<Registry>,
+    pub router: Arc<Router>,
+    pub auth: Arc<Auth>,
+    pub running: Running,
+    pub services: UserServices,
+    pub leases: DeployLeases,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -35,7 +50,7 @@ impl RegistryService for Methods {
         &self,
         _request: Request<ListMethodsRequest>,
     ) -> Result<Response<ListMethodsResponse>, Status> {
-        let registry = &self.0.registry;
+        let registry = &self.registry;
         let table = registry.table();
         let mut methods: Vec<_> = table.methods.values().map(|method| method.row(registry.node())).collect();
         methods.sort_by(|a, b| a.path.cmp(&b.path));
@@ -49,18 +64,18 @@ impl RegistryService for Methods {
         let caller = caller(request.extensions())?;
         let forwarded = caller.forwarded_by.is_some();
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
-        namespace::confine(&self.0.registry, namespace::of(request.metadata().as_ref()).as_ref(), &service)
+        namespace::confine(&self.registry, namespace::of(request.metadata().as_ref()).as_ref(), &service)
             .map_err(|fault| fault.to_status())?;
         let method = request.into_inner().method;
         self.may_read(&caller, &service).map_err(|fault| fault.to_status())?;
-        let method = method_of(&self.0.registry, &service, &method);
+        let method = method_of(&self.registry, &service, &method);
         let method = method.map_err(|fault| fault.to_status())?;
         // A forwarded request is answered only from this node's own services.
         if forwarded && !method.is_here() {
             let fault = Fault::new(Reason::NotProvided, format!("this node does not provide {service}"));
             return Err(fault.to_status());
         }
-        let schema = self.0.router.schema(&method).await.map_err(|fault| fault.to_status())?;
+        let schema = self.router.schema(&method).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(GetDescriptorsResponse { file_descriptor_set: schema.encoded().clone() }))
     }
 
@@ -68,7 +83,7 @@ impl RegistryService for Methods {
         &self,
         _request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        Ok(Response::new(ListServicesResponse { services: services::list(&self.0) }))
+        Ok(Response::new(ListServicesResponse { services: self.services.list() }))
     }
 
     async fn register_service(
@@ -116,10 +131,10 @@ impl RegistryService for Methods {
             if settings.namespace.is_empty() { String::new() } else { format!("{}.", settings.namespace) };
         note(&extensions, || format!("service {prefix}{}", registration.name));
         if settings.client_certificate.is_some() {
-            self.0.auth.authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
+            self.auth.authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
         }
         let address = settings.upstream.clone();
-        let registered = services::register(&self.0, registration, actor(&caller))
+        let registered = services::register(&self.services, &self.running, registration, actor(&caller))
             .await
             .map_err(|fault| fault.to_status())?;
         note_made(&extensions, &format!("upstream {address}"));
@@ -132,7 +147,7 @@ impl RegistryService for Methods {
     ) -> Result<Response<DeregisterServiceResponse>, Status> {
         note(request.extensions(), || format!("service {}", request.get_ref().name));
         let by = actor(&*caller(request.extensions())?);
-        let deregistered = services::deregister(&self.0, &request.into_inner().name, by).await;
+        let deregistered = self.services.deregister(&request.into_inner().name, by).await;
         deregistered.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -141,7 +156,7 @@ impl RegistryService for Methods {
         request: Request<CheckDrainRequest>,
     ) -> Result<Response<CheckDrainResponse>, Status> {
         let request = Permitted::check(request)?;
-        services::check_drain(&self.0, &request).map(Response::new).map_err(|fault| fault.to_status())
+        services::check_drain(&self.router, &request).map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn end_streams(
@@ -150,7 +165,7 @@ impl RegistryService for Methods {
     ) -> Result<Response<EndStreamsResponse>, Status> {
         note(request.extensions(), || format!("service {}", request.get_ref().name));
         let request = Permitted::check(request)?;
-        let ended = services::end_streams(&self.0, &request).map_err(|fault| fault.to_status())?;
+        let ended = self.services.end_streams(&request).map_err(|fault| fault.to_status())?;
         Ok(Response::new(EndStreamsResponse { ended }))
     }
 
@@ -161,14 +176,14 @@ impl RegistryService for Methods {
         let request = Permitted::check(request)?;
         let node_id = &request.message().node_id;
         if node_id.is_empty() {
-            let response = services::lease(&self.0, &request, actor(&caller)).await;
+            let response = self.leases.act(&request, actor(&caller)).await;
             return response.map(Response::new).map_err(|fault| fault.to_status());
         }
-        self.0.auth.authorize_remote_deploy(&caller).map_err(|fault| fault.to_status())?;
-        coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
+        self.auth.authorize_remote_deploy(&caller).map_err(|fault| fault.to_status())?;
+        coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         let node = self.member(node_id).map_err(|fault| fault.to_status())?;
-        if node == self.0.facts.node {
-            let response = services::lease(&self.0, &request, actor(&caller)).await;
+        if node == self.local.id {
+            let response = self.leases.act(&request, actor(&caller)).await;
             return response.map(Response::new).map_err(|fault| fault.to_status());
         }
         self.lease_at(&node, request.message(), actor(&caller)).await.map(Response::new)
@@ -180,7 +195,7 @@ impl RegistryService for Methods {
         from_coordinator(request.extensions())?;
         let by = actor(&*caller(request.extensions())?);
         let request = Permitted::check(request)?;
-        services::lease(&self.0, &request, by).await.map(Response::new).map_err(|fault| fault.to_status())
+        self.leases.act(&request, by).await.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn control_service(
@@ -192,7 +207,7 @@ impl RegistryService for Methods {
         // A token is checked here, because the member will see only this node as its caller.
         let request = Permitted::check(request)?;
         let node_id = &request.message().node_id;
-        let is_own = self.0.facts.role == Role::Coordinator && node_id == self.0.facts.node.as_str();
+        let is_own = self.local.is_coordinator() && node_id == self.local.id.as_str();
         if is_own {
             return self
                 .control_here(&request, by)
@@ -200,9 +215,10 @@ impl RegistryService for Methods {
                 .map(Response::new)
                 .map_err(|fault| fault.to_status());
         }
-        root_coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
+        root_coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         let node = self.member(node_id).map_err(|fault| fault.to_status())?;
-        let mut member = RegistryServiceClient::new(super::members::connect(&self.0.gossip, &node).await?);
+        let mut member =
+            RegistryServiceClient::new(super::members::connect(&self.local.gossip, &node).await?);
         let response = member.control_node_service(request.message().clone()).await?;
         // The member's log can name only this coordinator.
         let message = request.message();
@@ -221,7 +237,7 @@ impl RegistryService for Methods {
         from_root_coordinator(request.extensions())?;
         let by = actor(&*caller(request.extensions())?);
         let request = Permitted::check(request)?;
-        let response = services::control(&self.0, &request, by).await.map_err(|fault| fault.to_status())?;
+        let response = self.services.control(&request, by).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(response))
     }
 
@@ -235,7 +251,7 @@ impl RegistryService for Methods {
         });
         let by = actor(&*caller(request.extensions())?);
         let request = Permitted::check(request)?;
-        let service = services::set_state(&self.0, &request, by).await.map_err(|fault| fault.to_status())?;
+        let service = self.services.set_state(&request, by).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(SetServiceStateResponse { service: Some(service) }))
     }
 }
@@ -268,7 +284,7 @@ impl Methods {
         request: &LeaseRequest,
         by: String,
     ) -> Result<LeaseResponse, Status> {
-        let mut member = RegistryServiceClient::new(super::members::connect(&self.0.gossip, node).await?)
+        let mut member = RegistryServiceClient::new(super::members::connect(&self.local.gossip, node).await?)
             .max_decoding_message_size(LEASE_RESPONSE_MAX);
         let response = member.node_lease(request.clone()).await?.into_inner();
         // The member's log can name only this coordinator.
@@ -284,14 +300,14 @@ impl Methods {
         request: &Permitted<ControlServiceRequest>,
         by: String,
     ) -> Result<ControlServiceResponse, Fault> {
-        coordinator_only(&self.0)?;
+        coordinator_only(&self.local)?;
         self.member(&request.message().node_id)?;
-        services::control(&self.0, request, by).await
+        self.services.control(request, by).await
     }
 
     fn member(&self, node_id: &str) -> Result<NodeId, Fault> {
         if let Ok(node) = node_id.parse::<NodeId>()
-            && self.0.gossip.view().borrow().members.contains_key(&node)
+            && self.local.gossip.view().borrow().members.contains_key(&node)
         {
             return Ok(node);
         }
@@ -301,7 +317,7 @@ impl Methods {
     /// Members may read every schema. A token may read that of a service if its scope includes one of the service's methods:
     /// without it, callers that have no .proto file could not use the token. Likewise for a workload.
     fn may_read(&self, caller: &Caller, service: &str) -> Result<(), Fault> {
-        let NodeContext { registry, auth, .. } = &self.0;
+        let Self { registry, auth, .. } = self;
         let may_call = match caller.token() {
             Some(token) => token.scope.reaches(service),
             None => {

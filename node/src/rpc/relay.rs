@@ -1,7 +1,8 @@
 //! `p2p.v1.RelayService`: tunnels between members.
 
-use super::{NodeContext, calling_node};
+use super::calling_node;
 use futures_util::{StreamExt as _, stream::BoxStream};
+use p2p_config::Config;
 use p2p_peer::{
     PeerPool,
     relay::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO, received},
@@ -18,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 #[derive(Debug)]
-pub(super) struct Relay {
+pub(crate) struct Relay {
     node: NodeId,
     pool: Arc<PeerPool>,
     shutdown: ShutdownWatch,
@@ -26,14 +27,8 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) fn new(context: &NodeContext) -> Self {
-        let config = context.running.in_force();
-        Self {
-            node: context.facts.node.clone(),
-            pool: context.gossip.pool().clone(),
-            shutdown: context.shutdown.clone(),
-            enabled: config.relay_enabled && !config.outbound_only,
-        }
+    pub(crate) fn new(node: NodeId, pool: Arc<PeerPool>, shutdown: ShutdownWatch, config: &Config) -> Self {
+        Self { node, pool, shutdown, enabled: config.relay_enabled && !config.outbound_only }
     }
 
     fn check_enabled(&self) -> Result<(), Status> {

@@ -1,7 +1,8 @@
 //! Revokes access tokens, at a coordinator, and lists revocations, anywhere.
 
-use super::{NodeContext, coordinator_only};
-use p2p_auth::token::{LEEWAY, TokenRefusal, issuer::MAX_TTL};
+use super::coordinator_only;
+use crate::local_node::LocalNode;
+use p2p_auth::token::{LEEWAY, TokenRefusal, Verifier, issuer::MAX_TTL};
 use p2p_cluster::gossip::Revoke;
 use p2p_gossip::revocation::EXPIRY_GRACE;
 use p2p_identity::UnixTime;
@@ -25,24 +26,25 @@ const MAX_JTI_LEN: usize = 64;
 
 /// Revokes what the request names.
 pub(super) async fn revoke(
-    context: &NodeContext,
+    local: &LocalNode,
+    verifier: &Verifier,
     request: RevokeTokenRequest,
     by: &Principal,
 ) -> Result<RevokeTokenResponse, Fault> {
-    coordinator_only(context)?;
-    let entry = entry(context, request, UnixTime::now())?;
+    coordinator_only(local)?;
+    let entry = entry(verifier, request, UnixTime::now())?;
     let info = info(&entry);
-    context.gossip.revoke(Revoke::Entry(entry)).await?;
+    local.gossip.revoke(Revoke::Entry(entry)).await?;
     tracing::info!(kind = info.kind, name = info.name, %by, "revoked");
     Ok(RevokeTokenResponse { revocation: Some(info) })
 }
 
 /// What is to be revoked, for the audit log. A token that was passed in full is named by its id.
-pub(super) fn named(context: &NodeContext, request: &RevokeTokenRequest) -> String {
+pub(super) fn named(verifier: &Verifier, request: &RevokeTokenRequest) -> String {
     match &request.what {
         None => "nothing".to_owned(),
         Some(Asked::Jti(jti)) => format!("token {jti}"),
-        Some(Asked::Token(token)) => match id_of(context, token, UnixTime::now()) {
+        Some(Asked::Token(token)) => match id_of(verifier, token, UnixTime::now()) {
             Ok((jti, _)) => format!("token {jti}"),
             Err(_refusal) => "a token that is not accepted".to_owned(),
         },
@@ -51,8 +53,8 @@ pub(super) fn named(context: &NodeContext, request: &RevokeTokenRequest) -> Stri
 }
 
 /// The id and the expiry of a valid token, also if it is revoked already: its signature was checked before that.
-fn id_of(context: &NodeContext, token: &str, now: UnixTime) -> Result<(String, u64), TokenRefusal> {
-    match context.auth.verifier().verify(token, now) {
+fn id_of(verifier: &Verifier, token: &str, now: UnixTime) -> Result<(String, u64), TokenRefusal> {
+    match verifier.verify(token, now) {
         Ok(token) => Ok((token.holder.jti.to_string(), token.expires_at)),
         Err(TokenRefusal::Revoked) => p2p_auth::token::claimed_id(token).ok_or(TokenRefusal::Revoked),
         Err(refusal) => Err(refusal),
@@ -60,7 +62,7 @@ fn id_of(context: &NodeContext, token: &str, now: UnixTime) -> Result<(String, u
 }
 
 /// Checks the request, and builds its log entry, which expires only after all tokens that it covers.
-fn entry(context: &NodeContext, request: RevokeTokenRequest, now: UnixTime) -> Result<Revocation, Fault> {
+fn entry(verifier: &Verifier, request: RevokeTokenRequest, now: UnixTime) -> Result<Revocation, Fault> {
     let invalid = |why: String| Fault::new(Reason::InvalidArgument, why);
     // No existing token lives longer. The store keeps the entry for some minutes more.
     let longest = now.as_secs() + MAX_TTL.as_secs() + LEEWAY;
@@ -75,7 +77,7 @@ fn entry(context: &NodeContext, request: RevokeTokenRequest, now: UnixTime) -> R
             Ok(Revocation { expires_at: longest, what: Some(What::Token(jti)) })
         }
         Some(Asked::Token(token)) => {
-            let (jti, expires_at) = id_of(context, &token, now)
+            let (jti, expires_at) = id_of(verifier, &token, now)
                 .map_err(|refusal| invalid(format!("nothing to revoke: {refusal}")))?;
             Ok(Revocation { expires_at: expires_at + LEEWAY, what: Some(What::Token(jti)) })
         }
@@ -93,15 +95,15 @@ fn entry(context: &NodeContext, request: RevokeTokenRequest, now: UnixTime) -> R
 }
 
 /// The revocations that this node enforces.
-pub(super) fn list(context: &NodeContext) -> ListRevocationsResponse {
-    let listed = context.revocations.list(LIST_LIMIT);
+pub(super) fn list(local: &LocalNode) -> ListRevocationsResponse {
+    let listed = local.revocations.list(LIST_LIMIT);
     let tokens = listed.tokens.into_iter().map(|(id, expires_at)| row("token", id, 0, expires_at));
     let subjects = listed
         .subjects
         .into_iter()
         .map(|(name, before, expires_at)| row("subject", name, before, expires_at));
     let nodes = listed.nodes.into_iter().map(|node| row("node", node.to_string(), 0, 0));
-    let admins = context.gossip.pool().identity().bans().revoked_admins();
+    let admins = local.gossip.pool().identity().bans().revoked_admins();
     let admins = admins.iter().map(|(name, before)| row("admin", name.to_string(), *before, 0));
     ListRevocationsResponse {
         revocations: tokens.chain(subjects).chain(nodes).chain(admins).collect(),

@@ -7,7 +7,7 @@ use p2p_proto::v1::{CertificateProof, session_service_server::SessionService};
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct Sessions(pub(super) Gossip);
+pub(crate) struct Sessions(pub Gossip);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

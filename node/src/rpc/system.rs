@@ -1,7 +1,9 @@
 //! `p2p.v1.SystemService`: facts about this node, and its settings.
 
-use super::{NodeContext, note, settings};
-use crate::diagnose::node::{Connections, Examined, examine};
+use super::{note, settings};
+use crate::diagnose::node::{Connections, Examiner};
+use p2p_cluster::gossip::Gossip;
+use p2p_config::Running;
 use p2p_proto::{
     NEW_CONNECTIONS, Timestamp,
     v1::{
@@ -10,6 +12,7 @@ use p2p_proto::{
         ReloadResponse, system_service_server::SystemService,
     },
 };
+use p2p_proxy::registry::Registry;
 use p2p_transport::error::Fault;
 use p2p_types::{ClusterId, Epoch, NodeId, Role, lock};
 use std::{
@@ -46,19 +49,29 @@ struct Readings {
     taken: Option<Instant>,
 }
 
-pub(super) struct System {
-    context: NodeContext,
+pub(crate) struct System {
+    facts: NodeFacts,
+    gossip: Gossip,
+    registry: Arc<Registry>,
+    running: Running,
+    examiner: Examiner,
     readings: Arc<Mutex<Readings>>,
 }
 
 impl System {
-    pub(super) fn new(context: NodeContext) -> Self {
-        Self { context, readings: Arc::default() }
+    pub(crate) fn new(
+        facts: NodeFacts,
+        gossip: Gossip,
+        registry: Arc<Registry>,
+        running: Running,
+        examiner: Examiner,
+    ) -> Self {
+        Self { facts, gossip, registry, running, examiner, readings: Arc::default() }
     }
 
     fn traffic(&self) -> NodeTraffic {
-        let calls = self.context.registry.calls();
-        let gossip = self.context.gossip.cost();
+        let calls = self.registry.calls();
+        let gossip = self.gossip.cost();
         NodeTraffic {
             calls: calls.ended,
             calls_failed: calls.failed,
@@ -75,11 +88,11 @@ impl System {
 impl SystemService for System {
     async fn echo(&self, request: Request<EchoRequest>) -> Result<Response<EchoResponse>, Status> {
         let message = request.into_inner().message;
-        Ok(Response::new(EchoResponse { message, node_id: self.context.facts.node.to_string() }))
+        Ok(Response::new(EchoResponse { message, node_id: self.facts.node.to_string() }))
     }
 
     async fn get_info(&self, _request: Request<GetInfoRequest>) -> Result<Response<GetInfoResponse>, Status> {
-        let facts = &self.context.facts;
+        let facts = &self.facts;
         Ok(Response::new(GetInfoResponse {
             node_id: facts.node.to_string(),
             cluster_id: facts.cluster.to_string(),
@@ -100,7 +113,7 @@ impl SystemService for System {
         _request: Request<GetMetricsRequest>,
     ) -> Result<Response<GetMetricsResponse>, Status> {
         let readings = self.readings.clone();
-        let started = self.context.facts.started_at;
+        let started = self.facts.started_at;
         // Reads /proc.
         let read = tokio::task::spawn_blocking(move || read(&readings, started)).await;
         let response = read.map_err(Fault::internal).and_then(|response| response.map_err(Fault::internal));
@@ -109,40 +122,24 @@ impl SystemService for System {
     }
 
     async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineResponse>, Status> {
-        let context = &self.context;
-        let examined = Examined {
-            node: &context.facts.node,
-            role: context.facts.role,
-            running: &context.running,
-            gossip: &context.gossip,
-            revocations: &context.revocations,
-        };
         let connections = if request.metadata().contains_key(NEW_CONNECTIONS) {
             Connections::New
         } else {
             Connections::Pooled
         };
-        let mut response = examine(connections, examined).await;
-        response.findings.extend(crate::diagnose::node::policy::findings(context));
-        response.findings.extend(crate::diagnose::node::policy::odd_callers(context));
-        response.findings.extend(crate::diagnose::node::root::findings(context));
-        response.findings.extend(
-            context.enrolment.refused_renewals().into_iter().map(crate::diagnose::node::refused_renewal),
-        );
-        Ok(Response::new(response))
+        Ok(Response::new(self.examiner.examine(connections).await))
     }
 
     async fn get_config(
         &self,
         _request: Request<GetConfigRequest>,
     ) -> Result<Response<GetConfigResponse>, Status> {
-        settings::in_force(&self.context.running).map(Response::new).map_err(|fault| fault.to_status())
+        settings::in_force(&self.running).map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn reload(&self, request: Request<ReloadRequest>) -> Result<Response<ReloadResponse>, Status> {
         let dry_run = request.get_ref().dry_run;
-        let response =
-            settings::reload(&self.context.running, dry_run).await.map_err(|fault| fault.to_status())?;
+        let response = settings::reload(&self.running, dry_run).await.map_err(|fault| fault.to_status())?;
         note(request.extensions(), || settings::outcome(&response, dry_run));
         Ok(Response::new(response))
     }

@@ -1,13 +1,17 @@
 //! `p2p.v1.TrustService`: lost hosts, admins who have left, and superseded keys.
 
 use super::{
-    NodeContext, caller, coordinator_only,
+    caller, coordinator_only,
     evict::{dependants, meant, names, node_id},
     members, note,
 };
+use crate::local_node::LocalNode;
 use futures_util::future::try_join_all;
 use p2p_auth::check_acts_for_admins;
-use p2p_cluster::gossip::{Receipt, Revoke};
+use p2p_cluster::{
+    enrol::Enrolment,
+    gossip::{Gossip, Receipt, Revoke},
+};
 use p2p_gossip::revocation::{MAX_ENTRIES, Notice};
 use p2p_identity::UnixTime;
 use p2p_proto::v1::{
@@ -20,6 +24,7 @@ use p2p_transport::error::{Fault, Reason};
 use p2p_types::{Epoch, NodeId, Principal};
 use std::{
     collections::BTreeSet,
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tonic::{Request, Response, Status};
@@ -28,7 +33,10 @@ use tonic::{Request, Response, Status};
 const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug)]
-pub(super) struct Trust(pub(super) NodeContext);
+pub(crate) struct Trust {
+    pub local: LocalNode,
+    pub enrolment: Arc<Enrolment>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -39,7 +47,7 @@ impl TrustService for Trust {
     ) -> Result<Response<ForgetNodeResponse>, Status> {
         let node = &request.get_ref().node_id;
         note(request.extensions(), || format!("node {node}"));
-        respond(forget(&self.0, node, &caller(request.extensions())?.principal).await)
+        respond(forget(&self.local, &self.enrolment, node, &caller(request.extensions())?.principal).await)
     }
 
     async fn keep_bans(
@@ -48,7 +56,7 @@ impl TrustService for Trust {
     ) -> Result<Response<KeepBansResponse>, Status> {
         let KeepBansRequest { node_id, dry_run, .. } = request.get_ref();
         note(request.extensions(), || format!("node {node_id}{}", if *dry_run { ", dry run" } else { "" }));
-        respond(keep_bans(&self.0, node_id, *dry_run).await)
+        respond(keep_bans(&self.local, node_id, *dry_run).await)
     }
 
     async fn revoke_admin(
@@ -57,15 +65,15 @@ impl TrustService for Trust {
     ) -> Result<Response<RevokeAdminResponse>, Status> {
         let name = &request.get_ref().name;
         note(request.extensions(), || format!("admin {name}"));
-        respond(revoke_admin(&self.0, name, &caller(request.extensions())?.principal).await)
+        respond(revoke_admin(&self.local, name, &caller(request.extensions())?.principal).await)
     }
 
     async fn get_newest_certificate(
         &self,
         request: Request<GetNewestCertificateRequest>,
     ) -> Result<Response<GetNewestCertificateResponse>, Status> {
-        let node = coordinator_only(&self.0).and_then(|()| node_id(&request.get_ref().node_id));
-        respond(node.map(|node| self.0.enrolment.newest_certificate(&node)))
+        let node = coordinator_only(&self.local).and_then(|()| node_id(&request.get_ref().node_id));
+        respond(node.map(|node| self.enrolment.newest_certificate(&node)))
     }
 }
 
@@ -74,11 +82,16 @@ fn respond<T>(result: Result<T, Fault>) -> Result<Response<T>, Status> {
 }
 
 /// Declares a member that is down or has left gone for good, and tells every live member.
-async fn forget(context: &NodeContext, node: &str, by: &Principal) -> Result<ForgetNodeResponse, Fault> {
-    coordinator_only(context)?;
+async fn forget(
+    local: &LocalNode,
+    enrolment: &Enrolment,
+    node: &str,
+    by: &Principal,
+) -> Result<ForgetNodeResponse, Fault> {
+    coordinator_only(local)?;
     let node = node_id(node)?;
-    let view = context.gossip.view().borrow().clone();
-    if context.revocations.is_evicted(&node) {
+    let view = local.view();
+    if local.revocations.is_evicted(&node) {
         let message =
             format!("{node} is evicted, and forgetting lifts no ban; `p2pctl cluster readmit {node}` does");
         return Err(Fault::new(Reason::Precondition, message));
@@ -93,11 +106,11 @@ async fn forget(context: &NodeContext, node: &str, by: &Principal) -> Result<For
         );
         return Err(Fault::new(Reason::Precondition, message));
     }
-    let listed = context.gossip.expected_members().with(|expected, view| expected.last_epoch(view, &node));
-    let Elsewhere { last_epoch: elsewhere, silent } = last_epoch_elsewhere(context, &node).await;
-    let known = member.map(|member| member.epoch).or(listed).or_else(|| context.enrolment.last_epoch(&node));
+    let listed = local.gossip.expected_members().with(|expected, view| expected.last_epoch(view, &node));
+    let Elsewhere { last_epoch: elsewhere, silent } = last_epoch_elsewhere(local, &node).await;
+    let known = member.map(|member| member.epoch).or(listed).or_else(|| enrolment.last_epoch(&node));
     let Some(epoch) = known.or(elsewhere) else {
-        let absent = context.gossip.expected_members().absent();
+        let absent = local.gossip.expected_members().absent();
         let hint = meant(&node, view.members.keys().chain(absent.keys()));
         let gap =
             if silent > 0 { format!(" ({silent} of the members did not respond)") } else { String::new() };
@@ -106,7 +119,7 @@ async fn forget(context: &NodeContext, node: &str, by: &Principal) -> Result<For
     // The retirement covers every start that any member knows of.
     let last_epoch = epoch.max(listed.unwrap_or(epoch)).max(elsewhere.unwrap_or(epoch));
     let notices = [Notice::Forget(node.clone(), epoch), Notice::Retire(node.clone(), last_epoch)];
-    let receipt = announce(context, &notices).await?;
+    let receipt = announce(&local.gossip, &notices).await?;
     tracing::info!(member = %node, %by, "node forgotten");
     Ok(ForgetNodeResponse {
         nodes: receipt.nodes,
@@ -123,15 +136,15 @@ struct Elsewhere {
 }
 
 /// Asks the live members for the highest epoch of `node`. This coordinator may have missed its last start, or all of them.
-async fn last_epoch_elsewhere(context: &NodeContext, node: &NodeId) -> Elsewhere {
-    let view = context.gossip.view().borrow().clone();
-    let live = view.members.iter().filter(|(other, member)| member.serves() && **other != context.facts.node);
+async fn last_epoch_elsewhere(local: &LocalNode, node: &NodeId) -> Elsewhere {
+    let view = local.view();
+    let live = view.members.iter().filter(|(other, member)| member.serves() && **other != local.id);
     let ask = |_: &NodeId, connection| async {
         let request = FindUnexpectedRequest { node_ids: vec![node.to_string()] };
         InsightServiceClient::new(connection).find_unexpected(request).await
     };
     let responses =
-        members::ask(&context.gossip, live.map(|(other, _)| other.clone()).collect(), ASK_TIMEOUT, ask).await;
+        members::ask(&local.gossip, live.map(|(other, _)| other.clone()).collect(), ASK_TIMEOUT, ask).await;
     let silent = members::count_silent(&responses);
     let epochs =
         responses.into_iter().filter_map(|(_, response)| response.ok()?.epochs.remove(node.as_str()));
@@ -142,29 +155,25 @@ async fn last_epoch_elsewhere(context: &NodeContext, node: &NodeId) -> Elsewhere
 
 /// Signs the evictions and handovers of `coordinator` again in this node's name, so that they outlast its eviction. A `dry_run`
 /// only lists them.
-async fn keep_bans(
-    context: &NodeContext,
-    coordinator: &str,
-    dry_run: bool,
-) -> Result<KeepBansResponse, Fault> {
-    coordinator_only(context)?;
+async fn keep_bans(local: &LocalNode, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {
+    coordinator_only(local)?;
     let coordinator = node_id(coordinator)?;
-    let own = &context.facts.node;
+    let own = &local.id;
     let statements = if coordinator == *own {
         Vec::new()
     } else {
-        context.gossip.bans().await?.inherited(own, &coordinator, UnixTime::now().as_secs())
+        local.gossip.bans().await?.inherited(own, &coordinator, UnixTime::now().as_secs())
     };
     if !dry_run {
         for batch in statements.chunks(MAX_ENTRIES) {
             let entries = batch
                 .iter()
                 .map(|statement| Revocation { expires_at: 0, what: Some(What::Node(statement.clone())) });
-            let signing: Vec<_> = entries.map(|entry| context.gossip.revoke(Revoke::Entry(entry))).collect();
+            let signing: Vec<_> = entries.map(|entry| local.gossip.revoke(Revoke::Entry(entry))).collect();
             let mut segments = try_join_all(signing).await?.concat();
             segments.dedup();
             // The statements must reach the members before the eviction does.
-            context.gossip.enforce_everywhere(&segments, &[coordinator.clone()].into(), 0).await;
+            local.gossip.enforce_everywhere(&segments, &[coordinator.clone()].into(), 0).await;
         }
     }
     let mut evicted = Vec::new();
@@ -176,22 +185,15 @@ async fn keep_bans(
             evicted.push(statement.node_id);
         }
     }
-    let view = context.gossip.view().borrow().clone();
+    let view = local.view();
     let banned_with = names(&dependants(&view, &coordinator));
     Ok(KeepBansResponse { evicted, reassigned, banned_with })
 }
 
 /// Voids all certificates that were issued to the admin `name` so far, and tells every live member.
-async fn revoke_admin(
-    context: &NodeContext,
-    name: &str,
-    by: &Principal,
-) -> Result<RevokeAdminResponse, Fault> {
-    check_acts_for_admins(
-        context.gossip.pool().identity().current().spiffe(),
-        &context.gossip.view().borrow(),
-    )?;
-    coordinator_only(context)?;
+async fn revoke_admin(local: &LocalNode, name: &str, by: &Principal) -> Result<RevokeAdminResponse, Fault> {
+    check_acts_for_admins(local.gossip.pool().identity().current().spiffe(), &local.gossip.view().borrow())?;
+    coordinator_only(local)?;
     let name: NodeId =
         name.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("name: {error}")))?;
     if matches!(by, Principal::Certificate(id) if by.is_admin() && id.name == name) {
@@ -201,7 +203,7 @@ async fn revoke_admin(
         return Err(Fault::new(Reason::Precondition, message));
     }
     let before = UnixTime::now().as_secs() + 1;
-    let receipt = announce(context, &[Notice::RevokeAdmin(name.clone(), before)]).await?;
+    let receipt = announce(&local.gossip, &[Notice::RevokeAdmin(name.clone(), before)]).await?;
     tracing::info!(admin = %name, %by, enforced = receipt.enforced, nodes = receipt.nodes, "admin revoked");
     // Certificates are dated in seconds, and one that is issued after the response must be valid.
     let rest = (UNIX_EPOCH + Duration::from_secs(before)).duration_since(SystemTime::now());
@@ -215,13 +217,12 @@ async fn revoke_admin(
 }
 
 /// Signs `notices` and sends them to every live member.
-async fn announce(context: &NodeContext, notices: &[Notice]) -> Result<Receipt, Fault> {
+async fn announce(gossip: &Gossip, notices: &[Notice]) -> Result<Receipt, Fault> {
     // Reading the count resets it, so that connections closed by earlier revocations are not reported.
-    context.gossip.closed_here().await?;
-    let sign =
-        |notice: &Notice| context.gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs())));
+    gossip.closed_here().await?;
+    let sign = |notice: &Notice| gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs())));
     let mut segments = try_join_all(notices.iter().map(sign)).await?.concat();
     segments.dedup();
-    let closed = context.gossip.closed_here().await?;
-    Ok(context.gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await)
+    let closed = gossip.closed_here().await?;
+    Ok(gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await)
 }

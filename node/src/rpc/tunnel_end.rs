@@ -5,11 +5,8 @@ use crate::server::stop::{in_flight::InFlight, wait::Step};
 use p2p_peer::PeerPool;
 use p2p_proto::v1::{
     AwaitCallsRequest, AwaitCallsResponse, AwaitRelayedCallsRequest, AwaitRelayedCallsResponse,
-    ReleaseTunnelsRequest, ReleaseTunnelsResponse,
-    tunnel_end_service_server::{TunnelEndService, TunnelEndServiceServer},
+    ReleaseTunnelsRequest, ReleaseTunnelsResponse, tunnel_end_service_server::TunnelEndService,
 };
-use p2p_proxy::registry::{LocalService, ServiceError};
-use p2p_schema::Schema;
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -21,19 +18,18 @@ use tonic::{Request, Response, Status};
 /// takes longer to stop.
 const WAITS_MAX: usize = 8;
 
-pub(crate) fn service(calls: InFlight, pool: Arc<PeerPool>) -> Result<LocalService, ServiceError> {
-    let server = TunnelEndServiceServer::new(TunnelEnd { calls, pool, waits: Semaphore::new(WAITS_MAX) });
-    LocalService::new(decompressing!(server), Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
-}
-
 #[derive(Debug)]
-struct TunnelEnd {
+pub(crate) struct TunnelEnd {
     calls: InFlight,
     pool: Arc<PeerPool>,
     waits: Semaphore,
 }
 
 impl TunnelEnd {
+    pub(crate) fn new(calls: InFlight, pool: Arc<PeerPool>) -> Self {
+        Self { calls, pool, waits: Semaphore::new(WAITS_MAX) }
+    }
+
     fn admit_wait(&self) -> Result<SemaphorePermit<'_>, Status> {
         self.waits.try_acquire().map_err(|_| Status::resource_exhausted("too many relays are waiting"))
     }

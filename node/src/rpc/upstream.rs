@@ -9,10 +9,10 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 /// Maximum size of a request, in bytes.
-pub(super) const REQUEST_MAX: usize = 64 * 1024;
+pub(crate) const REQUEST_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
-pub(super) struct ServerConnections(pub(super) Arc<Upstreams>);
+pub(crate) struct ServerConnections(pub Arc<Upstreams>);
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]

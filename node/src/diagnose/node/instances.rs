@@ -1,18 +1,20 @@
 //! What this node finds wrong with instances, apart from the results of their calls.
 
-use crate::{
-    diagnose::cluster as findings,
-    rpc::{NodeContext, cluster},
-};
+use crate::{diagnose::cluster as findings, local_node::LocalNode, rpc::cluster};
+use p2p_cluster::gossip::Gossip;
 use p2p_proto::v1::{MemberState, NodeInfo, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo};
-use p2p_proxy::stats::{EJECTED, FAILING, OVERLOADED};
+use p2p_proxy::{
+    router::Router,
+    stats::{EJECTED, FAILING, OVERLOADED},
+};
 use p2p_types::{NodeId, ServiceName, unix::unix_now};
+use std::sync::Arc;
 
 /// The members, with their services as routing sees them. An unresponsive service counts as serving, since it gets calls as a
 /// last resort. A member that has left keeps only the services that miss it.
-pub(crate) fn members_as_routed(context: &NodeContext) -> Vec<NodeInfo> {
-    context.gossip.expected_members().with(|expected, view| {
-        let mut members = cluster::listed(context, expected, view, |_| true);
+pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
+    gossip.expected_members().with(|expected, view| {
+        let mut members = cluster::listed(gossip, expected, view, |_| true);
         for member in &mut members {
             let Ok(node) = member.node_id.parse::<NodeId>() else { continue };
             if member.state() == MemberState::Left {
@@ -27,58 +29,6 @@ pub(crate) fn members_as_routed(context: &NodeContext) -> Vec<NodeInfo> {
     })
 }
 
-/// The upstream behind `provider`, if it is at this node.
-fn upstream_of<'a>(
-    context: &NodeContext,
-    service: &'a ServiceInfo,
-    provider: &ServiceProvider,
-) -> Option<&'a UpstreamInfo> {
-    if provider.node_id != context.facts.node.as_str() {
-        return None;
-    }
-    service.upstreams.iter().find(|upstream| upstream.instance == provider.instance)
-}
-
-/// The upstream behind `provider`, if it is at this node and meant to serve.
-pub(crate) fn own_upstream<'a>(
-    context: &NodeContext,
-    service: &'a ServiceInfo,
-    provider: &ServiceProvider,
-) -> Option<&'a UpstreamInfo> {
-    upstream_of(context, service, provider).filter(|upstream| upstream.state() == ServiceState::Serving)
-}
-
-/// For how long `provider` has been drained, disabled or failing, if it is at this node. Of the services of a pattern, only
-/// the pattern itself says so, since only that can be enabled.
-pub(crate) fn state_seconds(
-    context: &NodeContext,
-    service: &ServiceInfo,
-    provider: &ServiceProvider,
-) -> Option<u64> {
-    let upstream = upstream_of(context, service, provider)?;
-    if upstream.name != service.name {
-        return None;
-    }
-    let seconds = unix_now().saturating_sub(upstream.since?.seconds);
-    Some(u64::try_from(seconds).unwrap_or_default())
-}
-
-/// Whether `upstream` sheds calls for its `max_concurrent`. If they wait instead, every place may be taken by design, and their
-/// entry nodes say when that has lasted too long.
-fn sheds_calls(context: &NodeContext, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
-    if upstream.max_concurrent == 0 || upstream.in_flight < upstream.max_concurrent {
-        return false;
-    }
-    !ServiceName::or_pattern(&service.name).is_ok_and(|name| context.router.lets_calls_wait(&name))
-}
-
-/// Whether calls that have entered here have waited too long for a free place at `provider`.
-fn has_lasting_line(context: &NodeContext, service: &ServiceInfo, provider: &ServiceProvider) -> bool {
-    let Ok(name) = ServiceName::or_pattern(&service.name) else { return false };
-    let Ok(node) = provider.node_id.parse::<NodeId>() else { return false };
-    provider.state() == ServiceState::Serving && context.router.is_overloaded(&name, &node)
-}
-
 /// What is wrong with an instance.
 #[derive(Default)]
 pub(crate) struct Problem {
@@ -87,36 +37,112 @@ pub(crate) struct Problem {
     pub why: String,
 }
 
-/// What this node finds wrong with an instance, apart from the results of calls. The first problem that applies counts.
-pub(crate) fn problem(
-    context: &NodeContext,
-    service: &ServiceInfo,
-    provider: &ServiceProvider,
-) -> Option<Problem> {
-    let own = own_upstream(context, service, provider);
-    if let Some(upstream) = own {
-        if is_not_needed_yet(context, service, upstream) {
-            return None;
-        }
-        if let Some(why) = why_failing(upstream) {
-            return Some(Problem { kind: FAILING, why });
-        }
-    }
-    // This node ejects another as a whole, which proves nothing against each of its instances.
-    if !provider.ejection.is_empty() && (own.is_some() || is_sole_instance(service, provider)) {
-        return Some(Problem { kind: EJECTED, why: provider.ejection.clone() });
-    }
-    let why = why_overloaded(context, service, provider, own)?;
-    Some(Problem { kind: OVERLOADED, why })
+/// The checks of instances.
+#[derive(Debug)]
+pub(crate) struct InstanceChecks {
+    pub local: LocalNode,
+    pub router: Arc<Router>,
 }
 
-/// An upstream that is on standby or starting is no problem while its service has a provider.
-fn is_not_needed_yet(context: &NodeContext, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
-    if !upstream.standby && !upstream.starting {
-        return false;
+impl InstanceChecks {
+    /// The upstream behind `provider`, if it is at this node.
+    fn upstream_of<'a>(
+        &self,
+        service: &'a ServiceInfo,
+        provider: &ServiceProvider,
+    ) -> Option<&'a UpstreamInfo> {
+        if provider.node_id != self.local.id.as_str() {
+            return None;
+        }
+        service.upstreams.iter().find(|upstream| upstream.instance == provider.instance)
     }
-    service.state() == ServiceState::Serving
-        || findings::has_provider(&members_as_routed(context), &service.name, unix_now())
+
+    /// The upstream behind `provider`, if it is at this node and meant to serve.
+    pub(crate) fn own_upstream<'a>(
+        &self,
+        service: &'a ServiceInfo,
+        provider: &ServiceProvider,
+    ) -> Option<&'a UpstreamInfo> {
+        self.upstream_of(service, provider).filter(|upstream| upstream.state() == ServiceState::Serving)
+    }
+
+    /// For how long `provider` has been drained, disabled or failing, if it is at this node. Of the services of a pattern, only
+    /// the pattern itself says so, since only that can be enabled.
+    pub(crate) fn state_seconds(&self, service: &ServiceInfo, provider: &ServiceProvider) -> Option<u64> {
+        let upstream = self.upstream_of(service, provider)?;
+        if upstream.name != service.name {
+            return None;
+        }
+        let seconds = unix_now().saturating_sub(upstream.since?.seconds);
+        Some(u64::try_from(seconds).unwrap_or_default())
+    }
+
+    /// What this node finds wrong with an instance, apart from the results of calls. The first problem that applies counts.
+    pub(crate) fn problem(&self, service: &ServiceInfo, provider: &ServiceProvider) -> Option<Problem> {
+        let own = self.own_upstream(service, provider);
+        if let Some(upstream) = own {
+            if self.is_not_needed_yet(service, upstream) {
+                return None;
+            }
+            if let Some(why) = why_failing(upstream) {
+                return Some(Problem { kind: FAILING, why });
+            }
+        }
+        // This node ejects another as a whole, which proves nothing against each of its instances.
+        if !provider.ejection.is_empty() && (own.is_some() || is_sole_instance(service, provider)) {
+            return Some(Problem { kind: EJECTED, why: provider.ejection.clone() });
+        }
+        let why = self.why_overloaded(service, provider, own)?;
+        Some(Problem { kind: OVERLOADED, why })
+    }
+
+    /// An upstream that is on standby or starting is no problem while its service has a provider.
+    fn is_not_needed_yet(&self, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
+        if !upstream.standby && !upstream.starting {
+            return false;
+        }
+        service.state() == ServiceState::Serving
+            || findings::has_provider(&members_as_routed(&self.local.gossip), &service.name, unix_now())
+    }
+
+    /// An instance is overloaded if its upstream at this node, `own`, does not respond or sheds calls, or if calls wait too long
+    /// for it.
+    fn why_overloaded(
+        &self,
+        service: &ServiceInfo,
+        provider: &ServiceProvider,
+        own: Option<&UpstreamInfo>,
+    ) -> Option<String> {
+        if let Some(upstream) = own {
+            if provider.condition == "unresponsive" {
+                return Some("its process does not respond".to_owned());
+            }
+            if self.sheds_calls(service, upstream) {
+                return Some(format!("it is at its limit of {} concurrent calls", upstream.max_concurrent));
+            }
+        }
+        if self.has_lasting_line(service, provider) {
+            let here = &self.local.id;
+            return Some(format!("for over a minute, calls have been waiting at {here} for its free places"));
+        }
+        None
+    }
+
+    /// Whether `upstream` sheds calls for its `max_concurrent`. If they wait instead, every place may be taken by design, and their
+    /// entry nodes say when that has lasted too long.
+    fn sheds_calls(&self, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
+        if upstream.max_concurrent == 0 || upstream.in_flight < upstream.max_concurrent {
+            return false;
+        }
+        !ServiceName::or_pattern(&service.name).is_ok_and(|name| self.router.lets_calls_wait(&name))
+    }
+
+    /// Whether calls that have entered here have waited too long for a free place at `provider`.
+    fn has_lasting_line(&self, service: &ServiceInfo, provider: &ServiceProvider) -> bool {
+        let Ok(name) = ServiceName::or_pattern(&service.name) else { return false };
+        let Ok(node) = provider.node_id.parse::<NodeId>() else { return false };
+        provider.state() == ServiceState::Serving && self.router.is_overloaded(&name, &node)
+    }
 }
 
 /// Whether `provider` is the only instance of `service` at its node.
@@ -134,29 +160,6 @@ fn why_failing(upstream: &UpstreamInfo) -> Option<String> {
     }
     if upstream.hangs {
         return Some("it responds to no request, and its callers give up".to_owned());
-    }
-    None
-}
-
-/// An instance is overloaded if its upstream at this node, `own`, does not respond or sheds calls, or if calls wait too long
-/// for it.
-fn why_overloaded(
-    context: &NodeContext,
-    service: &ServiceInfo,
-    provider: &ServiceProvider,
-    own: Option<&UpstreamInfo>,
-) -> Option<String> {
-    if let Some(upstream) = own {
-        if provider.condition == "unresponsive" {
-            return Some("its process does not respond".to_owned());
-        }
-        if sheds_calls(context, service, upstream) {
-            return Some(format!("it is at its limit of {} concurrent calls", upstream.max_concurrent));
-        }
-    }
-    if has_lasting_line(context, service, provider) {
-        let here = &context.facts.node;
-        return Some(format!("for over a minute, calls have been waiting at {here} for its free places"));
     }
     None
 }

@@ -20,22 +20,23 @@ mod package;
 pub(crate) mod policy;
 pub(crate) mod ports;
 pub(crate) mod report;
-pub(crate) mod root;
+mod root;
 mod seeds;
 
 pub(crate) use legs::Connections;
 pub use package::hidden_package;
 
-use crate::server::listener::lacks_address;
-use p2p_auth::revocation::Revocations;
-use p2p_cluster::gossip::Gossip;
+use crate::{local_node::LocalNode, server::listener::lacks_address};
+use p2p_cluster::enrol::{Enrolment, Rotation};
 use p2p_config::{Config, Listener, ReloadResult, Running};
 use p2p_identity::{rfc3339, schedule::left};
 use p2p_proto::v1::{ExamineResponse, Finding};
 use p2p_types::{NodeId, Role, release::OLDEST_MEMBER};
+use policy::PolicyChecks;
 use rustls_pki_types::UnixTime;
 use std::{
     path::Path,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -46,25 +47,33 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// The percentage of the open file limit above which usage is reported.
 const FILES_USED_MAX: u64 = 80;
 
-/// The inputs of the checks.
+/// Runs the checks that `p2pctl doctor` requests.
 #[derive(Debug)]
-pub(crate) struct Examined<'a> {
-    /// This node.
-    pub node: &'a NodeId,
-    /// Its role.
-    pub role: Role,
-    /// Its configuration.
-    pub running: &'a Running,
-    /// The cluster as it sees it.
-    pub gossip: &'a Gossip,
-    /// Revocations.
-    pub revocations: &'a Revocations,
+pub(crate) struct Examiner {
+    pub local: LocalNode,
+    pub running: Running,
+    pub policy: PolicyChecks,
+    pub rotation: Arc<Rotation>,
+    pub enrolment: Arc<Enrolment>,
 }
 
-/// Runs all checks. Takes as long as the slower of a disk and a member that does not answer, within their limits.
-/// Calls the members over these `connections`.
-pub(crate) async fn examine(connections: Connections, examined: Examined<'_>) -> ExamineResponse {
-    let Examined { node, role, running, gossip, revocations } = examined;
+impl Examiner {
+    /// Runs all checks. Takes as long as the slower of a disk and a member that does not answer, within their limits.
+    /// Calls the members over these `connections`.
+    pub(crate) async fn examine(&self, connections: Connections) -> ExamineResponse {
+        let mut response = examine_host(&self.local, &self.running, connections).await;
+        response.findings.extend(self.policy.findings());
+        response.findings.extend(self.policy.odd_callers());
+        response.findings.extend(root::findings(&self.local, &self.rotation));
+        response.findings.extend(self.enrolment.refused_renewals().into_iter().map(refused_renewal));
+        response
+    }
+}
+
+/// Checks this node's files, configuration and certificate, and its connections to the members.
+async fn examine_host(local: &LocalNode, running: &Running, connections: Connections) -> ExamineResponse {
+    let LocalNode { id: node, gossip, revocations, .. } = local;
+    let role = local.role;
     let config = running.in_force();
     let file = running.file().map(ToOwned::to_owned);
     let on_disk = {
@@ -276,7 +285,7 @@ fn late_renewal(due: UnixTime, ends: UnixTime, now: UnixTime) -> Option<Finding>
 }
 
 /// A node, this or another, that gets no new certificate.
-pub(crate) fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
+fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
     let found = finding(
         "certificate_renewal",
         format!("it cannot renew its certificate: {reason}"),

@@ -1,69 +1,88 @@
 //! What only this node knows to be wrong with it. It reports that with its statistics.
 
+use super::policy::PolicyChecks;
 use crate::{
     diagnose::cluster::{self as findings, Kind},
-    rpc::{NodeContext, cluster},
+    local_node::LocalNode,
+    rpc::cluster,
 };
+use p2p_auth::Auth;
+use p2p_config::Running;
 use p2p_gossip::engine::View;
 use p2p_proto::v1::Finding;
+use p2p_proxy::insight::Insight;
 use p2p_types::ServiceName;
+use std::sync::Arc;
 
-/// The findings of the report.
-pub(crate) fn own_findings(context: &NodeContext) -> Vec<Finding> {
-    let here = context.facts.node.as_str();
-    let view = context.gossip.view().borrow().clone();
-    let impaired = |(what, fix): (String, &str)| {
-        Kind::NodeImpaired.finding(here, what, "calls that enter or end there may fail", fix.to_owned())
-    };
-    let mut found: Vec<_> = cluster::own_problems(context, &view).into_iter().map(impaired).collect();
-    if let Some(refused) = context.insight.refused_connections().get() {
-        found.push(findings::of_refused_connections(here, refused));
-    }
-    found.extend(super::policy::findings(context));
-    found.extend(listener_findings(context, &view));
-    findings::reported_by(here, &found)
+/// This node's report about itself.
+#[derive(Debug)]
+pub(crate) struct OwnReport {
+    pub local: LocalNode,
+    pub auth: Arc<Auth>,
+    pub insight: Arc<Insight>,
+    pub running: Running,
+    pub policy: PolicyChecks,
 }
 
-/// What is wrong with this node's listeners, the most urgent first.
-fn listener_findings(context: &NodeContext, view: &View) -> Vec<Finding> {
-    let here = context.facts.node.as_str();
-    let members = view.members.values().filter(|member| !member.evicted);
-    let known = members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
-    let absent = context.gossip.expected_members().absent();
-    let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
-    let listeners = context.running.listeners();
+impl OwnReport {
+    /// The findings of the report.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let here = self.local.id.as_str();
+        let view = self.local.view();
+        let impaired = |(what, fix): (String, &str)| {
+            Kind::NodeImpaired.finding(here, what, "calls that enter or end there may fail", fix.to_owned())
+        };
+        let mut found: Vec<_> =
+            cluster::own_problems(&self.local, &self.auth, &view).into_iter().map(impaired).collect();
+        if let Some(refused) = self.insight.refused_connections().get() {
+            found.push(findings::of_refused_connections(here, refused));
+        }
+        found.extend(self.policy.findings());
+        found.extend(self.listener_findings(&view));
+        findings::reported_by(here, &found)
+    }
 
-    let mut found = Vec::new();
-    for declared in context.running.declared() {
-        let Some(problem) = &declared.problem else { continue };
-        let listener = &declared.listener;
-        found.push(findings::of_unopened_listener(here, listener.listen, &listener.target(), problem));
-    }
-    let host = context.running.host_problems();
-    if let Some(why) = &host.names {
-        found.push(findings::of_unresolved_names(here, why));
-    }
-    for listener in listeners.iter() {
-        let listen = listener.listen;
-        let service = listener.service.as_ref().map(|_| listener.target());
-        if let Some(activity) = context.insight.listener(listen) {
-            if let Some(dropped) = activity.recently_dropped() {
-                found.push(findings::of_dropped_data(
-                    here,
-                    listen,
-                    &listener.target(),
-                    dropped,
-                    host.table.as_deref(),
-                ));
+    /// What is wrong with this node's listeners, the most urgent first.
+    fn listener_findings(&self, view: &View) -> Vec<Finding> {
+        let here = self.local.id.as_str();
+        let members = view.members.values().filter(|member| !member.evicted);
+        let known = members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
+        let absent = self.local.gossip.expected_members().absent();
+        let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
+        let listeners = self.running.listeners();
+
+        let mut found = Vec::new();
+        for declared in self.running.declared() {
+            let Some(problem) = &declared.problem else { continue };
+            let listener = &declared.listener;
+            found.push(findings::of_unopened_listener(here, listener.listen, &listener.target(), problem));
+        }
+        let host = self.running.host_problems();
+        if let Some(why) = &host.names {
+            found.push(findings::of_unresolved_names(here, why));
+        }
+        for listener in listeners.iter() {
+            let listen = listener.listen;
+            let service = listener.service.as_ref().map(|_| listener.target());
+            if let Some(activity) = self.insight.listener(listen) {
+                if let Some(dropped) = activity.recently_dropped() {
+                    found.push(findings::of_dropped_data(
+                        here,
+                        listen,
+                        &listener.target(),
+                        dropped,
+                        host.table.as_deref(),
+                    ));
+                }
+                if let Some(reason) = activity.why_refusing_all() {
+                    found.push(findings::of_refusing_listener(here, listen, service.as_deref(), &reason));
+                }
             }
-            if let Some(reason) = activity.why_refusing_all() {
-                found.push(findings::of_refusing_listener(here, listen, service.as_deref(), &reason));
+            if let Some(service) = &service {
+                found.extend(findings::of_listener(here, listen, service, known.clone()));
             }
         }
-        if let Some(service) = &service {
-            found.extend(findings::of_listener(here, listen, service, known.clone()));
-        }
+        found.sort_by_key(|finding| Kind::named(&finding.check));
+        found
     }
-    found.sort_by_key(|finding| Kind::named(&finding.check));
-    found
 }

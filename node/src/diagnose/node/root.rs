@@ -1,17 +1,18 @@
 //! Findings about the holder of the root's key.
 
 use super::finding;
-use crate::rpc::NodeContext;
+use crate::local_node::LocalNode;
 use p2p_auth::has_joined;
+use p2p_cluster::enrol::Rotation;
 use p2p_gossip::engine::MemberView;
 use p2p_identity::PeerCertificate;
 use p2p_proto::v1::Finding;
 use p2p_types::Role;
 
 /// A lost holder, as a coordinator that has joined sees it, and a stalled rotation at the holder.
-pub(crate) fn findings(context: &NodeContext) -> impl Iterator<Item = Finding> {
+pub(super) fn findings(local: &LocalNode, rotation: &Rotation) -> impl Iterator<Item = Finding> {
     let mut findings = Vec::new();
-    if is_holder_lost(context) {
+    if is_holder_lost(local) {
         let lost = finding(
             "root_key",
             "no coordinator with the root's key is running".to_owned(),
@@ -22,7 +23,7 @@ pub(crate) fn findings(context: &NodeContext) -> impl Iterator<Item = Finding> {
         );
         findings.push(Finding { subject: "the cluster".to_owned(), ..lost });
     }
-    if context.rotation.is_stalled(p2p_identity::UnixTime::now()) {
+    if rotation.is_stalled(p2p_identity::UnixTime::now()) {
         let stalled = finding(
             "ca_rotation",
             "its rotation of the root has not advanced for a day".to_owned(),
@@ -30,19 +31,19 @@ pub(crate) fn findings(context: &NodeContext) -> impl Iterator<Item = Finding> {
             "on its host, `p2pctl ca rotate` continues it, and names the members that it waits for"
                 .to_owned(),
         );
-        findings.push(Finding { subject: context.facts.node.to_string(), ..stalled });
+        findings.push(Finding { subject: local.id.to_string(), ..stalled });
     }
     findings.into_iter()
 }
 
 /// Whether no coordinator with the root's key is running. Only a coordinator that has joined knows that there was one: other
 /// clusters may keep the key offline.
-fn is_holder_lost(context: &NodeContext) -> bool {
-    let own = context.gossip.pool().identity().current();
-    if context.facts.role != Role::Coordinator || !has_joined(own.certificate()) {
+fn is_holder_lost(local: &LocalNode) -> bool {
+    let own = local.gossip.pool().identity().current();
+    if !local.is_coordinator() || !has_joined(own.certificate()) {
         return false;
     }
-    let view = context.gossip.view().borrow().clone();
+    let view = local.view();
     !view.members.values().any(|member| may_hold_root_key(member) && is_running_or_restarting(member))
 }
 

@@ -1,9 +1,10 @@
 //! `p2p_findings`: the findings as a metric, so that alerts agree with them.
 
-use crate::{diagnose::cluster::Kind, rpc::NodeContext};
+use super::Statistics;
+use crate::{diagnose::cluster::Kind, local_node::LocalNode};
 use p2p_proto::v1::Finding;
 use p2p_telemetry::Metrics;
-use p2p_transport::shutdown::Phase;
+use p2p_transport::shutdown::{Phase, ShutdownWatch};
 use p2p_types::{Role, ServiceName};
 use prometheus_client::{
     collector::Collector,
@@ -48,23 +49,23 @@ impl Collector for FindingsGauge {
 
 /// Whether this node reports the findings. Every coordinator does. While none is alive, the first live worker does, preferably
 /// one that is not outbound-only. If all nodes reported, each would ask every other.
-fn is_reporter(context: &NodeContext) -> bool {
-    if context.facts.role == Role::Coordinator {
+fn is_reporter(local: &LocalNode) -> bool {
+    if local.is_coordinator() {
         return true;
     }
-    let view = context.gossip.view().borrow().clone();
+    let view = local.view();
     let live = view.members.iter().filter(|(_, member)| member.may_serve());
     if live.clone().any(|(_, member)| member.role() == Role::Coordinator) {
         return false;
     }
     let first = live.min_by_key(|(_, member)| member.records.node.outbound_only);
-    first.is_some_and(|(node, _)| *node == context.facts.node)
+    first.is_some_and(|(node, _)| *node == local.id)
 }
 
 /// One round: sends the findings to the gauge, and lasts at least [`REFRESH_INTERVAL`]. A large cluster's members are asked in
 /// turn.
-async fn refresh_once(context: &NodeContext, sender: &watch::Sender<Vec<Finding>>) {
-    let members = u32::try_from(context.gossip.view().borrow().members.len()).unwrap_or(u32::MAX);
+async fn refresh_once(statistics: &Statistics, sender: &watch::Sender<Vec<Finding>>) {
+    let members = u32::try_from(statistics.local.view().members.len()).unwrap_or(u32::MAX);
     let interval = INTERVAL_PER_MEMBER * members;
     // Members that have left or are down make a round shorter than its interval.
     let rest = sleep(interval);
@@ -75,23 +76,26 @@ async fn refresh_once(context: &NodeContext, sender: &watch::Sender<Vec<Finding>
         None
     };
     let found =
-        if is_reporter(context) { super::stats::gather(context, pause).await.findings } else { Vec::new() };
+        if is_reporter(&statistics.local) { statistics.gather(pause).await.findings } else { Vec::new() };
     sender.send_replace(found);
     rest.await;
 }
 
 /// Registers the gauge. The result refreshes it from the first scrape until the node stops, so no scrape waits for a member.
-pub(crate) fn export_findings(context: NodeContext, metrics: &Metrics) -> impl Future<Output = ()> + use<> {
+pub(crate) fn export_findings(
+    statistics: Statistics,
+    mut shutdown: ShutdownWatch,
+    metrics: &Metrics,
+) -> impl Future<Output = ()> + use<> {
     let (sender, findings) = watch::channel(Vec::new());
     let scraped = Arc::new(Notify::new());
     let gauge = FindingsGauge { findings, scraped: scraped.clone() };
     metrics.register_collector(gauge);
     async move {
-        let mut shutdown = context.shutdown.clone();
         let refresh = async {
             scraped.notified().await;
             loop {
-                refresh_once(&context, &sender).await;
+                refresh_once(&statistics, &sender).await;
             }
         };
         tokio::select! {

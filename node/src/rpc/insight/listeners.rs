@@ -1,49 +1,66 @@
 //! This node's listeners, each with the providers that it leads to.
 
-use crate::rpc::{NodeContext, services};
-use p2p_config::{Listener, declared::Declared};
+use crate::rpc::services::UserServices;
+use p2p_config::{Listener, Running, declared::Declared};
 use p2p_proto::v1::{ListenerInfo, ServiceInfo, ServiceState};
+use p2p_proxy::insight::Insight;
 use p2p_types::{Protocol, ServiceName};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The most providers that are named for one listener.
 const PROVIDERS_MAX: usize = 16;
 
-pub(crate) fn list(context: &NodeContext) -> Vec<ListenerInfo> {
-    let services = services::list(context);
-    let names_problem = context.running.host_problems().names;
-    let info = |listener: &Listener, problem: Option<String>| {
-        let providers: BTreeSet<_> = (services.iter().filter(|service| reaches(listener, service)))
-            .flat_map(|service| &service.providers)
-            .filter(|provider| provider.state() == ServiceState::Serving)
-            .map(super::stats::instance_name)
-            .collect();
-        // The address of a listener with a problem may be that of another, which is open.
-        let activity = if problem.is_none() { context.insight.listener(listener.listen) } else { None };
-        ListenerInfo {
-            listen: listener.listen.to_string(),
-            service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
-            namespace: listener.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
-            protocol: listener.protocol.as_str().to_owned(),
-            workload: listener.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
-            lacks_address: crate::server::listener::lacks_address(listener),
-            provider_count: providers.len() as u64,
-            providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
-            problem: problem.unwrap_or_default(),
-            name: listener.name.as_ref().map(ToString::to_string).unwrap_or_default(),
-            name_problem: if listener.name.is_some() {
-                names_problem.clone().unwrap_or_default()
-            } else {
-                String::new()
-            },
-            ..activity.map(|activity| activity.info()).unwrap_or_default()
+/// Describes this node's listeners.
+#[derive(Debug)]
+pub(crate) struct LocalListeners {
+    pub services: UserServices,
+    pub running: Running,
+    pub insight: Arc<Insight>,
+}
+
+impl LocalListeners {
+    pub(super) fn list(&self) -> Vec<ListenerInfo> {
+        let services = self.services.list();
+        let names_problem = self.running.host_problems().names;
+        let info = |listener: &Listener, problem: Option<String>| {
+            let providers: BTreeSet<_> = (services.iter().filter(|service| reaches(listener, service)))
+                .flat_map(|service| &service.providers)
+                .filter(|provider| provider.state() == ServiceState::Serving)
+                .map(super::stats::instance_name)
+                .collect();
+            // The address of a listener with a problem may be that of another, which is open.
+            let activity = if problem.is_none() { self.insight.listener(listener.listen) } else { None };
+            ListenerInfo {
+                listen: listener.listen.to_string(),
+                service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
+                namespace: listener.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
+                protocol: listener.protocol.as_str().to_owned(),
+                workload: listener.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
+                lacks_address: crate::server::listener::lacks_address(listener),
+                provider_count: providers.len() as u64,
+                providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
+                problem: problem.unwrap_or_default(),
+                name: listener.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+                name_problem: if listener.name.is_some() {
+                    names_problem.clone().unwrap_or_default()
+                } else {
+                    String::new()
+                },
+                ..activity.map(|activity| activity.info()).unwrap_or_default()
+            }
+        };
+        let mut all: Vec<_> = self.running.in_force().listeners.iter().map(|own| info(own, None)).collect();
+        for Declared { listener, problem } in self.running.declared() {
+            all.push(ListenerInfo { from_policy: true, ..info(&listener, problem) });
         }
-    };
-    let mut all: Vec<_> = context.running.in_force().listeners.iter().map(|own| info(own, None)).collect();
-    for Declared { listener, problem } in context.running.declared() {
-        all.push(ListenerInfo { from_policy: true, ..info(&listener, problem) });
+        all
     }
-    all
+
+    /// The listeners, once this node has tried to open those of `version` of the policy.
+    pub(in crate::rpc) async fn list_after_policy(&self, version: u64) -> Vec<ListenerInfo> {
+        self.running.await_declared(version).await;
+        self.list()
+    }
 }
 
 /// Whether `listener` leads to `service`, within its namespace: to the one service that it names, or else to every user service

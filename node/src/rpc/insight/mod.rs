@@ -7,22 +7,30 @@ mod tap;
 mod unserved;
 
 pub(crate) use gauge::export_findings;
-pub(super) use listeners::list as list_listeners;
-pub(crate) use stats::of_cluster;
+pub(crate) use listeners::LocalListeners;
+pub(crate) use stats::Statistics;
 
-use super::{NodeContext, from_root_coordinator, permit::Permitted, root_coordinator_only};
+use super::{from_root_coordinator, permit::Permitted, root_coordinator_only};
+use crate::local_node::LocalNode;
 use futures_util::stream::BoxStream;
+use p2p_config::Running;
 use p2p_proto::v1::{
     CountUnservedRequest, CountUnservedResponse, FindUnexpectedRequest, FindUnexpectedResponse,
     GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
     insight_service_server::InsightService,
 };
+use p2p_proxy::insight::Insight;
 use p2p_types::Epoch;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct Insights(pub(super) NodeContext);
+pub(crate) struct Insights {
+    pub local: LocalNode,
+    pub insight: Arc<Insight>,
+    pub running: Running,
+    pub statistics: Statistics,
+}
 
 type Responses = BoxStream<'static, Result<TapResponse, Status>>;
 
@@ -30,7 +38,7 @@ type Responses = BoxStream<'static, Result<TapResponse, Status>>;
 #[p2p_macros::without_self_bound]
 impl InsightService for Insights {
     async fn get_stats(&self, request: Request<GetStatsRequest>) -> Result<Response<Stats>, Status> {
-        let mut stats = of_cluster(&self.0).await;
+        let mut stats = self.statistics.of_cluster().await;
         let wanted = request.into_inner().service;
         stats.rows.retain(|row| match wanted.strip_suffix('*') {
             Some(package) => row.service.starts_with(package),
@@ -40,8 +48,8 @@ impl InsightService for Insights {
     }
 
     async fn get_node_stats(&self, request: Request<GetNodeStatsRequest>) -> Result<Response<Stats>, Status> {
-        self.0.running.await_declared(request.get_ref().policy_version).await;
-        Ok(Response::new(stats::of_node(&self.0)))
+        self.running.await_declared(request.get_ref().policy_version).await;
+        Ok(Response::new(self.statistics.of_node()))
     }
 
     async fn count_unserved(
@@ -49,21 +57,26 @@ impl InsightService for Insights {
         request: Request<CountUnservedRequest>,
     ) -> Result<Response<CountUnservedResponse>, Status> {
         let request = Permitted::check(request)?;
-        unserved::of_cluster(&self.0, &request).await.map(Response::new).map_err(|fault| fault.to_status())
+        unserved::of_cluster(&self.local, &self.insight, &request)
+            .await
+            .map(Response::new)
+            .map_err(|fault| fault.to_status())
     }
 
     async fn count_node_unserved(
         &self,
         request: Request<CountUnservedRequest>,
     ) -> Result<Response<CountUnservedResponse>, Status> {
-        unserved::of_node(&self.0, request.get_ref()).map(Response::new).map_err(|fault| fault.to_status())
+        unserved::of_node(&self.insight, request.get_ref())
+            .map(Response::new)
+            .map_err(|fault| fault.to_status())
     }
 
     async fn find_unexpected(
         &self,
         request: Request<FindUnexpectedRequest>,
     ) -> Result<Response<FindUnexpectedResponse>, Status> {
-        let expected_members = self.0.gossip.expected_members();
+        let expected_members = self.local.gossip.expected_members();
         let names = request.into_inner().node_ids;
         let epochs = expected_members.with(|expected, view| {
             let mut epochs = BTreeMap::new();
@@ -82,15 +95,15 @@ impl InsightService for Insights {
     type TapStream = Responses;
 
     async fn tap(&self, request: Request<TapRequest>) -> Result<Response<Responses>, Status> {
-        root_coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
-        tap::of_cluster(&self.0, request.into_inner()).await.map(Response::new)
+        root_coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
+        tap::of_cluster(&self.local, &self.insight, request.into_inner()).await.map(Response::new)
     }
 
     type TapNodeStream = Responses;
 
     async fn tap_node(&self, request: Request<TapRequest>) -> Result<Response<Responses>, Status> {
         from_root_coordinator(request.extensions())?;
-        tap::of_node(&self.0, request.into_inner()).map(Response::new)
+        tap::of_node(&self.insight, request.into_inner()).map(Response::new)
     }
 }
 

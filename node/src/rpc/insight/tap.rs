@@ -1,13 +1,15 @@
 //! Joins the taps of all members into one stream. A slow reader backs them up, and each member then counts what it drops.
 
 use super::{Responses, why};
-use crate::rpc::{NodeContext, members};
+use crate::{local_node::LocalNode, rpc::members};
 use futures_util::{StreamExt as _, stream};
+use p2p_cluster::gossip::Gossip;
 use p2p_proto::v1::{
     TapRequest, TapResponse, insight_service_client::InsightServiceClient, tap_response::Event,
 };
+use p2p_proxy::insight::Insight;
 use p2p_types::NodeId;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -25,41 +27,39 @@ const RESPONSE_MAX: usize = 4096;
 
 type Sender = mpsc::Sender<Result<TapResponse, Status>>;
 
-pub(super) fn of_node(context: &NodeContext, request: TapRequest) -> Result<Responses, Status> {
-    let tap = context.insight.tap(request).map_err(|fault| fault.to_status())?;
+pub(super) fn of_node(insight: &Arc<Insight>, request: TapRequest) -> Result<Responses, Status> {
+    let tap = insight.tap(request).map_err(|fault| fault.to_status())?;
     Ok(stream::unfold(tap, async |mut tap| Some((Ok(TapResponse { event: Some(tap.next().await?) }), tap)))
         .boxed())
 }
 
 /// Returns once the present members are tapped, so that the caller misses no later call.
-pub(super) async fn of_cluster(context: &NodeContext, request: TapRequest) -> Result<Responses, Status> {
-    let own = of_node(context, request.clone())?;
+pub(super) async fn of_cluster(
+    local: &LocalNode,
+    insight: &Arc<Insight>,
+    request: TapRequest,
+) -> Result<Responses, Status> {
+    let own = of_node(insight, request.clone())?;
     let (sender, others) = mpsc::channel(64);
     let (opening, mut opened) = mpsc::channel(1);
-    tokio::spawn(follow_members(context.clone(), request, sender, opening));
+    tokio::spawn(follow_members(local.clone(), request, sender, opening));
     opened.recv().await;
     Ok(stream::select(own, ReceiverStream::new(others)).boxed())
 }
 
 /// Keeps a task that taps each live member, until the reader is gone. The tasks of the first round each hold `opening` until
 /// their first attempt has ended, so the channel closes when all have tried.
-async fn follow_members(
-    context: NodeContext,
-    request: TapRequest,
-    sender: Sender,
-    opening: mpsc::Sender<()>,
-) {
+async fn follow_members(local: LocalNode, request: TapRequest, sender: Sender, opening: mpsc::Sender<()>) {
     let mut tasks = BTreeMap::new();
     let mut opening = Some(opening);
     loop {
-        let view = context.gossip.view().borrow().clone();
+        let view = local.view();
         tasks.retain(|node, _| view.members.contains_key(node));
-        for (node, _) in
-            view.members.iter().filter(|(node, member)| **node != context.facts.node && member.may_serve())
+        for (node, _) in view.members.iter().filter(|(node, member)| **node != local.id && member.may_serve())
         {
             tasks.entry(node.clone()).or_insert_with(|| {
                 let task = forward_member(
-                    context.clone(),
+                    local.gossip.clone(),
                     node.clone(),
                     request.clone(),
                     sender.clone(),
@@ -78,7 +78,7 @@ async fn follow_members(
 /// Forwards the tap of `node` to `sender`, and reopens it whenever it ends. The reader gets a notice when the node's calls go
 /// missing, and when they are back.
 async fn forward_member(
-    context: NodeContext,
+    gossip: Gossip,
     node: NodeId,
     request: TapRequest,
     sender: Sender,
@@ -89,12 +89,11 @@ async fn forward_member(
     let mut is_missing = false;
     loop {
         let open = async {
-            let is_live =
-                context.gossip.view().borrow().members.get(&node).is_some_and(|member| member.may_serve());
+            let is_live = gossip.view().borrow().members.get(&node).is_some_and(|member| member.may_serve());
             if !is_live {
                 return Err(Status::unavailable("it is not alive"));
             }
-            let client = InsightServiceClient::new(members::connect(&context.gossip, &node).await?);
+            let client = InsightServiceClient::new(members::connect(&gossip, &node).await?);
             client.max_decoding_message_size(RESPONSE_MAX).tap_node(request.clone()).await
         };
         let opened =

@@ -1,14 +1,18 @@
 //! Counts the calls of a service that have found no instance, for the report of a deploy.
 
 use super::stats::running;
-use crate::rpc::{
-    NodeContext, members,
-    permit::{DeployRequest, Permitted},
-    services,
+use crate::{
+    local_node::LocalNode,
+    rpc::{
+        members,
+        permit::{DeployRequest, Permitted},
+        services,
+    },
 };
 use p2p_proto::v1::{
     CountUnservedRequest, CountUnservedResponse, ServiceState, insight_service_client::InsightServiceClient,
 };
+use p2p_proxy::insight::Insight;
 use p2p_transport::error::Fault;
 use p2p_types::NodeId;
 use std::time::{Duration, Instant};
@@ -28,21 +32,22 @@ impl DeployRequest for CountUnservedRequest {
 
 /// The calls that have entered here.
 pub(super) fn of_node(
-    context: &NodeContext,
+    insight: &Insight,
     request: &CountUnservedRequest,
 ) -> Result<CountUnservedResponse, Fault> {
     let name = services::selector(&request.name)?.name;
-    Ok(context.insight.count_unserved(&name, Duration::from_millis(request.within_ms)))
+    Ok(insight.count_unserved(&name, Duration::from_millis(request.within_ms)))
 }
 
 /// The calls that have entered at any running member.
 pub(super) async fn of_cluster(
-    context: &NodeContext,
+    local: &LocalNode,
+    insight: &Insight,
     request: &Permitted<CountUnservedRequest>,
 ) -> Result<CountUnservedResponse, Fault> {
     let request = request.message();
     let began = Instant::now();
-    let mut sum = of_node(context, request)?;
+    let mut sum = of_node(insight, request)?;
     let ask = |_: &NodeId, connection| {
         // A member that is asked later must look further back. Unlike a time of day, this needs no common clock.
         let delay_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -52,7 +57,7 @@ pub(super) async fn of_cluster(
         };
         async move { InsightServiceClient::new(connection).count_node_unserved(request).await }
     };
-    for (_, response) in members::ask(&context.gossip, running(context), TIMEOUT, ask).await {
+    for (_, response) in members::ask(&local.gossip, running(local), TIMEOUT, ask).await {
         match response {
             Ok(part) => {
                 sum.calls = sum.calls.saturating_add(part.calls);

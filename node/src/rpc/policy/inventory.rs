@@ -1,9 +1,6 @@
 //! What the cluster has, to compare with the names in a policy.
 
-use crate::{
-    rpc::{NodeContext, members},
-    server::listener::users,
-};
+use crate::{local_node::LocalNode, rpc::members, server::listener::users};
 use p2p_config::policy::{Inventory, Offered};
 use p2p_gossip::engine::View;
 use p2p_policy::{Labels, Policy, Workload};
@@ -37,10 +34,10 @@ struct Lookups {
 }
 
 /// Reads nodes and services from the view, and asks the hosts of the workloads for their users.
-pub(super) async fn of(context: &NodeContext, policy: &Policy) -> Survey {
-    let view = context.gossip.expected_members().view_without_retired();
+pub(super) async fn of(local: &LocalNode, policy: &Policy) -> Survey {
+    let view = local.gossip.expected_members().view_without_retired();
     let inventory = published(&view);
-    let lookups = look_up_users(context, policy, &view).await;
+    let lookups = look_up_users(local, policy, &view).await;
     let mut survey = Survey { inventory, same_user: BTreeMap::new(), silent: lookups.silent };
     for (node, found) in &lookups.by_node {
         survey.add_users(policy, node, found);
@@ -112,8 +109,8 @@ fn user_names(policy: &Policy, node: &NodeId) -> Vec<String> {
 }
 
 /// Has each live member, and this node, look up the users of its workloads. A host that is down counts as silent.
-async fn look_up_users(context: &NodeContext, policy: &Policy, view: &View) -> Lookups {
-    let here = &context.facts.node;
+async fn look_up_users(local: &LocalNode, policy: &Policy, view: &View) -> Lookups {
+    let here = &local.id;
     let mut hosts = Vec::new();
     let mut down = 0;
     for (node, member) in &view.members {
@@ -133,7 +130,7 @@ async fn look_up_users(context: &NodeContext, policy: &Policy, view: &View) -> L
         async move { PolicyServiceClient::new(connection).find_users(request).await }
     };
     let (responses, own) = tokio::join!(
-        members::ask(&context.gossip, hosts, LOOKUP_TIMEOUT, ask),
+        members::ask(&local.gossip, hosts, LOOKUP_TIMEOUT, ask),
         tokio::time::timeout(LOOKUP_TIMEOUT, find_users(user_names(policy, here))),
     );
 

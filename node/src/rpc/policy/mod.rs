@@ -14,8 +14,12 @@ mod signer;
 mod spread;
 mod unopened;
 
-use super::{NodeContext, caller, calling_peer, coordinator_only, from_coordinator, note};
+pub(crate) use explain::Explainer;
+
+use super::{caller, calling_peer, coordinator_only, from_coordinator, insight::LocalListeners, note};
+use crate::local_node::LocalNode;
 use inventory::Survey;
+use p2p_auth::Auth;
 use p2p_cluster::policy::{PolicyStore, Review, Version};
 use p2p_gossip::policy::Revision;
 use p2p_proto::{
@@ -24,12 +28,9 @@ use p2p_proto::{
         ApplyPolicyRequest, AwaitPolicyRequest, AwaitPolicyResponse, CheckPolicyRequest, CheckPolicyResponse,
         ExplainForwardedRequest, ExplainRequest, ExplainResponse, FindUsersRequest, FindUsersResponse,
         ForwardPolicyRequest, ForwardPolicyResponse, GetPolicyHistoryRequest, GetPolicyRequest,
-        PolicyHistory, PolicyInfo,
-        policy_service_server::{PolicyService, PolicyServiceServer},
+        PolicyHistory, PolicyInfo, policy_service_server::PolicyService,
     },
 };
-use p2p_proxy::registry::{LocalService, ServiceError};
-use p2p_schema::Schema;
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::POLICY_CONFLICT;
 use std::{
@@ -43,42 +44,44 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a read waits for those that have not confirmed it yet.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The service, for the registry.
-pub(crate) fn service(context: &NodeContext, store: Arc<PolicyStore>) -> Result<LocalService, ServiceError> {
-    let server = PolicyServiceServer::new(Policies {
-        context: context.clone(),
-        store,
-        confirmations: Default::default(),
-    });
-    LocalService::new(decompressing!(server), Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
-}
-
 #[derive(Debug)]
-struct Policies {
-    context: NodeContext,
+pub(crate) struct Policies {
+    local: LocalNode,
+    auth: Arc<Auth>,
     store: Arc<PolicyStore>,
+    listeners: LocalListeners,
+    explainer: Explainer,
     confirmations: spread::Confirmations,
 }
 
 impl Policies {
+    pub(crate) fn new(
+        local: LocalNode,
+        auth: Arc<Auth>,
+        store: Arc<PolicyStore>,
+        listeners: LocalListeners,
+        explainer: Explainer,
+    ) -> Self {
+        Self { local, auth, store, listeners, explainer, confirmations: spread::Confirmations::default() }
+    }
+
     /// Describes the newest `revision`, after the members have had `timeout` to enforce it.
     async fn spread(&self, revision: &Revision, timeout: Duration) -> PolicyInfo {
         let digest = &revision.stamp.digest;
-        let counts = self.confirmations.count(&self.context, self.store.standing(), digest, timeout).await;
+        let counts = self.confirmations.count(&self.local, self.store.standing(), digest, timeout).await;
         info(revision, counts)
     }
 
     /// Has `change` signed, waits for the members, and reads it back.
     async fn apply(&self, change: ApplyPolicyRequest, by: String) -> Result<PolicyInfo, Status> {
         let started = Instant::now();
-        let before = self.context.auth.cluster_policy().policy().cloned();
+        let before = self.auth.cluster_policy().policy().cloned();
         let ForwardPolicyResponse { policy, digest } = self.sign(change, by).await?;
         let PolicyInfo { version, document, applied_by, applied_at, .. } = policy.unwrap_or_default();
         // Clients wait 5 s, of which a silent coordinator may have taken three.
         let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
-        let mut counts =
-            self.confirmations.count(&self.context, self.store.standing(), &digest, timeout).await;
-        let held = self.context.gossip.policy().borrow().held.current.clone();
+        let mut counts = self.confirmations.count(&self.local, self.store.standing(), &digest, timeout).await;
+        let held = self.local.gossip.policy().borrow().held.current.clone();
         // This change has lost if the version that is held now is at least as high, and does not descend from it.
         if let Some(winner) = held
             && winner.content.version >= version
@@ -90,17 +93,25 @@ impl Policies {
         }
         let text = document.clone();
         if let Ok(Ok(after)) = tokio::task::spawn_blocking(move || p2p_config::policy::parse(&text)).await {
-            unopened::report(&self.context, before.as_deref(), &after.policy, version, &mut counts).await;
+            unopened::report(
+                &self.local,
+                &self.listeners,
+                before.as_deref(),
+                &after.policy,
+                version,
+                &mut counts,
+            )
+            .await;
         }
         Ok(PolicyInfo { version, document, applied_by, applied_at, ..counts })
     }
 
     /// Reviews a policy, and warns of names that the cluster lacks and of workloads that share a Unix user.
     async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
-        let held = self.context.gossip.policy().borrow().held.current.clone();
+        let held = self.local.gossip.policy().borrow().held.current.clone();
         let Review { document, refusal, uncovered, warnings: of_providers } =
             self.store.review(text, held).await?;
-        let Survey { inventory, same_user, silent } = inventory::of(&self.context, &document.policy).await;
+        let Survey { inventory, same_user, silent } = inventory::of(&self.local, &document.policy).await;
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
         warnings.extend(of_providers);
@@ -123,18 +134,18 @@ impl Policies {
 #[p2p_macros::without_self_bound]
 impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
-        let held = self.context.gossip.policy().borrow().held.clone();
+        let held = self.local.gossip.policy().borrow().held.clone();
         let revision = if request.get_ref().discarded { held.discarded } else { held.current };
         let closed = self.store.standing().borrow().closed.clone().unwrap_or_default();
         let info = match revision {
             Some(revision) if request.get_ref().discarded => {
-                let view = self.context.gossip.expected_members().view_without_retired();
+                let view = self.local.gossip.expected_members().view_without_retired();
                 info(&revision, spread::of_discarded(&view))
             }
             Some(revision) => self.spread(&revision, CONFIRM_TIMEOUT).await,
             None => PolicyInfo::default(),
         };
-        let from_coordinator = self.context.facts.role == p2p_types::Role::Coordinator;
+        let from_coordinator = self.local.is_coordinator();
         Ok(Response::new(PolicyInfo { closed, from_coordinator, ..info }))
     }
 
@@ -142,7 +153,7 @@ impl PolicyService for Policies {
         &self,
         _: Request<GetPolicyHistoryRequest>,
     ) -> Result<Response<PolicyHistory>, Status> {
-        coordinator_only(&self.context).map_err(|fault| fault.to_status())?;
+        coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         let info = |Version { version, applied_by, applied_at_ms, document }| PolicyInfo {
             version,
             document,
@@ -159,7 +170,7 @@ impl PolicyService for Policies {
         &self,
         request: Request<CheckPolicyRequest>,
     ) -> Result<Response<CheckPolicyResponse>, Status> {
-        coordinator_only(&self.context).map_err(|fault| fault.to_status())?;
+        coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         self.check(request.into_inner().document).await.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -173,7 +184,7 @@ impl PolicyService for Policies {
         note(&extensions, || {
             format!("{} on version {base_version}", if rollback { "rollback" } else { "document" })
         });
-        coordinator_only(&self.context).map_err(|fault| fault.to_status())?;
+        coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         // The check runs beside the apply and only adds warnings, so its failure is ignored.
         let check = self.check(message.document.clone());
         let (applied, check) = tokio::try_join!(self.apply(message, by), async { Ok(check.await.ok()) })?;
@@ -185,13 +196,13 @@ impl PolicyService for Policies {
         request: Request<ForwardPolicyRequest>,
     ) -> Result<Response<ForwardPolicyResponse>, Status> {
         from_coordinator(request.extensions())?;
-        coordinator_only(&self.context).map_err(|fault| fault.to_status())?;
+        coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         self.sign_here(request.into_inner()).await.map(Response::new)
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
         let caller = caller(request.extensions())?;
-        let explained = explain::explain(&self.context, &caller, request.get_ref()).await;
+        let explained = self.explainer.explain(&caller, request.get_ref()).await;
         explained.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -199,11 +210,8 @@ impl PolicyService for Policies {
         &self,
         request: Request<ExplainForwardedRequest>,
     ) -> Result<Response<ExplainResponse>, Status> {
-        let explained = explain::explain_at_provider(
-            &self.context,
-            &calling_peer(request.extensions())?,
-            request.get_ref(),
-        );
+        let explained =
+            explain::explain_at_provider(&self.auth, &calling_peer(request.extensions())?, request.get_ref());
         explained.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -212,7 +220,7 @@ impl PolicyService for Policies {
         request: Request<AwaitPolicyRequest>,
     ) -> Result<Response<AwaitPolicyResponse>, Status> {
         // The call's deadline ends the wait.
-        if !spread::await_here(&self.context, self.store.standing(), &request.get_ref().digest).await {
+        if !spread::await_here(&self.local.gossip, self.store.standing(), &request.get_ref().digest).await {
             return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down").to_status());
         }
         Ok(Response::new(AwaitPolicyResponse {}))

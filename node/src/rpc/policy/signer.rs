@@ -2,7 +2,7 @@
 //! with the lowest name. That is no election: whoever gets no help from it signs the change itself.
 
 use super::{Policies, info};
-use crate::rpc::{NodeContext, members};
+use crate::{local_node::LocalNode, rpc::members};
 use p2p_cluster::policy::Change;
 use p2p_proto::v1::{
     ApplyPolicyRequest, ForwardPolicyRequest, ForwardPolicyResponse, PolicyInfo,
@@ -17,9 +17,9 @@ use tonic_types::StatusExt as _;
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The live coordinators whose names are lower than this one's, lowest first.
-fn preferred(context: &NodeContext) -> Vec<NodeId> {
-    let view = context.gossip.view().borrow().clone();
-    let lower = view.members.iter().filter(|(node, _)| **node < context.facts.node);
+fn preferred(local: &LocalNode) -> Vec<NodeId> {
+    let view = local.view();
+    let lower = view.members.iter().filter(|(node, _)| **node < local.id);
     let live = lower.filter(|(_, member)| member.role() == Role::Coordinator && member.may_serve());
     live.map(|(node, _)| node.clone()).collect()
 }
@@ -27,11 +27,11 @@ fn preferred(context: &NodeContext) -> Vec<NodeId> {
 /// Offers the change to the [`preferred`] coordinators in turn. Returns the first success or conflict, or `None` if no other
 /// coordinator takes the change.
 async fn forward(
-    context: &NodeContext,
+    local: &LocalNode,
     request: &ForwardPolicyRequest,
 ) -> Option<Result<ForwardPolicyResponse, Status>> {
-    for node in preferred(context) {
-        let Ok(connection) = members::connect(&context.gossip, &node).await else { continue };
+    for node in preferred(local) {
+        let Ok(connection) = members::connect(&local.gossip, &node).await else { continue };
         match PolicyServiceClient::new(connection).forward_policy(request.clone()).await {
             Ok(response) => return Some(Ok(response.into_inner())),
             Err(status)
@@ -57,7 +57,7 @@ impl Policies {
         by: String,
     ) -> Result<ForwardPolicyResponse, Status> {
         let request = ForwardPolicyRequest { change: Some(change), applied_by: by };
-        match tokio::time::timeout(FORWARD_TIMEOUT, forward(&self.context, &request)).await {
+        match tokio::time::timeout(FORWARD_TIMEOUT, forward(&self.local, &request)).await {
             Ok(Some(result)) => result,
             Ok(None) | Err(_) => self.sign_here(request).await,
         }

@@ -1,8 +1,8 @@
 //! Which members enforce a version of the policy. They are asked, once each.
 
-use crate::rpc::{NodeContext, members};
+use crate::{local_node::LocalNode, rpc::members};
 use bytes::Bytes;
-use p2p_cluster::policy::Standing;
+use p2p_cluster::{gossip::Gossip, policy::Standing};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_proto::v1::{
     AwaitPolicyRequest, PolicyInfo, PolicyStamp, policy_service_client::PolicyServiceClient,
@@ -35,12 +35,12 @@ fn is_version(stamp: Option<&PolicyStamp>, digest: &Bytes) -> bool {
 
 /// Waits until this node, which has this `standing`, enforces the version with `digest`, or one that follows it.
 pub(super) async fn await_here(
-    context: &NodeContext,
+    gossip: &Gossip,
     mut standing: watch::Receiver<Standing>,
     digest: &Bytes,
 ) -> bool {
     let follows = |enforced: &PolicyStamp| {
-        let held = context.gossip.policy().borrow().held.current.clone();
+        let held = gossip.policy().borrow().held.current.clone();
         let Some(held) = held else { return false };
         // The lineage runs from the newest version to the oldest.
         let mut from_enforced = held.lineage().skip_while(|version| *version != enforced.digest);
@@ -113,13 +113,13 @@ impl Confirmations {
     /// Gives the live members `timeout` to enforce the version with `digest`, and returns their counts.
     pub(super) async fn count(
         &self,
-        context: &NodeContext,
+        local: &LocalNode,
         standing: watch::Receiver<Standing>,
         digest: &Bytes,
         timeout: Duration,
     ) -> PolicyInfo {
-        let here = &context.facts.node;
-        let view = context.gossip.view().borrow().clone();
+        let here = &local.id;
+        let view = local.view();
         // A copy, since the count for a later version may replace the entries meanwhile.
         let known = Self { by_node: Mutex::new(lock(&self.by_node).clone()) };
         let has_it = |node: &NodeId, member: &MemberView| known.has(node, member, digest);
@@ -132,8 +132,8 @@ impl Confirmations {
         }
         let timeout = timeout + PER_MEMBER * u32::try_from(asked.len()).unwrap_or(u32::MAX);
         let (mut confirming, enforced_here) = tokio::join!(
-            await_members(context, asked, digest, timeout),
-            tokio::time::timeout(timeout, await_here(context, standing, digest)),
+            await_members(&local.gossip, asked, digest, timeout),
+            tokio::time::timeout(timeout, await_here(&local.gossip, standing, digest)),
         );
         if enforced_here == Ok(true) {
             confirming.push(here.clone());
@@ -141,13 +141,13 @@ impl Confirmations {
 
         self.note(&view, &confirming, digest);
         known.note(&view, &confirming, digest);
-        counts(&context.gossip.expected_members().view_without_retired(), has_it)
+        counts(&local.gossip.expected_members().view_without_retired(), has_it)
     }
 }
 
 /// Asks `nodes` to respond once they enforce the version with `digest`. Returns those that do so within `timeout`.
 async fn await_members(
-    context: &NodeContext,
+    gossip: &Gossip,
     nodes: Vec<NodeId>,
     digest: &Bytes,
     timeout: Duration,
@@ -156,6 +156,6 @@ async fn await_members(
         let request = AwaitPolicyRequest { digest: digest.clone() };
         async move { PolicyServiceClient::new(connection).await_policy(request).await }
     };
-    let responses = members::ask(&context.gossip, nodes, timeout, ask).await;
+    let responses = members::ask(gossip, nodes, timeout, ask).await;
     responses.into_iter().filter(|(_, response)| response.is_ok()).map(|(node, _)| node).collect()
 }

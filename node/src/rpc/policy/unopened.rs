@@ -1,7 +1,10 @@
 //! Which members have not opened a listener that a change of the policy gave them. Only members with a new listener are asked.
 
 use super::spread::{NAMED_MAX, PER_MEMBER};
-use crate::rpc::{NodeContext, insight, members};
+use crate::{
+    local_node::LocalNode,
+    rpc::{insight::LocalListeners, members},
+};
 use p2p_policy::{NameGlob, Policy, PolicyListener};
 use p2p_proto::v1::{
     GetNodeStatsRequest, ListenerInfo, PolicyInfo, insight_service_client::InsightServiceClient,
@@ -30,7 +33,8 @@ impl Added<'_> {
 
 /// Adds to the `counts` of a change from `before` to `after`, which is `version`, the members that have not opened their new listeners.
 pub(super) async fn report(
-    context: &NodeContext,
+    local: &LocalNode,
+    listeners: &LocalListeners,
     before: Option<&Policy>,
     after: &Policy,
     version: u64,
@@ -38,7 +42,7 @@ pub(super) async fn report(
 ) {
     let added = added_entries(before, after);
     let mut pending = Vec::new();
-    let view = context.gossip.view().borrow().clone();
+    let view = local.view();
     for (node, member) in view.members.iter() {
         let has_policy = member.may_serve() && !counts.missing.iter().any(|name| name == node.as_str());
         if has_policy && added.iter().any(|added| added.is_new_on(node)) {
@@ -47,7 +51,7 @@ pub(super) async fn report(
     }
 
     let mut failed = BTreeMap::new();
-    for (node, response) in ask(context, pending, version, &added).await {
+    for (node, response) in ask(local, listeners, pending, version, &added).await {
         let why = match response {
             Ok(None) => continue,
             Ok(Some(why)) => why,
@@ -74,12 +78,13 @@ fn added_entries<'a>(before: Option<&Policy>, after: &'a Policy) -> Vec<Added<'a
 
 /// Asks `nodes`, which may include this one, for their listeners under `version` of the policy.
 async fn ask(
-    context: &NodeContext,
+    local: &LocalNode,
+    listeners: &LocalListeners,
     nodes: Vec<NodeId>,
     version: u64,
     added: &[Added<'_>],
 ) -> Vec<(NodeId, Result<Option<String>, Status>)> {
-    let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| *node == context.facts.node);
+    let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| *node == local.id);
     let timeout = TIMEOUT + PER_MEMBER * u32::try_from(others.len()).unwrap_or(u32::MAX);
     let request = |node: &NodeId, connection| {
         let node = node.clone();
@@ -90,10 +95,10 @@ async fn ask(
             Ok(response.map(|stats| first_problem(&node, added, &stats.listeners)))
         }
     };
-    let mut responses = members::ask(&context.gossip, others, timeout, request).await;
+    let mut responses = members::ask(&local.gossip, others, timeout, request).await;
     for node in own {
-        let reply = match tokio::time::timeout(TIMEOUT, context.running.await_declared(version)).await {
-            Ok(()) => Ok(first_problem(&node, added, &insight::list_listeners(context))),
+        let reply = match tokio::time::timeout(TIMEOUT, listeners.list_after_policy(version)).await {
+            Ok(listed) => Ok(first_problem(&node, added, &listed)),
             Err(_) => Err(Status::deadline_exceeded("it is still opening them")),
         };
         responses.push((node, reply));

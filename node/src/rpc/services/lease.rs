@@ -1,54 +1,87 @@
 //! `RegistryService.Lease` at the node that it concerns: adds what gossip knows of other deploys, and describes the result.
 
-use super::{invalid, list, selector};
-use crate::rpc::{NodeContext, permit::Permitted};
+use super::{UserServices, invalid, selector};
+use crate::{local_node::LocalNode, rpc::permit::Permitted};
+use p2p_auth::Auth;
 use p2p_proto::v1::{DeployLease, InstanceId, LeasePhase, LeaseRequest, LeaseResponse, RivalLease};
-use p2p_proxy::upstream::{Covered, Deploy, LeaseState, Rivals, Selector};
+use p2p_proxy::{
+    router::Router,
+    upstream::{Covered, Deploy, LeaseState, Rivals, Selector},
+};
 use p2p_transport::error::Fault;
 use p2p_types::{NodeId, ServiceName};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The maximum number of other deploys in a response.
 const RIVALS_MAX: usize = 16;
 
-pub(in crate::rpc) async fn lease(
-    context: &NodeContext,
-    request: &Permitted<LeaseRequest>,
-    by: String,
-) -> Result<LeaseResponse, Fault> {
-    let request = request.message();
-    if request.names.is_empty() || request.names.len() > p2p_config::service::MAX_SERVICES {
-        return Err(invalid(format!("a lease is for 1 to {} services", p2p_config::service::MAX_SERVICES)));
-    }
-    let selectors = request.names.iter().map(|name| selector(name)).collect::<Result<_, _>>()?;
-    let deploy = Deploy { id: request.id, selectors, by };
+/// The leases of deploys on this node's upstreams.
+#[derive(Debug)]
+pub(crate) struct DeployLeases {
+    pub local: LocalNode,
+    pub services: UserServices,
+    pub auth: Arc<Auth>,
+    pub router: Arc<Router>,
+}
 
-    let leases = context.upstreams.leases();
-    let covered = leases.covered(&deploy);
-    let others = OtherHosts::find(context, &covered);
-    let mut rivals: Vec<_> =
-        covered.rivals.iter().map(|lease| (context.facts.node.clone(), *lease)).collect();
-    rivals.extend(others.leases);
-    let contest =
-        Rivals { leases: rivals.iter().map(|(_, lease)| *lease).collect(), is_alone: !others.exist };
-    let state = leases.act(&deploy, request.action(), &contest).await?;
+impl DeployLeases {
+    /// Takes the action that `request` names.
+    pub(in crate::rpc) async fn act(
+        &self,
+        request: &Permitted<LeaseRequest>,
+        by: String,
+    ) -> Result<LeaseResponse, Fault> {
+        let request = request.message();
+        if request.names.is_empty() || request.names.len() > p2p_config::service::MAX_SERVICES {
+            return Err(invalid(format!(
+                "a lease is for 1 to {} services",
+                p2p_config::service::MAX_SERVICES
+            )));
+        }
+        let selectors = request.names.iter().map(|name| selector(name)).collect::<Result<_, _>>()?;
+        let deploy = Deploy { id: request.id, selectors, by };
 
-    let mut services = list(context);
-    services.retain(|service| covered.services.iter().any(|name| name.as_str() == service.name));
-    let mut response = LeaseResponse {
-        phase: state.lease.map_or(LeasePhase::Unspecified, |lease| lease.phase()).into(),
-        is_new: state.is_new,
-        has_turn: state.has_turn,
-        rivals: relevant(rivals, &state),
-        services,
-        shared: covered.shared.iter().map(ToString::to_string).collect(),
-        ended: u32::try_from(state.ended).unwrap_or(u32::MAX),
-        ..LeaseResponse::default()
-    };
-    if request.check_shared {
-        add_forecast(context, &covered.shared, &mut response);
+        let leases = self.services.upstreams.leases();
+        let covered = leases.covered(&deploy);
+        let others = OtherHosts::find(&self.local, &self.auth, &covered);
+        let mut rivals: Vec<_> = covered.rivals.iter().map(|lease| (self.local.id.clone(), *lease)).collect();
+        rivals.extend(others.leases);
+        let contest =
+            Rivals { leases: rivals.iter().map(|(_, lease)| *lease).collect(), is_alone: !others.exist };
+        let state = leases.act(&deploy, request.action(), &contest).await?;
+
+        let mut services = self.services.list();
+        services.retain(|service| covered.services.iter().any(|name| name.as_str() == service.name));
+        let mut response = LeaseResponse {
+            phase: state.lease.map_or(LeasePhase::Unspecified, |lease| lease.phase()).into(),
+            is_new: state.is_new,
+            has_turn: state.has_turn,
+            rivals: relevant(rivals, &state),
+            services,
+            shared: covered.shared.iter().map(ToString::to_string).collect(),
+            ended: u32::try_from(state.ended).unwrap_or(u32::MAX),
+            ..LeaseResponse::default()
+        };
+        if request.check_shared {
+            self.add_forecast(&covered.shared, &mut response);
+        }
+        Ok(response)
     }
-    Ok(response)
+
+    /// Adds what would become of the calls of the `shared` upstreams. The deploy may have no right to ask that by their names.
+    fn add_forecast(&self, shared: &[Selector], response: &mut LeaseResponse) {
+        let mut drained = BTreeMap::<&ServiceName, Vec<InstanceId>>::new();
+        for Selector { name, instance } in shared {
+            let instance = instance.clone().unwrap_or_default().as_str().to_owned();
+            drained
+                .entry(name)
+                .or_default()
+                .push(InstanceId { node_id: self.local.id.to_string(), instance });
+        }
+        for (name, instances) in drained {
+            response.shared_forecasts.push(self.router.check_drain(name, &instances, &[]));
+        }
+    }
 }
 
 /// The other providers of a lease's services.
@@ -60,12 +93,12 @@ struct OtherHosts {
 
 impl OtherHosts {
     /// A member that is gone cannot end its lease, and one that the policy excludes must not hold up deploys. Neither counts.
-    fn find(context: &NodeContext, covered: &Covered) -> Self {
-        let policy = context.auth.cluster_policy().policy().cloned().unwrap_or_default();
-        let view = context.gossip.view().borrow().clone();
+    fn find(local: &LocalNode, auth: &Auth, covered: &Covered) -> Self {
+        let policy = auth.cluster_policy().policy().cloned().unwrap_or_default();
+        let view = local.view();
         let mut others = Self::default();
         for (node, member) in &view.members {
-            if *node == context.facts.node || !member.may_serve() {
+            if *node == local.id || !member.may_serve() {
                 continue;
             }
             for name in &covered.services {
@@ -92,19 +125,4 @@ fn relevant(mut rivals: Vec<(NodeId, DeployLease)>, state: &LeaseState) -> Vec<R
         .into_iter()
         .map(|(node, lease)| RivalLease { node_id: node.to_string(), lease: Some(lease) })
         .collect()
-}
-
-/// Adds what would become of the calls of the `shared` upstreams. The deploy may have no right to ask that by their names.
-fn add_forecast(context: &NodeContext, shared: &[Selector], response: &mut LeaseResponse) {
-    let mut drained = BTreeMap::<&ServiceName, Vec<InstanceId>>::new();
-    for Selector { name, instance } in shared {
-        let instance = instance.clone().unwrap_or_default().as_str().to_owned();
-        drained
-            .entry(name)
-            .or_default()
-            .push(InstanceId { node_id: context.facts.node.to_string(), instance });
-    }
-    for (name, instances) in drained {
-        response.shared_forecasts.push(context.router.check_drain(name, &instances, &[]));
-    }
 }

@@ -1,16 +1,18 @@
 //! The user services of the cluster, each with its providers and with this node's upstreams.
 
-use crate::rpc::NodeContext;
+use p2p_cluster::gossip::Gossip;
 use p2p_proto::v1::{
     CircuitState, ServiceInfo, ServiceInstance, ServiceProvider, ServiceRecord, ServiceState,
 };
-use p2p_proxy::registry::{Endpoint, Snapshot};
+use p2p_proxy::{
+    registry::{Endpoint, Registry, Snapshot},
+    upstream::Upstreams,
+};
 use p2p_types::{NodeId, Protocol};
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 /// All user services, sorted by name.
-pub(in crate::rpc) fn list(context: &NodeContext) -> Vec<ServiceInfo> {
-    let registry = &context.registry;
+pub(super) fn list(registry: &Registry, gossip: &Gossip, upstreams: &Upstreams) -> Vec<ServiceInfo> {
     let here = registry.node();
     let table = registry.table();
     let mut services = BTreeMap::new();
@@ -23,7 +25,7 @@ pub(in crate::rpc) fn list(context: &NodeContext) -> Vec<ServiceInfo> {
             service.providers.push(provider(here, instance, endpoint.as_deref()));
         }
     }
-    let view = context.gossip.view();
+    let view = gossip.view();
     for (node, member) in &view.borrow().members {
         if node == here || !member.may_serve() {
             continue;
@@ -38,7 +40,7 @@ pub(in crate::rpc) fn list(context: &NodeContext) -> Vec<ServiceInfo> {
             }
         }
     }
-    for (name, upstream) in context.upstreams.list() {
+    for (name, upstream) in upstreams.list() {
         entry(&mut services, name.as_str()).upstreams.push(upstream);
     }
     services.into_values().map(finish).collect()

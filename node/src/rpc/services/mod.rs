@@ -5,24 +5,113 @@ mod lease;
 mod list;
 mod register;
 
-pub(super) use lease::lease;
-pub(super) use list::list;
+pub(crate) use lease::DeployLeases;
 pub(super) use register::{Registration, register};
 
-use super::{NodeContext, permit::Permitted};
+use super::permit::Permitted;
+use p2p_cluster::gossip::Gossip;
 use p2p_config::InstanceName;
 use p2p_proto::v1::{
     CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
     DeregisterServiceResponse, EndStreamsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
 };
-use p2p_proxy::upstream::Selector;
+use p2p_proxy::{
+    registry::Registry,
+    router::Router,
+    upstream::{Selector, Upstreams},
+};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::ServiceName;
+use std::sync::Arc;
 
-/// The service `name`, as `list` shows it.
-fn one(context: &NodeContext, name: &ServiceName) -> Result<ServiceInfo, Fault> {
-    let found = list(context).into_iter().find(|service| service.name == name.as_str());
-    found.ok_or_else(|| Fault::new(Reason::NotFound, format!("{name} was deregistered in the meantime")))
+/// The cluster's user services, and this node's upstreams for them.
+#[derive(Debug)]
+pub(crate) struct UserServices {
+    pub registry: Arc<Registry>,
+    pub gossip: Gossip,
+    pub upstreams: Arc<Upstreams>,
+}
+
+impl UserServices {
+    /// All user services, sorted by name.
+    pub(super) fn list(&self) -> Vec<ServiceInfo> {
+        list::list(&self.registry, &self.gossip, &self.upstreams)
+    }
+
+    /// The service `name`, as `list` shows it.
+    fn one(&self, name: &ServiceName) -> Result<ServiceInfo, Fault> {
+        let found = self.list().into_iter().find(|service| service.name == name.as_str());
+        found.ok_or_else(|| Fault::new(Reason::NotFound, format!("{name} was deregistered in the meantime")))
+    }
+
+    /// Removes a registration.
+    pub(super) async fn deregister(
+        &self,
+        service: &str,
+        by: String,
+    ) -> Result<DeregisterServiceResponse, Fault> {
+        let selector = selector(service)?;
+        let in_flight = self.upstreams.delete(selector.clone(), by).await?;
+        let configured = self.upstreams.list().iter().any(|(_, upstream)| {
+            let is_instance =
+                selector.instance.as_ref().is_none_or(|wanted| wanted.as_str() == upstream.instance);
+            upstream.configured && upstream.name == selector.name.as_str() && is_instance
+        });
+        Ok(DeregisterServiceResponse { in_flight, configured })
+    }
+
+    /// Ends the open streams of a service.
+    pub(super) fn end_streams(&self, request: &Permitted<EndStreamsRequest>) -> Result<u32, Fault> {
+        self.end_streams_of(&selector(&request.message().name)?)
+    }
+
+    /// Enables, drains or disables a service.
+    pub(super) async fn set_state(
+        &self,
+        request: &Permitted<SetServiceStateRequest>,
+        by: String,
+    ) -> Result<ServiceInfo, Fault> {
+        let request = request.message();
+        self.set_state_of(selector(&request.name)?, request.state(), by).await
+    }
+
+    /// Does what a coordinator asks for on an admin's behalf.
+    pub(super) async fn control(
+        &self,
+        request: &Permitted<ControlServiceRequest>,
+        by: String,
+    ) -> Result<ControlServiceResponse, Fault> {
+        let request = request.message();
+        let selector = selector(&request.name)?;
+        let ended = if request.end_streams { self.end_streams_of(&selector)? } else { 0 };
+        let service = if request.state == i32::from(ServiceState::Unspecified) {
+            self.one(&selector.name)?
+        } else {
+            self.set_state_of(selector, request.state(), by).await?
+        };
+        Ok(ControlServiceResponse { service: Some(service), ended })
+    }
+
+    fn end_streams_of(&self, selector: &Selector) -> Result<u32, Fault> {
+        let ended = self.upstreams.end_streams(selector)?;
+        Ok(u32::try_from(ended).unwrap_or(u32::MAX))
+    }
+
+    async fn set_state_of(
+        &self,
+        selector: Selector,
+        state: ServiceState,
+        by: String,
+    ) -> Result<ServiceInfo, Fault> {
+        match state {
+            ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
+            ServiceState::Unspecified | ServiceState::NotServing => {
+                return Err(invalid("a service can be set to SERVING, DRAINING or DISABLED"));
+            }
+        }
+        self.upstreams.change_state(selector.clone(), state, by).await?;
+        self.one(&selector.name)
+    }
 }
 
 fn invalid(what: impl std::fmt::Display) -> Fault {
@@ -45,83 +134,11 @@ pub(super) fn selector(text: &str) -> Result<Selector, Fault> {
     Ok(Selector { name: name(text)?, instance })
 }
 
-/// Removes a registration.
-pub(super) async fn deregister(
-    context: &NodeContext,
-    service: &str,
-    by: String,
-) -> Result<DeregisterServiceResponse, Fault> {
-    let selector = selector(service)?;
-    let in_flight = context.upstreams.delete(selector.clone(), by).await?;
-    let configured = context.upstreams.list().iter().any(|(_, upstream)| {
-        let is_instance =
-            selector.instance.as_ref().is_none_or(|wanted| wanted.as_str() == upstream.instance);
-        upstream.configured && upstream.name == selector.name.as_str() && is_instance
-    });
-    Ok(DeregisterServiceResponse { in_flight, configured })
-}
-
 /// Says what would become of calls if some instances were drained.
 pub(super) fn check_drain(
-    context: &NodeContext,
+    router: &Router,
     request: &Permitted<CheckDrainRequest>,
 ) -> Result<CheckDrainResponse, Fault> {
     let request = request.message();
-    Ok(context.router.check_drain(&name(&request.name)?, &request.drained, &request.restored))
-}
-
-/// Ends the open streams of a service.
-pub(super) fn end_streams(
-    context: &NodeContext,
-    request: &Permitted<EndStreamsRequest>,
-) -> Result<u32, Fault> {
-    end_streams_of(context, &selector(&request.message().name)?)
-}
-
-/// Enables, drains or disables a service.
-pub(super) async fn set_state(
-    context: &NodeContext,
-    request: &Permitted<SetServiceStateRequest>,
-    by: String,
-) -> Result<ServiceInfo, Fault> {
-    let request = request.message();
-    set_state_of(context, selector(&request.name)?, request.state(), by).await
-}
-
-/// Does what a coordinator asks for on an admin's behalf.
-pub(super) async fn control(
-    context: &NodeContext,
-    request: &Permitted<ControlServiceRequest>,
-    by: String,
-) -> Result<ControlServiceResponse, Fault> {
-    let request = request.message();
-    let selector = selector(&request.name)?;
-    let ended = if request.end_streams { end_streams_of(context, &selector)? } else { 0 };
-    let service = if request.state == i32::from(ServiceState::Unspecified) {
-        one(context, &selector.name)?
-    } else {
-        set_state_of(context, selector, request.state(), by).await?
-    };
-    Ok(ControlServiceResponse { service: Some(service), ended })
-}
-
-fn end_streams_of(context: &NodeContext, selector: &Selector) -> Result<u32, Fault> {
-    let ended = context.upstreams.end_streams(selector)?;
-    Ok(u32::try_from(ended).unwrap_or(u32::MAX))
-}
-
-async fn set_state_of(
-    context: &NodeContext,
-    selector: Selector,
-    state: ServiceState,
-    by: String,
-) -> Result<ServiceInfo, Fault> {
-    match state {
-        ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
-        ServiceState::Unspecified | ServiceState::NotServing => {
-            return Err(invalid("a service can be set to SERVING, DRAINING or DISABLED"));
-        }
-    }
-    context.upstreams.change_state(selector.clone(), state, by).await?;
-    one(context, &selector.name)
+    Ok(router.check_drain(&name(&request.name)?, &request.drained, &request.restored))
 }

@@ -1,9 +1,11 @@
 //! Registers an upstream at this node: parses the request, checks it, and reports the services that result.
 
-use super::{invalid, list, name, with_instance};
-use crate::rpc::NodeContext;
+use super::{UserServices, invalid, name, with_instance};
 use bytes::Bytes;
-use p2p_config::service::{CertificatePaths, DecodedSettings, EncodedSettings, ServiceFiles};
+use p2p_config::{
+    Running,
+    service::{CertificatePaths, DecodedSettings, EncodedSettings, ServiceFiles},
+};
 use p2p_proto::v1::{RegisterServiceResponse, RegisterWithOptionsRequest, ServiceInfo, UpstreamInfo};
 use p2p_proxy::upstream::{Definition, Settings, Terms, read_client_certificate};
 use p2p_transport::error::Fault;
@@ -83,7 +85,8 @@ impl Registration {
 
 /// Registers an upstream.
 pub(in crate::rpc) async fn register(
-    context: &NodeContext,
+    user_services: &UserServices,
+    running: &Running,
     registration: Registration,
     by: String,
 ) -> Result<RegisterServiceResponse, Fault> {
@@ -94,12 +97,12 @@ pub(in crate::rpc) async fn register(
     if registration.lease > MAX_LEASE {
         return Err(invalid("a lease is at most 36500d; 0 means for ever"));
     }
-    check_is_not_this_node(context, &definition.settings)?;
+    check_is_not_this_node(running, &definition.settings)?;
 
     let lease = if registration.lease.is_zero() { None } else { Some(registration.lease) };
     let terms = Terms { by, lease, keeps_health_url: registration.keeps_health_url };
-    let registered = context.upstreams.add(definition, terms).await?;
-    let services = served_by(context, &registered.names);
+    let registered = user_services.upstreams.add(definition, terms).await?;
+    let services = served_by(user_services.list(), &registered.names);
     Ok(RegisterServiceResponse {
         service: services.first().cloned(),
         services,
@@ -111,17 +114,17 @@ pub(in crate::rpc) async fn register(
 }
 
 /// Refuses an upstream at this node's own socket, and an upstream or a health URL at one of its listeners.
-fn check_is_not_this_node(context: &NodeContext, settings: &Settings) -> Result<(), Fault> {
-    let config = context.running.in_force();
+fn check_is_not_this_node(running: &Running, settings: &Settings) -> Result<(), Fault> {
+    let config = running.in_force();
     if config.listen_socket.is_some_and(|own| settings.upstream.is_socket(&own)) {
         return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
     }
-    if context.running.listeners().iter().any(|own| own.is(&settings.upstream)) {
+    if running.listeners().iter().any(|own| own.is(&settings.upstream)) {
         return Err(invalid("that is one of this node's own listeners; name the port of the service"));
     }
     if let Some(url) = &settings.health_url
         && let Some(address) = url.address()
-        && context.running.listeners().iter().any(|own| own.is(&address))
+        && running.listeners().iter().any(|own| own.is(&address))
     {
         return Err(invalid(
             "the health URL is one of this node's own listeners; name the port of the server",
@@ -130,10 +133,9 @@ fn check_is_not_this_node(context: &NodeContext, settings: &Settings) -> Result<
     Ok(())
 }
 
-/// The services that have an upstream at this node under one of the registered `names`.
-fn served_by(context: &NodeContext, names: &[ServiceName]) -> Vec<ServiceInfo> {
+/// The `services` that have an upstream at this node under one of the registered `names`.
+fn served_by(mut services: Vec<ServiceInfo>, names: &[ServiceName]) -> Vec<ServiceInfo> {
     let is_registered = |upstream: &UpstreamInfo| names.iter().any(|name| upstream.name == name.as_str());
-    let mut services = list(context);
     services.retain(|service| service.upstreams.iter().any(is_registered));
     services
 }

@@ -32,10 +32,7 @@ use super::{
     body::response::ResponseBody, connection::rejections::H2Rejection, resume::Parking,
     stop::in_flight::InFlight, web::Origins,
 };
-use crate::{
-    gateway::{Endpoint, Gateway, options_of_all},
-    rpc::NodeContext,
-};
+use crate::gateway::{Endpoint, Gateway, options_of_all};
 use deadline::Deadline;
 use exchange::{Authenticated, Exchange, Target};
 use faults::Faults;
@@ -160,6 +157,20 @@ struct HttpLabels {
     status: u16,
 }
 
+/// What a [`Stack`] is built from.
+#[derive(Debug)]
+pub(crate) struct StackSetup {
+    pub router: Arc<Router>,
+    pub registry: Arc<Registry>,
+    pub auth: Arc<Auth>,
+    pub insight: Arc<Insight>,
+    pub tracer: Tracer,
+    pub gateway: Gateway,
+    pub limits: Arc<Limits>,
+    pub audit: Arc<Audit>,
+    pub shutdown: ShutdownWatch,
+}
+
 /// The pipeline that every request passes through.
 #[derive(Debug)]
 pub(crate) struct Stack {
@@ -185,14 +196,8 @@ pub(crate) struct Stack {
 
 impl Stack {
     /// Creates a node's stack. A stream without messages for `stream_idle_timeout` ends; zero disables this.
-    pub(crate) fn new(
-        context: &NodeContext,
-        gateway: Gateway,
-        stream_idle_timeout: Duration,
-        metrics: &Metrics,
-    ) -> Self {
-        let NodeContext { router, registry, auth, insight, tracer, limits, audit, shutdown, .. } =
-            context.clone();
+    pub(crate) fn new(setup: StackSetup, stream_idle_timeout: Duration, metrics: &Metrics) -> Self {
+        let StackSetup { router, registry, auth, insight, tracer, gateway, limits, audit, shutdown } = setup;
         // As for methods, only successes exist from the start: a series for each status would be too many.
         let successes = Endpoint::ALL.map(|(path, _)| HttpLabels { path, status: 200 });
         let http_requests = metrics.counters("http_requests", "HTTP requests by path and status", successes);

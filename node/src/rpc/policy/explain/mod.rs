@@ -13,102 +13,113 @@ mod simulate;
 
 pub(super) use providers::explain_at_provider;
 
-use crate::rpc::{NodeContext, members};
-use p2p_auth::Caller;
+use crate::{local_node::LocalNode, rpc::members};
+use p2p_auth::{Auth, Caller};
+use p2p_config::Running;
 use p2p_policy::{Allow, Decision, Policy, Requester, Workload};
 use p2p_proto::v1::{ExplainRequest, ExplainResponse, policy_service_client::PolicyServiceClient};
+use p2p_proxy::{registry::Registry, router::Router};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{MethodPath, NodeId, Principal};
-use simulate::{Entry, simulate_call};
-use std::{fmt::Display, time::Duration};
+use simulate::Entry;
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 /// How long a node of a workload has to respond. It asks the providers in turn, so this exceeds their timeout.
 const WORKLOAD_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Handles `PolicyService/Explain`, for the principal that the request names, or else for `caller`.
-pub(super) async fn explain(
-    context: &NodeContext,
-    caller: &Caller,
-    request: &ExplainRequest,
-) -> Result<ExplainResponse, Fault> {
-    let path = parse_user_method(&request.method)?;
-    if request.principal.is_empty() {
-        let requester = Requester { forwarded_by: None, ..caller.requester(path.as_str()) };
-        let response = simulate_call(context, requester, &path, Entry::Other).await;
-        return Ok(ExplainResponse { principal: caller.name(), ..response });
-    }
-
-    let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
-    let policy = context.auth.cluster_policy().policy().cloned().unwrap_or_default();
-    let who = principal::resolve_bare_name(who, &policy);
-    let workload = who.workload().and_then(|name| policy.workloads.get(name));
-    // A node's question is not passed on, so there are no loops.
-    let is_from_node = caller.connection.peer().is_some();
-    if let Some(workload) = workload
-        && !workload.runs_on(&context.facts.node)
-        && !is_from_node
-    {
-        if let Some(response) = ask_workload_node(context, workload, &path).await {
-            return Ok(response);
-        }
-        return Ok(estimate_from_policy(context, &policy, workload, &path).await);
-    }
-
-    let mut response = principal::simulate_call_by(context, &who, &path).await?;
-    if let Some(name) = who.workload() {
-        if workload.is_none() {
-            response.reason = format!("the policy declares no workload {name}");
-        }
-    } else if matches!(who, Allow::Subject(_)) {
-        response.reason += "; this is for a token with that subject";
-    }
-    Ok(ExplainResponse { principal: who.to_string(), ..response })
+/// Explains calls that would enter the cluster at this node.
+#[derive(Debug)]
+pub(crate) struct Explainer {
+    pub local: LocalNode,
+    pub auth: Arc<Auth>,
+    pub registry: Arc<Registry>,
+    pub router: Arc<Router>,
+    pub running: Running,
 }
 
-/// Passes the question to the first live node of a `workload` that does not run here. `None` if there is no such node, or it
-/// does not respond.
-async fn ask_workload_node(
-    context: &NodeContext,
-    workload: &Workload,
-    path: &MethodPath,
-) -> Option<ExplainResponse> {
-    let view = context.gossip.view().borrow().clone();
-    let (node, _) =
-        view.members.iter().find(|(node, member)| workload.runs_on(node) && member.may_serve())?;
-    let principal = format!("workload:{}", workload.name);
-    let ask = |_: &NodeId, connection| {
-        let request = ExplainRequest { method: path.to_string(), principal: principal.clone() };
-        async move { PolicyServiceClient::new(connection).explain(request).await }
-    };
-    let (node, asked) =
-        members::ask(&context.gossip, vec![node.clone()], WORKLOAD_NODE_TIMEOUT, ask).await.pop()?;
-    let response = asked.ok()?;
-    let here = &context.facts.node;
-    let reason = format!("{}; {node} was asked, since the workload does not run on {here}", response.reason);
-    Some(ExplainResponse { node_id: node.to_string(), principal, reason, ..response })
-}
+impl Explainer {
+    /// Handles `PolicyService/Explain`, for the principal that the request names, or else for `caller`.
+    pub(super) async fn explain(
+        &self,
+        caller: &Caller,
+        request: &ExplainRequest,
+    ) -> Result<ExplainResponse, Fault> {
+        let path = parse_user_method(&request.method)?;
+        if request.principal.is_empty() {
+            let requester = Requester { forwarded_by: None, ..caller.requester(path.as_str()) };
+            let response = self.simulate_call(requester, &path, Entry::Other).await;
+            return Ok(ExplainResponse { principal: caller.name(), ..response });
+        }
 
-/// The fallback of [`ask_workload_node`]. The verdict, route and endpoints are those of a call by the workload at this node, where
-/// it does not run. That verdict alone would mislead, so the reason says what the policy would decide at one of the workload's
-/// own nodes, if that node has no `access` rules.
-async fn estimate_from_policy(
-    context: &NodeContext,
-    policy: &Policy,
-    workload: &Workload,
-    path: &MethodPath,
-) -> ExplainResponse {
-    let here = &context.facts.node;
-    let principal = format!("workload:{}", workload.name);
-    let requester =
-        Requester { workload: Some(workload.name.as_str()), ..Requester::of(&Principal::Anonymous) };
-    let by_policy = policy.decide_typical(&requester, path.as_str());
-    let nodes = workload.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let reason = format!(
-        "the workload does not run on {here}, and no node of it ({nodes}) has responded; there it {} call, as {}",
-        if by_policy.allowed { "may" } else { "may not" },
-        by_policy.reason(&requester)
-    );
-    ExplainResponse { principal, reason, ..simulate_call(context, requester, path, Entry::Other).await }
+        let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
+        let policy = self.auth.cluster_policy().policy().cloned().unwrap_or_default();
+        let who = principal::resolve_bare_name(who, &policy);
+        let workload = who.workload().and_then(|name| policy.workloads.get(name));
+        // A node's question is not passed on, so there are no loops.
+        let is_from_node = caller.connection.peer().is_some();
+        if let Some(workload) = workload
+            && !workload.runs_on(&self.local.id)
+            && !is_from_node
+        {
+            if let Some(response) = self.ask_workload_node(workload, &path).await {
+                return Ok(response);
+            }
+            return Ok(self.estimate_from_policy(&policy, workload, &path).await);
+        }
+
+        let mut response = self.simulate_call_by(&who, &path).await?;
+        if let Some(name) = who.workload() {
+            if workload.is_none() {
+                response.reason = format!("the policy declares no workload {name}");
+            }
+        } else if matches!(who, Allow::Subject(_)) {
+            response.reason += "; this is for a token with that subject";
+        }
+        Ok(ExplainResponse { principal: who.to_string(), ..response })
+    }
+
+    /// Passes the question to the first live node of a `workload` that does not run here. `None` if there is no such node, or it
+    /// does not respond.
+    async fn ask_workload_node(&self, workload: &Workload, path: &MethodPath) -> Option<ExplainResponse> {
+        let view = self.local.view();
+        let (node, _) =
+            view.members.iter().find(|(node, member)| workload.runs_on(node) && member.may_serve())?;
+        let principal = format!("workload:{}", workload.name);
+        let ask = |_: &NodeId, connection| {
+            let request = ExplainRequest { method: path.to_string(), principal: principal.clone() };
+            async move { PolicyServiceClient::new(connection).explain(request).await }
+        };
+        let (node, asked) =
+            members::ask(&self.local.gossip, vec![node.clone()], WORKLOAD_NODE_TIMEOUT, ask).await.pop()?;
+        let response = asked.ok()?;
+        let here = &self.local.id;
+        let reason =
+            format!("{}; {node} was asked, since the workload does not run on {here}", response.reason);
+        Some(ExplainResponse { node_id: node.to_string(), principal, reason, ..response })
+    }
+
+    /// The fallback of [`Self::ask_workload_node`]. The verdict, route and endpoints are those of a call by the workload at this
+    /// node, where it does not run. That verdict alone would mislead, so the reason says what the policy would decide at one of
+    /// the workload's own nodes, if that node has no `access` rules.
+    async fn estimate_from_policy(
+        &self,
+        policy: &Policy,
+        workload: &Workload,
+        path: &MethodPath,
+    ) -> ExplainResponse {
+        let here = &self.local.id;
+        let principal = format!("workload:{}", workload.name);
+        let requester =
+            Requester { workload: Some(workload.name.as_str()), ..Requester::of(&Principal::Anonymous) };
+        let by_policy = policy.decide_typical(&requester, path.as_str());
+        let nodes = workload.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let reason = format!(
+            "the workload does not run on {here}, and no node of it ({nodes}) has responded; there it {} call, as {}",
+            if by_policy.allowed { "may" } else { "may not" },
+            by_policy.reason(&requester)
+        );
+        ExplainResponse { principal, reason, ..self.simulate_call(requester, path, Entry::Other).await }
+    }
 }
 
 fn invalid(field: &str, error: impl Display) -> Fault {

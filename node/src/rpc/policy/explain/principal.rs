@@ -1,10 +1,7 @@
 //! Turns the name of a principal into a caller of this node, and finds the way by which its call would enter.
 
-use super::simulate::{Entry, simulate_call};
-use crate::{
-    rpc::NodeContext,
-    server::{listener::users, local},
-};
+use super::{Explainer, simulate::Entry};
+use crate::server::{listener::users, local};
 use p2p_auth::Caller;
 use p2p_config::Listener;
 use p2p_policy::{Allow, Policy, Requester};
@@ -25,36 +22,58 @@ pub(super) fn resolve_bare_name(who: Allow, policy: &Policy) -> Allow {
     format!("workload:{who}").parse().unwrap_or(who)
 }
 
-/// Simulates a call that `who` makes at this node: through a listener for that one service if this node has such a listener, and
-/// else at the socket or the TLS port.
-pub(super) async fn simulate_call_by(
-    context: &NodeContext,
-    who: &Allow,
-    path: &MethodPath,
-) -> Result<ExplainResponse, Fault> {
-    let user = local_user(context, who).await?;
-    let principal = who.example(context.gossip.cluster());
-    let requester = match &user {
-        Some(user) => user.requester(path.as_str()),
-        None => Requester { workload: who.workload(), ..Requester::of(&principal) },
-    };
-    let has_raw_listener =
-        context.running.listeners().iter().any(|listener| is_raw_listener_for(listener, &requester, path));
-    if !has_raw_listener {
-        return Ok(simulate_call(context, requester, path, Entry::Other).await);
+impl Explainer {
+    /// Simulates a call that `who` makes at this node: through a listener for that one service if this node has such a listener, and
+    /// else at the socket or the TLS port.
+    pub(super) async fn simulate_call_by(
+        &self,
+        who: &Allow,
+        path: &MethodPath,
+    ) -> Result<ExplainResponse, Fault> {
+        let user = self.local_user(who).await?;
+        let principal = who.example(self.local.gossip.cluster());
+        let requester = match &user {
+            Some(user) => user.requester(path.as_str()),
+            None => Requester { workload: who.workload(), ..Requester::of(&principal) },
+        };
+        let has_raw_listener =
+            self.running.listeners().iter().any(|listener| is_raw_listener_for(listener, &requester, path));
+        if !has_raw_listener {
+            return Ok(self.simulate_call(requester, path, Entry::Other).await);
+        }
+
+        // At the socket, root and the node's own user have the node's principal. At a listener, they are ordinary users.
+        let at_listener = Requester { principal: &Principal::Anonymous, ..requester };
+        let mut response = self.simulate_call(at_listener, path, Entry::RawListener).await;
+        if !response.allowed && user.is_some() {
+            let on_socket = self.auth.decide(&requester, path.as_str());
+            if on_socket.is_ok_and(|decision| decision.allowed) {
+                response.reason +=
+                    "; but this node admits the user on its socket, as for `p2pctl services connect`";
+            }
+        }
+        Ok(response)
     }
 
-    // At the socket, root and the node's own user have the node's principal. At a listener, they are ordinary users.
-    let at_listener = Requester { principal: &Principal::Anonymous, ..requester };
-    let mut response = simulate_call(context, at_listener, path, Entry::RawListener).await;
-    if !response.allowed && user.is_some() {
-        let on_socket = context.auth.decide(&requester, path.as_str());
-        if on_socket.is_ok_and(|decision| decision.allowed) {
-            response.reason +=
-                "; but this node admits the user on its socket, as for `p2pctl services connect`";
-        }
+    /// The caller that `who` is on the socket, if it names a user of this host, or the workload of one.
+    async fn local_user(&self, who: &Allow) -> Result<Option<Caller>, Fault> {
+        let Some(uid) = self.local_uid(who).await else { return Ok(None) };
+        let connection = local::connection_of_user(uid, self.local.gossip.pool().identity()).await;
+        self.auth.authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
     }
-    Ok(response)
+
+    /// The Unix user on this host that `who` names, directly or as a workload that runs here.
+    async fn local_uid(&self, who: &Allow) -> Option<u32> {
+        if let Allow::User(uid) = who {
+            return Some(*uid);
+        }
+        let name = who.workload()?;
+        let workload = self.auth.cluster_policy().policy()?.workloads.get(name)?.clone();
+        if workload.user.is_empty() || !workload.runs_on(&self.local.id) {
+            return None;
+        }
+        users::uid_of(workload.user).await
+    }
 }
 
 /// Whether `listener` turns connections into calls of `path` by `requester`.
@@ -66,26 +85,6 @@ fn is_raw_listener_for(listener: &Listener, requester: &Requester<'_>, path: &Me
     let prefix = listener.namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
     is_caller
         && listener.service.as_ref().is_some_and(|service| format!("{prefix}{service}") == path.service())
-}
-
-/// The caller that `who` is on the socket, if it names a user of this host, or the workload of one.
-async fn local_user(context: &NodeContext, who: &Allow) -> Result<Option<Caller>, Fault> {
-    let Some(uid) = local_uid(context, who).await else { return Ok(None) };
-    let connection = local::connection_of_user(uid, context.gossip.pool().identity()).await;
-    context.auth.authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
-}
-
-/// The Unix user on this host that `who` names, directly or as a workload that runs here.
-async fn local_uid(context: &NodeContext, who: &Allow) -> Option<u32> {
-    if let Allow::User(uid) = who {
-        return Some(*uid);
-    }
-    let name = who.workload()?;
-    let workload = context.auth.cluster_policy().policy()?.workloads.get(name)?.clone();
-    if workload.user.is_empty() || !workload.runs_on(&context.facts.node) {
-        return None;
-    }
-    users::uid_of(workload.user).await
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! `PolicyService/ExplainForwarded`: the entry node asks each provider, because only a provider knows its own `access` rules.
 
 use super::{invalid, parse_user_method, response_for};
-use crate::rpc::{NodeContext, members};
-use p2p_auth::PolicyState;
+use crate::{local_node::LocalNode, rpc::members};
+use p2p_auth::{Auth, PolicyState};
 use p2p_policy::{Requester, Rules};
 use p2p_proto::v1::{ExplainForwardedRequest, ExplainResponse, policy_service_client::PolicyServiceClient};
 use p2p_transport::error::Fault;
@@ -20,7 +20,7 @@ pub(super) struct Refusal {
 
 /// Asks the `providers`, apart from this node, about the call of `forwarded`. Returns those that would refuse it.
 pub(super) async fn ask_providers(
-    context: &NodeContext,
+    local: &LocalNode,
     state: &PolicyState,
     providers: &BTreeSet<NodeId>,
     forwarded: &Requester<'_>,
@@ -31,9 +31,9 @@ pub(super) async fn ask_providers(
         let request = request.clone();
         async move { PolicyServiceClient::new(connection).explain_forwarded(request).await }
     };
-    let others = providers.iter().filter(|node| **node != context.facts.node).cloned().collect();
+    let others = providers.iter().filter(|node| **node != local.id).cloned().collect();
     let mut refusals = Vec::new();
-    for (node, asked) in members::ask(&context.gossip, others, PROVIDER_TIMEOUT, ask).await {
+    for (node, asked) in members::ask(&local.gossip, others, PROVIDER_TIMEOUT, ask).await {
         let verdict = match asked {
             Ok(verdict) => verdict,
             // Of a provider that is silent, only the policy is known.
@@ -65,7 +65,7 @@ fn request_for(requester: &Requester<'_>, path: &MethodPath) -> ExplainForwarded
 
 /// Explains what this node, as a provider, decides about a call that the node `entry` would forward.
 pub(in crate::rpc::policy) fn explain_at_provider(
-    context: &NodeContext,
+    auth: &Auth,
     entry: &SpiffeId,
     request: &ExplainForwardedRequest,
 ) -> Result<ExplainResponse, Fault> {
@@ -85,5 +85,5 @@ pub(in crate::rpc::policy) fn explain_at_provider(
         ..Requester::of(&principal)
     };
     let requester = requester.forwarded(entry);
-    Ok(response_for(&context.auth.decide(&requester, path.as_str()), &requester))
+    Ok(response_for(&auth.decide(&requester, path.as_str()), &requester))
 }

@@ -1,14 +1,14 @@
 //! Simulates a call that enters the cluster at this node.
 
 use super::{
+    Explainer,
     providers::{Refusal, ask_providers},
     response_for,
 };
-use crate::rpc::NodeContext;
 use p2p_auth::Access;
 use p2p_policy::{Decision, Requester};
 use p2p_proto::v1::ExplainResponse;
-use p2p_types::{MethodPath, NodeId, SpiffeId};
+use p2p_types::{MethodPath, NodeId};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Where a call enters this node.
@@ -20,55 +20,57 @@ pub(super) enum Entry {
     Other,
 }
 
-/// The decision of this node and the call's route. If this node admits the call, adds what the chosen providers decide.
-pub(super) async fn simulate_call(
-    context: &NodeContext,
-    requester: Requester<'_>,
-    path: &MethodPath,
-    entry: Entry,
-) -> ExplainResponse {
-    let here = &context.facts.node;
-    let state = Arc::clone(&context.auth.cluster_policy());
-    let route = state.route(Access::UserService, path.as_str());
-    let mut decision = context.auth.decide(&requester, path.as_str());
-    if entry == Entry::RawListener {
-        decision = decision.map(Decision::without_defaults);
-    }
-    let mut explained = ExplainResponse {
-        node_id: here.to_string(),
-        route: route.map(ToString::to_string).unwrap_or_default(),
-        endpoints: context.router.explain(path, route),
-        ..response_for(&decision, &requester)
-    };
-    let Ok(decision) = decision else { return explained };
-    let method = context.registry.find(path.as_wire());
-    let is_here = method.as_ref().is_some_and(|method| method.is_here());
-    let is_forwarded = decision.allowed || (decision.is_left_to_provider && !is_here);
-    if !is_forwarded {
-        return explained;
-    }
-
-    // A TCP or HTTP service is mostly called at a listener, so warn if only a default admits the caller.
-    let needs_rule = method.is_some_and(|method| method.protocol().needs_rule());
-    let at_listener = decision.without_defaults();
-    if needs_rule && decision.allowed && !at_listener.allowed {
-        explained.reason = format!("{}; but {}", explained.reason, at_listener.reason(&requester));
-    }
-
-    // Each provider decides again, about the caller as this node would present it.
-    let own_id = SpiffeId::new(context.gossip.cluster().clone(), context.facts.role, here.clone());
-    let forwarded = requester.presented(decision.identity).forwarded(&own_id);
-    let providers = chosen_nodes(&explained);
-    let refusals = ask_providers(context, &state, &providers, &forwarded, path).await;
-    if decision.is_left_to_provider {
-        if refusals.len() == providers.len() {
+impl Explainer {
+    /// The decision of this node and the call's route. If this node admits the call, adds what the chosen providers decide.
+    pub(super) async fn simulate_call(
+        &self,
+        requester: Requester<'_>,
+        path: &MethodPath,
+        entry: Entry,
+    ) -> ExplainResponse {
+        let here = &self.local.id;
+        let state = Arc::clone(&self.auth.cluster_policy());
+        let route = state.route(Access::UserService, path.as_str());
+        let mut decision = self.auth.decide(&requester, path.as_str());
+        if entry == Entry::RawListener {
+            decision = decision.map(Decision::without_defaults);
+        }
+        let mut explained = ExplainResponse {
+            node_id: here.to_string(),
+            route: route.map(ToString::to_string).unwrap_or_default(),
+            endpoints: self.router.explain(path, route),
+            ..response_for(&decision, &requester)
+        };
+        let Ok(decision) = decision else { return explained };
+        let method = self.registry.find(path.as_wire());
+        let is_here = method.as_ref().is_some_and(|method| method.is_here());
+        let is_forwarded = decision.allowed || (decision.is_left_to_provider && !is_here);
+        if !is_forwarded {
             return explained;
         }
-        explained.allowed = true;
-        explained.reason = "no policy rule lists the caller, but a provider admits it".to_owned();
+
+        // A TCP or HTTP service is mostly called at a listener, so warn if only a default admits the caller.
+        let needs_rule = method.is_some_and(|method| method.protocol().needs_rule());
+        let at_listener = decision.without_defaults();
+        if needs_rule && decision.allowed && !at_listener.allowed {
+            explained.reason = format!("{}; but {}", explained.reason, at_listener.reason(&requester));
+        }
+
+        // Each provider decides again, about the caller as this node would present it.
+        let own_id = self.local.spiffe_id();
+        let forwarded = requester.presented(decision.identity).forwarded(&own_id);
+        let providers = chosen_nodes(&explained);
+        let refusals = ask_providers(&self.local, &state, &providers, &forwarded, path).await;
+        if decision.is_left_to_provider {
+            if refusals.len() == providers.len() {
+                return explained;
+            }
+            explained.allowed = true;
+            explained.reason = "no policy rule lists the caller, but a provider admits it".to_owned();
+        }
+        add_refusals(&mut explained, &refusals, providers.len());
+        explained
     }
-    add_refusals(&mut explained, &refusals, providers.len());
-    explained
 }
 
 /// The nodes to which the route may send the call.
