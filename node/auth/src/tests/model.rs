@@ -3,6 +3,7 @@
 //! Each generated `Scenario` (a policy, a caller and its way in) runs through the real checks of an entry node and a provider
 //! (`actual`), and through a simple model of docs/policy.md (`expected`). The two must agree.
 
+use super::of_user;
 use crate::{
     token::{
         Signers,

@@ -17,6 +17,11 @@ use p2p_proto::v1::{
 };
 use p2p_types::{Epoch, Role, SpiffeId, outcome::CallOutcome};
 
+/// The method at `path`, or the fault that an admin would get.
+fn resolve(registry: &Registry, path: &str) -> Result<Arc<Method>, p2p_transport::error::Fault> {
+    registry.find(path).ok_or_else(|| registry.absent(path).unwrap_or_else(|| registry.unknown(path)))
+}
+
 /// A live member that provides `shop.Orders/Get`. Every byte of its descriptors' hash is `digest`.
 fn member(node: &str, digest: u8) -> (NodeId, MemberView) {
     let id: NodeId = node.parse().expect("a node id");
@@ -103,7 +108,7 @@ fn of_two_providers_with_different_descriptors_the_first_counts_and_it_is_seen()
         let text = metrics.encode(p2p_telemetry::Format::Prometheus).expect("encodes");
         text.lines().any(|line| line == "p2p_services_disputed 1")
     };
-    let digest = || registry.resolve("/shop.Orders/Get").expect("known").descriptor_digest;
+    let digest = || resolve(&registry, "/shop.Orders/Get").expect("known").descriptor_digest;
     registry.update(Arc::new(View::from_iter([member("w2", 2), member("w1", 1)])));
     assert_eq!((digest(), disputed()), (Some([1; 32]), true));
     registry.update(Arc::new(View::from_iter([member("w2", 2)])));
@@ -123,12 +128,12 @@ fn what_most_providers_publish_describes_a_method_and_what_it_encodes_goes_to_th
         (method.descriptor_digest.map(|digest| digest[0]), nodes.join(" "))
     };
     let expected = |digest, nodes: &str| (Some(digest), nodes.to_owned());
-    let get = registry.resolve("/shop.Orders/Get").expect("known");
+    let get = resolve(&registry, "/shop.Orders/Get").expect("known");
     assert_eq!(release(&get), expected(1, "a1 w1 w2"), "calls that others have encoded go to all");
     assert_eq!(release(get.described()), expected(1, "w1 w2"));
     assert_eq!(release(get.described_by(&"a1".parse().expect("a node id"))), expected(2, "a1"));
     // A method that only one release has is described by that release, and does not describe the others.
-    let add = registry.resolve("/shop.Orders/Add").expect("known");
+    let add = resolve(&registry, "/shop.Orders/Add").expect("known");
     assert_eq!(release(add.described()), expected(2, "a1"));
     assert_eq!(registry.table().method_of("shop.Orders").expect("known").info.path, get.info.path);
 
@@ -136,7 +141,7 @@ fn what_most_providers_publish_describes_a_method_and_what_it_encodes_goes_to_th
     host_orders(&registry, StreamingKind::Server, ServiceState::Serving);
     let streams = ["a1", "w1"].map(|node| streaming(member(node, 1)));
     registry.update(Arc::new(View::from_iter(streams)));
-    let get = registry.resolve("/shop.Orders/Get").expect("known");
+    let get = resolve(&registry, "/shop.Orders/Get").expect("known");
     assert_eq!((get.providers.len(), get.described().providers.len()), (2, 0));
     assert!(get.described().local.is_some());
 }
@@ -148,7 +153,7 @@ fn who_publishes_a_method_with_another_shape_is_left_out_and_not_the_others() {
     let (unary, stream) = (|node| member(node, 1), |node| streaming(member(node, 1)));
     let providers = |members: &[(NodeId, MemberView)]| {
         registry.update(Arc::new(View::from_iter(members.iter().cloned())));
-        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let method = resolve(&registry, "/shop.Orders/Get").expect("known");
         let nodes: Vec<_> = method.providers.iter().map(|provider| provider.node.to_string()).collect();
         let text = metrics.encode(p2p_telemetry::Format::Prometheus).expect("encodes");
         let conflict = text.lines().any(|line| line == "p2p_methods_conflicting 1");
@@ -174,7 +179,7 @@ fn who_takes_over_while_a_process_is_restarted_does_not_keep_it_out() {
     let restarted = || changed(right(), |service| service.state = ServiceState::NotServing.into());
     let provider = |members: Vec<(NodeId, MemberView)>| {
         registry.update(Arc::new(View::from_iter(members)));
-        registry.resolve("/shop.Orders/Get").expect("known").providers[0].node.to_string()
+        resolve(&registry, "/shop.Orders/Get").expect("known").providers[0].node.to_string()
     };
     assert_eq!(provider(vec![right()]), "w1");
     assert_eq!(provider(vec![restarted(), wrong()]), "w2");
@@ -192,7 +197,7 @@ fn a_service_that_takes_no_calls_here_has_no_say_in_those_of_others() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
     let seen = |state| {
         host_orders(&registry, StreamingKind::Server, state);
-        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let method = resolve(&registry, "/shop.Orders/Get").expect("known");
         (method.info.streaming, method.providers.len(), method.descriptor_digest == Some([1; 32]))
     };
     let (ours, theirs) = ((StreamingKind::Server, 0, false), (StreamingKind::Unary, 2, true));
@@ -238,7 +243,7 @@ fn calls_may_be_repeated_only_if_every_provider_says_so() {
     };
     let repeatable = |members: [(NodeId, MemberView); 2]| {
         registry.update(Arc::new(View::from_iter(members)));
-        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let method = resolve(&registry, "/shop.Orders/Get").expect("known");
         assert_eq!(method.providers.len(), 2);
         method.is_repeatable()
     };
@@ -271,13 +276,13 @@ fn providers_in_the_zone_of_this_node_come_first_and_a_suspect_is_a_last_resort(
     .into();
     let providers = |members: &std::collections::BTreeMap<NodeId, MemberView>| {
         registry.update(Arc::new(View::from_iter(members.clone())));
-        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let method = resolve(&registry, "/shop.Orders/Get").expect("known");
         let nodes: Vec<String> = method.providers.iter().map(|provider| provider.node.to_string()).collect();
         (nodes.join(" "), method.near)
     };
     assert_eq!(providers(&members), ("w2 w4 w1 w3".to_owned(), 2));
     assert_eq!(
-        registry.resolve("/shop.Orders/Get").expect("known").providers[1].condition(),
+        resolve(&registry, "/shop.Orders/Get").expect("known").providers[1].condition(),
         Condition::Suspect
     );
     // Without a zone, no provider is nearer than others.
@@ -292,7 +297,7 @@ fn what_is_known_of_a_provider_stays_while_it_is_at_one_address() {
         let (id, mut member) = member("w1", 1);
         member.address = Some(([127, 0, 0, 1], port).into());
         registry.update(Arc::new(View::from_iter([(id, member)])));
-        registry.resolve("/shop.Orders/Get").expect("known").providers[0].clone()
+        resolve(&registry, "/shop.Orders/Get").expect("known").providers[0].clone()
     };
     let provider = update(9);
     provider.in_flight.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -373,7 +378,7 @@ fn a_first_burst_of_faults_has_a_series_that_was_there_before() {
         text.lines().any(|found| found == line)
     };
     assert!(shows(0));
-    let method = registry.resolve("/shop.Orders/Get").expect("known");
+    let method = resolve(&registry, "/shop.Orders/Get").expect("known");
     for (part, code) in [
         (Part::Entry, tonic::Code::Ok),
         (Part::Entry, tonic::Code::Unavailable),
