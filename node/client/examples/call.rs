@@ -5,7 +5,7 @@
 //! cargo run -p p2p-client --example call -- --certs .p2p-dev/certs 127.0.0.1:8001 127.0.0.1:8002
 //! ```
 //!
-//! It prints the node that answered, once per second. If you stop the first node, the second one takes over. With --token FILE,
+//! It prints the node that responded, once per second. If you stop the first node, the second one takes over. With --token FILE,
 //! calls are made with that access token instead of the admin's certificate; its scope must include `p2p.v1.SystemService/*`.
 
 use anyhow::Context as _;
@@ -58,9 +58,9 @@ async fn main() -> anyhow::Result<()> {
     let channel = Channel::connect(&options).await?;
     // Works the same with any generated client, for methods of any node.
     let mut system = SystemServiceClient::new(channel.clone());
-    let mut pause = tokio::time::interval(Duration::from_secs(1));
+    let mut ticks = tokio::time::interval(Duration::from_secs(1));
     for _ in 0..arguments.count {
-        pause.tick().await;
+        ticks.tick().await;
         let mut request = Request::new(GetInfoRequest {});
         request.set_timeout(Duration::from_secs(2));
         match system.get_info(request).await {

@@ -50,7 +50,7 @@ impl Dialler {
         let mut awaits_tls = false;
         let open = async {
             let connection = self.open(options.role, &mut awaits_tls).await?;
-            // Without a TLS handshake, only the node's kernel has answered so far.
+            // Without a TLS handshake, only the node's kernel has responded so far.
             if options.monitors_nodes && self.endpoint.is_plain() && !connection.probe().await {
                 return Err(self.unreachable("the other side closed the connection"));
             }
@@ -66,7 +66,7 @@ impl Dialler {
     }
 
     /// Connects over the endpoint's socket, plain TCP or TLS. Only with TLS is the node's `role` checked. `awaits_tls` is true
-    /// during the TLS handshake, so that a timeout tells a handshake that stalls from a host that is down.
+    /// during the TLS handshake, so that a timeout can distinguish a stalled handshake from a host that is down.
     async fn open(&self, role: Option<Role>, awaits_tls: &mut bool) -> Result<Connection, ConnectError> {
         let endpoint = &self.endpoint;
         let failed = |error: &(dyn Error + 'static)| connect_error(error, endpoint);
@@ -80,11 +80,12 @@ impl Dialler {
         *awaits_tls = true;
         let stream = TlsConnector::from(tls).connect(name, tcp).await.map_err(|error| failed(&error))?;
         *awaits_tls = false;
-        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        let (_tcp, session) = stream.get_ref();
+        if session.alpn_protocol() != Some(b"h2") {
             return Err(self.unreachable("what listens there does not speak HTTP/2"));
         }
         if let Some(role) = role
-            && !has_role(stream.get_ref().1.peer_certificates(), role)
+            && !has_role(session.peer_certificates(), role)
         {
             return Err(other_role(endpoint, role));
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// The size of the largest file that is read.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
-/// How long unchanged metadata is trusted. A copy may preserve it, and a read may fail for a passing reason.
+/// How long unchanged metadata is trusted. A copied file may keep the old metadata, and a read may fail temporarily.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The length of a token's signature: 64 bytes in base64url.
 const SIGNATURE_LEN: usize = 86;
@@ -31,7 +31,7 @@ pub struct CredentialFiles {
 }
 
 /// The size and modification time of a file, if it exists.
-type Version = Option<(u64, SystemTime)>;
+type FileVersion = Option<(u64, SystemTime)>;
 
 /// Notices changes of the files.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Follower {
 
 #[derive(Clone, Debug)]
 struct LastRead {
-    versions: [Version; 4],
+    versions: [FileVersion; 4],
     at: Instant,
 }
 
@@ -74,8 +74,8 @@ impl Follower {
         renewed
     }
 
-    /// `options` with the token in the file, if that is new. A token that may write replaces only another that may: no worker
-    /// may see it, and a connection that began with a weaker token may lead to a worker.
+    /// `options` with the token in the file, if that is new. A token with write access replaces only another token with write
+    /// access: it must never reach a worker, and a connection that began with a weaker token may lead to a worker.
     fn with_new_token(&self, options: &ConnectOptions) -> Option<ConnectOptions> {
         let token = read_token(self.files.token.as_deref()?)?;
         if options.token.as_ref() == Some(&token) {
@@ -113,7 +113,7 @@ fn if_usable(options: ConnectOptions) -> Option<ConnectOptions> {
     Some(options)
 }
 
-fn version(path: &Path) -> Version {
+fn version(path: &Path) -> FileVersion {
     let metadata = fs::metadata(path).ok()?;
     Some((metadata.len(), metadata.modified().ok()?))
 }
@@ -127,7 +127,7 @@ fn read(path: &Path) -> Option<Vec<u8>> {
     Some(p2p_types::text::decode(&fs::read(path).ok()?))
 }
 
-/// `None` if the file ends within a certificate.
+/// Reads a PEM file. Returns `None` if it ends within a certificate, as a half-written file does.
 fn read_certificates(path: &Path) -> Option<Vec<u8>> {
     let pem = read(path)?;
     if CertificateDer::pem_slice_iter(&pem).any(|certificate| certificate.is_err()) {
@@ -136,10 +136,10 @@ fn read_certificates(path: &Path) -> Option<Vec<u8>> {
     Some(pem)
 }
 
-/// `None` if the file ends within the token.
+/// Reads a token file. Returns `None` if it ends within the token, as a half-written file does.
 fn read_token(path: &Path) -> Option<Token> {
     let text = String::from_utf8(read(path)?).ok()?;
-    // "Bearer" may precede it.
+    // "Bearer" may precede the token.
     let token = text.split_whitespace().next_back()?;
     let signature = token.split('.').nth(2)?;
     if signature.len() < SIGNATURE_LEN {

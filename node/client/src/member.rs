@@ -36,7 +36,7 @@ impl ConnectOptions {
     }
 }
 
-/// Verifies certificates as usual, but accepts that of the member `node` under any name.
+/// Verifies certificates as usual, but accepts the certificate of the member `node` under any name.
 #[derive(Debug)]
 struct MemberVerifier {
     standard: Arc<WebPkiServerVerifier>,
@@ -56,9 +56,11 @@ impl ServerCertVerifier for MemberVerifier {
             |name: &ServerName<'_>| self.standard.verify_server_cert(leaf, intermediates, name, ocsp, now);
         let is_member =
             tls::id_of(leaf).is_some_and(|id| id.node().is_some_and(|node| node.as_str() == self.node));
-        // Every node's certificate has the loopback address, so verifying for that checks everything but the dialled name.
-        verify(dialled)
-            .or_else(|error| if is_member { verify(&Ipv4Addr::LOCALHOST.into()) } else { Err(error) })
+        match verify(dialled) {
+            // Every node's certificate has the loopback address, so verifying for that checks everything but the dialled name.
+            Err(_) if is_member => verify(&Ipv4Addr::LOCALHOST.into()),
+            result => result,
+        }
     }
 
     fn verify_tls12_signature(

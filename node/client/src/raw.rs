@@ -10,7 +10,7 @@ use tonic::{
 };
 use tonic_types::StatusExt as _;
 
-/// The header that names the node whose service answered. Without it, the response comes from a node itself.
+/// The header that names the node whose service responded. Without it, the response comes from a node itself.
 const SERVED_BY: &str = "p2p-served-by";
 
 /// A codec that passes messages through as bytes.
@@ -80,7 +80,7 @@ impl RawResponses {
     pub async fn next(&mut self) -> Result<Option<Bytes>, RawError> {
         match self.responses.message().await {
             Ok(message) => Ok(message),
-            Err(status) => Err(failed(&self.connection, self.node.take(), status).await),
+            Err(status) => Err(raw_error(&self.connection, self.node.take(), status).await),
         }
     }
 }
@@ -114,27 +114,28 @@ impl Connection {
         };
         match response {
             Ok(response) => {
-                let node = node_in(response.metadata());
+                let node = served_by(response.metadata());
                 Ok(RawResponses { responses: response.into_inner(), node, connection: self.clone() })
             }
-            Err(status) => Err(failed(self, node_in(status.metadata()), status).await),
+            Err(status) => Err(raw_error(self, served_by(status.metadata()), status).await),
         }
     }
 }
 
-fn node_in(metadata: &MetadataMap) -> Option<String> {
+fn served_by(metadata: &MetadataMap) -> Option<String> {
     metadata.get(SERVED_BY)?.to_str().ok().map(str::to_owned)
 }
 
-/// The error of a failed call: the method's own if a provider has sent `status`, and otherwise one of the call. `node` is the
-/// provider that the response's headers have named.
-async fn failed(connection: &Connection, node: Option<String>, status: Status) -> RawError {
-    // The entry node reports it if it loses the provider in the middle of a response.
-    let lost = || status.get_details_error_info().is_some_and(|info| info.reason == "PROVIDER_LOST");
+/// The error of a failed call: the method's own error if a provider has sent `status`, and otherwise a [`CallError`]. `node` is
+/// the provider that the response's headers have named.
+async fn raw_error(connection: &Connection, node: Option<String>, status: Status) -> RawError {
+    // The entry node sends this reason if it loses the provider in the middle of a response.
+    let is_provider_lost =
+        || status.get_details_error_info().is_some_and(|info| info.reason == "PROVIDER_LOST");
     // Only a status that was made in this process has a source.
-    let ours = std::error::Error::source(&status).is_some();
-    match node.or_else(|| node_in(status.metadata())) {
-        Some(node) if !ours && !lost() => RawError::Answered { node, status },
+    let is_local = std::error::Error::source(&status).is_some();
+    match node.or_else(|| served_by(status.metadata())) {
+        Some(node) if !is_local && !is_provider_lost() => RawError::Answered { node, status },
         Some(_) | None => RawError::Call(connection.failure(status).await),
     }
 }

@@ -17,9 +17,11 @@ use tokio_rustls::TlsConnector;
 /// Timeout of a repeated handshake, and of the alert that immediately follows it.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why the node at the first endpoint of `options` refuses their certificate, or the lack of one; `None` if it does not.
+/// Why the node at the first endpoint of `options` refuses the client's certificate, or a client without a certificate; `None` if
+/// it does not.
 pub async fn refusal(options: &ConnectOptions) -> Option<ConnectError> {
-    let error = timeout(options.timeout.min(ALERT_TIMEOUT), await_alert(options)).await.ok()?.err()?;
+    let outcome = timeout(options.timeout.min(ALERT_TIMEOUT), await_alert(options)).await;
+    let Ok(Err(error)) = outcome else { return None };
     let error = connect_error(&error, &options.endpoint);
     matches!(error, ConnectError::Tls { .. }).then_some(error)
 }
@@ -83,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_after_the_handshake_is_told_from_a_closed_connection() {
+    async fn a_refusal_after_the_handshake_is_distinguished_from_a_closed_connection() {
         let options = strict_server().await;
         let connection = Connection::connect(&options).await.expect("our side of the handshake is complete");
         let error = connection.list_nodes().await.expect_err("refused");
@@ -93,7 +95,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_several_nodes_the_one_that_broke_off_is_asked_why() {
+    async fn the_handshake_is_repeated_with_the_node_that_broke_off() {
         let mut options = strict_server().await;
         // The operating system accepts connections to the first, which refuses nobody.
         let first = TcpListener::bind("127.0.0.1:0").await.expect("binds");

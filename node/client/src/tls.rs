@@ -32,19 +32,19 @@ pub(crate) fn client_config(options: &ConnectOptions) -> Result<Arc<ClientConfig
         Some(identity) => {
             let chain: Vec<_> = certificates(identity.cert_pem.as_slice()).collect();
             if chain.is_empty() {
-                return Err(files("the certificate file contains no PEM certificate"));
+                return Err(unusable_files("the certificate file contains no PEM certificate"));
             }
             let key = PrivateKeyDer::from_pem_slice(&identity.key_pem)
-                .map_err(|_| files("the key file contains no PEM private key"))?;
+                .map_err(|_| unusable_files("the key file contains no PEM private key"))?;
             builder.with_client_auth_cert(chain, key).map_err(|error| files_error(&error))?
         }
     };
-    // The second id is never chosen. It asks for the cluster's certificate, whatever name was dialled.
+    // The second id is never chosen. It makes the node present the cluster's certificate, whatever name was dialled.
     config.alpn_protocols = vec![b"h2".to_vec(), p2p_types::CLUSTER_ALPN.to_vec()];
     Ok(Arc::new(config))
 }
 
-fn files(reason: &str) -> ConnectError {
+fn unusable_files(reason: &str) -> ConnectError {
     ConnectError::Files { reason: reason.to_owned() }
 }
 
@@ -52,14 +52,14 @@ fn certificates(pem: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok)
 }
 
-/// The certificates that `options` trust. If they demand a role, only those that may vouch for it.
+/// The certificates that `options` trust. If they demand a role, only the certificates that may vouch for that role.
 pub(crate) fn roots(options: &ConnectOptions) -> Result<RootCertStore, ConnectError> {
     let ca_pem = options.ca_pem.as_deref().ok_or(ConnectError::NoCa)?;
     // Built even if a role narrows it below, to reject a file without certificates.
     let mut roots = RootCertStore::empty();
     let (added, _ignored) = roots.add_parsable_certificates(certificates(ca_pem));
     if added == 0 {
-        return Err(files("the CA file contains no PEM certificate"));
+        return Err(unusable_files("the CA file contains no PEM certificate"));
     }
     Ok(options.role.map_or(roots, |role| roots_for(role, certificates(ca_pem))))
 }
@@ -76,9 +76,9 @@ pub(crate) fn server_name(endpoint: &Endpoint) -> Option<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).ok()
 }
 
-/// Selects the `trusted` certificates that may vouch for nodes with `role`: those that name no role, such as CAs, and
-/// stand-alone certificates with that role.
-/// Every root can issue certificates, so the holder of any other stand-alone one could grant itself the role.
+/// Selects the `trusted` certificates that may vouch for nodes with `role`: certificates that name no role, such as CAs, and
+/// stand-alone certificates with that role. Every root can issue certificates, so the holder of any other stand-alone certificate
+/// could grant itself the role.
 fn roots_for(role: Role, trusted: impl Iterator<Item = CertificateDer<'static>>) -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.filter(|root| role_of(root).is_none_or(|own| own == role)));

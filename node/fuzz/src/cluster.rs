@@ -16,11 +16,11 @@ pub(crate) const START_MS: u64 = 1_800_000_000_000;
 /// The maximum number of effects and events taken after an input. An engine that produces them without end would hang here.
 const DRAINED_MAX: usize = 100_000;
 
-/// Accepts every signature, and gives every record the hash that its manifest lists, so that inputs reach the code behind
-/// these checks. The signer is whom the certificate names, which is a SPIFFE id as text.
-struct Gullible;
+/// Accepts every signature, and gives every record the hash that its manifest lists, so that inputs reach the code behind these
+/// checks. A certificate is just the signer's SPIFFE id as text.
+struct AcceptAllKeyring;
 
-impl Keyring for Gullible {
+impl Keyring for AcceptAllKeyring {
     fn digest(&self, _bytes: &[u8]) -> [u8; 32] {
         [7; 32]
     }
@@ -74,7 +74,7 @@ pub(crate) fn engine(name: &str, port: u16) -> Engine {
     let interval = IntervalSettings::fixed(Duration::from_secs(1));
     let config = EngineConfig::new(cluster(), interval);
     let rng = StdRng::seed_from_u64(port.into());
-    let mut engine = Engine::new(config, life(name, port), START_MS, Arc::new(Gullible), rng);
+    let mut engine = Engine::new(config, life(name, port), START_MS, Arc::new(AcceptAllKeyring), rng);
     let record = NodeRecord { certificate_chain: vec![certificate(name)], ..NodeRecord::default() };
     let method = ServiceMethod { name: "Get".to_owned(), ..ServiceMethod::default() };
     let service = ServiceRecord {
@@ -90,7 +90,7 @@ pub(crate) fn engine(name: &str, port: u16) -> Engine {
 }
 
 /// The result of `from`'s hello at `to`.
-pub(crate) fn introduced(from: &Engine, to: &Engine) -> Peer {
+pub(crate) fn negotiated_peer(from: &Engine, to: &Engine) -> Peer {
     let sent = hello(&cluster(), from.own(), None);
     negotiate(&cluster(), &to.own().node, &from.own().node, &sent).expect("they fit")
 }

@@ -1,6 +1,6 @@
 //! One function per decoder of foreign bytes.
 
-use crate::cluster::{START_MS, at_ms, cluster, drain, engine, introduced, node};
+use crate::cluster::{START_MS, at_ms, cluster, drain, engine, negotiated_peer, node};
 use p2p_config::{Config, ConfigErrors};
 use p2p_gossip::{engine, revocation::Notice, wire};
 use p2p_node::server;
@@ -51,21 +51,21 @@ pub(crate) const TARGETS: [Target; 21] = [
 /// Decodes a frame and its envelope. The content must be bounded, and unchanged after another round trip.
 fn frame(bytes: &[u8]) {
     let Ok(frame) = GossipFrame::decode(bytes) else { return };
-    let most = frame.payload.len().max(frame.lz4.len() * wire::MAX_RATIO);
+    let length_max = frame.payload.len().max(frame.lz4.len() * wire::MAX_RATIO);
     let Ok(message) = wire::open(frame) else { return };
-    assert!(message.len() <= most, "{} bytes from {}", message.len(), bytes.len());
+    assert!(message.len() <= length_max, "{} bytes from {}", message.len(), bytes.len());
     let again = wire::open(wire::seal(message.clone(), Some(0)));
     assert_eq!(again, Ok(message));
 }
 
-/// Decodes a stream of length-delimited frames, which may refer to earlier ones. Each content must be bounded, and unchanged
+/// Decodes a stream of length-delimited frames, which may refer to earlier frames. Each content must be bounded, and unchanged
 /// after a round trip on another stream.
 fn frames(mut bytes: &[u8]) {
     let [mut received, mut sent, mut received_again] = <[wire::History; 3]>::default();
     while let Ok(frame) = GossipFrame::decode_length_delimited(&mut bytes) {
-        let most = frame.payload.len().max(frame.lz4.len() * wire::MAX_RATIO);
+        let length_max = frame.payload.len().max(frame.lz4.len() * wire::MAX_RATIO);
         let Ok(message) = received.open(frame) else { return };
-        assert!(message.len() <= most, "{} bytes, and at most {most}", message.len());
+        assert!(message.len() <= length_max, "{} bytes, and at most {length_max}", message.len());
         assert_eq!(received_again.open(sent.seal(message.clone(), Some(0))), Ok(message));
     }
 }
@@ -79,7 +79,7 @@ fn host(bytes: &[u8]) {
     }
 }
 
-/// Measures the nesting of a .proto file. Each level takes a byte, and a comment before it adds none.
+/// Measures the nesting of a .proto file. Each level takes a byte, and a comment before the source adds no level.
 fn proto(bytes: &[u8]) {
     let source = String::from_utf8_lossy(bytes);
     let depth = p2p_schema::sources::depth(&source);
@@ -114,13 +114,13 @@ fn meet(hello: &Hello) {
     drain(&mut engine);
 }
 
-/// Reads the YAML of a policy, and the same bytes as the content of a signed one.
+/// Reads the YAML of a policy, and the same bytes as the content of a signed policy.
 fn policy(bytes: &[u8]) {
-    let remarks = match p2p_config::policy::review(&String::from_utf8_lossy(bytes)) {
+    let messages = match p2p_config::policy::review(&String::from_utf8_lossy(bytes)) {
         Ok(document) => document.warnings(Some(&Default::default())),
-        Err(mistakes) => mistakes.0,
+        Err(errors) => errors.0,
     };
-    assert!(remarks.iter().all(|remark| !remark.contains(char::is_control)), "{remarks:?}");
+    assert!(messages.iter().all(|message| !message.contains(char::is_control)), "{messages:?}");
     let policy = Some(SignedPolicy { content: bytes.to_vec().into(), ..SignedPolicy::default() });
     feed(Kind::Policy(PolicyOffer {
         stamp: Some(PolicyStamp { version: 1, ..PolicyStamp::default() }),
@@ -143,7 +143,7 @@ listeners: [{listen: 8000}]";
     assert_printable(Config::from_yaml_at(MAIN, &directory.path().with_extension("yaml")));
 }
 
-/// Edits a text as a configuration and as a policy. An edit may be refused, but one that succeeds has its effect.
+/// Edits a text as a configuration and as a policy. An edit may be refused, but repeating a successful edit must change nothing.
 fn edit(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     let entries = p2p_config::raw::entries(text, "node.yaml").unwrap_or_default();
@@ -157,6 +157,7 @@ fn edit(bytes: &[u8]) {
     edit_policy(text);
 }
 
+/// Applies each kind of edit to a policy, and checks the effects. Returns `None` at the first edit that is refused.
 fn edit_policy(text: &str) -> Option<()> {
     let methods = Methods { glob: "a.B/*".parse().expect("a glob"), protocol: None };
     let nodes = vec!["web-1".parse().expect("a glob")];
@@ -260,12 +261,13 @@ fn segment(bytes: &[u8]) {
 
 /// Feeds `kind` to an engine with one member, twice, and lets the engine run for a while. Errors are acceptable.
 fn feed(kind: Kind) {
-    let (mut ours, theirs) = (engine("n0", 1000), engine("n1", 1001));
-    ours.connected(at_ms(0), &introduced(&theirs, &ours));
+    let mut ours = engine("n0", 1000);
+    let theirs = engine("n1", 1001);
+    ours.connected(at_ms(0), &negotiated_peer(&theirs, &ours));
     for ms in [1, 100] {
-        let taken = ours.receive(at_ms(ms), START_MS + ms, &node("n1"), kind.clone());
+        let result = ours.receive(at_ms(ms), START_MS + ms, &node("n1"), kind.clone());
         ours.settle(at_ms(ms), START_MS + ms);
-        if let Err(error) = taken {
+        if let Err(error) = result {
             assert!(!error.to_string().is_empty());
         }
         drain(&mut ours);

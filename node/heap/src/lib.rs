@@ -18,18 +18,18 @@ pub use split::SplitAllocator;
 use std::sync::OnceLock;
 
 /// Returns the free pages of a second allocator to the kernel.
-static OTHER_TRIM: OnceLock<fn()> = OnceLock::new();
+static SECOND_ALLOCATOR_TRIM: OnceLock<fn()> = OnceLock::new();
 
-/// Has [`trim`] and [`trim_this_thread`] call `other`. The daemon passes mimalloc's function this way, so that a program that embeds a node needs no
-/// mimalloc.
-pub fn also_trim_with(other: fn()) {
-    OTHER_TRIM.get_or_init(|| other);
+/// Makes [`trim`] and [`trim_this_thread`] call `trim_second_allocator`. The daemon passes mimalloc's function this way, so that
+/// a program that embeds a node needs no mimalloc.
+pub fn also_trim_with(trim_second_allocator: fn()) {
+    SECOND_ALLOCATOR_TRIM.get_or_init(|| trim_second_allocator);
 }
 
 /// Makes glibc return blocks of 1 MiB or more to the kernel when they are freed. Does nothing without glibc.
 ///
 /// By default, glibc raises both thresholds to the largest block that it has seen. Such blocks then stay at the end of each
-/// thread's arena, which [`trim`] leaves alone.
+/// thread's arena, which [`trim`] does not release.
 pub fn fix_thresholds() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
@@ -41,7 +41,7 @@ pub fn fix_thresholds() {
         unsafe extern "C" {
             safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
         }
-        // Setting one would freeze the other at 128 KiB.
+        // Setting only one threshold would freeze the other at 128 KiB.
         mallopt(M_TRIM_THRESHOLD, MIB);
         mallopt(M_MMAP_THRESHOLD, MIB);
     }
@@ -60,9 +60,9 @@ pub fn trim() {
     trim_this_thread();
 }
 
-/// Returns the free pages that the second allocator keeps for the calling thread, which no other thread can do.
+/// Returns the free pages that the second allocator keeps for the calling thread, which no other thread can release.
 pub fn trim_this_thread() {
-    if let Some(other) = OTHER_TRIM.get() {
-        other();
+    if let Some(trim_second_allocator) = SECOND_ALLOCATOR_TRIM.get() {
+        trim_second_allocator();
     }
 }

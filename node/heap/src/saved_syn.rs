@@ -35,8 +35,8 @@ pub fn set_save_syn(listener: impl AsFd, saves: bool) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The headers of the SYN that has opened the accepted `connection`. Returns `None` if the kernel has kept none, as under SYN
-/// cookies, and for a second call.
+/// The headers of the SYN that has opened the accepted `connection`. Returns `None` if the kernel has not saved the SYN, as under
+/// SYN cookies, and for a second call.
 pub fn take_saved_syn(connection: impl AsFd) -> Option<Vec<u8>> {
     if !cfg!(target_os = "linux") {
         return None;

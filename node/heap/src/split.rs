@@ -112,7 +112,7 @@ mod tests {
             {
                 let layout = Layout::from_size_align(size, align).unwrap();
                 let content: Vec<u8> = (1..=251).cycle().take(size).collect();
-                let kept = size.min(new_size);
+                let preserved = size.min(new_size);
                 unsafe {
                     let block = allocator.alloc_zeroed(layout);
                     assert_eq!(small_blocks(), usize::from(size < PAGE));
@@ -122,7 +122,7 @@ mod tests {
                     let block = allocator.realloc(block, layout, new_size);
                     assert_eq!(small_blocks(), usize::from(new_size < PAGE));
                     assert_eq!(block.addr() % align, 0);
-                    assert_eq!(slice::from_raw_parts(block, kept), &content[..kept]);
+                    assert_eq!(slice::from_raw_parts(block, preserved), &content[..preserved]);
                     allocator.dealloc(block, Layout::from_size_align(new_size, align).unwrap());
                 }
                 assert_eq!(small_blocks(), 0);

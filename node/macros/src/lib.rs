@@ -24,14 +24,15 @@ pub fn without_self_bound(_: TokenStream, item: TokenStream) -> TokenStream {
     tokens.into_iter().collect()
 }
 
+/// Copies the tokens of `methods`, and drops the last tokens whenever they spell [`BOUND`].
 fn without_bound(methods: TokenStream) -> TokenStream {
-    let mut kept: Vec<TokenTree> = Vec::new();
+    let mut output: Vec<TokenTree> = Vec::new();
     for token in methods {
-        kept.push(token);
-        let start = kept.len().saturating_sub(BOUND.len());
-        if kept[start..].iter().map(ToString::to_string).eq(BOUND) {
-            kept.truncate(start);
+        output.push(token);
+        let start = output.len().saturating_sub(BOUND.len());
+        if output[start..].iter().map(ToString::to_string).eq(BOUND) {
+            output.truncate(start);
         }
     }
-    kept.into_iter().collect()
+    output.into_iter().collect()
 }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | a well-known type that the schema does not import | as usual | the type is added to the pool |
 //! | `Empty` | only `@type` | with `"value": {}` |
-//! | nothing | `{}` | an `Empty` under the URL [`NOTHING`] |
+//! | nothing | `{}` | an `Empty` under the URL [`PLACEHOLDER_URL`] |
 
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage as _, Value};
@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 pub(crate) const ANY: &str = "google.protobuf.Any";
 const EMPTY: &str = "google.protobuf.Empty";
 /// The made-up type URL under which an `Any` without contents passes through prost-reflect.
-pub(crate) const NOTHING: &str = "nothing.invalid/google.protobuf.Empty";
+pub(crate) const PLACEHOLDER_URL: &str = "nothing.invalid/google.protobuf.Empty";
 
 /// Adds the well-known types that `pool` lacks, if it has an `Any` that could hold them.
 pub(crate) fn add_well_known(pool: &mut DescriptorPool) {
@@ -40,12 +40,12 @@ pub(crate) fn unpack(any: &prost_types::Any, pool: &DescriptorPool) -> Option<Dy
 
 /// Gives every `Any` without contents the URL `to` in place of `from`. The caller has bounded the depth.
 ///
-/// The JSON conversion uses this to swap the empty URL and `NOTHING`.
-pub(crate) fn rename(message: &mut DynamicMessage, from: &str, to: &str) {
+/// The JSON conversion uses this to swap the empty URL and `PLACEHOLDER_URL`.
+pub(crate) fn replace_type_url(message: &mut DynamicMessage, from: &str, to: &str) {
     let descriptor = message.descriptor();
     if descriptor.full_name() != ANY {
         for (_, value) in message.fields_mut() {
-            rename_in(value, from, to);
+            replace_type_url_in(value, from, to);
         }
         return;
     }
@@ -53,34 +53,34 @@ pub(crate) fn rename(message: &mut DynamicMessage, from: &str, to: &str) {
     // Setting a field fails if a schema has declared another message under this name.
     if any.type_url == from && any.value.is_empty() {
         message.try_set_field_by_name("type_url", Value::String(to.to_owned())).ok();
-    } else if let Some(mut inside) = unpack(&any, descriptor.parent_pool()) {
-        rename(&mut inside, from, to);
-        message.try_set_field_by_name("value", Value::Bytes(inside.encode_to_vec().into())).ok();
+    } else if let Some(mut contents) = unpack(&any, descriptor.parent_pool()) {
+        replace_type_url(&mut contents, from, to);
+        message.try_set_field_by_name("value", Value::Bytes(contents.encode_to_vec().into())).ok();
     }
 }
 
-fn rename_in(value: &mut Value, from: &str, to: &str) {
+fn replace_type_url_in(value: &mut Value, from: &str, to: &str) {
     if let Some(message) = value.as_message_mut() {
-        rename(message, from, to);
+        replace_type_url(message, from, to);
     } else if let Some(list) = value.as_list_mut() {
         for value in list {
-            rename_in(value, from, to);
+            replace_type_url_in(value, from, to);
         }
     } else if let Some(map) = value.as_map_mut() {
         for value in map.values_mut() {
-            rename_in(value, from, to);
+            replace_type_url_in(value, from, to);
         }
     }
 }
 
-/// Turns prost-reflect's JSON into the standard one, by the table above. Replacing text is safe: the patterns cannot occur within
-/// a string, where their quotes would be escaped.
+/// Turns prost-reflect's JSON into the standard JSON, by the table above. Replacing text is safe: the patterns cannot occur
+/// within a string, where their quotes would be escaped.
 pub(crate) fn to_standard(json: String) -> String {
     if !json.contains(EMPTY) {
         return json;
     }
     json.replace(&format!("/{EMPTY}\",\"value\":{{}}}}"), &format!("/{EMPTY}\"}}"))
-        .replace(&format!("{{\"@type\":\"{NOTHING}\"}}"), "{}")
+        .replace(&format!("{{\"@type\":\"{PLACEHOLDER_URL}\"}}"), "{}")
 }
 
 /// Turns the standard `json` of a `message` into the form that prost-reflect reads, by the table above.
@@ -89,17 +89,17 @@ pub(crate) fn from_standard(json: &mut Json, message: &MessageDescriptor) {
     let mut message = message.clone();
     if message.full_name() == ANY {
         if object.is_empty() {
-            object.insert("@type".to_owned(), NOTHING.into());
+            object.insert("@type".to_owned(), PLACEHOLDER_URL.into());
         }
         let name = object.get("@type").and_then(|url| url.as_str()?.rsplit('/').next());
-        let Some(inside) = name.and_then(|name| message.parent_pool().get_message_by_name(name)) else {
+        let Some(contents) = name.and_then(|name| message.parent_pool().get_message_by_name(name)) else {
             return;
         };
         // The contents of these two types belong under `value`, not beside `@type`.
-        if [ANY, EMPTY].contains(&inside.full_name()) {
-            return from_standard(object.entry("value").or_insert_with(|| serde_json::json!({})), &inside);
+        if [ANY, EMPTY].contains(&contents.full_name()) {
+            return from_standard(object.entry("value").or_insert_with(|| serde_json::json!({})), &contents);
         }
-        message = inside;
+        message = contents;
     }
     for (name, value) in object {
         let Some(field) = message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))

@@ -18,13 +18,13 @@ pub type Decoded = Result<Arc<Schema>, Arc<str>>;
 #[derive(Debug)]
 pub struct SchemaCache(Mutex<Cache<[u8; 32], Decoded, BySize>>);
 
-/// Small entries weigh their share of the bytes, which limits their number.
+/// Weighs an entry by its size. Each entry has a minimum weight, which limits the cache to [`CACHE_LIMIT`] entries.
 #[derive(Clone)]
 struct BySize;
 
 impl Weighter<[u8; 32], Decoded> for BySize {
-    fn weight(&self, _: &[u8; 32], verdict: &Decoded) -> u64 {
-        let bytes = verdict.as_ref().map_or_else(|why| why.len(), |schema| schema.encoded().len());
+    fn weight(&self, _: &[u8; 32], decoded: &Decoded) -> u64 {
+        let bytes = decoded.as_ref().map_or_else(|reason| reason.len(), |schema| schema.encoded().len());
         bytes.max(CACHE_BYTES / CACHE_LIMIT) as u64
     }
 }
@@ -42,8 +42,8 @@ impl SchemaCache {
     }
 
     /// Caches the result for `digest`.
-    pub fn insert(&self, digest: [u8; 32], verdict: Decoded) {
-        lock(&self.0).insert(digest, verdict);
+    pub fn insert(&self, digest: [u8; 32], decoded: Decoded) {
+        lock(&self.0).insert(digest, decoded);
     }
 }
 
@@ -52,15 +52,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_entries_make_room_when_there_are_too_many_or_they_are_too_large() {
+    fn older_entries_are_evicted_when_there_are_too_many_or_they_are_too_large() {
         let digest = |at: usize| crate::sha256(&at.to_be_bytes());
-        for (bytes, room) in [(CACHE_BYTES / 4, 4), (1, CACHE_LIMIT)] {
+        for (bytes, capacity) in [(CACHE_BYTES / 4, 4), (1, CACHE_LIMIT)] {
             let cache = SchemaCache::default();
-            for at in 0..2 * room {
+            for at in 0..2 * capacity {
                 cache.insert(digest(at), Err("x".repeat(bytes).into()));
                 assert!(cache.get(&digest(at)).is_some());
             }
-            assert_eq!((0..2 * room).filter_map(|at| cache.get(&digest(at))).count(), room);
+            assert_eq!((0..2 * capacity).filter_map(|at| cache.get(&digest(at))).count(), capacity);
         }
     }
 }

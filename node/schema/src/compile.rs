@@ -20,16 +20,18 @@ impl fmt::Debug for CompileError {
 
 impl From<protox::Error> for CompileError {
     fn from(error: protox::Error) -> Self {
-        // Only this form has the file and the line.
-        let found = format!("{error:?}");
+        // Only the `Debug` form has the file and the line.
+        let message = format!("{error:?}");
         Self(if error.is_file_not_found() {
-            format!("{found}; name the directory that has it with --import-path (import_paths in services:)")
-        } else if found.contains("'edition'") {
             format!(
-                "{found}; for editions, use a descriptor set from protoc --include_imports --descriptor_set_out"
+                "{message}; name the directory that has it with --import-path (import_paths in services:)"
+            )
+        } else if message.contains("'edition'") {
+            format!(
+                "{message}; for editions, use a descriptor set from protoc --include_imports --descriptor_set_out"
             )
         } else {
-            found
+            message
         })
     }
 }
@@ -37,13 +39,14 @@ impl From<protox::Error> for CompileError {
 /// The encoded `FileDescriptorSet` of `files` with all imports, and with comments if they fit. Blocks on the disk.
 ///
 /// A file is found below one of `import_paths`, as with protoc, or else in its own directory. Imports are searched in the same
-/// places, then in the working directory; the well-known types are built in.
+/// directories, then in the working directory; the well-known types are built in.
 ///
 /// # Errors
 ///
-/// The first mistake found, or the first limit that the files exceed.
+/// The first error in the files, or the first limit that the files exceed.
 pub fn compile(files: &[PathBuf], import_paths: &[PathBuf]) -> Result<Vec<u8>, CompileError> {
-    let mut roots = import_paths.iter().map(|path| existing(path)).collect::<Result<Vec<_>, _>>()?;
+    let mut roots =
+        import_paths.iter().map(|path| existing_absolute_path(path)).collect::<Result<Vec<_>, _>>()?;
     let mut paths = Vec::new();
     for file in files {
         let path = locate(file, &roots)?;
@@ -74,14 +77,14 @@ pub fn compile(files: &[PathBuf], import_paths: &[PathBuf]) -> Result<Vec<u8>, C
 }
 
 /// The absolute form of `path`, which must exist.
-fn existing(path: &Path) -> Result<PathBuf, CompileError> {
-    let found = path.metadata().and_then(|_| absolute(path));
-    found.map_err(|error| CompileError(format!("cannot read {}: {error}", path.display())))
+fn existing_absolute_path(path: &Path) -> Result<PathBuf, CompileError> {
+    let resolved = path.metadata().and_then(|_| absolute(path));
+    resolved.map_err(|error| CompileError(format!("cannot read {}: {error}", path.display())))
 }
 
 /// The path of `file`: as it is given, or else below the first of `roots` that has it.
 fn locate(file: &Path, roots: &[PathBuf]) -> Result<PathBuf, CompileError> {
-    match existing(file) {
+    match existing_absolute_path(file) {
         Ok(path) => Ok(path),
         Err(error) => roots.iter().map(|root| root.join(file)).find(|path| path.exists()).ok_or(error),
     }
@@ -102,7 +105,7 @@ mod tests {
         service Orders { rpc Get(google.protobuf.Empty) returns (Item) { option idempotency_level = NO_SIDE_EFFECTS; } }"#;
 
     #[test]
-    fn files_compile_with_their_imports_and_mistakes_say_where_they_are() {
+    fn files_compile_with_their_imports_and_errors_name_their_location() {
         let home = tempfile::tempdir().unwrap();
         let root = [home.path().to_owned()];
         let write = |name: &str, text: &str| {
@@ -120,14 +123,14 @@ mod tests {
             assert!(schema.file("shop/orders.proto").is_some());
         }
         assert!(Schema::decode(compile(&item, &[]).unwrap()).unwrap().file("item.proto").is_some());
-        for (files, why) in [
+        for (files, expected) in [
             (orders, "--import-path"),
             (write("typo.proto", "syntax = \"proto3\";\nmesage A {}"), "typo.proto:2:1"),
             (write("new.proto", "edition = \"2023\";"), "for editions"),
             ([home.path().join("none.proto")], "cannot read"),
         ] {
             let error = compile(&files, &[]).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
@@ -171,7 +174,7 @@ mod tests {
         };
         let braces = |depth: usize| format!("(r) = {{ {} {} }}", "r {".repeat(depth), "}".repeat(depth));
         option(braces(63)).unwrap();
-        for (compiled, why) in [
+        for (compiled, expected) in [
             (chain(257), "with 256.proto, the .proto files and their imports are more than 256 files"),
             (compile_first([" ".repeat(2 << 20)]), "--descriptors"),
             (compile_first([messages(100, &"f".repeat(500))]), "the compiled schema has"),
@@ -180,7 +183,7 @@ mod tests {
             (compile(&["/dev/zero".into()], &[]).map_err(|error| error.to_string()), "not a regular file"),
         ] {
             let error = compiled.unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

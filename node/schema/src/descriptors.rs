@@ -23,19 +23,19 @@ pub(crate) const MAX_ELEMENTS: usize = 65_536;
 
 /// A `FileDescriptorSet` whose files remain encoded.
 #[derive(Clone, PartialEq, Message)]
-struct Encoded {
+struct EncodedSet {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     file: Vec<Bytes>,
 }
 
 /// Splits an encoded set into its encoded files.
 pub fn split(encoded: &Bytes) -> Result<Vec<Bytes>, SchemaError> {
-    Ok(Encoded::decode(encoded.clone()).map_err(unreadable)?.file)
+    Ok(EncodedSet::decode(encoded.clone()).map_err(unreadable)?.file)
 }
 
 /// Joins encoded files into an encoded set.
 pub fn join(file: Vec<Bytes>) -> Bytes {
-    Encoded { file }.encode_to_vec().into()
+    EncodedSet { file }.encode_to_vec().into()
 }
 
 pub(super) fn unreadable(error: prost::DecodeError) -> SchemaError {
@@ -45,7 +45,7 @@ pub(super) fn unreadable(error: prost::DecodeError) -> SchemaError {
 /// Whether to keep the comments of the .proto files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comments {
-    /// Keep them, to be shown to people.
+    /// Keep them, to be displayed to people.
     Keep,
     /// Drop them, since they take more memory than everything else.
     Drop,
@@ -76,7 +76,7 @@ pub(super) fn read(encoded: &Bytes, comments: Comments) -> Result<Contents, Sche
         let original = &originals[proto.name()];
         editions::lower(proto, original)?;
     }
-    settle_imports(&mut protos)?;
+    resolve_public_imports(&mut protos)?;
     let mut pool = DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: protos })?;
     crate::any::add_well_known(&mut pool);
     Ok(Contents { pool, files: originals })
@@ -86,47 +86,47 @@ pub(super) fn read(encoded: &Bytes, comments: Comments) -> Result<Contents, Sche
 /// size.
 pub fn elements(file: &FileDescriptorProto) -> usize {
     let services = file.service.iter().map(|service| 1 + service.method.len()).sum::<usize>();
-    services + contents(&file.message_type, &file.enum_type, &file.extension)
+    services + count_elements(&file.message_type, &file.enum_type, &file.extension)
 }
 
 /// Counts the elements in messages, enums and extensions. The recursion is bounded, since prost refuses to decode messages
 /// nested deeper than 100 levels.
-fn contents(
+fn count_elements(
     messages: &[DescriptorProto],
     enums: &[EnumDescriptorProto],
     extensions: &[FieldDescriptorProto],
 ) -> usize {
     let message = |message: &DescriptorProto| {
-        let inside = contents(&message.nested_type, &message.enum_type, &message.extension);
+        let inside = count_elements(&message.nested_type, &message.enum_type, &message.extension);
         1 + message.field.len() + message.oneof_decl.len() + inside
     };
     let messages = messages.iter().map(message).sum::<usize>();
-    messages + enums.iter().map(|found| 1 + found.value.len()).sum::<usize>() + extensions.len()
+    messages + enums.iter().map(|enumeration| 1 + enumeration.value.len()).sum::<usize>() + extensions.len()
 }
 
-/// Refuses import cycles, and replaces public imports by direct ones.
-fn settle_imports(files: &mut [FileDescriptorProto]) -> Result<(), SchemaError> {
+/// Refuses import cycles, and replaces public imports by direct imports.
+fn resolve_public_imports(files: &mut [FileDescriptorProto]) -> Result<(), SchemaError> {
     let imports = imports_of(files);
-    let order = in_order(&imports, files)?;
+    let order = sort_by_imports(&imports, files)?;
     // What an import of each file makes available: the file itself, and what it imports publicly.
     let mut exports: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); files.len()];
     let mut count = 0;
     for at in order {
-        let mut own = BTreeSet::<usize>::new();
+        let mut visible = BTreeSet::<usize>::new();
         let mut exported = BTreeSet::from([at]);
         for import in &imports[at] {
-            own.extend(&exports[import.file]);
+            visible.extend(&exports[import.file]);
             if import.is_public {
                 exported.extend(&exports[import.file]);
             }
         }
-        count += own.len() + exported.len();
+        count += visible.len() + exported.len();
         if count > MAX_IMPORTS {
             return Err(SchemaError::TooMany { what: "imports", limit: MAX_IMPORTS });
         }
         exports[at] = exported;
         let known: BTreeSet<String> = files[at].dependency.iter().cloned().collect();
-        let names: Vec<String> = own.iter().map(|to| files[*to].name().to_owned()).collect();
+        let names: Vec<String> = visible.iter().map(|to| files[*to].name().to_owned()).collect();
         files[at].dependency.extend(names.into_iter().filter(|name| !known.contains(name)));
         files[at].public_dependency.clear();
     }
@@ -158,45 +158,48 @@ fn imports_of(files: &[FileDescriptorProto]) -> Vec<Vec<Import>> {
 
 /// The indices of `files`, ordered so that each file follows its imports, and otherwise as given. A cycle is an error.
 pub fn imports_first(files: &[FileDescriptorProto]) -> Result<Vec<usize>, SchemaError> {
-    in_order(&imports_of(files), files)
+    sort_by_imports(&imports_of(files), files)
 }
 
-fn in_order(imports: &[Vec<Import>], files: &[FileDescriptorProto]) -> Result<Vec<usize>, SchemaError> {
-    importers_last(imports).map_err(|at| SchemaError::ImportCycle(files[at].name().to_owned()))
+fn sort_by_imports(
+    imports: &[Vec<Import>],
+    files: &[FileDescriptorProto],
+) -> Result<Vec<usize>, SchemaError> {
+    topological_order(imports).map_err(|at| SchemaError::ImportCycle(files[at].name().to_owned()))
 }
 
 /// The indices of the files, ordered so that each file follows its imports. The error is a file in a cycle.
-fn importers_last(imports: &[Vec<Import>]) -> Result<Vec<usize>, usize> {
+fn topological_order(imports: &[Vec<Import>]) -> Result<Vec<usize>, usize> {
     #[derive(Clone, Copy, PartialEq)]
-    enum Seen {
-        Not,
-        Open,
+    enum Visit {
+        Unvisited,
+        OnPath,
         Done,
     }
-    let mut seen = vec![Seen::Not; imports.len()];
+    let mut visits = vec![Visit::Unvisited; imports.len()];
     let mut order = Vec::with_capacity(imports.len());
     for start in 0..imports.len() {
-        // The search keeps its own stack, since a chain of imports may be as long as there are files. Each step has a file,
-        // and the number of its next import.
+        // This depth-first search has an explicit stack, since a chain of imports may be as long as there are files. Each step
+        // has a file, and the number of its next import.
         let mut path = vec![(start, 0)];
         while let Some((at, next)) = path.pop() {
             if next == 0 {
-                if seen[at] == Seen::Done {
+                if visits[at] == Visit::Done {
                     continue;
                 }
-                seen[at] = Seen::Open;
+                visits[at] = Visit::OnPath;
             }
             match imports[at].get(next) {
                 None => {
-                    seen[at] = Seen::Done;
+                    visits[at] = Visit::Done;
                     order.push(at);
                 }
                 Some(Import { file: to, .. }) => {
                     path.push((at, next + 1));
-                    match seen[*to] {
-                        Seen::Open => return Err(*to),
-                        Seen::Not => path.push((*to, 0)),
-                        Seen::Done => {}
+                    match visits[*to] {
+                        Visit::OnPath => return Err(*to),
+                        Visit::Unvisited => path.push((*to, 0)),
+                        Visit::Done => {}
                     }
                 }
             }

@@ -29,8 +29,8 @@ pub fn standard_types() -> Arc<Schema> {
     Arc::clone(&STANDARD_TYPES)
 }
 
-/// The details in an encoded `google.rpc.Status`, as proto3 JSON with `@type`. Their types are looked up in the
-/// `service`'s descriptors, and then among the standard ones. Any other detail has its bytes in `value`, in base64.
+/// The details in an encoded `google.rpc.Status`, as proto3 JSON with `@type`. Their types are looked up in the `service`'s
+/// descriptors, and then among the standard types. Any other detail has its bytes in `value`, in base64.
 pub fn to_json(status: &[u8], service: Option<&DescriptorPool>) -> Vec<Value> {
     let Ok(status) = tonic_types::Status::decode(status) else { return Vec::new() };
     let mut details = Vec::new();
@@ -51,7 +51,9 @@ fn fields(detail: &Any, service: Option<&DescriptorPool>) -> Option<Value> {
     let name = detail.type_url.rsplit('/').next()?;
     let own = service.and_then(|pool| pool.get_message_by_name(name));
     let message = own.or_else(|| STANDARD_TYPES.pool().get_message_by_name(name))?;
-    let json = decode_json(&message, detail.value.clone().into(), DETAIL_MAX_BYTES).ok()??;
+    let Ok(Some(json)) = decode_json(&message, detail.value.clone().into(), DETAIL_MAX_BYTES) else {
+        return None;
+    };
     serde_json::from_str(&json).ok()
 }
 

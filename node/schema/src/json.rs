@@ -1,6 +1,6 @@
 //! Conversion between proto3 JSON and encoded messages.
 
-use crate::{any, non_finite::Spelled};
+use crate::{any, non_finite::NonFiniteAsText};
 use bytes::Bytes;
 use p2p_transport::error::{Fault, Reason};
 use prost::Message as _;
@@ -41,7 +41,7 @@ fn parse_with_standard_any(
     any::from_standard(&mut json, message);
     let mut parsed = parse(message, &json.to_string())?;
     // An `Any` without contents gets its empty URL back.
-    any::rename(&mut parsed, any::NOTHING, "");
+    any::replace_type_url(&mut parsed, any::PLACEHOLDER_URL, "");
     Ok(parsed)
 }
 
@@ -51,8 +51,9 @@ fn parse(message: &MessageDescriptor, json: &str) -> Result<DynamicMessage, Faul
     let options = DeserializeOptions::new().deny_unknown_fields(true);
     let tracked = serde_path_to_error::Deserializer::new(&mut reader, &mut track);
     let decoded = DynamicMessage::deserialize_with_options(message.clone(), tracked, &options);
-    let decoded = decoded.map_err(|error| misfit(message, field_of(&track.path(), &error), &error))?;
-    reader.end().map_err(|error| misfit(message, None, &error))?;
+    let decoded =
+        decoded.map_err(|error| invalid_json_fault(message, field_of(&track.path(), &error), &error))?;
+    reader.end().map_err(|error| invalid_json_fault(message, None, &error))?;
     Ok(decoded)
 }
 
@@ -81,7 +82,11 @@ fn unknown_field(error: &serde_json::Error) -> Option<String> {
 }
 
 /// The fault for JSON that does not fit `message`, with the `field` at fault if that is known.
-fn misfit(message: &MessageDescriptor, field: Option<String>, error: &serde_json::Error) -> Fault {
+fn invalid_json_fault(
+    message: &MessageDescriptor,
+    field: Option<String>,
+    error: &serde_json::Error,
+) -> Fault {
     let name = message.full_name();
     let at = field.as_ref().map(|field| format!("field {field}: ")).unwrap_or_default();
     let mut fault =
@@ -106,16 +111,16 @@ pub fn decode_json(message: &MessageDescriptor, bytes: Bytes, limit: usize) -> R
         return Err(Fault::new(Reason::ProviderGarbled, text));
     }
     if message.parent_pool().get_message_by_name(any::ANY).is_some() {
-        // prost-reflect cannot write an `Any` without a URL. `to_standard` removes the made-up one again.
-        any::rename(&mut decoded, "", any::NOTHING);
+        // prost-reflect cannot write an `Any` without a URL. `to_standard` removes the placeholder URL again.
+        any::replace_type_url(&mut decoded, "", any::PLACEHOLDER_URL);
     }
-    let mut json = Bounded { text: Vec::new(), limit, full: false };
+    let mut json = BoundedBuffer { text: Vec::new(), limit, is_full: false };
     let options = SerializeOptions::new().skip_default_fields(false).stringify_64_bit_integers(true);
-    let written =
-        decoded.serialize_with_options(Spelled(&mut serde_json::Serializer::new(&mut json)), &options);
+    let written = decoded
+        .serialize_with_options(NonFiniteAsText(&mut serde_json::Serializer::new(&mut json)), &options);
     match written {
         Ok(()) => String::from_utf8(json.text).map(any::to_standard).map(Some).map_err(Fault::internal),
-        Err(_) if json.full => Ok(None),
+        Err(_) if json.is_full => Ok(None),
         Err(error) => {
             let name = message.full_name();
             Err(Fault::new(
@@ -131,40 +136,40 @@ fn nests_deeper(message: &DynamicMessage, levels: usize) -> bool {
     let Some(levels) = levels.checked_sub(1) else { return true };
     if message.descriptor().full_name() == any::ANY {
         // The serializer reports messages that cannot be decoded.
-        return packed(message).is_some_and(|inside| nests_deeper(&inside, levels));
+        return unpack_any(message).is_some_and(|inside| nests_deeper(&inside, levels));
     }
-    message.fields().any(|(_, value)| holds_deeper(value, levels))
+    message.fields().any(|(_, value)| value_nests_deeper(value, levels))
 }
 
 /// Whether `value`, or any element of it, is a message that is nested deeper than `levels`.
-fn holds_deeper(value: &Value, levels: usize) -> bool {
+fn value_nests_deeper(value: &Value, levels: usize) -> bool {
     if let Some(message) = value.as_message() {
         nests_deeper(message, levels)
     } else if let Some(list) = value.as_list() {
-        list.iter().any(|value| holds_deeper(value, levels))
+        list.iter().any(|value| value_nests_deeper(value, levels))
     } else if let Some(map) = value.as_map() {
-        map.values().any(|value| holds_deeper(value, levels))
+        map.values().any(|value| value_nests_deeper(value, levels))
     } else {
         false
     }
 }
 
 /// Decodes the message in an `Any`.
-fn packed(message: &DynamicMessage) -> Option<DynamicMessage> {
+fn unpack_any(message: &DynamicMessage) -> Option<DynamicMessage> {
     any::unpack(&message.transcode_to().ok()?, message.descriptor().parent_pool())
 }
 
 /// A buffer for text that fails beyond a limit.
-struct Bounded {
+struct BoundedBuffer {
     text: Vec<u8>,
     limit: usize,
-    full: bool,
+    is_full: bool,
 }
 
-impl io::Write for Bounded {
+impl io::Write for BoundedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.text.len().saturating_add(bytes.len()) > self.limit {
-            self.full = true;
+            self.is_full = true;
             return Err(io::Error::other("full"));
         }
         self.text.extend_from_slice(bytes);
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_grows_in_json_is_cut_off_at_the_limit() {
+    fn a_response_that_grows_in_json_is_cut_off_at_the_limit() {
         let list = message("p2p.v1.ListNodesResponse");
         // Each node takes 2 bytes, and 190 as JSON.
         let bytes = Bytes::from([0x0a, 0].repeat(10_000));

@@ -2,7 +2,7 @@
 //!
 //! This crate is internal to P2P Core, and may change in any release.
 //!
-//! | file | what it holds |
+//! | file | contents |
 //! |---|---|
 //! | [`descriptors`] | reading descriptor sets from untrusted sources |
 //! | `compile` | .proto files to a descriptor set, without protoc |
@@ -51,7 +51,7 @@ pub enum SchemaError {
     /// Not a `FileDescriptorSet`.
     #[error("the descriptor set cannot be decoded: {0}")]
     Unreadable(String),
-    /// Its files do not fit together.
+    /// The set's files do not fit together.
     #[error("the descriptor set is unusable: {0}")]
     Descriptors(#[from] prost_reflect::DescriptorError),
     /// A file imports itself, directly or indirectly.
@@ -65,7 +65,7 @@ pub enum SchemaError {
         "the descriptor set is unusable: {0} is in an edition of Protobuf other than 2023, 2024 and 2026"
     )]
     Edition(String),
-    /// It exceeds a limit.
+    /// The set exceeds a limit.
     #[error("the descriptor set is too large: it has more than {limit} {what}")]
     TooMany {
         /// What there is too much of.
@@ -73,7 +73,7 @@ pub enum SchemaError {
         /// The limit.
         limit: usize,
     },
-    /// The service is not in it.
+    /// The service is not in the set.
     #[error("the descriptor set has no service {0}")]
     NoService(ServiceName),
     /// A method's name is invalid.
@@ -111,8 +111,8 @@ impl Schema {
         Ok(Self { encoded, digest: digest.into(), contents: contents.into() })
     }
 
-    /// A set that is part of this program, and thus known to be usable. It is not read before somebody asks for its messages:
-    /// doing so for all built-in services took almost half of a node's start, and a tenth of its memory.
+    /// A set that is part of this program, and thus known to be usable. It is decoded only on first use: decoding the sets of all
+    /// built-in services at once would take almost half of a node's start, and a tenth of its memory.
     pub fn built_in(encoded: &'static [u8]) -> Self {
         Self { encoded: Bytes::from_static(encoded), digest: OnceLock::new(), contents: OnceLock::new() }
     }

@@ -4,14 +4,15 @@
 use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
 
 /// Wraps a serializer, and the lists, maps and values below it. Messages have no other containers.
-pub(crate) struct Spelled<T>(pub(crate) T);
+pub(crate) struct NonFiniteAsText<T>(pub(crate) T);
 
-impl<T: Serialize + ?Sized> Serialize for Spelled<&T> {
+impl<T: Serialize + ?Sized> Serialize for NonFiniteAsText<&T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(Spelled(serializer))
+        self.0.serialize(NonFiniteAsText(serializer))
     }
 }
 
+/// Implements methods of `Serializer` by passing their arguments on unchanged.
 macro_rules! delegate {
     ($($method:ident $(<$value:ident>)? ($($name:ident: $kind:ty),*) -> $output:ident;)*) => {$(
         fn $method $(<$value: Serialize + ?Sized>)? (self, $($name: $kind),*) -> Result<S::$output, S::Error> {
@@ -20,11 +21,11 @@ macro_rules! delegate {
     )*};
 }
 
-impl<S: Serializer> Serializer for Spelled<S> {
+impl<S: Serializer> Serializer for NonFiniteAsText<S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Spelled<S::SerializeSeq>;
-    type SerializeMap = Spelled<S::SerializeMap>;
+    type SerializeSeq = NonFiniteAsText<S::SerializeSeq>;
+    type SerializeMap = NonFiniteAsText<S::SerializeMap>;
     type SerializeTuple = S::SerializeTuple;
     type SerializeTupleStruct = S::SerializeTupleStruct;
     type SerializeTupleVariant = S::SerializeTupleVariant;
@@ -49,11 +50,11 @@ impl<S: Serializer> Serializer for Spelled<S> {
     }
 
     fn serialize_seq(self, length: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        self.0.serialize_seq(length).map(Spelled)
+        self.0.serialize_seq(length).map(NonFiniteAsText)
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        self.0.serialize_map(length).map(Spelled)
+        self.0.serialize_map(length).map(NonFiniteAsText)
     }
 
     delegate! {
@@ -84,12 +85,12 @@ impl<S: Serializer> Serializer for Spelled<S> {
     }
 }
 
-impl<S: SerializeSeq> SerializeSeq for Spelled<S> {
+impl<S: SerializeSeq> SerializeSeq for NonFiniteAsText<S> {
     type Ok = S::Ok;
     type Error = S::Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
-        self.0.serialize_element(&Spelled(value))
+        self.0.serialize_element(&NonFiniteAsText(value))
     }
 
     fn end(self) -> Result<S::Ok, S::Error> {
@@ -97,7 +98,7 @@ impl<S: SerializeSeq> SerializeSeq for Spelled<S> {
     }
 }
 
-impl<S: SerializeMap> SerializeMap for Spelled<S> {
+impl<S: SerializeMap> SerializeMap for NonFiniteAsText<S> {
     type Ok = S::Ok;
     type Error = S::Error;
 
@@ -106,7 +107,7 @@ impl<S: SerializeMap> SerializeMap for Spelled<S> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
-        self.0.serialize_value(&Spelled(value))
+        self.0.serialize_value(&NonFiniteAsText(value))
     }
 
     fn end(self) -> Result<S::Ok, S::Error> {

@@ -5,7 +5,7 @@ use p2p_types::method::{Idempotency, MethodInfo, MethodPath, ServiceName, Stream
 use prost::Message;
 use prost_types::method_options::IdempotencyLevel;
 
-// Each has the fields of the message in google/protobuf/descriptor.proto that are needed here.
+// Each of these structs mirrors a message of google/protobuf/descriptor.proto, with only the fields that are needed here.
 
 #[derive(Clone, PartialEq, Message)]
 struct FileDescriptorSet {
@@ -50,9 +50,9 @@ struct Options {
 /// The methods of `service`.
 pub(super) fn methods(encoded: &[u8], service: &ServiceName) -> Result<Vec<MethodInfo>, SchemaError> {
     let set = FileDescriptorSet::decode(encoded).map_err(unreadable)?;
-    let found = find(&set, service.as_str()).ok_or_else(|| SchemaError::NoService(service.clone()))?;
+    let described = find(&set, service.as_str()).ok_or_else(|| SchemaError::NoService(service.clone()))?;
     let mut methods = Vec::new();
-    for method in &found.method {
+    for method in &described.method {
         let path =
             MethodPath::new(service, &method.name).map_err(|_| SchemaError::Method(service.clone()))?;
         methods.push(MethodInfo { path, streaming: streaming(method), idempotency: idempotency(method) });
@@ -68,7 +68,7 @@ fn find<'a>(set: &'a FileDescriptorSet, full_name: &str) -> Option<&'a Service> 
     })
 }
 
-/// `full_name` without `package`, if it lies in it.
+/// `full_name` without `package`, if the name is in that package.
 fn name_within<'a>(package: &str, full_name: &'a str) -> Option<&'a str> {
     if package.is_empty() {
         return Some(full_name);

@@ -36,7 +36,8 @@ struct File {
     option_dependency: Vec<String>,
 }
 
-/// `file` with each file name replaced for which `alias` has another; the same bytes if there is none.
+/// Replaces the name of `file` and of each import, wherever `alias` returns a new name. Returns the same bytes if nothing
+/// changes.
 pub fn rename(file: &Bytes, alias: impl Fn(&str) -> Option<String>) -> Bytes {
     let Ok(mut decoded) = File::decode(file.clone()) else { return file.clone() };
     let names =

@@ -1,7 +1,7 @@
 //! Reads .proto files for the compiler, within limits.
 //!
-//! protox has none that matter: it follows imports and the values of options by recursion, and takes about 75 times the size of
-//! a file in memory.
+//! protox has no effective limits of its own: it follows imports and the values of options by recursion, and takes about 75 times
+//! the size of a file in memory.
 
 use crate::{MAX_SERVICE_FILES, compile::CompileError};
 use protox::file::{File, FileResolver, GoogleFileResolver, IncludeFileResolver};
@@ -28,21 +28,21 @@ impl Sources {
         Self { roots, files_read: Cell::default(), bytes_read: Cell::default() }
     }
 
-    /// Counts the file `name`, unless it would exceed a limit.
+    /// Adds the file `name` to the totals, and fails if they exceed a limit.
     fn admit(&self, name: &str, metadata: &Metadata) -> Result<(), protox::Error> {
         // A pipe or a device has no size, and might never end.
         if !metadata.is_file() {
-            return Err(refusal(format!("{name} is not a regular file")));
+            return Err(limit_error(format!("{name} is not a regular file")));
         }
         self.files_read.set(self.files_read.get() + 1);
         if self.files_read.get() > MAX_SERVICE_FILES {
-            return Err(refusal(format!(
+            return Err(limit_error(format!(
                 "with {name}, the .proto files and their imports are more than {MAX_SERVICE_FILES} files"
             )));
         }
         self.bytes_read.set(self.bytes_read.get().saturating_add(metadata.len()));
         if self.bytes_read.get() > MAX_SOURCE_BYTES {
-            return Err(refusal(format!(
+            return Err(limit_error(format!(
                 "with {name}, the .proto files and their imports have more than {MAX_SOURCE_BYTES} bytes; if much of that \
                  is comments, pass a set from protoc --include_imports --descriptor_set_out with --descriptors \
                  (descriptors in services:)"
@@ -69,7 +69,7 @@ impl FileResolver for Sources {
                 opened => opened?,
             };
             if depth(file.source().unwrap_or_default()) > MAX_DEPTH {
-                return Err(refusal(format!("{name} is nested more than {MAX_DEPTH} levels deep")));
+                return Err(limit_error(format!("{name} is nested more than {MAX_DEPTH} levels deep")));
             }
             return Ok(file);
         }
@@ -77,14 +77,16 @@ impl FileResolver for Sources {
     }
 }
 
-fn refusal(why: String) -> protox::Error {
-    protox::Error::new(CompileError(why))
+fn limit_error(message: String) -> protox::Error {
+    protox::Error::new(CompileError(message))
 }
 
-/// The deepest nesting in the `source` of a .proto file. Brackets count, and so do the dots of a name, since
+/// The deepest nesting in the `source` of a .proto file. Each open bracket is a level, and so is each dot of a name, since
 /// `option (a).b.c = 1` nests like `option (a) = { b { c: 1 } }`.
 pub fn depth(source: &str) -> usize {
-    let (mut brackets, mut dots, mut deepest) = (0_usize, 0, 0);
+    let mut brackets = 0_usize;
+    let mut dots = 0;
+    let mut deepest = 0;
     let mut rest = source.as_bytes();
     while let [byte, after @ ..] = rest {
         rest = after;
@@ -92,8 +94,14 @@ pub fn depth(source: &str) -> usize {
             (b'/', Some(b'*')) => rest = skip_past(&after[1..], b"*/"),
             (b'/', Some(b'/')) | (b'#', _) => rest = skip_past(after, b"\n"),
             (b'"' | b'\'', _) => rest = skip_string(after, *byte),
-            (b'{' | b'[' | b'<', _) => (brackets, dots) = (brackets + 1, 0),
-            (b'}' | b']' | b'>', _) => (brackets, dots) = (brackets.saturating_sub(1), 0),
+            (b'{' | b'[' | b'<', _) => {
+                brackets += 1;
+                dots = 0;
+            }
+            (b'}' | b']' | b'>', _) => {
+                brackets = brackets.saturating_sub(1);
+                dots = 0;
+            }
             (b'.', _) => dots += 1,
             (b'=' | b':' | b';' | b',', _) => dots = 0,
             _ => {}

@@ -1,8 +1,8 @@
 //! Port reservations.
 //!
-//! A reservation is a socket that is bound but never listens. Linux refuses connections to its port, and gives the port
-//! neither to another reservation nor to a bind to port 0. A server that names it can still listen there, because std and
-//! tokio set `SO_REUSEADDR` (socket(7)).
+//! A reservation is a socket that is bound but never listens. Linux refuses connections to its port, and gives the port neither
+//! to another reservation nor to a bind to port 0. A server that binds the port explicitly can still listen there, because std
+//! and tokio set `SO_REUSEADDR` (socket(7)).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
@@ -18,7 +18,8 @@ const PORTS: Range<u16> = 21_000..32_000;
 /// The usual soft limit of 1,024 is too low for the reservations and connections of a whole suite.
 const OPEN_FILES: u64 = 16_384;
 
-/// Never released: the peers of a killed node keep dialling its port, and must not reach another test's node.
+/// The reservations, whose first use also raises the limit of open files. They are never released: the peers of a killed node
+/// keep dialling its port, and must not reach another test's node.
 static RESERVED: LazyLock<Mutex<Vec<TcpSocket>>> = LazyLock::new(|| {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.map(|current| current.max(OPEN_FILES).min(maximum.unwrap_or(u64::MAX)));

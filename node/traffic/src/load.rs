@@ -78,6 +78,7 @@ async fn call(client: &Client, arguments: &Arguments, message: Bytes) -> anyhow:
     let response = client.post(&arguments.url).body(body).send().await?.error_for_status()?;
     let (head, body) = Response::from(response).into_parts();
     let body = body.collect().await?;
+    // A response without messages may have its status in the headers.
     let end = body.trailers().unwrap_or(&head.headers);
     ensure!(end.get("grpc-status").is_none_or(|code| code == "0"), "the call failed: {end:?}");
     Ok(())

@@ -5,17 +5,18 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, header::InvalidHeaderValue};
 use std::cell::Cell;
 
-/// The size of a buffer. It is small, because one lasting string keeps all of it.
+/// The size of a buffer. It is small, because one long-lived string keeps the whole buffer alive.
 const CHUNK: usize = 2048;
 
 thread_local! {
+    /// The rest of the current buffer, from which the next string is cut.
     static UNUSED: Cell<BytesMut> = Cell::default();
     /// Empty between two calls of [`gathered`].
     static SCRATCH: Cell<Vec<u8>> = Cell::default();
 }
 
-/// What `write` appends, for which `length` bytes are reserved.
-fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
+/// Reserves `length` bytes in the thread's buffer, and returns the string that `write` appends there.
+fn allocate(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut unused = UNUSED.take();
     if unused.capacity() < length {
         unused = BytesMut::with_capacity(length.max(CHUNK));
@@ -26,12 +27,12 @@ fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
     bytes
 }
 
-/// What `write` appends in many small pieces. Appending to a `Vec` costs a third of what it costs to a `BytesMut`, which pays for
-/// the copy.
+/// Returns the string that `write` appends in many small pieces. They gather in a `Vec` first: appending to a `Vec` costs a third
+/// of what it costs to a `BytesMut`, which pays for the copy.
 pub fn gathered(write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut scratch = SCRATCH.take();
     write(&mut scratch);
-    let bytes = written(scratch.len(), |buffer| buffer.extend_from_slice(&scratch));
+    let bytes = allocate(scratch.len(), |buffer| buffer.extend_from_slice(&scratch));
     scratch.clear();
     scratch.shrink_to(CHUNK);
     SCRATCH.set(scratch);
@@ -41,7 +42,7 @@ pub fn gathered(write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 /// The header value that consists of `parts`.
 pub fn header_value(parts: &[&[u8]]) -> Result<HeaderValue, InvalidHeaderValue> {
     let length = parts.iter().map(|part| part.len()).sum();
-    HeaderValue::from_maybe_shared(written(length, |value| {
+    HeaderValue::from_maybe_shared(allocate(length, |value| {
         parts.iter().for_each(|part| value.extend_from_slice(part))
     }))
 }

@@ -9,18 +9,18 @@ use std::sync::{
 #[derive(Clone, Debug, Default)]
 pub struct GuardCount(Arc<AtomicUsize>);
 
-/// Counts until it is dropped.
+/// Adds one to a [`GuardCount`] until it is dropped.
 #[derive(Debug)]
 pub struct CountGuard(GuardCount);
 
 impl GuardCount {
-    /// Adds one.
+    /// Adds one to the count, until the guard is dropped.
     pub fn guard(&self) -> CountGuard {
         self.0.fetch_add(1, Relaxed);
         CountGuard(self.clone())
     }
 
-    /// The present number.
+    /// The current number of guards.
     pub fn get(&self) -> usize {
         self.0.load(Relaxed)
     }
@@ -28,6 +28,7 @@ impl GuardCount {
 
 impl Drop for CountGuard {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Relaxed);
+        let Self(GuardCount(count)) = self;
+        count.fetch_sub(1, Relaxed);
     }
 }

@@ -38,15 +38,17 @@ impl FrameHead {
     /// The length of a head.
     pub const LEN: usize = 9;
 
-    /// The head at the start of `bytes`, if they have all of it.
+    /// The head at the start of `bytes`, if it is complete.
     #[inline]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let [high, middle, low, kind, flags, stream @ ..] = *bytes.first_chunk::<{ Self::LEN }>()?;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        Some(Self { length, kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
+        // The highest bit is reserved.
+        let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+        Some(Self { length, kind, flags, stream })
     }
 
-    /// The type, which is known before the rest of the head.
+    /// The type of the frame that begins with `start`, which may be less than a whole head.
     #[inline]
     pub fn kind_of(start: &[u8]) -> Option<u8> {
         start.get(3).copied()

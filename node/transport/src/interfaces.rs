@@ -1,4 +1,4 @@
-//! Asks the kernel about this host's interfaces and routes (see rtnetlink(7)).
+//! Queries the kernel about this host's interfaces and routes (see rtnetlink(7)).
 
 use p2p_types::address::Distance;
 use rustix::io::Errno;
@@ -35,20 +35,20 @@ const NOWHERE: [IpAddr; 2] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interface(u32);
 
-/// The way to an address.
+/// The kernel's route to an address.
 #[derive(Debug)]
 pub struct Route {
     /// Whether the address is one of this host.
     pub is_local: bool,
-    /// Whether the way leads through a router.
+    /// Whether the route leads through a router.
     pub has_gateway: bool,
-    /// Where it leaves this host.
+    /// Where the route leaves this host.
     pub interface: Interface,
     /// The length of its prefix, in bits.
-    prefix: u8,
+    prefix_length: u8,
 }
 
-/// What an interface is.
+/// The name and kind of an interface.
 #[derive(Debug)]
 pub struct Link {
     /// Its name.
@@ -62,22 +62,25 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// There is no route, or the system cannot tell.
+    /// There is no route, or the kernel cannot be queried.
     pub fn between(from: IpAddr, to: IpAddr) -> io::Result<Self> {
-        Self::find(to, 0, &address(RTA_SRC, from))
+        Self::find(to, 0, &address_attribute(RTA_SRC, from))
     }
 
-    /// Asks the kernel for the route to `to`. `further` are encoded attributes that narrow the question.
-    fn find(to: IpAddr, flags: u32, further: &[u8]) -> io::Result<Self> {
-        let response = find_route(to, flags, further)?;
+    /// Queries the kernel for the route to `to`. `extra_attributes` are encoded attributes that narrow the query.
+    fn find(to: IpAddr, flags: u32, extra_attributes: &[u8]) -> io::Result<Self> {
+        let response = find_route(to, flags, extra_attributes)?;
         let attributes = response.get(RTMSG..).ok_or(ErrorKind::InvalidData)?;
-        let interface =
-            find(attributes, RTA_OIF).and_then(<[u8]>::first_chunk).ok_or(ErrorKind::NetworkUnreachable)?;
+        let interface = find_attribute(attributes, RTA_OIF)
+            .and_then(<[u8]>::first_chunk)
+            .ok_or(ErrorKind::NetworkUnreachable)?;
         Ok(Self {
             is_local: response[RTM_TYPE] == RTN_LOCAL,
-            has_gateway: find(attributes, RTA_GATEWAY).or(find(attributes, RTA_VIA)).is_some(),
+            has_gateway: find_attribute(attributes, RTA_GATEWAY)
+                .or(find_attribute(attributes, RTA_VIA))
+                .is_some(),
             interface: Interface(u32::from_ne_bytes(*interface)),
-            prefix: response[RTM_DST_LEN],
+            prefix_length: response[RTM_DST_LEN],
         })
     }
 }
@@ -87,7 +90,7 @@ impl Interface {
     ///
     /// # Errors
     ///
-    /// The system cannot tell.
+    /// The kernel cannot be queried.
     pub fn with_address(ip: IpAddr) -> io::Result<Option<Self>> {
         match Route::find(ip.to_canonical(), RTM_F_FIB_MATCH, &[]) {
             Ok(route) => Ok(route.is_local.then_some(route.interface)),
@@ -96,22 +99,18 @@ impl Interface {
         }
     }
 
-    /// Whether a default route of IPv4 or IPv6 leads through it, whatever its metric.
+    /// Whether a default route of IPv4 or IPv6 leads through this interface, whatever its metric.
     ///
     /// # Errors
     ///
-    /// The system cannot tell.
+    /// The kernel cannot be queried.
     pub fn has_default_route(self) -> io::Result<bool> {
         for to in NOWHERE {
             match find_route(to, RTM_F_FIB_MATCH, &attribute(RTA_OIF, &self.0.to_ne_bytes())) {
                 Ok(_) => return Ok(true),
-                // These are the responses of a rule or route of type `prohibit`, and of one of type `blackhole`.
-                Err(error)
-                    if [Errno::ACCESS, Errno::INVAL].map(Some).contains(&Errno::from_io_error(&error)) => {}
+                Err(error) if is_blocked_route(&error) || is_unreachable(&error) => {}
                 // A kernel may lack IPv6.
-                Err(error)
-                    if is_unreachable(&error) || (to.is_ipv6() && error.kind() == ErrorKind::Unsupported) => {
-                }
+                Err(error) if to.is_ipv6() && error.kind() == ErrorKind::Unsupported => {}
                 Err(error) => return Err(error),
             }
         }
@@ -122,15 +121,16 @@ impl Interface {
     ///
     /// # Errors
     ///
-    /// The interface is gone, or the system cannot tell.
+    /// The interface is gone, or the kernel cannot be queried.
     pub fn link(self) -> io::Result<Link> {
         // An `ifinfomsg` in which only the index is set.
         let response = query(RTM_GETLINK, &[&[0; 4][..], &self.0.to_ne_bytes(), &[0; 8]].concat())?;
         let attributes = response.get(IFINFOMSG..).unwrap_or_default();
-        let name = find(attributes, IFLA_IFNAME).and_then(|name| str::from_utf8(name).ok());
+        let name = find_attribute(attributes, IFLA_IFNAME).and_then(|name| str::from_utf8(name).ok());
         Ok(Link {
             name: name.ok_or(ErrorKind::InvalidData)?.trim_end_matches('\0').to_owned(),
-            is_bridge: find(attributes, IFLA_LINKINFO).and_then(|info| find(info, IFLA_INFO_KIND))
+            is_bridge: find_attribute(attributes, IFLA_LINKINFO)
+                .and_then(|info| find_attribute(info, IFLA_INFO_KIND))
                 == Some(b"bridge\0"),
         })
     }
@@ -140,9 +140,15 @@ impl Interface {
 pub fn distance(ip: IpAddr) -> Distance {
     match Route::find(ip, RTM_F_FIB_MATCH, &[]) {
         Ok(route) if route.is_local => Distance::Own,
-        Ok(route) if !route.has_gateway && route.prefix > 0 => Distance::OnLink,
+        Ok(route) if !route.has_gateway && route.prefix_length > 0 => Distance::OnLink,
         Ok(_) | Err(_) => Distance::Routed,
     }
+}
+
+/// Whether `error` is the response of a rule or route of type `prohibit` (EACCES) or `blackhole` (EINVAL).
+fn is_blocked_route(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    errno == Some(Errno::ACCESS) || errno == Some(Errno::INVAL)
 }
 
 fn is_unreachable(error: &io::Error) -> bool {
@@ -150,13 +156,17 @@ fn is_unreachable(error: &io::Error) -> bool {
 }
 
 /// The `rtmsg` of the route to `to`, with its attributes.
-fn find_route(to: IpAddr, flags: u32, further: &[u8]) -> io::Result<Vec<u8>> {
+fn find_route(to: IpAddr, flags: u32, extra_attributes: &[u8]) -> io::Result<Vec<u8>> {
     // The address family, and the lengths of both addresses in bits.
     let head: [u8; 3] = if to.is_ipv4() { [2, 32, 32] } else { [10, 128, 128] };
-    query(RTM_GETROUTE, &[&head[..], &[0; 5], &flags.to_ne_bytes(), &address(RTA_DST, to), further].concat())
+    query(
+        RTM_GETROUTE,
+        &[&head[..], &[0; 5], &flags.to_ne_bytes(), &address_attribute(RTA_DST, to), extra_attributes]
+            .concat(),
+    )
 }
 
-fn address(kind: u16, ip: IpAddr) -> Vec<u8> {
+fn address_attribute(kind: u16, ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => attribute(kind, &ip.octets()),
         IpAddr::V6(ip) => attribute(kind, &ip.octets()),
@@ -170,7 +180,7 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// The value of the first of `attributes` that is of this `kind`.
-fn find(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
+fn find_attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
     /// The other bits are flags.
     const KIND: u16 = 0x3fff;
     loop {
@@ -210,7 +220,7 @@ fn query(kind: u16, body: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response.get(HEAD..length).ok_or(ErrorKind::InvalidData)?.to_vec())
 }
 
-/// Only Linux can tell.
+/// Only Linux has netlink.
 #[cfg(not(target_os = "linux"))]
 fn query(_kind: u16, _body: &[u8]) -> io::Result<Vec<u8>> {
     Err(io::Error::other("only Linux can tell"))

@@ -1,4 +1,4 @@
-//! Which runtime a connection belongs to. A call that uses only connections of its own thread wakes no other.
+//! Which runtime a connection belongs to. A call that uses only connections of its own thread wakes no other thread.
 
 use tokio::runtime::{Handle, Id};
 

@@ -22,7 +22,7 @@ impl Default for LastUse {
     }
 }
 
-/// Each one is equal only to itself.
+/// Each value is equal only to itself.
 impl PartialEq for LastUse {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)

@@ -16,7 +16,7 @@
 //! | [`frame_head`] | the head of an HTTP/2 frame |
 //! | [`connect`] | TCP with last known addresses, and HTTP proxies |
 //! | `interfaces` | this host's interfaces and routes |
-//! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
+//! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as a call |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`lookup`] [`status`] | limits of headers; quick lookups of their names; statuses of servers that do not follow the specification |
 //! | [`cork`] [`read_ahead`] [`tap`] [`lane`] | byte streams that batch writes, batch reads or inspect them; the runtime of a connection |

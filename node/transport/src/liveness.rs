@@ -25,17 +25,17 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Default)]
 pub struct Liveness {
     /// Whether there was a sign of life since the last tick.
-    received: AtomicBool,
-    /// A request was sent after the last thing that was received.
-    expected: AtomicBool,
+    has_received: AtomicBool,
+    /// Whether a request was sent after the last sign of life.
+    is_response_expected: AtomicBool,
     /// The number of calls that wait for their responses.
-    waiting: AtomicUsize,
+    waiting_calls: AtomicUsize,
     outage_guards: GuardCount,
     silent: AtomicBool,
     monitored: AtomicBool,
     /// Wakes the monitor of an idle connection.
     wake: Notify,
-    /// Cancelled when another connection has taken over from this silent one.
+    /// Cancelled when another connection has taken over from this silent connection.
     pub replaced: CancellationToken,
     /// Cancelled when the connection has ended. Cancelling it ends the connection.
     pub closed: CancellationToken,
@@ -46,7 +46,7 @@ pub struct Liveness {
 pub struct Waiting(Arc<Liveness>);
 
 impl Waiting {
-    /// The connection on which it waits.
+    /// The connection on which the call waits.
     pub fn on(&self) -> &Arc<Liveness> {
         &self.0
     }
@@ -54,7 +54,7 @@ impl Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Relaxed);
+        self.0.waiting_calls.fetch_sub(1, Relaxed);
     }
 }
 
@@ -71,22 +71,22 @@ impl Liveness {
 
     /// Records a sign of life.
     pub fn received(&self) {
-        self.received.store(true, Relaxed);
-        self.expected.store(false, Relaxed);
+        self.has_received.store(true, Relaxed);
+        self.is_response_expected.store(false, Relaxed);
         self.silent.store(false, Relaxed);
     }
 
-    /// Asks for one sign of life.
+    /// Makes the monitor expect one sign of life.
     pub fn expect(&self) {
         // A load is much cheaper than a swap, and a busy connection mostly expects a sign already.
-        if !self.expected.load(Relaxed) && !self.expected.swap(true, Relaxed) {
+        if !self.is_response_expected.load(Relaxed) && !self.is_response_expected.swap(true, Relaxed) {
             self.wake.notify_one();
         }
     }
 
-    /// Asks for signs of life as long as a call waits.
+    /// Makes the monitor expect signs of life until the result is dropped.
     pub fn wait(self: &Arc<Self>) -> Waiting {
-        self.waiting.fetch_add(1, Relaxed);
+        self.waiting_calls.fetch_add(1, Relaxed);
         self.expect();
         Waiting(self.clone())
     }
@@ -96,14 +96,14 @@ impl Liveness {
         self.silent.load(Relaxed)
     }
 
-    /// Waits until it is no longer silent.
+    /// Waits until the connection is no longer silent.
     pub async fn recovered(&self) {
         while self.is_silent() {
             tokio::time::sleep(TICK).await;
         }
     }
 
-    /// Waits until it is silent.
+    /// Waits until the connection is silent.
     pub async fn fell_silent(&self) {
         while !self.is_silent() {
             tokio::time::sleep(TICK).await;
@@ -128,35 +128,35 @@ impl Liveness {
         if self.monitored.swap(true, Relaxed) {
             return;
         }
-        let this = self.clone();
+        let liveness = self.clone();
         tokio::spawn(self.closed.clone().run_until_cancelled_owned(async move {
             let mut detector = SilenceDetector::default();
             loop {
-                this.tick_while(ConnectionState::Live, &mut detector).await;
-                let verdict = async {
-                    if this.tick_while(ConnectionState::Probing, &mut detector).await
+                liveness.tick_while(ConnectionState::Live, &mut detector).await;
+                let await_sign_of_life = async {
+                    if liveness.tick_while(ConnectionState::Probing, &mut detector).await
                         == ConnectionState::Silent
                     {
-                        this.silent.store(true, Relaxed);
-                        beside(recover(), this.tick_while(ConnectionState::Silent, &mut detector)).await;
-                        this.silent.store(false, Relaxed);
+                        liveness.silent.store(true, Relaxed);
+                        beside(recover(), liveness.tick_while(ConnectionState::Silent, &mut detector)).await;
+                        liveness.silent.store(false, Relaxed);
                     }
                 };
                 // Boxed, so that healthy connections do not keep the memory.
-                Box::pin(beside(probe(), verdict)).await;
+                Box::pin(beside(probe(), await_sign_of_life)).await;
             }
         }));
     }
 
     /// Ticks until the connection is no longer in `state`, and returns its new state.
     async fn tick_while(&self, state: ConnectionState, detector: &mut SilenceDetector) -> ConnectionState {
-        let is_expected = || self.expected.load(Relaxed) || self.waiting.load(Relaxed) > 0;
+        let is_expected = || self.is_response_expected.load(Relaxed) || self.waiting_calls.load(Relaxed) > 0;
         loop {
             if detector.is_idle() && !is_expected() {
                 self.wake.notified().await;
             }
             tokio::time::sleep(TICK).await;
-            let next = detector.tick(self.received.swap(false, Relaxed), is_expected());
+            let next = detector.tick(self.has_received.swap(false, Relaxed), is_expected());
             if next != state {
                 return next;
             }
@@ -177,8 +177,8 @@ pub async fn beside<T>(background: impl Future<Output = ()>, main: impl Future<O
     }
 }
 
-/// The probe: a health check, to which any response will do. Unlike a PING, it is not punished by gRPC servers, not answered by
-/// the transport of a process that hangs, and fits into a peer stream.
+/// The probe: a health check, to which any response will do. Unlike a PING, it is not punished by gRPC servers, gets no response
+/// from the transport of a process that hangs, and fits into a peer stream.
 pub fn probe_request() -> Request<Bytes> {
     // The body is one empty gRPC message.
     let mut request = Request::new(Bytes::from_static(&[0; 5]));
@@ -189,7 +189,7 @@ pub fn probe_request() -> Request<Bytes> {
     request
 }
 
-/// Counts every byte of a socket as a sign of life: on a saturated link, the probe's response queues behind other data.
+/// Records every byte of a socket as a sign of life: on a saturated link, the probe's response queues behind other data.
 #[derive(Debug)]
 pub struct Monitored(pub Arc<Liveness>);
 

@@ -28,12 +28,13 @@ pub enum Ahead {
 pub enum Outgoing {
     /// A small request, completely read, which can be sent any number of times.
     Small(Box<Request<Bytes>>),
-    /// A larger request or a stream, forwarded as it arrives. Its beginning is kept while it is small.
+    /// A larger request or a stream, forwarded as it arrives. Its beginning is retained for a resend, up to a limit.
     Flowing(Box<Request<Body>>, Box<Replay>),
 }
 
 impl Outgoing {
-    /// Reads a request `ahead` if it is small. The time that this takes is the caller's, and says nothing about any provider.
+    /// Reads a request `ahead` if it is small. The time that this takes depends on the caller, and is no evidence about any
+    /// provider.
     pub async fn of(mut request: Box<Request<Body>>, ahead: Ahead) -> Self {
         if ahead != Ahead::Not
             && let Some(whole) = read_small(&mut request, ahead).await
@@ -60,7 +61,7 @@ impl Outgoing {
         }
     }
 
-    /// Takes the request to send it. A flowing one can be restored by [`Self::again`].
+    /// Takes the request to send it. A streaming request can be restored by [`Self::again`].
     pub fn take(&mut self) -> Box<Request<Body>> {
         match self {
             Self::Small(request) => {
@@ -70,10 +71,12 @@ impl Outgoing {
         }
     }
 
-    /// Restores the request from its beginning. Returns whether that was still available.
+    /// Restores the request from its beginning. Returns whether the beginning was still available.
     pub fn again(&mut self) -> bool {
         let Self::Flowing(request, replay) = self else { return true };
-        replay.again().map(|again| *request = again).is_some()
+        let Some(restored) = replay.again() else { return false };
+        *request = restored;
+        true
     }
 }
 
@@ -86,50 +89,51 @@ async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> 
         return None;
     }
     let mut body = std::mem::take(request.body_mut());
-    let mut read = Parts::new();
-    let mut bytes = 0;
-    // The memory that `read` occupies, to which small pieces contribute more than their length.
-    let mut taken = 0;
+    let mut parts = Parts::new();
+    let mut length = 0;
+    // The memory that `parts` occupy, to which small pieces contribute more than their length.
+    let mut memory_cost = 0;
     loop {
         let frame = match ahead {
             Ahead::ToItsEnd | Ahead::Not => body.frame().await,
             Ahead::WhatHasArrived => match body.frame().now_or_never() {
                 Some(frame) => frame,
                 None => {
-                    *request.body_mut() = resumed(read, None, body);
+                    *request.body_mut() = resumed(parts, None, body);
                     return None;
                 }
             },
         };
-        let frame = match frame {
-            None => break,
-            Some(Ok(frame)) => frame.into_data().map_err(Ok),
-            Some(Err(error)) => Err(Err(error)),
-        };
-        // Trailers or an error, to be passed on to the next reader.
-        let other = match frame {
-            Ok(data) => {
-                bytes += data.len();
-                taken += cost(data.len()) as usize;
-                read.push(data);
-                if taken <= REQUEST_MAX {
+        let Some(frame) = frame else { return Some(concatenate(parts, length)) };
+        // Trailers and errors are put back for the next reader.
+        let put_back = match frame.map(Frame::into_data) {
+            Ok(Ok(data)) => {
+                length += data.len();
+                memory_cost += cost(data.len()) as usize;
+                parts.push(data);
+                if memory_cost <= REQUEST_MAX {
                     continue;
                 }
                 None
             }
-            Err(other) => Some(other),
+            Ok(Err(trailers)) => Some(Ok(trailers)),
+            Err(error) => Some(Err(error)),
         };
-        *request.body_mut() = resumed(read, other, body);
+        *request.body_mut() = resumed(parts, put_back, body);
         return None;
     }
-    Some(match read.len() {
-        0 | 1 => read.pop().unwrap_or_default(),
-        _ => {
-            let mut whole = BytesMut::with_capacity(bytes);
-            read.iter().for_each(|part| whole.extend_from_slice(part));
-            whole.freeze()
-        }
-    })
+}
+
+/// Joins `parts`, which have `length` bytes in total. A single part is not copied.
+fn concatenate(mut parts: Parts, length: usize) -> Bytes {
+    if parts.len() <= 1 {
+        return parts.pop().unwrap_or_default();
+    }
+    let mut whole = BytesMut::with_capacity(length);
+    for part in &parts {
+        whole.extend_from_slice(part);
+    }
+    whole.freeze()
 }
 
 /// The body, with the parts that were already read put back in front.

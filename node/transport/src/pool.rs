@@ -22,10 +22,10 @@ use tokio::{
 const CONNECTIONS_MAX: usize = 64;
 /// How long the probe of a replacement is waited for, before another is dialled.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between dials that replace a silent connection.
+/// Delay between dials that replace a silent connection.
 const REDIAL_DELAY: Duration = Duration::from_millis(500);
 
-/// Opens the connections of a pool: the way there, and whom to trust.
+/// Opens the connections of a pool. It decides how to reach the destination, and whom to trust.
 pub trait Connector: Debug + Sized + Send + Sync + 'static {
     /// A connection, with what its dial has learned.
     type Connection: AsRef<Connection> + Clone + Debug + Send + Sync + 'static;
@@ -40,7 +40,7 @@ pub trait Connector: Debug + Sized + Send + Sync + 'static {
         options: Self::Options,
     ) -> impl Future<Output = Result<Self::Connection, Self::Error>> + Send;
 
-    /// Whether new calls may take an open connection. One that they may not is dropped when the next is added.
+    /// Whether new calls may take an open connection. An unusable connection is dropped when the next connection is added.
     fn is_usable(&self, _connection: &Self::Connection) -> bool {
         true
     }
@@ -57,10 +57,20 @@ pub trait Connector: Debug + Sized + Send + Sync + 'static {
     fn failed(_pool: &Arc<Pool<Self>>) {}
 }
 
-type Dialled<C> = Result<<C as Connector>::Connection, Arc<<C as Connector>::Error>>;
-/// A dial in progress, or a failed one in its backoff.
-type Dial<C> = watch::Receiver<Option<Dialled<C>>>;
+type DialResult<C> = Result<<C as Connector>::Connection, Arc<<C as Connector>::Error>>;
+/// A dial in progress, or a failed dial in its backoff.
+type Dial<C> = watch::Receiver<Option<DialResult<C>>>;
 
+/// Who has opened a connection that is added to a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DialledBy {
+    /// The pool's own dial, which is complete once its connection is added.
+    Pool,
+    /// The caller of [`Pool::insert`]. A dial of the pool may still be in progress.
+    Caller,
+}
+
+/// An open connection, with the calls that it is meant for.
 #[derive(Debug)]
 struct Pooled<C: Connector> {
     connection: C::Connection,
@@ -76,13 +86,13 @@ impl<C: Connector> Pooled<C> {
 }
 
 #[derive(Debug)]
-struct State<C: Connector> {
+struct PoolState<C: Connector> {
     /// Oldest first.
     open: Vec<Pooled<C>>,
-    /// When the oldest connection was opened. Kept after all have closed.
+    /// When the oldest connection was opened. Retained after all connections have closed.
     oldest: Option<Instant>,
     dial: Option<Dial<C>>,
-    /// Whether the last dial failed. The server may take no more connections, so calls do not wait for a better one.
+    /// Whether the last dial failed. The server may take no more connections, so calls do not wait for a better connection.
     dial_failed: bool,
 }
 
@@ -90,7 +100,7 @@ struct State<C: Connector> {
 #[derive(Debug)]
 pub struct Pool<C: Connector> {
     connector: C,
-    state: Mutex<State<C>>,
+    state: Mutex<PoolState<C>>,
     /// Notified of each stream that becomes free.
     freed: Arc<Notify>,
     /// Held while connections are replaced, so that a server that hangs gets one more connection, not one for each.
@@ -121,7 +131,7 @@ impl Drop for StreamPermit {
 impl<C: Connector> Pool<C> {
     /// A pool without any connection yet.
     pub fn new(connector: C) -> Arc<Self> {
-        let state = State { open: Vec::new(), oldest: None, dial: None, dial_failed: false };
+        let state = PoolState { open: Vec::new(), oldest: None, dial: None, dial_failed: false };
         Arc::new(Self {
             connector,
             state: Mutex::new(state),
@@ -130,13 +140,13 @@ impl<C: Connector> Pool<C> {
         })
     }
 
-    /// Its connector.
+    /// The pool's connector.
     pub fn connector(&self) -> &C {
         &self.connector
     }
 
     /// Locks the state and removes closed connections.
-    fn state(&self) -> MutexGuard<'_, State<C>> {
+    fn state(&self) -> MutexGuard<'_, PoolState<C>> {
         let mut state = lock(&self.state);
         state.open.retain(|open| !open.http2().is_closed());
         state.oldest = state.open.first().map(|open| open.http2().opened()).or(state.oldest);
@@ -144,65 +154,71 @@ impl<C: Connector> Pool<C> {
     }
 
     /// The oldest usable connection, preferably one that is not for uploads.
-    fn best<'a>(&self, state: &'a State<C>) -> Option<&'a C::Connection> {
+    fn best<'a>(&self, state: &'a PoolState<C>) -> Option<&'a C::Connection> {
         let usable = state.open.iter().filter(|open| self.connector.is_usable(&open.connection));
         usable.min_by_key(|open| open.for_uploads).map(|open| &open.connection)
     }
 
-    /// Looks at the connection that [`Self::get`] would return. Never dials.
-    pub fn peek<T>(&self, look: impl FnOnce(&C::Connection) -> T) -> Option<T> {
-        self.best(&self.state()).map(look)
+    /// Inspects the connection that [`Self::get`] would return. Never dials.
+    pub fn peek<T>(&self, inspect: impl FnOnce(&C::Connection) -> T) -> Option<T> {
+        self.best(&self.state()).map(inspect)
     }
 
-    /// Returns a connection, dialling if there is none. The dial goes on if its caller gives up, because the next can use it.
+    /// Returns a connection, dialling if there is none. The dial goes on if its caller gives up, because the next caller can use
+    /// the connection.
     ///
     /// # Errors
     ///
-    /// That of the dial, which all waiting callers share.
-    pub async fn get(self: &Arc<Self>, options: C::Options) -> Dialled<C> {
+    /// The error of the dial, which all waiting callers share.
+    pub async fn get(self: &Arc<Self>, options: C::Options) -> DialResult<C> {
         loop {
             let dial = {
                 let mut state = self.state();
-                match self.best(&state) {
-                    Some(connection) => return Ok(connection.clone()),
-                    None => {
-                        let for_uploads = false;
-                        self.dial(&mut state, options, for_uploads)
-                    }
+                if let Some(connection) = self.best(&state) {
+                    return Ok(connection.clone());
                 }
+                let for_uploads = false;
+                self.dial(&mut state, options, for_uploads)
             };
             if let Some(dialled) = outcome_of::<C>(dial).await {
+                // A better connection may have been added during the dial.
                 return dialled.map(|new| self.peek(Clone::clone).unwrap_or(new));
             }
         }
     }
 
     /// Reserves a stream for a call; `None` if all connections are full. Each thread has its own connections, and so have
-    /// uploads: with many servers, one that is not read uses up the window of its whole connection.
+    /// uploads: with many servers, an upload that is not read uses up the window of its whole connection.
     ///
     /// # Errors
     ///
     /// There is no connection, and the dial has failed.
-    pub async fn reserve(self: &Arc<Self>, upload: bool) -> Result<Option<StreamPermit>, Arc<C::Error>> {
-        let free = self.suitable(&lock(&self.state), upload, Some(Lane::current()));
+    pub async fn reserve(self: &Arc<Self>, is_upload: bool) -> Result<Option<StreamPermit>, Arc<C::Error>> {
+        let free = self.reserve_suitable(&lock(&self.state), is_upload, Some(Lane::current()));
         match free {
             Some(permit) => Ok(Some(permit)),
             // Boxed, so that the future stays small for calls that get a stream at once.
-            None => Box::pin(self.wait_for_stream(upload)).await,
+            None => Box::pin(self.wait_for_stream(is_upload)).await,
         }
     }
 
     /// Reserves a stream on `open`, if its server allows one more.
     fn permit(&self, open: &Pooled<C>) -> Option<StreamPermit> {
-        open.http2()
-            .reserve()
-            .then(|| StreamPermit { connection: open.http2().clone(), freed: self.freed.clone() })
+        if !open.http2().reserve() {
+            return None;
+        }
+        Some(StreamPermit { connection: open.http2().clone(), freed: self.freed.clone() })
     }
 
-    /// A free stream on a connection that suits the call, in `lane` if one is given.
-    fn suitable(&self, state: &State<C>, upload: bool, lane: Option<Lane>) -> Option<StreamPermit> {
+    /// Reserves a stream on a connection that suits the call, in `lane` if one is given.
+    fn reserve_suitable(
+        &self,
+        state: &PoolState<C>,
+        is_upload: bool,
+        lane: Option<Lane>,
+    ) -> Option<StreamPermit> {
         let suits = |open: &&Pooled<C>| {
-            open.for_uploads == upload
+            open.for_uploads == is_upload
                 && lane.is_none_or(|lane| lane == open.lane)
                 && !open.http2().is_congested()
                 && !open.http2().is_closed()
@@ -210,32 +226,37 @@ impl<C: Connector> Pool<C> {
         state.open.iter().filter(suits).find_map(|open| self.permit(open))
     }
 
-    /// A free stream on any connection; the oldest is spared for small requests.
-    fn any(&self, state: &State<C>) -> Option<StreamPermit> {
+    /// Reserves a stream on any connection, newest first: the oldest is spared for small requests.
+    fn reserve_any(&self, state: &PoolState<C>) -> Option<StreamPermit> {
         state.open.iter().rev().find_map(|open| self.permit(open))
     }
 
     /// Waits for an additional connection, or for a stream that becomes free first.
-    async fn wait_for_stream(self: &Arc<Self>, upload: bool) -> Result<Option<StreamPermit>, Arc<C::Error>> {
+    async fn wait_for_stream(
+        self: &Arc<Self>,
+        is_upload: bool,
+    ) -> Result<Option<StreamPermit>, Arc<C::Error>> {
         loop {
             let mut freed = pin!(self.freed.notified());
             // From here on, no notification is missed.
             freed.as_mut().enable();
             let dial = {
                 let mut state = self.state();
-                if let Some(permit) = self.suitable(&state, upload, Some(Lane::current())) {
+                if let Some(permit) = self.reserve_suitable(&state, is_upload, Some(Lane::current())) {
                     return Ok(Some(permit));
                 }
                 if state.open.len() >= CONNECTIONS_MAX {
-                    return Ok(self.suitable(&state, upload, None).or_else(|| self.any(&state)));
+                    return Ok(self
+                        .reserve_suitable(&state, is_upload, None)
+                        .or_else(|| self.reserve_any(&state)));
                 }
-                let dial = self.dial(&mut state, C::Options::default(), upload);
+                let dial = self.dial(&mut state, C::Options::default(), is_upload);
                 // Another thread's connection is better than waiting.
-                if let Some(permit) = self.suitable(&state, upload, None) {
+                if let Some(permit) = self.reserve_suitable(&state, is_upload, None) {
                     return Ok(Some(permit));
                 }
                 if state.dial_failed
-                    && let Some(permit) = self.any(&state)
+                    && let Some(permit) = self.reserve_any(&state)
                 {
                     return Ok(Some(permit));
                 }
@@ -248,13 +269,13 @@ impl<C: Connector> Pool<C> {
             };
             if let Some(Err(error)) = dialled {
                 let state = self.state();
-                return if state.open.is_empty() { Err(error) } else { Ok(self.any(&state)) };
+                return if state.open.is_empty() { Err(error) } else { Ok(self.reserve_any(&state)) };
             }
         }
     }
 
     /// The dial in progress, started if there is none.
-    fn dial(self: &Arc<Self>, state: &mut State<C>, options: C::Options, for_uploads: bool) -> Dial<C> {
+    fn dial(self: &Arc<Self>, state: &mut PoolState<C>, options: C::Options, for_uploads: bool) -> Dial<C> {
         // The channel of a dial is closed if its task has panicked, or its runtime has stopped.
         if let Some(dial) = state.dial.as_ref().filter(|dial| dial.has_changed().is_ok()) {
             return dial.clone();
@@ -264,8 +285,7 @@ impl<C: Connector> Pool<C> {
         tokio::spawn(async move {
             match pool.connector.connect(options).await {
                 Ok(connection) => {
-                    let ends_dial = true;
-                    pool.add(connection.clone(), for_uploads, ends_dial);
+                    pool.add(connection.clone(), for_uploads, DialledBy::Pool);
                     outcome.send_replace(Some(Ok(connection)));
                 }
                 Err(error) => {
@@ -287,15 +307,15 @@ impl<C: Connector> Pool<C> {
         state.dial.insert(dial).clone()
     }
 
-    /// Adds a connection to the current lane, and drops the unusable ones. `ends_dial` says that it comes from the pool's own
-    /// dial.
-    fn add(self: &Arc<Self>, connection: C::Connection, for_uploads: bool, ends_dial: bool) {
+    /// Adds a connection to the current lane, and drops the unusable connections.
+    fn add(self: &Arc<Self>, connection: C::Connection, for_uploads: bool, dialled_by: DialledBy) {
         {
             let mut state = self.state();
             state.open.retain(|open| self.connector.is_usable(&open.connection));
             state.open.push(Pooled { connection: connection.clone(), for_uploads, lane: Lane::current() });
-            if ends_dial {
-                (state.dial, state.dial_failed) = (None, false);
+            if dialled_by == DialledBy::Pool {
+                state.dial = None;
+                state.dial_failed = false;
             }
         }
         C::added(self, &connection);
@@ -304,31 +324,26 @@ impl<C: Connector> Pool<C> {
     /// Adds a connection that was dialled elsewhere.
     pub fn insert(self: &Arc<Self>, connection: C::Connection) {
         let for_uploads = false;
-        let ends_dial = false;
-        self.add(connection, for_uploads, ends_dial);
+        self.add(connection, for_uploads, DialledBy::Caller);
     }
 
-    /// Dials until a new connection responds to a probe, and drops the silent ones. Returns false if the pool is gone before.
+    /// Dials until a new connection responds to a probe, and drops the silent connections. Returns false if the pool is gone
+    /// before.
     pub async fn restore(pool: Weak<Self>) -> bool {
         let since = Instant::now();
         let Some(restoring) = pool.upgrade().map(|pool| pool.restoring.clone()) else { return false };
-        let _alone = restoring.lock().await;
+        let _restore_guard = restoring.lock().await;
         while let Some(pool) = pool.upgrade() {
             let is_new = |connection: &&C::Connection| {
                 connection.as_ref().opened() >= since && !connection.as_ref().liveness().is_silent()
             };
-            // A responsive connection that was opened meanwhile, or else the dial of one.
-            let candidate = match pool.all().iter().find(is_new) {
-                Some(connection) => Ok(connection.clone()),
-                None => {
-                    let for_uploads = false;
-                    Err(pool.dial(&mut pool.state(), C::Options::default(), for_uploads))
-                }
-            };
-            let candidate = match candidate {
-                Ok(connection) => Some(connection),
-                Err(dial) => outcome_of::<C>(dial).await.and_then(Result::ok),
-            };
+            // A responsive connection may have been opened meanwhile. Otherwise a new connection is dialled.
+            let mut candidate = pool.all().iter().find(is_new).cloned();
+            if candidate.is_none() {
+                let for_uploads = false;
+                let dial = pool.dial(&mut pool.state(), C::Options::default(), for_uploads);
+                candidate = outcome_of::<C>(dial).await.and_then(Result::ok);
+            }
             if let Some(candidate) = candidate {
                 if timeout(PROBE_TIMEOUT, candidate.as_ref().probe()).await == Ok(true) {
                     pool.retain(|open| {
@@ -344,7 +359,7 @@ impl<C: Connector> Pool<C> {
         false
     }
 
-    /// Its open connections, usable or not.
+    /// The pool's open connections, usable or not.
     pub fn all(&self) -> Vec<C::Connection> {
         self.state().open.iter().map(|open| open.connection.clone()).collect()
     }
@@ -366,10 +381,10 @@ impl<C: Connector> Pool<C> {
 
     /// Drops the connections without reserved streams, except one of each kind and lane.
     pub fn close_spare(&self) {
-        let mut kept = HashSet::new();
-        self.state()
-            .open
-            .retain(|open| open.http2().has_reservations() || kept.insert((open.lane, open.for_uploads)));
+        let mut retained_kinds = HashSet::new();
+        self.state().open.retain(|open| {
+            open.http2().has_reservations() || retained_kinds.insert((open.lane, open.for_uploads))
+        });
     }
 
     /// Whether a dial is in progress, or in its backoff.
@@ -383,8 +398,8 @@ impl<C: Connector> Pool<C> {
     }
 }
 
-/// Waits for the result of `dial`. Returns `None`, after a pause, if the dial has ended without one.
-async fn outcome_of<C: Connector>(mut dial: Dial<C>) -> Option<Dialled<C>> {
+/// Waits for the result of `dial`. Returns `None`, after a delay, if the dial has ended without one.
+async fn outcome_of<C: Connector>(mut dial: Dial<C>) -> Option<DialResult<C>> {
     let outcome = dial.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
     if outcome.is_none() {
         sleep(REDIAL_DELAY).await;

@@ -1,4 +1,4 @@
-//! Reads bulk data with few system calls. rustls and h2 ask for one record or frame at a time, or less.
+//! Reads bulk data with few system calls. rustls and h2 read one record or frame at a time, or less.
 
 use crate::{
     flow::{Budget, Charge},
@@ -15,8 +15,8 @@ use std::{
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-/// A read of this many bytes suggests that more will follow. It is the least that rustls asks for.
-const LARGE: usize = 4096;
+/// A read of this many bytes suggests that more will follow. It is the least that rustls reads at a time.
+const LARGE_READ: usize = 4096;
 
 thread_local! {
     /// The last buffer that was emptied on this thread.
@@ -26,8 +26,25 @@ thread_local! {
 /// A read buffer that its connection holds only while it has data, and only after a large read. Small calls are not copied.
 #[derive(Debug, Default)]
 pub struct ReadAhead {
-    unread: Option<(BytesMut, Charge)>,
+    unread: Option<Unread>,
     was_large: bool,
+}
+
+/// Data that was read ahead, and is charged to the budget until all of it is delivered.
+#[derive(Debug)]
+struct Unread {
+    bytes: BytesMut,
+    _charge: Charge,
+}
+
+/// A buffer for [`BULK`] bytes: the thread's spare buffer if that is usable, and otherwise a new one.
+fn take_buffer() -> BytesMut {
+    if let Some(mut spare) = SPARE.take()
+        && spare.try_reclaim(BULK)
+    {
+        return spare;
+    }
+    BytesMut::with_capacity(BULK)
 }
 
 impl ReadAhead {
@@ -44,30 +61,30 @@ impl Reading for ReadAhead {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // After a large read, more data is likely. A caller with a large buffer of its own gains nothing from ours.
         if self.unread.is_none()
             && self.was_large
             && buffer.remaining() < BULK / 2
             && let Some(charge) = Budget::global().try_charge(BULK)
         {
-            let spare = SPARE.take().and_then(|mut spare| spare.try_reclaim(BULK).then_some(spare));
-            let mut bytes = spare.unwrap_or_else(|| BytesMut::with_capacity(BULK));
+            let mut bytes = take_buffer();
             let Poll::Ready(read) = poll_read_buf(stream.as_mut(), context, &mut bytes)? else {
                 SPARE.set(Some(bytes));
                 return Poll::Pending;
             };
-            self.was_large = read >= LARGE;
-            self.unread = Some((bytes, charge));
+            self.was_large = read >= LARGE_READ;
+            self.unread = Some(Unread { bytes, _charge: charge });
         }
-        let Some((bytes, _)) = &mut self.unread else {
-            let room = buffer.remaining();
+        let Some(Unread { bytes, .. }) = &mut self.unread else {
+            let capacity = buffer.remaining();
             ready!(stream.poll_read(context, buffer))?;
-            self.was_large = room - buffer.remaining() >= LARGE;
+            self.was_large = capacity - buffer.remaining() >= LARGE_READ;
             return Poll::Ready(Ok(()));
         };
         let length = bytes.len().min(buffer.remaining());
         buffer.put_slice(&bytes[..length]);
         bytes.advance(length);
-        if let Some((bytes, _)) = self.unread.take_if(|(bytes, _)| bytes.is_empty()) {
+        if let Some(Unread { bytes, .. }) = self.unread.take_if(|unread| unread.bytes.is_empty()) {
             SPARE.set(Some(bytes));
         }
         Poll::Ready(Ok(()))
@@ -87,8 +104,8 @@ mod tests {
             let sent = Vec::from_iter(0..251_u8).repeat(blocks);
             let mut stream = ReadAhead::of(&sent[..]);
             let mut received = Vec::new();
-            for room in reads.into_iter().cycle() {
-                let mut buffer = vec![0; room];
+            for capacity in reads.into_iter().cycle() {
+                let mut buffer = vec![0; capacity];
                 match stream.read(&mut buffer).now_or_never().unwrap().unwrap() {
                     0 => break,
                     length => received.extend_from_slice(&buffer[..length]),

@@ -7,12 +7,12 @@ use std::time::Duration;
 pub const RESETS_MAX: u32 = 1000;
 /// The period of that rate.
 const RESETS_WINDOW: Duration = Duration::from_secs(10);
-/// A call counts as cancelled immediately within this time. Later cancellations are legitimate: the caller ran
-/// out of time or changed its mind.
+/// A cancellation within this time of the call's start is immediate. Later cancellations are legitimate: the caller ran out of
+/// time or changed its mind.
 pub const AT_ONCE: Duration = Duration::from_millis(50);
 
-/// How many times its streams a client may cancel at once. After a stall, all calls that timed out in it arrive together with
-/// their cancellations, and each may count twice.
+/// How many calls a client may cancel at once, for each stream that it may have. After a stall, all calls that timed out in it
+/// arrive together with their cancellations, and each may count twice.
 const BURST_PER_STREAM: u32 = 4;
 
 /// Judges the rate at which one client cancels calls immediately.
@@ -34,13 +34,13 @@ impl Resets {
         streams.saturating_mul(BURST_PER_STREAM).max(RESETS_MAX)
     }
 
-    /// Records a call cancelled at `now`, `after` it was made. Returns whether there are too many.
-    pub fn taken_back(&mut self, now: MonotonicTime, after: Duration) -> bool {
-        if after > AT_ONCE {
+    /// Records a call cancelled at `now`, when it had the age `call_age`. Returns whether the client has exceeded its limit.
+    pub fn taken_back(&mut self, now: MonotonicTime, call_age: Duration) -> bool {
+        if call_age > AT_ONCE {
             return false;
         }
-        let each = RESETS_WINDOW / RESETS_MAX;
-        self.bucket.add(now, each) > each * self.burst
+        let cost_per_reset = RESETS_WINDOW / RESETS_MAX;
+        self.bucket.add(now, cost_per_reset) > cost_per_reset * self.burst
     }
 }
 

@@ -1,7 +1,7 @@
 //! Every HTTP/2 setting, of both directions. Windows only start here; [`crate::flow`] changes them.
 
 use crate::{
-    head::{HEAD_TAKEN, HEAD_TAKEN_FROM_SERVICES},
+    head::{HEAD_TAKEN, UPSTREAM_HEADER_LIST_MAX},
     resets::Resets,
     window::connection_window,
 };
@@ -17,13 +17,13 @@ pub(crate) const BULK: usize = 128 * 1024;
 /// How much TLS may buffer for another node, so that a frame with its head takes one write.
 pub const PEER_TLS_BUFFER: usize = BULK + 4096;
 /// How many streams a client opens before it knows the server's limit (RFC 9113 § 6.5.2 recommends no lower one).
-const FIRST_STREAMS: usize = 100;
+const INITIAL_STREAMS_MAX: usize = 100;
 /// No limit on small frames: h2 would close a connection that holds many. We merge them instead, and their window slows the
 /// sender.
-const SMALL_FRAMES: usize = usize::MAX;
+const SMALL_FRAMES_MAX: usize = usize::MAX;
 /// The timeout of a ping between nodes, in seconds. TCP streams must survive an outage of 15 s, after which the next
 /// retransmission may take as long again.
-const PEER_PING_TIMEOUT: u64 = 35;
+const PEER_PING_TIMEOUT_SECS: u64 = 35;
 /// The timeout of a ping to a peer that is probably gone.
 pub(crate) const LAST_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -37,30 +37,30 @@ pub(crate) struct KeepAlive {
 
 impl KeepAlive {
     /// Outlasts an outage of 15 s and the wait for the next retransmission, yet finds a vanished host within 40 s.
-    pub(crate) const OUTAGE_TOLERANT: Self = Self::seconds(11, 28).expect("it is set");
+    pub(crate) const OUTAGE_TOLERANT: Self = Self::seconds(11, 28);
 
-    /// Pings with this `interval` and `timeout`, both in seconds. Always `Some`, as `keep_alive` returns it.
-    const fn seconds(interval: u64, timeout: u64) -> Option<Self> {
-        Some(Self { interval: Duration::from_secs(interval), timeout: Duration::from_secs(timeout) })
+    /// Pings with this `interval` and `timeout`, both in seconds.
+    const fn seconds(interval: u64, timeout: u64) -> Self {
+        Self { interval: Duration::from_secs(interval), timeout: Duration::from_secs(timeout) }
     }
 }
 
 /// What a connection is opened to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outbound {
-    /// A node, by a client.
+    /// From a client to its entry node.
     Entry,
-    /// A node, by another.
+    /// From a node to another node.
     Peer,
-    /// A service's process.
+    /// From a node to a service's process.
     Upstream,
 }
 
 impl Outbound {
     pub(crate) fn keep_alive(self) -> Option<KeepAlive> {
         match self {
-            Self::Entry => KeepAlive::seconds(11, 10),
-            Self::Peer => KeepAlive::seconds(40, PEER_PING_TIMEOUT),
+            Self::Entry => Some(KeepAlive::seconds(11, 10)),
+            Self::Peer => Some(KeepAlive::seconds(40, PEER_PING_TIMEOUT_SECS)),
             // gRPC servers close a connection that pings while it is quiet.
             Self::Upstream => None,
         }
@@ -73,15 +73,15 @@ pub(crate) fn client(outbound: Outbound, window: u32) -> h2::client::Builder {
     builder
         .enable_push(false)
         .max_header_list_size(if outbound == Outbound::Upstream {
-            HEAD_TAKEN_FROM_SERVICES
+            UPSTREAM_HEADER_LIST_MAX
         } else {
             HEAD_TAKEN
         })
         .initial_window_size(window)
         .initial_connection_window_size(connection_window(window))
         .max_send_buffer_size(SEND_BUFFER)
-        .data_frame_budget(SMALL_FRAMES)
-        .initial_max_send_streams(FIRST_STREAMS)
+        .data_frame_budget(SMALL_FRAMES_MAX)
+        .initial_max_send_streams(INITIAL_STREAMS_MAX)
         .max_concurrent_reset_streams(CANCELLED_MAX)
         .max_local_error_reset_streams(None);
     if outbound == Outbound::Peer {
@@ -107,7 +107,7 @@ impl Inbound {
         match self {
             Self::Client { .. } => Some(KeepAlive::OUTAGE_TOLERANT),
             // Nodes also ping from their side, and monitor each other.
-            Self::Peer => KeepAlive::seconds(120, PEER_PING_TIMEOUT),
+            Self::Peer => Some(KeepAlive::seconds(120, PEER_PING_TIMEOUT_SECS)),
         }
     }
 }
@@ -120,15 +120,15 @@ pub(crate) fn server(inbound: Inbound, window: u32) -> h2::server::Builder {
         .initial_window_size(window)
         .initial_connection_window_size(connection_window(window))
         .max_send_buffer_size(SEND_BUFFER)
-        .data_frame_budget(SMALL_FRAMES);
+        .data_frame_budget(SMALL_FRAMES_MAX);
     match inbound {
-        // After a stall, all calls that timed out in it arrive together with their resets, and h2 may read them all before
-        // it hands one over. So h2 allows the same burst as `Resets`, which tells floods (CVE-2023-44487) by their rate.
+        // After a stall, all calls that timed out in it arrive together with their resets, and h2 may read them all before it
+        // hands one over. So h2 allows the same burst as `Resets`, which detects floods (CVE-2023-44487) by their rate.
         Inbound::Client { streams } => builder
             .max_concurrent_streams(streams)
             .max_pending_accept_reset_streams(Resets::burst(streams) as usize),
-        // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender;
-        // those refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
+        // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender; calls
+        // refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
         Inbound::Peer => builder
             .max_frame_size(BULK as u32)
             .max_send_buffer_size(BULK)

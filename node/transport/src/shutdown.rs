@@ -9,7 +9,7 @@ pub enum Phase {
     Running,
     /// No longer ready and announced as left; still serves new requests.
     Leaving,
-    /// No new connections or calls; those in flight finish.
+    /// No new connections or calls; calls in flight finish.
     Draining,
     /// Everything ends now.
     Stopped,
@@ -48,7 +48,7 @@ impl ShutdownWatch {
         *self.0.borrow()
     }
 
-    /// Waits until the node has reached `phase`. If [`Shutdown`] was dropped, the node counts as stopped.
+    /// Waits until the node has reached `phase`. If [`Shutdown`] was dropped, the node is treated as stopped.
     pub async fn reached(&mut self, phase: Phase) {
         if self.0.wait_for(|current| *current >= phase).await.is_err() {
             p2p_types::debug!("the shutdown signal's owner is gone; treating it as stopped");

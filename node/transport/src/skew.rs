@@ -8,7 +8,7 @@ use bytes::{Buf as _, BytesMut};
 /// How many bytes of such a buffer stay unused.
 pub(crate) const SKEW: usize = 512;
 
-/// An empty buffer with room for `capacity` bytes.
+/// An empty buffer for `capacity` bytes, which begins [`SKEW`] bytes into its allocation.
 pub(crate) fn buffer(capacity: usize) -> BytesMut {
     let mut buffer = BytesMut::with_capacity(SKEW + capacity);
     buffer.resize(SKEW, 0);

@@ -17,7 +17,7 @@ pub trait Reading {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>>;
 
-    /// Learns how many bytes were written.
+    /// Called with the number of bytes of each successful write.
     fn wrote(&mut self, _length: usize) {}
 }
 

@@ -54,8 +54,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
-/// The provider without P-384. A rustls server prefers P-384 to X25519, whatever the order of its groups, and would
-/// ask a client that has sent an X25519 share for a second ClientHello.
+/// The provider without P-384. A rustls server prefers P-384 to X25519, whatever the order of its groups, and would request a
+/// second ClientHello from a client that has sent an X25519 share.
 pub fn fast_provider() -> Arc<CryptoProvider> {
     Arc::clone(&FAST_PROVIDER)
 }

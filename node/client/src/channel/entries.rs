@@ -1,4 +1,4 @@
-//! The connector of a channel: which of its nodes gets the calls.
+//! The connector of a channel: which of its nodes gets the calls. An *entry* is one of the entry nodes in the options.
 
 use crate::{
     connection::ConnectOptions,
@@ -24,25 +24,25 @@ use std::{
 use tokio::{task::JoinSet, time::Instant};
 use tonic::Request;
 
-/// How long a node has to answer before the next is tried in parallel.
+/// How long a node has to respond before the next is tried in parallel.
 const HEAD_START: Duration = Duration::from_secs(2);
-/// Pause between searches for a node to replace a silent one.
+/// Delay between searches for a node to replace a silent node.
 const SEARCH_DELAY: Duration = Duration::from_secs(1);
-/// Minimum interval at which preferred nodes are asked whether they serve again.
-pub(super) const LOOK_BACK: Duration = Duration::from_secs(30);
-/// Time without a call after which a connection closed by its node counts as closed for being idle. A node that shuts down
+/// Minimum interval between checks whether a preferred node serves again.
+pub(super) const FAILBACK_INTERVAL: Duration = Duration::from_secs(30);
+/// Time without a call after which a connection closed by its node is taken as closed for being idle. A node that shuts down
 /// closes connections in the same way; when it is back soon after, it may not know yet which nodes provide which services.
-pub(super) const IDLE: Duration = Duration::from_secs(30);
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// A connection to one of the entries.
 #[derive(Clone, Debug)]
-pub(super) struct Open {
+pub(super) struct EntryConnection {
     pub(super) connection: Connection,
     /// The index of its node among the entries.
     pub(super) entry: usize,
 }
 
-impl AsRef<Connection> for Open {
+impl AsRef<Connection> for EntryConnection {
     fn as_ref(&self) -> &Connection {
         &self.connection
     }
@@ -50,44 +50,46 @@ impl AsRef<Connection> for Open {
 
 /// The connection for new calls, also after it has ended.
 #[derive(Debug)]
-struct Current {
-    open: Open,
+struct CurrentConnection {
+    open: EntryConnection,
     last_call: Instant,
 }
 
-impl Current {
-    /// Whether its node has closed it for being idle, which is no reason for doubt.
+impl CurrentConnection {
+    /// Whether its node has closed it for being idle, which is no reason to suspect the node.
     fn was_closed_as_idle(&self) -> bool {
-        self.open.connection.going_away().is_some_and(|at| at - self.last_call >= IDLE)
+        self.open.connection.going_away().is_some_and(|at| at - self.last_call >= IDLE_AFTER)
     }
 }
 
 #[derive(Debug, Default)]
-struct State {
-    current: Option<Current>,
-    /// Entries in doubt, the most recent at the end. Shared with separate channels, so that not each waits for a silent node.
-    doubted: Arc<Mutex<Vec<usize>>>,
-    /// When an entry last came into doubt, or preferred entries were last asked.
-    looked: Option<Instant>,
-    /// The task that asks them; it ends with the channel.
-    looking: JoinSet<()>,
+struct EntriesState {
+    current: Option<CurrentConnection>,
+    /// The entries that have failed, the most recent at the end. Shared with separate channels, so that they do not all wait for
+    /// the same silent node.
+    suspects: Arc<Mutex<Vec<usize>>>,
+    /// When the preferred entries were last checked, or an entry last became suspect.
+    last_failback_check: Option<Instant>,
+    /// The task that checks the preferred entries; it ends with the channel.
+    failback_task: JoinSet<()>,
 }
 
-impl State {
-    /// The order in which `count` entries are tried: as given, except that those in doubt come last.
+impl EntriesState {
+    /// The order in which `count` entries are tried: as given, except that suspect entries come last.
     fn order(&self, count: usize) -> Vec<usize> {
         let mut order: Vec<_> = (0..count).collect();
-        let doubted = lock(&self.doubted);
-        order.sort_by_key(|entry| doubted.iter().position(|doubted| doubted == entry));
+        let suspects = lock(&self.suspects);
+        // `None` sorts first, and the sort is stable.
+        order.sort_by_key(|entry| suspects.iter().position(|suspect| suspect == entry));
         order
     }
 
-    /// Moves `entry` to the end of the order, and postpones the next look at the preferred entries.
-    fn doubt(&mut self, entry: usize) {
-        let mut doubted = lock(&self.doubted);
-        doubted.retain(|doubted| *doubted != entry);
-        doubted.push(entry);
-        self.looked = Some(Instant::now());
+    /// Moves `entry` to the end of the order, and postpones the next check of the preferred entries.
+    fn mark_suspect(&mut self, entry: usize) {
+        let mut suspects = lock(&self.suspects);
+        suspects.retain(|suspect| *suspect != entry);
+        suspects.push(entry);
+        self.last_failback_check = Some(Instant::now());
     }
 
     fn entry(&self) -> Option<usize> {
@@ -100,7 +102,7 @@ impl State {
 pub(super) struct Entries {
     pub(super) options: Arc<ConnectOptions>,
     diallers: Vec<Arc<Dialler>>,
-    state: Mutex<State>,
+    state: Mutex<EntriesState>,
 }
 
 impl Entries {
@@ -108,18 +110,18 @@ impl Entries {
         Self::inheriting(options, &[])
     }
 
-    /// Entries for other `options`, which still know the addresses of their nodes, and which of them are in doubt.
+    /// Entries for other `options`, which still know the addresses of their nodes, and which nodes are suspect.
     pub(super) fn renewed(&self, options: ConnectOptions) -> Result<Self, ConnectError> {
         let renewed = Self::inheriting(Arc::new(options), &self.diallers)?;
         if renewed.endpoints() == self.endpoints() {
-            lock(&renewed.state).doubted.clone_from(&lock(&self.state).doubted);
+            lock(&renewed.state).suspects.clone_from(&lock(&self.state).suspects);
         }
         Ok(renewed)
     }
 
     /// The same entries, for another pool.
     pub(super) fn separate(&self) -> Self {
-        let state = State { doubted: lock(&self.state).doubted.clone(), ..State::default() };
+        let state = EntriesState { suspects: lock(&self.state).suspects.clone(), ..EntriesState::default() };
         Self { options: self.options.clone(), diallers: self.diallers.clone(), state: Mutex::new(state) }
     }
 
@@ -142,24 +144,32 @@ impl Entries {
         self.diallers.iter().map(|dialler| &dialler.endpoint).collect()
     }
 
-    pub(super) fn endpoint(&self, open: &Open) -> &Endpoint {
+    pub(super) fn endpoint(&self, open: &EntryConnection) -> &Endpoint {
         &self.diallers[open.entry].endpoint
     }
 
-    /// The node that calls go to at present, or that is tried first.
+    /// The node that calls currently go to, or that is tried first.
     pub(super) fn current(&self) -> &Endpoint {
         let state = lock(&self.state);
-        &self.diallers[state.entry().unwrap_or_else(|| state.order(self.len())[0])].endpoint
+        let entry = state.entry().unwrap_or_else(|| state.order(self.len())[0]);
+        &self.diallers[entry].endpoint
     }
 
-    fn dial(&self, entry: usize) -> impl Future<Output = Result<Open, ConnectError>> + Send + use<> {
+    fn dial(
+        &self,
+        entry: usize,
+    ) -> impl Future<Output = Result<EntryConnection, ConnectError>> + Send + use<> {
         let dialler = self.diallers[entry].clone();
         let options = self.options.clone();
-        async move { Ok(Open { connection: dialler.dial(&options).await?, entry }) }
+        async move { Ok(EntryConnection { connection: dialler.dial(&options).await?, entry }) }
     }
 
     /// Opens a new connection to an entry, if the entry reports that it serves `service`.
-    fn ask(&self, entry: usize, service: &str) -> impl Future<Output = Result<Open, ()>> + Send + use<> {
+    fn dial_if_serving(
+        &self,
+        entry: usize,
+        service: &str,
+    ) -> impl Future<Output = Result<EntryConnection, ()>> + Send + use<> {
         let dialled = self.dial(entry);
         let service = service.to_owned();
         let options = self.options.clone();
@@ -171,29 +181,29 @@ impl Entries {
         }
     }
 
-    /// Records a call to `path`. At most once per [`LOOK_BACK`], asks the entries preferred to the present one whether they
-    /// serve its service, and moves new calls to the first that does.
+    /// Records a call to `path`. At most once per [`FAILBACK_INTERVAL`], checks whether the entries that are preferred to the
+    /// current entry serve its service, and moves new calls to the first that does.
     pub(super) fn record_call(pool: &Arc<Pool<Self>>, path: &str) {
-        let this = pool.connector();
+        let entries = pool.connector();
         let now = Instant::now();
-        let mut state = lock(&this.state);
+        let mut state = lock(&entries.state);
         let Some(current) = &mut state.current else { return };
         current.last_call = now;
-        let earlier = 0..current.open.entry;
-        if earlier.is_empty() || state.looked.is_some_and(|at| now - at < LOOK_BACK) {
+        let preferred = 0..current.open.entry;
+        if preferred.is_empty() || state.last_failback_check.is_some_and(|at| now - at < FAILBACK_INTERVAL) {
             return;
         }
-        state.looked = Some(now);
+        state.last_failback_check = Some(now);
         let service = path.split('/').nth(1).unwrap_or_default();
-        let tries: Vec<_> = earlier.map(|entry| this.ask(entry, service)).collect();
+        let attempts: Vec<_> = preferred.map(|entry| entries.dial_if_serving(entry, service)).collect();
         let pool = Arc::downgrade(pool);
-        // Replacing the set cancels the previous look.
-        state.looking = JoinSet::new();
-        state.looking.spawn(async move {
-            let Ok(open) = first_of(tries, HEAD_START).await else { return };
+        // Replacing the set cancels the previous check.
+        state.failback_task = JoinSet::new();
+        state.failback_task.spawn(async move {
+            let Ok(open) = first_of(attempts, HEAD_START).await else { return };
             let Some(pool) = pool.upgrade() else { return };
-            let present = lock(&pool.connector().state).entry();
-            if present.is_none_or(|present| open.entry < present) {
+            let current_entry = lock(&pool.connector().state).entry();
+            if current_entry.is_none_or(|current_entry| open.entry < current_entry) {
                 pool.insert(open);
             }
         });
@@ -206,18 +216,18 @@ impl Entries {
         open.connection.liveness().is_silent().then_some(open.entry)
     }
 
-    /// Moves new calls from a silent entry to the first other one that answers. Calls in flight stay, since a node that has only
-    /// stalled still serves them.
+    /// Moves new calls from a silent entry to the first other entry that responds. Calls in flight stay, since a node that has
+    /// only stalled still serves them.
     async fn leave_silent(pool: Weak<Pool<Self>>) {
         while let Some(pool) = pool.upgrade() {
-            let this = pool.connector();
-            let Some(silent) = this.silent_entry() else { return };
-            let mut order = lock(&this.state).order(this.len());
+            let entries = pool.connector();
+            let Some(silent) = entries.silent_entry() else { return };
+            let mut order = lock(&entries.state).order(entries.len());
             order.retain(|entry| *entry != silent);
-            let tries: Vec<_> = order.into_iter().map(|entry| this.dial(entry)).collect();
-            if let Ok(open) = first_of(tries, HEAD_START).await {
-                if this.silent_entry() == Some(silent) {
-                    lock(&this.state).doubt(silent);
+            let attempts: Vec<_> = order.into_iter().map(|entry| entries.dial(entry)).collect();
+            if let Ok(open) = first_of(attempts, HEAD_START).await {
+                if entries.silent_entry() == Some(silent) {
+                    lock(&entries.state).mark_suspect(silent);
                     pool.insert(open);
                 }
                 return;
@@ -226,11 +236,11 @@ impl Entries {
         }
     }
 
-    /// Abandons the connection `gone`, and doubts its node unless the connection was replaced already.
-    pub(super) fn leave(pool: &Pool<Self>, gone: &Open) {
+    /// Abandons the connection `gone`, and marks its node as suspect unless the connection was replaced already.
+    pub(super) fn leave(pool: &Pool<Self>, gone: &EntryConnection) {
         let mut state = lock(&pool.connector().state);
         if state.current.take_if(|current| current.open.connection.is(&gone.connection)).is_some() {
-            state.doubt(gone.entry);
+            state.mark_suspect(gone.entry);
         }
         pool.remove(&gone.connection);
     }
@@ -247,46 +257,46 @@ async fn is_serving(connection: Connection, options: &ConnectOptions, service: S
 }
 
 impl Connector for Entries {
-    type Connection = Open;
+    type Connection = EntryConnection;
     type Error = ConnectError;
     type Options = ();
 
-    async fn connect(&self, (): ()) -> Result<Open, ConnectError> {
+    async fn connect(&self, (): ()) -> Result<EntryConnection, ConnectError> {
         let order = {
             let mut state = lock(&self.state);
             if let Some(ended) = state.current.take()
                 && !ended.was_closed_as_idle()
             {
-                state.doubt(ended.open.entry);
+                state.mark_suspect(ended.open.entry);
             }
             state.order(self.len())
         };
-        let tries = order.iter().map(|entry| self.dial(*entry)).collect();
-        let open = first_of(tries, HEAD_START).await;
+        let attempts = order.iter().map(|entry| self.dial(*entry)).collect();
+        let open = first_of(attempts, HEAD_START).await;
         // There is always an entry, and so an error: the default is never used.
         let open = open.map_err(|errors| {
             let error =
                 if self.options.monitors_nodes { combined(errors) } else { errors.into_iter().next() };
             error.unwrap_or(ConnectError::NoCa)
         })?;
-        // The entries before the one that answered have had their chance.
+        // The entries before the entry that responded have failed or were too slow.
         let mut state = lock(&self.state);
-        for passed in order.into_iter().take_while(|entry| *entry != open.entry) {
-            state.doubt(passed);
+        for skipped in order.into_iter().take_while(|entry| *entry != open.entry) {
+            state.mark_suspect(skipped);
         }
         Ok(open)
     }
 
-    /// Makes `open` the only connection for new calls, and clears the doubt about its node.
-    fn added(pool: &Arc<Pool<Self>>, open: &Open) {
-        let this = pool.connector();
-        if this.options.monitors_nodes && this.len() > 1 {
+    /// Makes `open` the only connection for new calls, and removes its node from the suspects.
+    fn added(pool: &Arc<Pool<Self>>, open: &EntryConnection) {
+        let entries = pool.connector();
+        if entries.options.monitors_nodes && entries.len() > 1 {
             let pool = Arc::downgrade(pool);
             open.connection.monitor(move || Self::leave_silent(pool.clone()));
         }
-        let mut state = lock(&this.state);
-        lock(&state.doubted).retain(|doubted| *doubted != open.entry);
-        state.current = Some(Current { open: open.clone(), last_call: Instant::now() });
+        let mut state = lock(&entries.state);
+        lock(&state.suspects).retain(|suspect| *suspect != open.entry);
+        state.current = Some(CurrentConnection { open: open.clone(), last_call: Instant::now() });
         pool.retain(|other| other.connection.is(&open.connection));
     }
 }
@@ -296,10 +306,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_in_doubt_are_tried_last_and_the_latest_of_them_at_the_end() {
-        let mut state = State::default();
+    fn suspect_entries_are_tried_last_and_the_latest_suspect_at_the_end() {
+        let mut state = EntriesState::default();
         for entry in [0, 2, 0] {
-            state.doubt(entry);
+            state.mark_suspect(entry);
         }
         assert_eq!(state.order(4), [1, 3, 2, 0]);
     }

@@ -1,9 +1,9 @@
 //! A channel for generated clients: calls go to one of several nodes of a cluster, over one connection at a time.
 //!
-//! The nodes are tried in the given order; if one is slow, the next is tried in parallel. The first that answers gets all
-//! calls. A node that did not answer, or whose connection ended while in use, is in doubt, and is tried last. While calls go to
-//! a node other than the first, those before it are asked from time to time whether they serve again. No call waits for that.
-//! New calls go to the first that does; calls in flight finish where they are.
+//! The nodes are tried in the given order; if one is slow, the next is tried in parallel. The first node that responds gets all
+//! calls. A node that did not respond, or whose connection ended while in use, is suspect, and is tried last. While calls go to a
+//! node other than the first, the nodes before it get a health check from time to time. No call waits for that. New calls go to
+//! the first node that serves again; calls in flight finish where they are.
 //!
 //! A call that was provably not processed is resent automatically, if nothing of it was sent or its body is still small. Any
 //! other call is never resent.
@@ -39,7 +39,7 @@ use std::{
 use tonic::{Status, TimeoutExpired, body::Body};
 use tower::Service;
 
-/// Extra time beyond a call's deadline to wait for the node's own answer, which is more informative.
+/// Extra time beyond a call's deadline to wait for the node's own response, which is more informative.
 const DEADLINE_SLACK: Duration = Duration::from_millis(100);
 
 /// A channel to any method of a cluster, through one of several nodes. Clones share one connection.
@@ -70,11 +70,11 @@ impl fmt::Debug for Channel {
 }
 
 impl Channel {
-    /// Connects to the first node of `options` that answers.
+    /// Connects to the first node of `options` that responds.
     ///
     /// # Errors
     ///
-    /// No node answers; this is the error of the first to fail.
+    /// No node responds. The error is that of the first node to fail.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let channel = Self::new(Arc::new(options.clone()))?;
         channel.pool().get(()).await.map_err(Arc::unwrap_or_clone)?;
@@ -102,8 +102,8 @@ impl Channel {
         Self::of(entries, self.write().follower.clone())
     }
 
-    /// Makes further calls with `options`, over a new connection: for example with a new token or certificate, before the
-    /// present one expires. This applies to all clones, and so to the clients that hold them. Calls in flight continue.
+    /// Makes further calls with `options`, over a new connection: for example with a new token or certificate, before the current
+    /// one expires. This applies to all clones, and so to the clients that hold them. Calls in flight continue.
     ///
     /// # Errors
     ///
@@ -123,12 +123,12 @@ impl Channel {
         self.write().follower = Some(Follower::new(files));
     }
 
-    /// The node that calls go to at present, or that is tried first.
+    /// The node that calls currently go to, or that is tried first.
     pub async fn entry(&self) -> Endpoint {
         self.pool().connector().current().clone()
     }
 
-    /// The options with the present credentials.
+    /// The options with the current credentials.
     pub(crate) fn options(&self) -> Arc<ConnectOptions> {
         self.pool().connector().options.clone()
     }
@@ -137,7 +137,7 @@ impl Channel {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The pool for the present credentials.
+    /// The pool for the current credentials. Renews the pool first if a followed file has changed.
     fn pool(&self) -> Arc<Pool<Entries>> {
         if let Shared { pool, follower: None } = &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
             return pool.clone();
@@ -153,8 +153,8 @@ impl Channel {
     }
 }
 
-/// Sends a call to the present node, and to the next as long as it was provably not processed. `sent_to` is the entry that
-/// has the call.
+/// Sends a call to the current node, and to the next node as long as it was provably not processed. `sent_to` is set to the entry
+/// that has the call.
 async fn call(
     pool: Arc<Pool<Entries>>,
     mut request: Request<Body>,
@@ -195,13 +195,13 @@ async fn call(
             },
             Err(error) => (error, true),
         };
-        let again = unprocessed && call.again();
+        let can_resend = unprocessed && call.again();
         // A reset concerns only this call, so the connection stays, unless the call is to be repeated elsewhere.
-        if again || !error.is_reset() {
+        if can_resend || !error.is_reset() {
             Entries::leave(&pool, &open);
         }
-        if !again {
-            return Err(broken(&error, endpoint));
+        if !can_resend {
+            return Err(cut_off_status(&error, endpoint));
         }
     }
     let reason = "the connection closed before the call was processed".to_owned();
@@ -215,17 +215,18 @@ fn not_connected(error: &ConnectError) -> Status {
 }
 
 /// The status of a call that may have been processed.
-fn broken(error: &(dyn Error + 'static), endpoint: &Endpoint) -> Status {
-    let why = innermost(error);
-    let mut status =
-        Status::unavailable(format!("the call to {endpoint} was cut off and may have been processed: {why}"));
+fn cut_off_status(error: &(dyn Error + 'static), endpoint: &Endpoint) -> Status {
+    let cause = innermost(error);
+    let mut status = Status::unavailable(format!(
+        "the call to {endpoint} was cut off and may have been processed: {cause}"
+    ));
     // The source names the node: with several, only this function knows which one it was.
     status.set_source(Arc::new(connect_error(error, endpoint)));
     status
 }
 
 /// The timeout in the headers of a call.
-fn deadline(headers: &HeaderMap) -> Option<Duration> {
+fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count: u64 = count.parse().ok()?;
@@ -250,7 +251,7 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match (request.extensions().get::<pacing::Pacing>(), deadline(request.headers())) {
+        match (request.extensions().get::<pacing::Pacing>(), timeout_of(request.headers())) {
             (Some(&pacing), _) => Box::pin(pacing.call(self.clone(), request)),
             (None, Some(limit)) => Box::pin(call_within(limit, self.pool(), request)),
             (None, None) => {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};
 
-/// An extension of a request with one message.
+/// Makes a channel repeat a request that a rate limit refuses. It is an extension of requests with one message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pacing {
     /// How long each attempt may wait for the head of its response.
@@ -17,7 +17,7 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    /// Sends `request`, and again after each pause that a rate limit asks for, as long as that ends within `max_wait`.
+    /// Sends `request`, and again after each delay that a rate limit demands, as long as the delay ends within `max_wait`.
     pub(super) async fn call(
         self,
         channel: Channel,
@@ -29,8 +29,8 @@ impl Pacing {
         loop {
             let response = call_within(self.timeout, channel.pool(), request.clone().map(Body::new)).await?;
             match retry_after(response.headers()) {
-                Some(pause) if started.elapsed().saturating_add(pause) < self.max_wait => {
-                    tokio::time::sleep(pause).await
+                Some(delay) if started.elapsed().saturating_add(delay) < self.max_wait => {
+                    tokio::time::sleep(delay).await
                 }
                 Some(_) | None => return Ok(response),
             }
@@ -38,7 +38,7 @@ impl Pacing {
     }
 }
 
-/// The pause that a refusal with RESOURCE_EXHAUSTED asks for, if any.
+/// The delay that a refusal with RESOURCE_EXHAUSTED demands, if any.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let millis = headers.get("grpc-retry-pushback-ms")?.to_str().ok()?.parse().ok()?;
     let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());

@@ -1,5 +1,5 @@
 use super::{
-    entries::{IDLE, LOOK_BACK, Open},
+    entries::{EntryConnection, FAILBACK_INTERVAL, IDLE_AFTER},
     *,
 };
 use crate::{CallError, Connection};
@@ -21,15 +21,15 @@ use tokio::{
 /// A timeout that only a bug exceeds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node that answers each call with its health.
+/// A node that responds to each call with its health.
 #[derive(Clone)]
 struct Node {
     endpoint: Endpoint,
-    /// `None` while it does not answer.
+    /// `None` while it does not respond.
     serves: watch::Sender<Option<bool>>,
     /// Makes it close its connections gracefully.
     closing: watch::Sender<()>,
-    /// The number of connections that have begun, and of those that have ended.
+    /// The number of connections that have started, and the number that have ended.
     connections: watch::Sender<(usize, usize)>,
 }
 
@@ -53,7 +53,7 @@ impl Node {
     }
 
     async fn speak(self, connection: TcpStream) {
-        self.connections.send_modify(|(begun, _)| *begun += 1);
+        self.connections.send_modify(|(started, _)| *started += 1);
         let (node, mut closing) = (self.clone(), self.closing.subscribe());
         let service = service_fn(move |_: Request<Incoming>| node.clone().message_of());
         let builder = http2::Builder::new(TokioExecutor::new());
@@ -61,7 +61,7 @@ impl Node {
         // It does not matter how the connection ends.
         tokio::select! {
             _ended = &mut serving => {}
-            _told = closing.changed() => {
+            _closing = closing.changed() => {
                 serving.as_mut().graceful_shutdown();
                 serving.await.ok();
             }
@@ -80,10 +80,10 @@ impl Node {
         Ok(Response::new(Body::new(StreamBody::new(frames))))
     }
 
-    async fn has_had(&self, begun: usize, ended: usize) {
+    async fn has_had(&self, started: usize, ended: usize) {
         let mut connections = self.connections.subscribe();
-        let had = timeout(TIMEOUT, connections.wait_for(|had| *had == (begun, ended))).await.is_ok();
-        assert!(had, "{:?} in place of {:?}", *self.connections.borrow(), (begun, ended));
+        let had = timeout(TIMEOUT, connections.wait_for(|had| *had == (started, ended))).await.is_ok();
+        assert!(had, "{:?} in place of {:?}", *self.connections.borrow(), (started, ended));
     }
 }
 
@@ -117,7 +117,7 @@ async fn call(channel: &Channel) {
 
 /// Makes `node` close the connection in use, and waits until the channel has noticed.
 async fn closes(node: &Node, channel: &Channel) {
-    let open = channel.pool().peek(Open::clone).expect("open");
+    let open = channel.pool().peek(EntryConnection::clone).expect("open");
     node.closing.send_replace(());
     let closed = async {
         while !open.connection.is_closed() {
@@ -137,7 +137,7 @@ async fn pass(time: Duration) {
 #[tokio::test]
 async fn after_an_idle_connection_was_closed_calls_begin_at_the_first_entry_again() {
     let ([first, _second], channel) = two_nodes().await;
-    pass(IDLE).await;
+    pass(IDLE_AFTER).await;
     closes(&first, &channel).await;
     call(&channel).await;
     assert_eq!(channel.entry().await, first.endpoint);
@@ -146,9 +146,9 @@ async fn after_an_idle_connection_was_closed_calls_begin_at_the_first_entry_agai
 #[tokio::test]
 async fn calls_return_to_an_earlier_entry_once_it_serves_and_those_under_way_end_where_they_are() {
     let ([first, second], channel) = away_from_the_first().await;
-    // It is back, but does not serve yet. So it is asked once, and then not again for a while.
+    // It is back, but does not serve yet. So it is checked once, and then not again for a while.
     first.serves.send_replace(Some(false));
-    pass(LOOK_BACK).await;
+    pass(FAILBACK_INTERVAL).await;
     call(&channel).await;
     first.has_had(2, 2).await;
     for _ in 0..5 {
@@ -158,7 +158,7 @@ async fn calls_return_to_an_earlier_entry_once_it_serves_and_those_under_way_end
 
     first.serves.send_replace(Some(true));
     second.serves.send_replace(None);
-    pass(LOOK_BACK).await;
+    pass(FAILBACK_INTERVAL).await;
     let caller = channel.clone();
     let under_way = tokio::spawn(async move { call(&caller).await });
     first.has_had(3, 2).await;
@@ -176,10 +176,10 @@ async fn calls_return_to_an_earlier_entry_once_it_serves_and_those_under_way_end
 }
 
 #[tokio::test]
-async fn an_entry_is_asked_no_longer_than_there_is_a_channel() {
+async fn a_failback_check_ends_with_its_channel() {
     let ([first, second], channel) = away_from_the_first().await;
     first.serves.send_replace(None);
-    pass(LOOK_BACK).await;
+    pass(FAILBACK_INTERVAL).await;
     call(&channel).await;
     first.has_had(2, 1).await;
     drop(channel);
@@ -199,7 +199,7 @@ async fn calls_that_were_refused_on_one_connection_leave_the_next_one_alone() {
     assert!(pool.all().is_empty());
     let new = pool.get(()).await.expect("open again");
     Entries::leave(&pool, &old);
-    assert_eq!(pool.peek(|kept| kept.connection.is(&new.connection)), Some(true));
+    assert_eq!(pool.peek(|current| current.connection.is(&new.connection)), Some(true));
 }
 
 #[tokio::test]

@@ -31,14 +31,14 @@ impl Connection {
         self.message_of(client.get_stats(self.request(request)).await).await
     }
 
-    /// The connected node's own statistics, findings and listeners. No other member is asked.
+    /// The connected node's own statistics, findings and listeners. No other member is queried.
     pub async fn node_stats(&self) -> Result<Stats, CallError> {
         let mut client =
             InsightServiceClient::new(self.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         self.message_of(client.get_node_stats(self.request(GetNodeStatsRequest::default())).await).await
     }
 
-    /// How many calls of a service have failed for want of an instance, at any member.
+    /// How many calls of a service have failed for lack of an instance, at any member.
     pub async fn count_unserved(
         &self,
         request: CountUnservedRequest,

@@ -9,8 +9,8 @@ use p2p_proto::v1::{
 };
 use std::time::Duration;
 
-/// Timeout of enrolment. Before it answers, the coordinator tries for up to 3 s to dial the new node.
-const DIAL_BACK: Duration = Duration::from_secs(15);
+/// Timeout of enrolment. Before it responds, the coordinator tries for up to 3 s to dial the new node.
+const ENROL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Connection {
     /// Creates a join token, at the connected coordinator. The response is the only place that contains it.
@@ -23,7 +23,8 @@ impl Connection {
         self.message_of(response).await
     }
 
-    /// Asks the connected coordinator what a join token can still do. As for [`Self::enroll`], verify first that it is the token's.
+    /// What a join token can still do, according to the connected coordinator. As for [`Self::enroll`], verify first that this
+    /// coordinator has issued the token.
     pub async fn check_join_token(
         &self,
         request: CheckJoinTokenRequest,
@@ -52,9 +53,9 @@ impl Connection {
     /// Redeems a join token, at the connected coordinator. Because the request contains the token's secret, the caller must have
     /// verified before that this is the coordinator that issued it.
     pub async fn enroll(&self, request: EnrollRequest) -> Result<EnrollResponse, CallError> {
-        let patient = self.patient(DIAL_BACK);
-        let mut client = EnrollmentServiceClient::new(patient.channel());
-        let response = client.enroll(patient.request(request)).await;
-        patient.message_of(response).await
+        let extended = self.with_timeout_at_least(ENROL_TIMEOUT);
+        let mut client = EnrollmentServiceClient::new(extended.channel());
+        let response = client.enroll(extended.request(request)).await;
+        extended.message_of(response).await
     }
 }

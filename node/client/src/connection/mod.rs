@@ -47,7 +47,7 @@ const RESPONSE_SLACK: Duration = Duration::from_secs(1);
 pub struct ConnectOptions {
     /// The address of the node.
     pub endpoint: Endpoint,
-    /// Other nodes of the same cluster, in order of preference, to use while that one does not serve.
+    /// Other nodes of the same cluster, in order of preference, to use while `endpoint` does not serve.
     pub others: Vec<Endpoint>,
     /// The CA certificates to trust, as PEM. Required unless the endpoint is plain.
     pub ca_pem: Option<Vec<u8>>,
@@ -79,16 +79,15 @@ pub struct ConnectOptions {
 impl ConnectOptions {
     /// Options for `endpoint` without a CA or credentials. Connecting may take 5 s.
     pub fn new(endpoint: Endpoint) -> Self {
-        let (others, timeout) = (Vec::new(), Duration::from_secs(5));
         Self {
             endpoint,
-            others,
+            others: Vec::new(),
             ca_pem: None,
             identity: None,
             tls: None,
             role: None,
             token: None,
-            timeout,
+            timeout: Duration::from_secs(5),
             strict: false,
             monitors_nodes: false,
         }
@@ -105,7 +104,7 @@ pub struct Identity {
 }
 
 impl fmt::Debug for Identity {
-    /// Never shows the key.
+    /// Never prints the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity").finish_non_exhaustive()
     }
@@ -140,7 +139,7 @@ impl Token {
         &self.0
     }
 
-    /// The scope that it claims, without any verification.
+    /// The scope that the token claims, without any verification.
     #[doc(hidden)]
     pub fn scope(&self) -> Option<p2p_types::Scope> {
         let claims = self.claims()?;
@@ -149,14 +148,14 @@ impl Token {
         p2p_types::Scope::parse(&globs).ok()
     }
 
-    /// From when until when it claims to be valid, in Unix seconds, without any verification.
+    /// From when until when the token claims to be valid, in Unix seconds, without any verification.
     #[doc(hidden)]
     pub fn lifetime(&self) -> Option<std::ops::Range<i64>> {
         let claims = self.claims()?;
         Some(claims["iat"].as_i64()?..claims["exp"].as_i64()?)
     }
 
-    /// The id that it claims, without any verification.
+    /// The id that the token claims, without any verification.
     #[doc(hidden)]
     pub fn id(&self) -> Option<String> {
         Some(self.claims()?["jti"].as_str()?.to_owned())
@@ -168,7 +167,7 @@ impl Token {
         serde_json::from_slice(&claims).ok()
     }
 
-    /// Whether it may change the cluster, so that no worker may see it.
+    /// Whether the token may change the cluster. Such a token must never reach a worker.
     #[doc(hidden)]
     pub fn may_write(&self) -> bool {
         self.scope().is_some_and(|scope| scope.may_write())
@@ -176,7 +175,7 @@ impl Token {
 }
 
 impl fmt::Debug for Token {
-    /// Never shows the token.
+    /// Never prints the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(..)")
     }
@@ -195,7 +194,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the first node that answers, and completes the TLS handshake.
+    /// Connects to the first node that responds, and completes the TLS handshake.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let channel = Channel::connect(options).await?;
         Ok(Self {
@@ -267,7 +266,7 @@ impl Connection {
             request.metadata_mut().remove(GRPC_TIMEOUT);
         }
         let events = self.message_of(client.events(request).await).await?;
-        Ok(Events { events, connection: self.clone(), until: (!follow).then(|| self.response_end()) })
+        Ok(Events { events, connection: self.clone(), deadline: (!follow).then(|| self.response_deadline()) })
     }
 
     /// Revokes access tokens, at the connected coordinator.
@@ -335,7 +334,7 @@ impl Connection {
             RegistryServiceClient::new(self.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let request = GetDescriptorsRequest { service: service.to_owned(), method: method.to_owned() };
         let response = client.get_descriptors(self.request(request)).await;
-        self.message_of(response).await.map(|found| found.file_descriptor_set.into())
+        self.message_of(response).await.map(|response| response.file_descriptor_set.into())
     }
 
     /// Calls the unary `method` (`package.Service/Method`) with a message in proto3 JSON, at `node` or at any provider. An error
@@ -361,7 +360,7 @@ impl Connection {
         let mut client = RpcServiceClient::new(self.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let response = client.broadcast(self.request(request)).await;
         let results = self.message_of(response).await?;
-        Ok(Broadcast { results, connection: self.clone(), until: self.response_end() })
+        Ok(Broadcast { results, connection: self.clone(), deadline: self.response_deadline() })
     }
 
     /// Issues an access token, at the connected coordinator. The response is the only place that contains it.
@@ -377,10 +376,10 @@ impl Connection {
         request: ExchangeTokenRequest,
     ) -> Result<IssueTokenResponse, CallError> {
         // The coordinator may first make two requests to the token's issuer, of up to 5 s each.
-        let patient = self.patient(Duration::from_secs(25));
-        let mut client = TokenExchangeServiceClient::new(patient.channel());
-        let response = client.exchange_token(patient.request(request)).await;
-        patient.message_of(response).await
+        let extended = self.with_timeout_at_least(Duration::from_secs(25));
+        let mut client = TokenExchangeServiceClient::new(extended.channel());
+        let response = client.exchange_token(extended.request(request)).await;
+        extended.message_of(response).await
     }
 
     /// Whether the connected node accepts an access token, and if not, why.
@@ -398,15 +397,13 @@ impl Connection {
         self.message_of(response).await
     }
 
-    /// The same connection with a timeout of at least `least`, unless the timeout is strict.
-    fn patient(&self, least: Duration) -> Self {
-        let least = if self.options.strict { Duration::ZERO } else { least };
-        let timeout = self.options.timeout.max(least);
-        let options = ConnectOptions { timeout, ..ConnectOptions::clone(&self.options) };
-        Self { options: Arc::new(options), ..self.clone() }
+    /// The same connection with a timeout of at least `minimum`, unless the timeout is strict.
+    fn with_timeout_at_least(&self, minimum: Duration) -> Self {
+        let minimum = if self.options.strict { Duration::ZERO } else { minimum };
+        self.with_timeout(self.options.timeout.max(minimum))
     }
 
-    /// A request with this connection's timeout, target node and patience for rate limits.
+    /// A request with this connection's timeout, target node and maximum wait for rate limits.
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.options.timeout);
@@ -420,15 +417,15 @@ impl Connection {
     }
 
     /// The message of a response, or the error behind its status.
-    async fn message_of<T>(&self, reply: Result<Response<T>, Status>) -> Result<T, CallError> {
-        match reply {
+    async fn message_of<T>(&self, result: Result<Response<T>, Status>) -> Result<T, CallError> {
+        match result {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(self.failure(status).await),
         }
     }
 
     /// When a response in several messages must be complete. Normally the node ends the call in time, but it might hang.
-    fn response_end(&self) -> Instant {
+    fn response_deadline(&self) -> Instant {
         Instant::now() + self.options.timeout + RESPONSE_SLACK
     }
 
@@ -436,10 +433,10 @@ impl Connection {
     async fn next<T>(
         &self,
         messages: &mut Streaming<T>,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> Result<Option<T>, CallError> {
-        let message = match until {
-            Some(until) => tokio::time::timeout_at(until, messages.message()).await,
+        let message = match deadline {
+            Some(deadline) => tokio::time::timeout_at(deadline, messages.message()).await,
             None => Ok(messages.message().await),
         };
         match message {
@@ -457,11 +454,11 @@ impl Connection {
     pub(crate) async fn failure(&self, status: Status) -> CallError {
         let error = CallError::new(status, &self.channel.entry().await, self.options.timeout);
         if let CallError::Connection(ConnectError::Unreachable { endpoint, .. }) = &error {
-            let asked = ConnectOptions {
+            let failed_node = ConnectOptions {
                 endpoint: endpoint.clone(),
                 ..ConnectOptions::clone(&self.channel.options())
             };
-            if let Some(refusal) = refusal(&asked).await {
+            if let Some(refusal) = refusal(&failed_node).await {
                 return refusal.into();
             }
         }
@@ -475,13 +472,13 @@ pub struct Events {
     events: Streaming<EventsResponse>,
     connection: Connection,
     /// `None` if new events follow without end.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl Events {
     /// The next event; `None` if there are no more.
     pub async fn next(&mut self) -> Result<Option<EventsResponse>, CallError> {
-        self.connection.next(&mut self.events, self.until).await
+        self.connection.next(&mut self.events, self.deadline).await
     }
 }
 
@@ -490,13 +487,13 @@ impl Events {
 pub struct Broadcast {
     results: Streaming<BroadcastResponse>,
     connection: Connection,
-    until: Instant,
+    deadline: Instant,
 }
 
 impl Broadcast {
     /// The next node's result; `None` after the last.
     pub async fn next(&mut self) -> Result<Option<BroadcastResponse>, CallError> {
-        self.connection.next(&mut self.results, Some(self.until)).await
+        self.connection.next(&mut self.results, Some(self.deadline)).await
     }
 }
 
@@ -543,16 +540,16 @@ mod tests {
     async fn recorded_events_have_a_time_limit_and_new_ones_have_none() {
         let options = ConnectOptions::new(stuck_node().await);
         let connection = Connection::connect(&options).await.expect("connects");
-        assert_eq!(connection.events(true).await.expect("it begins").until, None);
+        assert_eq!(connection.events(true).await.expect("it begins").deadline, None);
         let mut events = connection.events(false).await.expect("it begins");
         // The test does not wait that long.
-        events.until = events.until.map(|_| Instant::now());
+        events.deadline = events.deadline.map(|_| Instant::now());
         let error = events.next().await.expect_err("nothing comes");
         assert_eq!(error.kind(), ErrorKind::DeadlineExceeded, "{error}");
     }
 
     #[test]
-    fn a_token_is_one_line_and_never_shown() {
+    fn a_token_is_one_line_and_never_printed() {
         let token: Token = " a.b.c\n".parse().expect("a token");
         assert_eq!(token.header(), "Bearer a.b.c");
         assert!(token.header().is_sensitive());

@@ -9,7 +9,7 @@ use p2p_proto::v1::{
 use std::time::Duration;
 
 /// Minimum timeout for requests that make a node read its files or call all members, unless the connection's timeout is strict.
-const TIMEOUT: Duration = Duration::from_secs(25);
+const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Connection {
     /// Facts about the connected node.
@@ -30,18 +30,18 @@ impl Connection {
     }
 
     async fn examine_with(&self, new_connections: bool) -> Result<ExamineResponse, CallError> {
-        let patient = self.patient(TIMEOUT);
+        let extended = self.with_timeout_at_least(SLOW_REQUEST_TIMEOUT);
         let mut client =
-            SystemServiceClient::new(patient.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let mut request = patient.request(ExamineRequest {});
+            SystemServiceClient::new(extended.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut request = extended.request(ExamineRequest {});
         if new_connections {
             request.metadata_mut().insert(p2p_proto::NEW_CONNECTIONS, 1.into());
         }
         let response = client.examine(request).await;
-        patient.message_of(response).await
+        extended.message_of(response).await
     }
 
-    /// The settings in force on the connected node.
+    /// The current settings of the connected node.
     pub async fn config(&self) -> Result<GetConfigResponse, CallError> {
         let mut client = SystemServiceClient::new(self.channel());
         let response = client.get_config(self.request(GetConfigRequest {})).await;
@@ -50,9 +50,9 @@ impl Connection {
 
     /// Reloads the configuration of the connected node; with `dry_run`, only reports what would change.
     pub async fn reload(&self, dry_run: bool) -> Result<ReloadResponse, CallError> {
-        let patient = self.patient(TIMEOUT);
-        let mut client = SystemServiceClient::new(patient.channel());
-        let response = client.reload(patient.request(ReloadRequest { dry_run })).await;
-        patient.message_of(response).await
+        let extended = self.with_timeout_at_least(SLOW_REQUEST_TIMEOUT);
+        let mut client = SystemServiceClient::new(extended.channel());
+        let response = client.reload(extended.request(ReloadRequest { dry_run })).await;
+        extended.message_of(response).await
     }
 }

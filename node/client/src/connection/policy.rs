@@ -8,7 +8,7 @@ use p2p_proto::v1::{
 };
 
 impl Connection {
-    /// The policy that the connected node holds.
+    /// The connected node's current policy.
     pub async fn policy(&self, request: GetPolicyRequest) -> Result<PolicyInfo, CallError> {
         let response = PolicyServiceClient::new(self.channel()).get_policy(self.request(request)).await;
         self.message_of(response).await

@@ -15,7 +15,7 @@ use tonic_types::StatusExt as _;
 /// The kind of a failure, from the caller's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// Nobody answers at the address, or the cluster cannot reach a provider. A retry may help.
+    /// Nothing responds at the address, or the cluster cannot reach a provider. A retry may help.
     Unreachable,
     /// The two sides do not trust each other's certificates.
     Tls,
@@ -43,7 +43,7 @@ pub enum ConnectError {
         /// The problem with them.
         reason: String,
     },
-    /// Nobody answers at the address.
+    /// Nothing responds at the address.
     #[error("cannot reach {endpoint}: {reason}")]
     Unreachable {
         /// The address of the node.
@@ -60,7 +60,7 @@ pub enum ConnectError {
         sentence: String,
         /// Whether the node refused our certificate, rather than we the node's.
         refused_by_node: bool,
-        /// The cause, if it is one that p2pctl acts on.
+        /// The cause, if p2pctl handles it specially.
         #[doc(hidden)]
         distrust: Option<Distrust>,
     },
@@ -104,7 +104,7 @@ impl ConnectError {
     }
 }
 
-/// One error whose message names each of `errors`, which are those of different nodes. It is a TLS error if there is one, since
+/// One error whose message names each of `errors`, which come from different nodes. It is a TLS error if there is one, since
 /// waiting does not cure that.
 pub(crate) fn combined(mut errors: Vec<ConnectError>) -> Option<ConnectError> {
     if errors.len() < 2 {
@@ -149,7 +149,7 @@ pub enum CallError {
         /// The timeout.
         timeout: Duration,
     },
-    /// The node answered with an error.
+    /// The node responded with an error.
     #[error("{}", message_of(.0))]
     Status(Status),
 }
@@ -163,7 +163,7 @@ impl From<Status> for CallError {
 impl CallError {
     /// The error for `status`, the outcome of a call to `endpoint` with `timeout`.
     pub fn new(status: Status, endpoint: &Endpoint, timeout: Duration) -> Self {
-        // Only a status created on this side has a source; one sent by the node has none.
+        // Only a status created on this side has a source; a status from the node has no source.
         let Some(source) = status.source() else {
             return Self::Status(status);
         };
@@ -172,8 +172,8 @@ impl CallError {
             let endpoint = overdue.map_or(endpoint, |overdue| &overdue.endpoint);
             return Self::DeadlineExceeded { endpoint: endpoint.clone(), timeout };
         }
-        let known = causes(source).find_map(|cause| cause.downcast_ref::<ConnectError>());
-        Self::Connection(known.cloned().unwrap_or_else(|| connect_error(source, endpoint)))
+        let connect_cause = causes(source).find_map(|cause| cause.downcast_ref::<ConnectError>());
+        Self::Connection(connect_cause.cloned().unwrap_or_else(|| connect_error(source, endpoint)))
     }
 
     /// The coordinators listed by the node, if it refused the call because only coordinators can handle it. Empty for other
@@ -201,7 +201,7 @@ impl CallError {
         self.detail("protocol")
     }
 
-    /// Whether a change of the policy has failed because another came first.
+    /// Whether a change of the policy has failed because another change came first.
     pub fn is_conflict(&self) -> bool {
         self.detail(p2p_types::POLICY_CONFLICT).is_some()
     }
@@ -256,8 +256,8 @@ pub fn connect_error(error: &(dyn Error + 'static), endpoint: &Endpoint) -> Conn
     if let Some((_, alert)) = text.split_once("received fatal alert: ") {
         return refused_by_node(alert, endpoint);
     }
-    let reason =
-        causes(error).filter_map(|cause| cause.downcast_ref::<io::Error>()).last().map_or(text, io_reason);
+    let io_error = causes(error).filter_map(|cause| cause.downcast_ref::<io::Error>()).last();
+    let reason = io_error.map_or(text, io_reason);
     ConnectError::Unreachable { endpoint: endpoint.clone(), reason }
 }
 
@@ -291,6 +291,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     })
 }
 
+/// Describes an I/O error in plain words, where the system's text is unclear.
 fn io_reason(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::ConnectionRefused {
         return "connection refused".to_owned();
@@ -298,7 +299,8 @@ fn io_reason(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::TimedOut {
         return "no answer to the connection attempt".to_owned();
     }
-    // HTTP clients connect by themselves. A lack of permission may be that of a Unix socket.
+    // HTTP clients do not connect through our `dial`, which would have translated this error. `PermissionDenied` is not
+    // translated, since it may come from a Unix socket.
     if error.kind() == io::ErrorKind::HostUnreachable {
         return p2p_transport::connect::REJECTED.to_owned();
     }
@@ -316,7 +318,8 @@ fn io_reason(error: &io::Error) -> String {
 
 fn tls_error(error: &rustls::Error, endpoint: &Endpoint) -> ConnectError {
     if let rustls::Error::InvalidCertificate(reason) = error {
-        let (sentence, distrust) = (certificate_sentence(reason, endpoint), distrust_of(reason));
+        let sentence = certificate_sentence(reason, endpoint);
+        let distrust = distrust_of(reason);
         return ConnectError::Tls { endpoint: endpoint.clone(), sentence, refused_by_node: false, distrust };
     }
     if let rustls::Error::AlertReceived(alert) = error {
@@ -334,9 +337,10 @@ fn alert_name(alert: AlertDescription) -> &'static str {
     alert.as_str().unwrap_or("an unknown alert")
 }
 
+/// The error for the TLS `alert` with which a node has refused the connection.
 fn refused_by_node(alert: &str, endpoint: &Endpoint) -> ConnectError {
     let alert = alert.trim();
-    let why = match alert {
+    let explanation = match alert {
         "CertificateRequired" => "it requires a client certificate",
         "CertificateExpired" => "it says that our certificate has expired",
         "CertificateRevoked" => "it says that our certificate was revoked",
@@ -344,7 +348,7 @@ fn refused_by_node(alert: &str, endpoint: &Endpoint) -> ConnectError {
         "ProtocolVersion" => "the two sides share no TLS version",
         _ => alert,
     };
-    let sentence = format!("{endpoint} refused the TLS connection: {why}");
+    let sentence = format!("{endpoint} refused the TLS connection: {explanation}");
     let distrust = (alert == "CertificateRevoked").then_some(Distrust::Revoked);
     ConnectError::Tls { endpoint: endpoint.clone(), sentence, refused_by_node: true, distrust }
 }
@@ -355,7 +359,7 @@ pub(crate) fn other_role(endpoint: &Endpoint, role: Role) -> ConnectError {
     ConnectError::Tls { endpoint: endpoint.clone(), sentence, refused_by_node: false, distrust: None }
 }
 
-/// A CA of the same name, as after a rotation, shows as a bad signature.
+/// A CA of the same name, as after a rotation, causes a bad signature.
 fn is_of_other_ca(reason: &CertificateError) -> bool {
     matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature)
 }
@@ -373,6 +377,7 @@ fn plain_name(name: &str) -> Option<&str> {
     Some(inner.trim_matches(['"', ')']))
 }
 
+/// Explains why the node's certificate was not accepted.
 fn certificate_sentence(reason: &CertificateError, endpoint: &Endpoint) -> String {
     let whose = format!("the certificate of the node at {endpoint}");
     if let CertificateError::NotValidForNameContext { expected, presented } = reason {

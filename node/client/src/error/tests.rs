@@ -127,7 +127,7 @@ async fn a_silent_listener_times_out() {
 }
 
 #[test]
-fn a_status_of_the_node_keeps_its_words_and_gets_its_kind() {
+fn a_status_of_the_node_keeps_its_message_and_gets_its_kind() {
     for (code, kind) in [
         (Code::Unavailable, ErrorKind::Unreachable),
         (Code::Unauthenticated, ErrorKind::Unauthenticated),

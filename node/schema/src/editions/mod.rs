@@ -1,9 +1,9 @@
 //! Rewriting .proto files in an edition, such as `edition = "2023"`, as proto2 or proto3. prost-reflect 0.16.5 knows no others.
 //!
-//! In an edition, *features* of a file or of a single field say how messages are encoded. Proto2 and proto3 can say the same of
-//! each field in other ways. prost-types drops features, so they are read from the encoded file. Three of them matter here, which
-//! protoc allows on files and fields only. The others concern enums, strings and names in JSON, and change nothing that
-//! prost-reflect does.
+//! In an edition, *features* of a file or of a single field declare how messages are encoded. Proto2 and proto3 can express the
+//! same for each field in other ways. prost-types drops features, so they are read from the encoded file. Three features matter
+//! here, which protoc allows on files and fields only. The others concern enums, strings and names in JSON, and change nothing
+//! that prost-reflect does.
 
 use super::SchemaError;
 use prost::Message;
@@ -14,7 +14,7 @@ use prost_types::{
 use std::ops::RangeInclusive;
 
 /// The editions 2023, 2024 and 2026, by their numbers in descriptors. Their defaults encode messages alike.
-const KNOWN: RangeInclusive<i32> = 1_000..=1_002;
+const KNOWN_EDITIONS: RangeInclusive<i32> = 1_000..=1_002;
 
 /// A `FeatureSet.FieldPresence`: zero and absent are the same.
 const IMPLICIT: i32 = 2;
@@ -80,7 +80,7 @@ struct Features {
 }
 
 impl Features {
-    /// These features, and those of the file where they say nothing.
+    /// These features, with the features of the `file` in place of any that are unset.
     fn or(self, file: Self) -> Self {
         Self {
             field_presence: self.field_presence.or(file.field_presence),
@@ -96,8 +96,8 @@ pub(super) fn lower(file: &mut FileDescriptorProto, encoded: &[u8]) -> Result<()
         return Ok(());
     }
     let raw = RawFile::decode(encoded).map_err(|error| SchemaError::Unreadable(error.to_string()))?;
-    // Older releases of Go's library, which know only 2023, leave the edition out of what reflection answers.
-    if raw.edition.is_some_and(|edition| !KNOWN.contains(&edition)) {
+    // Older releases of Go's library, which know only 2023, leave the edition out of their reflection responses.
+    if raw.edition.is_some_and(|edition| !KNOWN_EDITIONS.contains(&edition)) {
         return Err(SchemaError::Edition(file.name().to_owned()));
     }
     let features = raw.options.and_then(|options| options.features).unwrap_or_default();
@@ -105,7 +105,7 @@ pub(super) fn lower(file: &mut FileDescriptorProto, encoded: &[u8]) -> Result<()
     lower_messages(&mut file.message_type, &raw.message_type, features);
     // Only proto3 has fields without presence, but its enums must begin with zero. In a file with other enums, all fields get
     // presence: a zero is then encoded, which means the same, and the JSON of a response leaves out what is absent.
-    let syntax = if begin_with_zero(&file.enum_type, &file.message_type) { "proto3" } else { "proto2" };
+    let syntax = if enums_start_at_zero(&file.enum_type, &file.message_type) { "proto3" } else { "proto2" };
     file.syntax = Some(syntax.to_owned());
     Ok(())
 }
@@ -114,7 +114,7 @@ pub(super) fn lower(file: &mut FileDescriptorProto, encoded: &[u8]) -> Result<()
 /// bounded, since prost refuses to decode messages nested deeper than 100 levels.
 fn lower_messages(messages: &mut [DescriptorProto], raw: &[RawMessage], file: Features) {
     for (message, raw) in messages.iter_mut().zip(raw) {
-        // Neither the entries of a map nor the messages in it are ever groups. prost-reflect sees to the entries.
+        // Neither the entries of a map nor the messages in it are ever groups. prost-reflect already handles the entries.
         let is_entry = message.options.as_ref().is_some_and(|options| options.map_entry());
         let inherited = if is_entry { Features { message_encoding: None, ..file } } else { file };
         lower_fields(&mut message.field, &raw.field, inherited);
@@ -130,7 +130,7 @@ fn lower_fields(fields: &mut [FieldDescriptorProto], raw: &[RawField], inherited
     }
 }
 
-/// Says what `features` say in the ways of proto2 and proto3.
+/// Expresses `features` through the types, labels and options that proto2 and proto3 have.
 fn lower_field(field: &mut FieldDescriptorProto, features: Features) {
     if field.r#type() == Type::Message && features.message_encoding == Some(DELIMITED) {
         field.r#type = Some(Type::Group.into());
@@ -146,10 +146,10 @@ fn lower_field(field: &mut FieldDescriptorProto, features: Features) {
     }
 }
 
-/// Whether the first value of each enum is zero, also of those in `messages`.
-fn begin_with_zero(enums: &[EnumDescriptorProto], messages: &[DescriptorProto]) -> bool {
-    enums.iter().all(|found| found.value.first().is_none_or(|value| value.number() == 0))
-        && messages.iter().all(|message| begin_with_zero(&message.enum_type, &message.nested_type))
+/// Whether the first value of each enum is zero, including the enums nested in `messages`.
+fn enums_start_at_zero(enums: &[EnumDescriptorProto], messages: &[DescriptorProto]) -> bool {
+    enums.iter().all(|enumeration| enumeration.value.first().is_none_or(|value| value.number() == 0))
+        && messages.iter().all(|message| enums_start_at_zero(&message.enum_type, &message.nested_type))
 }
 
 #[cfg(test)]
@@ -212,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn only_fields_without_presence_are_shown_when_they_are_absent() {
-        for (name, shown) in [
+    fn only_fields_without_presence_are_serialized_when_they_are_absent() {
+        for (name, expected) in [
             ("shop.Order", r#"{"sizes":[],"codes":[]}"#),
             ("shop.stock.Shelf", r#"{"amount":0,"codes":[],"sizes":[],"more":[],"named":{}}"#),
         ] {
             let json = decode_json(&message(name), Bytes::new(), 1_000).expect("valid");
-            assert_eq!(json.as_deref(), Some(shown));
+            assert_eq!(json.as_deref(), Some(expected));
         }
     }
 

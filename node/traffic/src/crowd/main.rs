@@ -7,7 +7,7 @@ mod stats;
 
 use clap::Parser;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use gossip::{Crowd, Service};
+use gossip::{Crowd, MemberService};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use member::Member;
@@ -50,7 +50,8 @@ struct Arguments {
 
 /// A coordinator's own CA, which issues the certificates of workers that join.
 fn issuer(Arguments { cluster, ca, ca_key, .. }: &Arguments) -> anyhow::Result<Ca> {
-    let (root, key) = (Ca::load(ca, ca_key)?, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
+    let root = Ca::load(ca, ca_key)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let der = root.certify_coordinator(
         None,
         cluster,
@@ -61,15 +62,16 @@ fn issuer(Arguments { cluster, ca, ca_key, .. }: &Arguments) -> anyhow::Result<C
     Ok(Ca::from_issuer_pem(&p2p_identity::pem::to_text(&der), &key.serialize_pem())?)
 }
 
+/// Serves one connection to a member: its statistics, and its gossip service.
 async fn serve(
     tcp: TcpStream,
     tls: rustls::ServerConfig,
-    service: Service,
+    service: MemberService,
     report: Report,
 ) -> anyhow::Result<()> {
     tcp.set_nodelay(true)?;
-    let (tls, server) =
-        (TlsAcceptor::from(Arc::new(tls)).accept(tcp).await?, GossipServiceServer::new(service));
+    let tls = TlsAcceptor::from(Arc::new(tls)).accept(tcp).await?;
+    let server = GossipServiceServer::new(service);
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let mut server = server.clone();
         let report = report.clone();
@@ -86,32 +88,38 @@ async fn serve(
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    let (ca, epoch, mut members) = (issuer(&arguments)?, Epoch(gossip::unix_ms()), Vec::new());
-    let ((accepting, mut accepted), (opening, mut opened)) =
-        (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let ca = issuer(&arguments)?;
+    let epoch = Epoch(gossip::unix_ms());
+    let mut members = Vec::new();
+    let (accepted_sender, mut accepted) = mpsc::unbounded_channel();
+    let (opened_sender, mut opened) = mpsc::unbounded_channel();
     for number in 0..arguments.members {
-        let (listener, accepting) = (TcpListener::bind("127.0.0.1:0").await?, accepting.clone());
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let accepted_sender = accepted_sender.clone();
         members.push(Member::new(number, listener.local_addr()?, &arguments.cluster, &ca, epoch)?);
         tokio::spawn(async move {
             while let Ok((tcp, _)) = listener.accept().await {
-                accepting.send((number, tcp)).ok();
+                accepted_sender.send((number, tcp)).ok();
             }
         });
     }
     let crowd = RefCell::new(Crowd::new(arguments.cluster, members)?);
-    let (mut toggle, mut is_changing) = (signal(SignalKind::user_defined1())?, false);
-    let (mut changes, mut streams) =
-        (interval(Duration::from_secs(1) / arguments.rate), FuturesUnordered::new());
+    let mut toggle = signal(SignalKind::user_defined1())?;
+    let mut is_changing = false;
+    let mut changes = interval(Duration::from_secs(1) / arguments.rate);
+    let mut streams = FuturesUnordered::new();
     changes.set_missed_tick_behavior(MissedTickBehavior::Skip);
     writeln!(io::stdout(), "{}", crowd.borrow().members[0].life.address)?;
     loop {
         tokio::select! {
             Some((number, tcp)) = accepted.recv() => {
                 let member = &crowd.borrow().members[number];
-                let report = Report(member.stats(number + 1 == arguments.members));
-                tokio::spawn(serve(tcp, member.tls()?, Service(number, opening.clone()), report));
+                let is_last = number + 1 == arguments.members;
+                let report = Report(member.stats(is_last));
+                let service = MemberService { member_index: number, streams: opened_sender.clone() };
+                tokio::spawn(serve(tcp, member.tls()?, service, report));
             }
-            Some(stream) = opened.recv() => streams.push(gossip::converse(&crowd, stream)),
+            Some(stream) = opened.recv() => streams.push(gossip::serve_stream(&crowd, stream)),
             Some(_ended) = streams.next() => {}
             _ = toggle.recv() => is_changing = !is_changing,
             _ = changes.tick(), if is_changing => crowd.borrow_mut().change()?,

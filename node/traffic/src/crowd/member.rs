@@ -19,8 +19,10 @@ use std::net::SocketAddr;
 /// Each member provides two of this many services.
 const SERVICES: usize = 250;
 const METHODS: [&str; 5] = ["Create", "Get", "List", "Update", "Delete"];
-/// One in this many members also provides the service that the benchmark calls, with the label `release: green`.
-const CALLED: (usize, &str) = (5, "bench.Echo");
+/// The service that the benchmark calls.
+const CALLED_SERVICE: &str = "bench.Echo";
+/// One in this many members also provides [`CALLED_SERVICE`], with the label `release: green`.
+const CALLED_SERVICE_SPACING: usize = 5;
 const FEATURES: [&str; 2] = ["policy-0.11", "relay"];
 
 pub(crate) struct Member {
@@ -81,20 +83,24 @@ impl Member {
             ..NodeRecord::default()
         };
         let mut services = vec![service(number % SERVICES), service((number + SERVICES / 2) % SERVICES)];
-        services.extend(number.is_multiple_of(CALLED.0).then(|| ServiceRecord {
-            name: CALLED.1.to_owned(),
-            state: ServiceState::Serving.into(),
-            coverage: Coverage::All.into(),
-            labels: [("release".to_owned(), "green".to_owned())].into(),
-            ..ServiceRecord::default()
-        }));
-        let (records, state) = (OwnRecords { node, services }, OwnerState::default());
+        if number.is_multiple_of(CALLED_SERVICE_SPACING) {
+            services.push(ServiceRecord {
+                name: CALLED_SERVICE.to_owned(),
+                state: ServiceState::Serving.into(),
+                coverage: Coverage::All.into(),
+                labels: [("release".to_owned(), "green".to_owned())].into(),
+                ..ServiceRecord::default()
+            });
+        }
+        let records = OwnRecords { node, services };
+        let state = OwnerState::default();
         let mut member =
             Self { life, state, cluster: cluster.clone(), key_pem: issued.key_pem, records, sequence: 0 };
         member.seal()?;
         Ok(member)
     }
 
+    /// Signs the member's records under the next sequence number.
     fn seal(&mut self) -> anyhow::Result<()> {
         self.sequence += 1;
         let key = SigningKey(NodeKey::from_pem(self.key_pem.as_bytes())?);
@@ -102,7 +108,7 @@ impl Member {
         Ok(())
     }
 
-    /// Drains one of its services, or enables it again.
+    /// Drains one of the member's services, or enables it again.
     pub(crate) fn change(&mut self) -> anyhow::Result<()> {
         let at = rand::random_range(0..self.records.services.len());
         let service = self.records.services.get_mut(at).context("no service")?;
@@ -111,7 +117,7 @@ impl Member {
         self.seal()
     }
 
-    /// Its statistics, in which its first service fails if `is_failing`.
+    /// The member's statistics, in which its first service fails if `is_failing`.
     pub(crate) fn stats(&self, is_failing: bool) -> Stats {
         let row = is_failing.then(|| StatsRow {
             service: self.records.services[0].name.clone(),
@@ -124,6 +130,7 @@ impl Member {
         Stats { rows: row.into_iter().collect(), ..Stats::default() }
     }
 
+    /// The entry that announces the member's current records in a digest.
     pub(crate) fn version(&self) -> DigestEntry {
         let hash = Bytes::copy_from_slice(&sha256(&self.state.manifest)[..16]);
         DigestEntry {
@@ -146,6 +153,7 @@ impl Member {
     }
 }
 
+/// A keyring that only signs.
 struct SigningKey(NodeKey);
 
 impl Keyring for SigningKey {

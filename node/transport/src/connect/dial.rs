@@ -6,7 +6,7 @@
 use std::{io, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
 
-/// What the errors of [`may_be_rejection`] mean. The system's "No route to host" would send people to their routing.
+/// What the errors of [`may_be_rejection`] mean. The system's "No route to host" would mislead people into checking their routes.
 pub const REJECTED: &str = "a firewall rejects the connection, or the host is down";
 
 /// Whether a firewall may have caused this failure to connect. firewalld responds with "administratively prohibited", which
@@ -41,7 +41,7 @@ pub fn dialled(result: io::Result<TcpStream>) -> io::Result<TcpStream> {
 ///
 /// # Errors
 ///
-/// A refusal for such a stream, since nothing listens at its address.
+/// `ConnectionRefused` for such a stream, since nothing listens at its address.
 pub fn refuse_self(stream: TcpStream) -> io::Result<TcpStream> {
     // A server may have reset the connection already, which leaves it without a peer.
     if stream.peer_addr().ok() != Some(stream.local_addr()?) {

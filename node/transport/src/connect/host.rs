@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a lookup has before the last known addresses are tried. It goes on, for the next dial.
+/// How long a dial waits for a lookup before it tries the last known addresses. The lookup goes on, for the next dial.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Lookup = fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
@@ -24,7 +24,7 @@ type Lookup = fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 pub enum HostError {
     /// The name has never resolved.
     Unresolved(io::Error),
-    /// No address accepts one.
+    /// No address accepts a connection.
     Connect(io::Error),
 }
 
@@ -34,23 +34,23 @@ pub struct Host {
     authority: String,
     lookup: Lookup,
     /// The addresses of the last successful lookup; empty before the first.
-    known: watch::Sender<Vec<SocketAddr>>,
-    /// Held by the lookup in progress: each blocks a thread, for many seconds if no name server responds.
-    looking: Arc<Mutex<()>>,
+    last_addresses: watch::Sender<Vec<SocketAddr>>,
+    /// Allows one lookup at a time: each blocks a thread, for many seconds if no name server responds.
+    lookup_lock: Arc<Mutex<()>>,
 }
 
 impl Host {
     /// A host that was not looked up yet.
     pub fn new(authority: String) -> Self {
         let lookup: Lookup = |authority| Box::pin(async { Ok(lookup_host(authority).await?.collect()) });
-        Self { authority, lookup, known: watch::Sender::default(), looking: Arc::default() }
+        Self { authority, lookup, last_addresses: watch::Sender::default(), lookup_lock: Arc::default() }
     }
 
     /// Connects to the first of its addresses at which `connect` succeeds.
     ///
     /// # Errors
     ///
-    /// It has none, or none responds.
+    /// The name does not resolve, or no address accepts a connection.
     pub async fn connect<F>(&self, connect: impl Fn(SocketAddr) -> F) -> Result<TcpStream, HostError>
     where
         F: Future<Output = io::Result<TcpStream>>,
@@ -71,27 +71,27 @@ impl Host {
         if let Some(Ok(port)) = self.authority.strip_prefix("localhost:").map(str::parse) {
             return Ok(vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]);
         }
-        if self.known.borrow().is_empty() {
+        if self.last_addresses.borrow().is_empty() {
             self.refresh().await?;
         } else {
             // Whatever goes wrong, the last known addresses stay.
             drop(timeout(LOOKUP_TIMEOUT, self.refresh()).await);
         }
-        Ok(self.known.borrow().clone())
+        Ok(self.last_addresses.borrow().clone())
     }
 
     /// Looks the name up, and stores its addresses. The lookup runs in a task, so that it outlasts a caller that gives up.
     async fn refresh(&self) -> io::Result<()> {
-        let alone = self.looking.clone().lock_owned().await;
+        let lookup_guard = self.lookup_lock.clone().lock_owned().await;
         let lookup = (self.lookup)(self.authority.clone());
-        let known = self.known.clone();
+        let last_addresses = self.last_addresses.clone();
         let refreshed = tokio::spawn(async move {
-            let _alone = alone;
+            let _lookup_guard = lookup_guard;
             let addresses = lookup.await?;
             if addresses.is_empty() {
                 return Err(io::Error::from(io::ErrorKind::NotFound));
             }
-            known.send_replace(addresses);
+            last_addresses.send_replace(addresses);
             Ok(())
         });
         refreshed.await?

@@ -1,4 +1,4 @@
-//! The ways to a TCP port.
+//! Opens TCP connections, directly or through an HTTP proxy.
 //!
 //! | file | contents |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | `staggered` | attempts at several addresses, of which the first wins |
 //! | `host` | a name, with its last known addresses |
 //! | `proxy` | an HTTP proxy |
-//! | `proxy_env` | the variables that name it |
+//! | `proxy_env` | the environment variables that name the proxy |
 //!
 //! Tunnels through relays need the cluster, and are in `p2p-peer`.
 

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 const DEFAULT_PORTS: [u16; 2] = [1080, 80];
 /// The maximum size of the proxy's response, in bytes.
 const RESPONSE_MAX: usize = 16 * 1024;
-/// The maximum number of addresses that are exempt because of their names.
+/// The maximum number of remembered addresses whose names `NO_PROXY` exempts.
 const RESOLVED_MAX: usize = 256;
 
 static PROXY: OnceLock<Option<Proxy>> = OnceLock::new();
@@ -52,7 +52,7 @@ pub fn record_resolved(name: &str, address: SocketAddr) {
 ///
 /// # Errors
 ///
-/// Neither works. An error of the proxy names it, without its credentials.
+/// Neither works. The error names the proxy, without its credentials.
 pub async fn connect_to_node(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = match PROXY.get().and_then(Option::as_ref) {
         Some(proxy) => Box::pin(proxy.connect(address)).await?,
@@ -84,22 +84,25 @@ impl Proxy {
             return dial(address).await;
         }
         // What the error says about the proxy. Each step updates it, since the timeout may cancel the attempt at any point.
-        let mut why = String::new();
+        let mut proxy_problem = String::new();
         let tunnelled = async {
-            let server =
-                self.env.server().inspect_err(|problem| why.clone_from(problem)).map_err(io::Error::other)?;
+            let server = self
+                .env
+                .server()
+                .inspect_err(|problem| proxy_problem.clone_from(problem))
+                .map_err(io::Error::other)?;
             let name = format!("the proxy http://{}/", server.authority);
-            why = format!("{name} does not respond");
-            tunnel(&server, address).await.inspect_err(|error| why = format!("{name}: {error}"))
+            proxy_problem = format!("{name} does not respond");
+            tunnel(&server, address).await.inspect_err(|error| proxy_problem = format!("{name}: {error}"))
         };
-        let either = first_of(vec![dial(address).boxed(), tunnelled.boxed()], HEAD_START);
-        // A firewall that drops the direct attempt must not hide what the proxy has said.
-        let connected = tokio::time::timeout(TIMEOUT, either).await.ok().and_then(Result::ok);
-        connected.ok_or_else(|| io::Error::other(format!("no direct connection, and {why}")))
+        let race = first_of(vec![dial(address).boxed(), tunnelled.boxed()], HEAD_START);
+        // A firewall that drops the direct attempt must not hide the proxy's error.
+        let connected = tokio::time::timeout(TIMEOUT, race).await.ok().and_then(Result::ok);
+        connected.ok_or_else(|| io::Error::other(format!("no direct connection, and {proxy_problem}")))
     }
 }
 
-/// Sends CONNECT. hyper-util's tunnel would not tell the status of a refusal.
+/// Sends CONNECT. hyper-util's tunnel would not report the status of a refusal.
 async fn tunnel(server: &Server, target: SocketAddr) -> io::Result<TcpStream> {
     let ports = server.authority.port_u16().map_or(DEFAULT_PORTS.to_vec(), |port| vec![port]);
     let host = server.authority.host();

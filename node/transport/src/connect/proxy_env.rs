@@ -34,12 +34,12 @@ impl fmt::Debug for Server {
 }
 
 impl ProxyEnv {
-    /// Reads the variables through `lookup`; `None` if they name no proxy. An empty one counts as unset.
+    /// Reads the variables through `lookup`; `None` if they name no proxy. An empty variable is treated as unset.
     pub fn read(lookup: impl Fn(&str) -> Option<String>) -> Option<Self> {
-        let set = |name: &'static str| Some((name, lookup(name).filter(|value| !value.is_empty())?));
+        let non_empty = |name: &'static str| Some((name, lookup(name).filter(|value| !value.is_empty())?));
         let (variable, url) =
-            ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"].into_iter().find_map(set)?;
-        let (_, no_proxy) = ["no_proxy", "NO_PROXY"].into_iter().find_map(set).unwrap_or_default();
+            ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"].into_iter().find_map(non_empty)?;
+        let (_, no_proxy) = ["no_proxy", "NO_PROXY"].into_iter().find_map(non_empty).unwrap_or_default();
         Some(Self { variable, url, no_proxy })
     }
 
@@ -53,7 +53,7 @@ impl ProxyEnv {
         &self.no_proxy
     }
 
-    /// Why the proxy is unusable, if it is. It never quotes the URL, any part of which may be a password.
+    /// Why the proxy is unusable, if it is. The text never quotes the URL, any part of which may be a password.
     pub fn problem(&self) -> Option<String> {
         self.server().err()
     }
@@ -72,7 +72,7 @@ impl ProxyEnv {
 
     /// Parses the proxy's URL. The error quotes no part of it.
     pub fn server(&self) -> Result<Server, String> {
-        let unusable = |why| format!("the proxy in {} is unusable: {why}", self.variable);
+        let unusable = |reason| format!("the proxy in {} is unusable: {reason}", self.variable);
         let (scheme, rest) = self.url.split_once("://").unwrap_or(("http", &self.url));
         if !scheme.eq_ignore_ascii_case("http") {
             return Err(unusable("only http:// proxies are supported"));
@@ -95,13 +95,14 @@ impl ProxyEnv {
     }
 }
 
-/// Whether an entry of `NO_PROXY` is the address `ip`, or a network with it. An IPv4 address also matches in its
+/// Whether an entry of `NO_PROXY` is the address `ip`, or a network that contains `ip`. An IPv4 address also matches in its
 /// IPv4-mapped form.
 fn covers(entry: &str, ip: IpAddr) -> bool {
     let Ok(network) = entry.parse::<IpNet>().or_else(|_| entry.parse::<IpAddr>().map(IpNet::from)) else {
         return false;
     };
     match ip.to_canonical() {
+        // The entry is written in the IPv4-mapped form.
         IpAddr::V4(ip) if network.addr().to_canonical() != network.addr() => {
             network.contains(&IpAddr::V6(ip.to_ipv6_mapped()))
         }
@@ -156,7 +157,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_mapped_address_counts_as_ipv4() {
+    fn a_mapped_address_matches_as_ipv4() {
         let listed =
             env(&[("https_proxy", "gw"), ("no_proxy", "10.1.0.0/16,::ffff:10.2.0.1,::ffff:10.3.0.0/112")]);
         for host in ["::ffff:10.1.9.9", "10.2.0.1", "10.3.9.9"] {

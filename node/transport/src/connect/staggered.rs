@@ -4,10 +4,10 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::{io, time::Duration};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 
-/// How long an address has to answer before the next is tried in parallel (RFC 8305 § 8).
+/// How long an address has to respond before the next is tried in parallel (RFC 8305 § 8).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Connects to the first address of `to` that answers. A silent address does not delay the others for long.
+/// Connects to the first address of `to` that responds. A silent address does not delay the others for long.
 ///
 /// # Errors
 ///
@@ -16,32 +16,37 @@ pub(crate) async fn connect(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
     first_address(lookup_host(to).await?.map(super::dial).collect()).await
 }
 
-/// The first of `tries` to connect. The error is a refusal if there was one, and otherwise the last.
+/// The first of `attempts` to connect. The error is a refusal if there was one, and otherwise the last.
 pub(super) async fn first_address(
-    tries: Vec<impl Future<Output = io::Result<TcpStream>>>,
+    attempts: Vec<impl Future<Output = io::Result<TcpStream>>>,
 ) -> io::Result<TcpStream> {
-    first_of(tries, HEAD_START).await.map_err(|errors| {
-        let telling = errors.into_iter().max_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-        telling.unwrap_or_else(|| io::ErrorKind::NotFound.into())
+    first_of(attempts, HEAD_START).await.map_err(|errors| {
+        let most_informative =
+            errors.into_iter().max_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+        most_informative.unwrap_or_else(|| io::ErrorKind::NotFound.into())
     })
 }
 
-/// The result of the first of `tries` to succeed; the others are cancelled. The next one starts when an earlier one has failed,
-/// or `head_start` after the previous start, so that slow attempts may still succeed and silent ones hold up nothing
-/// (RFC 8305 § 5).
+/// The result of the first of `attempts` to succeed; the others are cancelled. The next attempt starts when an earlier attempt
+/// has failed, or `head_start` after the previous start, so that slow attempts may still succeed and silent attempts delay
+/// nothing (RFC 8305 § 5).
 ///
 /// # Errors
 ///
 /// The errors of all attempts, in the order in which they failed.
 pub async fn first_of<T, E>(
-    tries: Vec<impl Future<Output = Result<T, E>>>,
+    attempts: Vec<impl Future<Output = Result<T, E>>>,
     head_start: Duration,
 ) -> Result<T, Vec<E>> {
-    let (mut waiting, mut running, mut errors) = (tries.into_iter(), FuturesUnordered::new(), Vec::new());
+    let mut unstarted = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
-        running.extend(waiting.next());
+        if let Some(attempt) = unstarted.next() {
+            running.push(attempt);
+        }
         match tokio::time::timeout(head_start, running.next()).await {
-            Ok(Some(Ok(done))) => return Ok(done),
+            Ok(Some(Ok(output))) => return Ok(output),
             Ok(Some(Err(error))) => errors.push(error),
             Ok(None) => return Err(errors),
             Err(_elapsed) => {}
@@ -58,13 +63,13 @@ mod tests {
         time::timeout,
     };
 
-    /// An address that does not answer, with the sockets that keep it that way.
+    /// An address that does not respond, with the sockets that keep it that way.
     async fn silence() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let listener = socket.listen(1).expect("listens");
         let address = listener.local_addr().expect("an address");
-        // Fill the backlog, so that the next connection is not answered.
+        // Fill the backlog, so that the next connection gets no response.
         let mut waiting = Vec::new();
         while let Ok(taken) = timeout(Duration::from_millis(100), TcpStream::connect(address)).await {
             waiting.push(taken.expect("it waits"));
@@ -73,7 +78,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_silent_keeps_nobody_from_the_next() {
+    async fn a_silent_address_does_not_block_the_next() {
         let (silent, _listener, _waiting) = silence().await;
         let live = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = live.local_addr().expect("an address");
@@ -83,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_says_more_than_that_no_way_leads_there() {
+    async fn a_refusal_is_reported_rather_than_a_missing_route() {
         let deaf = TcpSocket::new_v4().expect("a socket");
         deaf.bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let refusing = deaf.local_addr().expect("an address");

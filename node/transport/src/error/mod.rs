@@ -26,22 +26,22 @@ pub const UNPROCESSED: HeaderName = HeaderName::from_static("p2p-unprocessed");
 /// retried only if it is idempotent. Only nodes set it.
 pub const LOST: HeaderName = HeaderName::from_static("p2p-lost");
 
-/// Trailer: a node ended the stream as planned: idle, drained or shut down. Its UNAVAILABLE says nothing against the provider.
+/// Trailer: a node ended the stream as planned: idle, drained or shut down. Its UNAVAILABLE is no evidence against the provider.
 pub const IDLE: HeaderName = HeaderName::from_static("p2p-idle");
 
 /// Response header: a node rejected the request, with a status that would otherwise count as a failure.
 const REJECTED: HeaderName = HeaderName::from_static("p2p-rejected");
 
-/// The key of the fact that names the planned work which ended a stream.
+/// The metadata key that names the planned work which ended a stream.
 const PLANNED: &str = "planned";
 
-/// The key of the fact that a limit was exceeded by the response, not by the request.
+/// The metadata key that marks a limit as exceeded by the response, not by the request.
 const OVERSIZED: &str = "oversized";
 
-/// The key of the fact that names the setting by which an idle stream was ended.
+/// The metadata key that names the setting by which an idle stream was ended.
 const IDLE_TIMEOUT: &str = "idle_timeout";
 
-/// The key of the fact that names a header which a compressed message needs.
+/// The metadata key that names a header which a compressed message needs.
 const MISSING_HEADER: &str = "missing_header";
 
 /// The `Retry-After` of a busy provider. gRPC gets no such pushback, which would override the backoff of its clients.
@@ -51,7 +51,7 @@ pub const BUSY_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Fault {
-    /// Why.
+    /// Why the request failed.
     pub reason: Reason,
     /// A sentence for people: what is wrong and what to do about it.
     pub message: String,
@@ -59,11 +59,11 @@ pub struct Fault {
     pub retry_after: Option<Duration>,
     /// The HTTP methods that the path supports, for [`Reason::MethodNotAllowed`].
     pub allow: Option<&'static str>,
-    /// How long the response is held back, because the caller is refused again and again.
+    /// How long the response is delayed, because the caller is refused again and again.
     pub late: Option<Duration>,
     /// Whether the caller presented an invalid token, for [`Reason::Unauthenticated`].
     pub refused_token: bool,
-    /// A fact for programs, carried by `google.rpc.ErrorInfo` and HTTP problems.
+    /// A key and a value for programs, carried by `google.rpc.ErrorInfo` and HTTP problems.
     pub metadata: Option<Box<(&'static str, String)>>,
 }
 
@@ -97,7 +97,7 @@ impl Fault {
         }
     }
 
-    /// A compressed message without the name of its compression. gRPC and Connect both prescribe INTERNAL for this mistake.
+    /// A compressed message without the name of its compression. gRPC and Connect both prescribe INTERNAL for this error.
     pub fn unnamed_compression() -> Self {
         Self {
             metadata: Some(Box::new((MISSING_HEADER, "encoding".to_owned()))),
@@ -125,47 +125,39 @@ impl Fault {
         Self { metadata: Some(Box::new((OVERSIZED, "response".to_owned()))), ..self }
     }
 
-    fn has_fact(&self, key: &str) -> bool {
-        self.metadata.as_ref().is_some_and(|fact| fact.0 == key)
+    fn has_metadata(&self, key: &str) -> bool {
+        self.metadata.as_deref().is_some_and(|(own_key, _)| *own_key == key)
     }
 
     /// Converts to a gRPC status with `google.rpc` details and, if `retry_after` is known, retry pushback.
     pub fn to_status(&self) -> Status {
-        if self.has_fact(IDLE_TIMEOUT) || self.has_fact(PLANNED) {
+        if self.has_metadata(IDLE_TIMEOUT) || self.has_metadata(PLANNED) {
             let mut status = self.to_status_with(Code::Unavailable);
             status.metadata_mut().as_mut().insert(IDLE, HeaderValue::from_static("1"));
             return status;
         }
-        self.to_status_with(if self.has_fact(MISSING_HEADER) {
-            Code::Internal
-        } else {
-            self.reason.row().code
-        })
+        let code = if self.has_metadata(MISSING_HEADER) { Code::Internal } else { self.reason.row().code };
+        self.to_status_with(code)
     }
 
     /// [`Self::to_status`], where gRPC's specification prescribes another `code` than that of the reason.
     pub fn to_status_with(&self, code: Code) -> Status {
         let row = self.reason.row();
         let mut details = ErrorDetails::new();
-        let metadata = self.metadata.iter().map(|fact| (fact.0.to_owned(), fact.1.clone()));
-        details.set_error_info(row.word, ERROR_DOMAIN, metadata.collect::<HashMap<_, _>>());
-        if let Some(pause) = self.retry_after {
-            details.set_retry_info(Some(pause));
+        let mut metadata = HashMap::new();
+        if let Some((key, value)) = self.metadata.as_deref() {
+            metadata.insert((*key).to_owned(), value.clone());
+        }
+        details.set_error_info(row.word, ERROR_DOMAIN, metadata);
+        if let Some(delay) = self.retry_after {
+            details.set_retry_info(Some(delay));
         }
         let mut status = Status::with_error_details(code, self.message.clone(), details);
-        let set = HeaderValue::from_static("1");
-        if row.retry == Retry::Elsewhere && row.source != Source::Caller {
-            status.metadata_mut().as_mut().insert(UNPROCESSED, set);
-        } else if self.reason == Reason::ProviderLost && !self.has_fact(PLANNED) {
-            status.metadata_mut().as_mut().insert(LOST, set);
-        } else if row.source == Source::Caller
-            && CallOutcome::of_status(code).class().failed
-            && !self.has_fact(OVERSIZED)
-        {
-            status.metadata_mut().as_mut().insert(REJECTED, set);
+        if let Some(name) = self.mark_header(code) {
+            status.metadata_mut().as_mut().insert(name, HeaderValue::from_static("1"));
         }
-        if let Some(pause) = self.retry_after {
-            let millis = u64::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+        if let Some(delay) = self.retry_after {
+            let millis = u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
             status.metadata_mut().insert("grpc-retry-pushback-ms", millis.into());
         }
         if let Some(Ok(challenge)) = self.challenge().map(|challenge| challenge.parse()) {
@@ -174,12 +166,34 @@ impl Fault {
         status
     }
 
+    /// The header that lets other nodes classify a response with `code`, if the code is not enough.
+    fn mark_header(&self, code: Code) -> Option<HeaderName> {
+        let row = self.reason.row();
+        if row.retry == Retry::Elsewhere && row.source != Source::Caller {
+            return Some(UNPROCESSED);
+        }
+        if self.reason == Reason::ProviderLost && !self.has_metadata(PLANNED) {
+            return Some(LOST);
+        }
+        if row.source == Source::Caller
+            && CallOutcome::of_status(code).class().failed
+            && !self.has_metadata(OVERSIZED)
+        {
+            return Some(REJECTED);
+        }
+        None
+    }
+
     /// The value of `WWW-Authenticate` (RFC 6750 § 3): credentials are missing, or the token is invalid.
     fn challenge(&self) -> Option<String> {
         const BARE: &str = "Bearer realm=\"p2p\"";
-        let refused = || format!("{BARE}, error=\"invalid_token\", error_description=\"{}\"", self.message);
-        let refused = self.refused_token.then(refused);
-        (self.reason == Reason::Unauthenticated).then(|| refused.unwrap_or_else(|| BARE.to_owned()))
+        if self.reason != Reason::Unauthenticated {
+            return None;
+        }
+        if !self.refused_token {
+            return Some(BARE.to_owned());
+        }
+        Some(format!("{BARE}, error=\"invalid_token\", error_description=\"{}\"", self.message))
     }
 
     /// Converts to a trailers-only gRPC response.
@@ -187,7 +201,7 @@ impl Fault {
         self.to_status().into_http()
     }
 
-    /// Converts to the trailers of a gRPC response that has begun.
+    /// Converts to the trailers of a gRPC response whose headers were sent.
     pub fn to_trailers(&self) -> HeaderMap {
         trailers_of(self.to_status())
     }
@@ -202,8 +216,8 @@ impl Fault {
             "detail": self.message,
             "reason": row.word,
         });
-        if let Some(fact) = &self.metadata {
-            problem[fact.0] = json!(fact.1);
+        if let Some((key, value)) = self.metadata.as_deref() {
+            problem[*key] = json!(value);
         }
         problem
     }
@@ -218,8 +232,8 @@ impl Fault {
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        if let Some(pause) = self.retry_after {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after_seconds(pause)));
+        if let Some(delay) = self.retry_after {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after_seconds(delay)));
         } else if self.reason == Reason::ProviderBusy {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(BUSY_RETRY_AFTER.as_secs()));
         }
@@ -233,16 +247,17 @@ impl Fault {
     }
 }
 
-/// Converts `status` to the trailers of a gRPC response that has begun.
+/// Converts `status` to the trailers of a gRPC response whose headers were sent.
 pub fn trailers_of(status: Status) -> HeaderMap {
-    let mut trailers = status.into_http::<Body>().into_parts().0.headers;
+    let (head, _body) = status.into_http::<Body>().into_parts();
+    let mut trailers = head.headers;
     trailers.remove(header::CONTENT_TYPE);
     trailers
 }
 
 /// Whole seconds for `Retry-After`: rounded up, and at least 1, so that a client that obeys never retries too early.
-fn retry_after_seconds(pause: Duration) -> u64 {
-    (pause.as_secs() + u64::from(pause.subsec_nanos() > 0)).max(1)
+fn retry_after_seconds(delay: Duration) -> u64 {
+    (delay.as_secs() + u64::from(delay.subsec_nanos() > 0)).max(1)
 }
 
 impl From<Status> for Fault {
@@ -276,7 +291,7 @@ mod tests {
     use http::StatusCode;
 
     #[test]
-    fn both_protocols_say_which_evidence_is_missing_and_who_acts_instead() {
+    fn both_protocols_carry_the_challenge_and_the_coordinators() {
         let mut fault = Fault::new(Reason::Unauthenticated, "the access token has expired");
         fault.refused_token = true;
         let challenge = "Bearer realm=\"p2p\", error=\"invalid_token\", \
@@ -300,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn both_protocols_tell_the_same_pause_and_never_an_early_one() {
+    fn both_protocols_round_the_retry_delay_up() {
         let mut fault = Fault::new(Reason::RateLimited, "too many requests");
         fault.retry_after = Some(Duration::from_micros(597_970));
         let status = fault.to_status();

@@ -6,6 +6,7 @@ use http::{HeaderMap, HeaderName};
 use p2p_types::outcome::CallOutcome;
 use tonic::{Code, Status};
 
+/// The headers that override the outcome of a status other than OK.
 static MARKS: [(HeaderName, CallOutcome); 3] =
     [(LOST, CallOutcome::Reset), (IDLE, CallOutcome::Planned), (REJECTED, CallOutcome::Denied)];
 
@@ -13,7 +14,8 @@ static MARKS: [(HeaderName, CallOutcome); 3] =
 pub fn call_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
     let code = Code::from_bytes(status::code(headers)?.as_bytes());
     if code == Code::Ok {
-        // The trailers of a complete HTTP response repeat its status if that is an error.
+        // The trailers of a complete HTTP response repeat an HTTP error status. Most trailers have only `grpc-status`, and need
+        // no lookup.
         let http = if headers.len() > 1 { http_call::status(headers) } else { None };
         return Some(http.map_or(CallOutcome::Success, |status| CallOutcome::of_http(status.as_u16())));
     }
@@ -24,7 +26,7 @@ pub fn call_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
     Some(CallOutcome::of_status(code).with_message(message.unwrap_or_default()))
 }
 
-/// [`call_outcome`] for one attempt, which a node may have refused so that another takes the call.
+/// [`call_outcome`] for one attempt, which a node may have refused so that another node takes the call.
 pub fn attempt_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
     let outcome = call_outcome(headers)?;
     let is_refused = outcome != CallOutcome::Success && headers.contains_key(UNPROCESSED);

@@ -40,7 +40,7 @@ pub enum Reason {
     ProviderLost,
     /// The process behind a node is at its limit of concurrent calls; nothing was processed.
     ProviderBusy,
-    /// The process behind a node did not answer with gRPC.
+    /// The process behind a node did not respond with gRPC.
     UpstreamInvalid,
     /// The provider's descriptors or response cannot be parsed.
     ProviderGarbled,
@@ -56,7 +56,7 @@ pub enum Reason {
     Overloaded,
     /// Malformed input.
     InvalidArgument,
-    /// The current state does not allow it; the message says what to change first.
+    /// The current state does not allow the request; the message says what to change first.
     Precondition,
     /// Only coordinators can do this; the fault names them.
     NotCoordinator,

@@ -14,11 +14,11 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-/// Tells the bodies of a connection whether its socket is full.
+/// Whether the socket of a connection is full, shared with the connection's bodies.
 #[derive(Debug, Default)]
 pub struct Backpressure {
     is_full: AtomicBool,
-    body: AtomicWaker,
+    body_waker: AtomicWaker,
 }
 
 impl Backpressure {
@@ -27,7 +27,7 @@ impl Backpressure {
         let is_full = write.is_pending();
         let was_full = self.is_full.swap(is_full, Ordering::AcqRel);
         if was_full && !is_full {
-            self.body.wake();
+            self.body_waker.wake();
         }
     }
 
@@ -38,7 +38,7 @@ impl Backpressure {
 
     fn poll_writable(&self, context: &Context<'_>) -> Poll<()> {
         if self.is_full.load(Ordering::Acquire) {
-            self.body.register(context.waker());
+            self.body_waker.register(context.waker());
         }
         // A write may have succeeded before the waker was registered.
         if self.is_full.load(Ordering::Acquire) { Poll::Pending } else { Poll::Ready(()) }

@@ -12,9 +12,9 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The size of a budget that nobody has set, in bytes.
+/// The size of a budget before [`Budget::resize`], in bytes.
 const DEFAULT_SIZE: usize = 256 << 20;
-/// The largest read from an HTTP/1 socket once there is no room for optional buffering, in bytes.
+/// The largest read from an HTTP/1 socket once there is no capacity for optional buffering, in bytes.
 const SMALL_READ: u64 = 8 << 10;
 /// The least that a part of a body costs, in bytes, which covers what its receiver needs to store it. Peer streams charge credit
 /// by it, so it must be the same in all releases.
@@ -28,15 +28,17 @@ pub fn cost(body: usize) -> u32 {
     }
 }
 
-/// Counts the data that waits for its reader, and limits the windows of all connections by what is left. It refuses nothing.
+/// Counts the buffered data that waits for its reader, and limits the windows of all connections by the capacity that is left.
+/// The budget never rejects data.
 #[derive(Debug)]
 pub struct Budget {
     size: AtomicUsize,
-    held: AtomicUsize,
-    /// Credit that was granted beyond the usual, and cannot be taken back.
+    /// The sum of all [`Charge`]s, in bytes.
+    buffered: AtomicUsize,
+    /// The sum of all [`Loan`]s, in bytes. Credit that was granted cannot be taken back.
     lent: AtomicUsize,
     window_limit: AtomicU32,
-    /// The connections, to be woken when the limit falls: an idle one could otherwise take a burst with its old window.
+    /// The connections, to be woken when the limit falls: an idle connection could otherwise take a burst with its old window.
     connections: Mutex<BTreeMap<usize, Waker>>,
     changed_under_load: Notify,
 }
@@ -45,7 +47,7 @@ impl Budget {
     pub(super) const fn new() -> Self {
         Self {
             size: AtomicUsize::new(DEFAULT_SIZE),
-            held: AtomicUsize::new(0),
+            buffered: AtomicUsize::new(0),
             lent: AtomicUsize::new(0),
             window_limit: AtomicU32::new(WINDOW_MAX),
             connections: Mutex::new(BTreeMap::new()),
@@ -59,20 +61,20 @@ impl Budget {
         &GLOBAL
     }
 
-    /// Changes its size, in bytes.
+    /// Changes the budget's size, in bytes.
     pub fn resize(&self, size: usize) {
         self.size.store(size, Relaxed);
-        self.review();
+        self.update_window_limit();
     }
 
-    /// Its size, in bytes.
+    /// The budget's size, in bytes.
     pub fn size(&self) -> usize {
         self.size.load(Relaxed)
     }
 
     /// The bytes that wait for their readers.
     pub fn held(&self) -> usize {
-        self.held.load(Relaxed)
+        self.buffered.load(Relaxed)
     }
 
     /// The largest window that a stream may have now.
@@ -80,48 +82,50 @@ impl Budget {
         self.window_limit.load(Relaxed)
     }
 
-    /// Waits until the held bytes change while more than an eighth of the budget is in use. Wakes one waiter only.
+    /// Waits until the buffered bytes change while more than an eighth of the budget is in use. Wakes one waiter only.
     pub async fn changed_under_load(&self) {
         self.changed_under_load.notified().await;
     }
 
-    /// Counts `bytes` as held, until the result is dropped.
+    /// Charges `bytes` to the budget, until the result is dropped.
     pub fn charge(&'static self, bytes: usize) -> Charge {
         let mut charge = Charge { budget: self, bytes: 0 };
         charge.set(bytes);
         charge
     }
 
-    /// Counts `bytes` of optional buffering as held, unless more than a quarter of the budget would be in use.
+    /// Charges `bytes` of optional buffering, unless more than a quarter of the budget would be in use.
     pub fn try_charge(&'static self, bytes: usize) -> Option<Charge> {
-        self.has_room_for(bytes).then(|| self.charge(bytes))
+        self.has_capacity_for(bytes).then(|| self.charge(bytes))
     }
 
     /// Whether `bytes` of optional buffering would leave at most a quarter of the budget in use.
-    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
+    pub(crate) fn has_capacity_for(&self, bytes: usize) -> bool {
         self.held().saturating_add(bytes) <= self.size() / 4
     }
 
     /// The most to read from an HTTP/1 socket at once. That protocol has no windows, and a stalled body holds several reads.
     pub fn read_limit(&self) -> u64 {
-        if self.has_room_for(0) { u64::MAX } else { SMALL_READ }
+        if self.has_capacity_for(0) { u64::MAX } else { SMALL_READ }
     }
 
-    /// A loan of nothing yet.
+    /// A new loan of zero bytes.
     pub fn loan(&'static self) -> Loan {
         Loan { budget: self, bytes: 0 }
     }
 
-    /// Adjusts the window limit to the bytes that are held, and wakes all connections if it falls.
-    fn review(&self) {
-        let (size, held, before) = (self.size(), self.held(), self.window_limit());
-        let limit = window_limit(size, held);
+    /// Adjusts the window limit to the buffered bytes, and wakes all connections if it falls.
+    fn update_window_limit(&self) {
+        let size = self.size();
+        let buffered = self.held();
+        let before = self.window_limit();
+        let limit = window_limit(size, buffered);
         if limit < before {
             self.window_limit.store(limit, Relaxed);
             lock(&self.connections).values().for_each(Waker::wake_by_ref);
         } else if limit > before {
             // The limit rises only with a margin, so that it does not flap.
-            self.window_limit.fetch_max(window_limit(size, held + held / 32), Relaxed);
+            self.window_limit.fetch_max(window_limit(size, buffered + buffered / 32), Relaxed);
         }
     }
 
@@ -134,7 +138,7 @@ impl Budget {
     }
 }
 
-/// Bytes that count as held.
+/// Buffered bytes that are charged to a [`Budget`] until this is dropped.
 #[derive(Debug)]
 pub struct Charge {
     budget: &'static Budget,
@@ -146,7 +150,7 @@ impl Charge {
         self.bytes
     }
 
-    /// Counts `bytes` in any case, like [`Self::set`]. Returns false if the charge has grown, and the budget is now exceeded.
+    /// Always changes the charge, like [`Self::set`], but returns false if the charge has grown, and the budget is now exceeded.
     pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
         let grows = bytes > self.bytes;
         self.set(bytes);
@@ -157,12 +161,12 @@ impl Charge {
     pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
             // If the charge shrinks, the difference wraps around, and adding it subtracts.
-            let before = self.budget.held.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+            let before = self.budget.buffered.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
             if before > self.budget.size() / 8 {
                 self.budget.changed_under_load.notify_one();
             }
             self.bytes = bytes;
-            self.budget.review();
+            self.budget.update_window_limit();
         }
     }
 }
@@ -191,6 +195,7 @@ impl Loan {
     pub fn set(&mut self, bytes: u32) {
         let before = std::mem::replace(&mut self.bytes, bytes as usize);
         if before != self.bytes {
+            // If the loan shrinks, the difference wraps around, and adding it subtracts.
             self.budget.lent.fetch_add(self.bytes.wrapping_sub(before), Relaxed);
         }
     }

@@ -1,6 +1,6 @@
 //! Lets a peer use a larger window as soon as it is announced (RFC 9113 § 6.9.2).
 //!
-//! h2 applies a window only when the peer acknowledges it, and resets a stream whose data overtakes that ACK, as that of .NET
+//! h2 applies a window only when the peer acknowledges it, and resets a stream whose data overtakes that ACK, as the data of .NET
 //! does. So h2 gets an ACK of our own before the next frame, and does not see the real one.
 
 use super::meter::{HEAD, Meter, SETTINGS_ACK, is_settings_ack};
@@ -8,34 +8,34 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::ReadBuf;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum AckState {
     /// Bytes pass unchanged.
     #[default]
     Off,
     /// h2 has yet to get our ACK.
-    Due,
+    OwnAckDue,
     /// The peer's ACK has yet to arrive.
-    Given,
+    AwaitingPeerAck,
 }
 
 /// Stands between the socket and h2 from the announcement of a window to its acknowledgement.
 #[derive(Debug, Default)]
 pub(super) struct EarlyAck {
-    state: State,
-    /// The start of a frame's head, which cannot be told from an ACK yet.
+    state: AckState,
+    /// The start of a frame's head, which cannot be distinguished from an ACK yet.
     input: BytesMut,
     /// What h2 reads next.
     output: BytesMut,
 }
 
 impl EarlyAck {
-    /// Call it once h2 has been told to announce a larger window.
+    /// Starts to insert an ACK. Call this right after h2 was given a larger window to announce.
     pub(super) fn begin(&mut self) {
-        self.state = State::Due;
+        self.state = AckState::OwnAckDue;
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.state != State::Off
+        self.state != AckState::Off
     }
 
     /// Passes `bytes` from the socket on to the output, with our ACK inserted and the peer's removed. `meter` sees what the peer
@@ -43,19 +43,20 @@ impl EarlyAck {
     pub(super) fn receive(&mut self, bytes: &[u8], meter: &mut Meter) {
         self.input.extend_from_slice(bytes);
         while self.is_active() {
-            if self.state == State::Due && meter.admits_any_frame() {
+            if self.state == AckState::OwnAckDue && meter.admits_any_frame() {
                 self.output.extend_from_slice(&SETTINGS_ACK);
-                self.state = State::Given;
+                self.state = AckState::AwaitingPeerAck;
             }
             let is_head = meter.is_between_frames();
             let length = meter.rest_of_part().min(self.input.len());
+            // Only a whole head shows whether the frame is the peer's ACK.
             if length == 0 || (is_head && length < HEAD) {
                 return;
             }
             let part = &self.input[..length];
             meter.read(part);
-            if self.state == State::Given && is_head && is_settings_ack(part) {
-                self.state = State::Off;
+            if self.state == AckState::AwaitingPeerAck && is_head && is_settings_ack(part) {
+                self.state = AckState::Off;
             } else {
                 self.output.extend_from_slice(part);
             }
@@ -73,7 +74,8 @@ impl EarlyAck {
             buffer.put_slice(&self.output[..length]);
             self.output.advance(length);
         }
-        if self.output.is_empty() && self.output.capacity() + length > 0 {
+        let has_allocation = length > 0 || self.output.capacity() > 0;
+        if self.output.is_empty() && has_allocation {
             // An idle connection keeps no buffer.
             self.output = BytesMut::new();
         }
@@ -111,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_ack_moves_to_the_first_place_where_any_frame_may_stand(
+        fn the_ack_moves_to_the_first_position_that_allows_any_frame(
             early in vec(unit(), 0..6),
             late in vec(unit(), 0..3),
             announced: Index,

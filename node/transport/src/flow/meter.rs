@@ -1,4 +1,5 @@
-//! What arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 does not tell before a reader asks.
+//! Measures what arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 reports data only when a stream's
+//! reader polls for it.
 
 use super::{PART_MIN, Shared, early_ack::EarlyAck};
 use crate::{
@@ -24,12 +25,13 @@ use tokio::{
 pub(super) const HEAD: usize = FrameHead::LEN;
 /// A whole frame.
 pub(super) const SETTINGS_ACK: [u8; HEAD] = [0, 0, 0, SETTINGS, ACK, 0, 0, 0, 0];
-/// The length of a setting, and the id of one (RFC 9113 § 6.5).
-const SETTING: usize = 6;
+/// The length of a setting: two bytes of id, and four of value (RFC 9113 § 6.5).
+const SETTING_LEN: usize = 6;
+/// The id of the setting that limits headers.
 const MAX_HEADER_LIST_SIZE: u8 = 6;
 
-/// How much data may arrive before its streams are counted against the budget, in bytes. Small calls have ended by then.
-const UNCOUNTED_MAX: usize = 32 * 1024;
+/// How much data may arrive before its streams are charged to the budget, in bytes. Small calls have ended by then.
+const UNCHARGED_MAX: usize = 32 * 1024;
 /// How much h2 may read in one go. It would go on as long as the socket has data.
 const BATCH_MAX: usize = 256 * 1024;
 
@@ -37,7 +39,7 @@ pub(super) fn is_settings_ack(head: &[u8]) -> bool {
     FrameHead::parse(head).is_some_and(|head| head.kind == SETTINGS && head.has(ACK) && head.length == 0)
 }
 
-/// What has happened since the connection's task last asked.
+/// What has happened since the last [`Meter::take`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Arrivals {
     /// Whether any byte has arrived.
@@ -51,15 +53,15 @@ pub(super) struct Arrivals {
 /// Follows the frames of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// The head of the current frame, of which `known` bytes have passed.
+    /// The head of the current frame, of which `head_filled` bytes have passed.
     head: [u8; HEAD],
-    known: usize,
+    head_filled: usize,
     /// Bytes that follow until the next frame.
-    rest: usize,
-    /// The stream of the current frame, if that has data.
-    current: Option<u32>,
-    /// The last bytes of the current frame, if that has settings.
-    setting: Option<[u8; SETTING]>,
+    payload_left: usize,
+    /// The stream of the current frame, if it is a DATA frame.
+    data_stream: Option<u32>,
+    /// The last bytes of the current frame, if it is a SETTINGS frame.
+    setting: Option<[u8; SETTING_LEN]>,
     /// Whether a CONTINUATION frame must follow.
     is_in_header_block: bool,
     /// The peer's `SETTINGS_MAX_HEADER_LIST_SIZE`, if it was not reported yet.
@@ -68,19 +70,19 @@ pub(super) struct Meter {
     resets: usize,
     going_away: bool,
     arrivals: Arrivals,
-    /// The streams with data that was not counted yet, and what that costs.
-    streams: Vec<u32>,
-    uncounted: usize,
+    /// The streams with data that was not charged to the budget yet, and the cost of that data.
+    uncharged_streams: Vec<u32>,
+    uncharged_cost: usize,
 }
 
 impl Meter {
     /// A meter whose frames begin after `preface` bytes.
     pub(super) fn after(preface: usize) -> Self {
-        Self { rest: preface, ..Self::default() }
+        Self { payload_left: preface, ..Self::default() }
     }
 
     pub(super) fn is_between_frames(&self) -> bool {
-        self.rest == 0 && self.known == 0
+        self.payload_left == 0 && self.head_filled == 0
     }
 
     /// Whether a frame of any type may come next (RFC 9113 § 4.3).
@@ -90,56 +92,60 @@ impl Meter {
 
     /// The bytes that complete the current payload, or else the next head.
     pub(super) fn rest_of_part(&self) -> usize {
-        if self.rest > 0 { self.rest } else { HEAD - self.known }
+        if self.payload_left > 0 { self.payload_left } else { HEAD - self.head_filled }
     }
 
     /// Follows the next `bytes` of the connection, which may end anywhere within a frame.
     pub(super) fn read(&mut self, mut bytes: &[u8]) {
         self.arrivals.any |= !bytes.is_empty();
         while !bytes.is_empty() {
-            if self.rest > 0 {
-                let length = self.rest.min(bytes.len());
+            if self.payload_left > 0 {
+                let length = self.payload_left.min(bytes.len());
                 self.scan_settings(&bytes[..length]);
-                (self.rest, bytes) = (self.rest - length, &bytes[length..]);
+                self.payload_left -= length;
+                bytes = &bytes[length..];
                 self.count_data(length);
-            } else if let (0, Some(head)) = (self.known, FrameHead::parse(bytes)) {
+            } else if self.head_filled == 0
+                && let Some(head) = FrameHead::parse(bytes)
+            {
                 bytes = &bytes[HEAD..];
-                self.begin(head);
+                self.start_frame(head);
             } else {
                 // A head that is split across reads is gathered byte by byte.
-                self.head[self.known] = bytes[0];
-                (self.known, bytes) = ((self.known + 1) % HEAD, &bytes[1..]);
-                if self.known == 0
+                self.head[self.head_filled] = bytes[0];
+                self.head_filled = (self.head_filled + 1) % HEAD;
+                bytes = &bytes[1..];
+                if self.head_filled == 0
                     && let Some(head) = FrameHead::parse(&self.head)
                 {
-                    self.begin(head);
+                    self.start_frame(head);
                 }
             }
         }
     }
 
-    /// Records what the `head` of a new frame tells.
-    fn begin(&mut self, head: FrameHead) {
+    /// Records the `head` of a new frame.
+    fn start_frame(&mut self, head: FrameHead) {
         let kind = head.kind;
-        self.rest = head.length;
-        self.current = (kind == DATA).then_some(head.stream);
+        self.payload_left = head.length;
+        self.data_stream = (kind == DATA).then_some(head.stream);
         self.arrivals.acknowledged |= kind == SETTINGS && head.has(ACK);
         self.is_in_header_block =
             matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION) && !head.has(END_HEADERS);
         self.going_away |= kind == GOAWAY;
-        self.setting = (kind == SETTINGS).then_some([0; SETTING]);
+        self.setting = (kind == SETTINGS).then_some([0; SETTING_LEN]);
         self.resets += usize::from(kind == RST_STREAM);
     }
 
     /// Looks for the header limit in the next part of a SETTINGS frame; ignores other frames. The bytes slide through `setting`,
-    /// which holds a whole setting whenever only whole ones follow.
+    /// which holds exactly one setting whenever the rest of the payload is a multiple of a setting's length.
     fn scan_settings(&mut self, payload: &[u8]) {
         let Some(setting) = &mut self.setting else { return };
-        for (byte, following) in payload.iter().zip((0..self.rest).rev()) {
+        for (byte, following) in payload.iter().zip((0..self.payload_left).rev()) {
             setting.rotate_left(1);
-            setting[SETTING - 1] = *byte;
+            setting[SETTING_LEN - 1] = *byte;
             if let [0, MAX_HEADER_LIST_SIZE, value @ ..] = *setting
-                && following.is_multiple_of(SETTING)
+                && following.is_multiple_of(SETTING_LEN)
             {
                 self.header_limit = Some(u32::from_be_bytes(value));
             }
@@ -148,26 +154,27 @@ impl Meter {
 
     /// Counts the next `length` bytes of a DATA frame; ignores other frames.
     fn count_data(&mut self, length: usize) {
-        let Some(stream) = self.current else { return };
+        let Some(stream) = self.data_stream else { return };
         self.arrivals.data += length as u64;
         // h2 hands out only whole frames.
-        if self.rest == 0 && self.streams.last() != Some(&stream) {
-            self.streams.push(stream);
+        if self.payload_left == 0 && self.uncharged_streams.last() != Some(&stream) {
+            self.uncharged_streams.push(stream);
         }
-        self.uncounted += length.max(PART_MIN as usize);
+        self.uncharged_cost += length.max(PART_MIN as usize);
     }
 
-    /// What has arrived, and the streams to count against the budget now.
+    /// Takes the arrivals, and the ids of the streams whose data is now due to be charged to the budget.
     pub(super) fn take(&mut self) -> (Arrivals, Vec<u32>) {
-        let mut streams = Vec::new();
-        if self.uncounted >= UNCOUNTED_MAX {
-            (self.uncounted, streams) = (0, std::mem::take(&mut self.streams));
+        let mut due_streams = Vec::new();
+        if self.uncharged_cost >= UNCHARGED_MAX {
+            self.uncharged_cost = 0;
+            due_streams = std::mem::take(&mut self.uncharged_streams);
         }
-        (std::mem::take(&mut self.arrivals), streams)
+        (std::mem::take(&mut self.arrivals), due_streams)
     }
 }
 
-/// What the bytes of a connection pass on their way to h2.
+/// The two stages that the bytes of a connection pass on their way to h2.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) meter: Meter,
@@ -188,8 +195,8 @@ impl Reading for Metered {
         let mut reader = lock(&self.0.reader);
         let Reader { meter, early_ack } = &mut *reader;
         while !early_ack.deliver(buffer) {
-            // Yields, so that the connection's task can count this batch before h2 reads more.
-            if meter.uncounted >= BATCH_MAX {
+            // Yields, so that the connection's task can charge this batch to the budget before h2 reads more.
+            if meter.uncharged_cost >= BATCH_MAX {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -221,13 +228,13 @@ impl Reading for Metered {
     }
 }
 
-/// Reads `bytes` in one piece and in two, which must come to the same. For the fuzz targets.
+/// Reads `bytes` in one piece and in two, which must give the same result. For the fuzz targets.
 pub fn fuzz_meter(bytes: &[u8]) {
     let read = |at: usize| {
         let mut meter = Meter::default();
         meter.read(&bytes[..at]);
         meter.read(&bytes[at..]);
-        (meter.arrivals, meter.streams, meter.going_away, meter.header_limit, meter.resets)
+        (meter.arrivals, meter.uncharged_streams, meter.going_away, meter.header_limit, meter.resets)
     };
     assert_eq!(read(0), read(bytes.len() / 2));
     let (before, after) = bytes.split_at(bytes.len() / 2);
@@ -241,8 +248,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_last_announced_header_limit_counts(settings in vec((4..8_u8, 0..8_u32), 0..8), piece in 1..40_usize) {
-            let mut bytes = vec![0, 0, u8::try_from(settings.len() * SETTING).unwrap(), SETTINGS, 0, 0, 0, 0, 0];
+        fn the_last_announced_header_limit_applies(settings in vec((4..8_u8, 0..8_u32), 0..8), piece in 1..40_usize) {
+            let mut bytes = vec![0, 0, u8::try_from(settings.len() * SETTING_LEN).unwrap(), SETTINGS, 0, 0, 0, 0, 0];
             for &(id, value) in &settings {
                 bytes.extend([0, id]);
                 bytes.extend(value.to_be_bytes());
@@ -267,9 +274,9 @@ mod tests {
             let mut meter = Meter::after(24);
             bytes.chunks(piece).for_each(|piece| meter.read(piece));
             let data = frames.iter().filter(|(kind, .., length)| *kind == DATA && *length > 0);
-            let mut streams: Vec<u32> = data.clone().map(|frame| frame.2.into()).collect();
-            streams.dedup();
-            prop_assert_eq!(meter.streams, streams);
+            let mut uncharged_streams: Vec<u32> = data.clone().map(|frame| frame.2.into()).collect();
+            uncharged_streams.dedup();
+            prop_assert_eq!(meter.uncharged_streams, uncharged_streams);
             prop_assert_eq!(meter.arrivals.data, data.map(|frame| u64::from(frame.3)).sum::<u64>());
             prop_assert_eq!(meter.arrivals.acknowledged, frames.iter().any(|frame| (frame.0, frame.1) == (SETTINGS, ACK)));
             prop_assert_eq!(meter.going_away, frames.iter().any(|frame| frame.0 == GOAWAY));

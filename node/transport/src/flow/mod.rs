@@ -1,7 +1,8 @@
 //! HTTP/2 flow control, of clients and servers alike.
 //!
 //! All streams of a connection have the same window, which follows the link and the [`Budget`]. The connection's own window is
-//! what its stalled streams hold plus room for the others, so they never hold those up.
+//! the data that its stalled streams have buffered, plus capacity for the other streams. So a stalled stream never blocks
+//! another.
 //!
 //! | file | contents |
 //! |---|---|
@@ -63,11 +64,12 @@ use tokio::{
 };
 
 /// The length of a client's preface (RFC 9113 § 3.4).
-const PREFACE: usize = 24;
+const PREFACE_LEN: usize = 24;
 /// The window of a stream before any settings (RFC 9113 § 6.9.2).
 const WINDOW_DEFAULT: u32 = 65_535;
 /// The largest window of HTTP/2 (RFC 9113 § 6.9.1).
-const WINDOW_LIMIT: usize = (1 << 31) - 1;
+const HTTP2_WINDOW_MAX: usize = (1 << 31) - 1;
+/// The value of `Shared::ping_timeout_ms` while no ping is requested.
 const NO_PING: u32 = u32::MAX;
 
 /// What a connection's task, its socket and its streams share.
@@ -76,18 +78,18 @@ pub(crate) struct Shared {
     budget: &'static Budget,
     reader: Mutex<Reader>,
     inboxes: Mutex<BTreeMap<u32, Arc<Mutex<Inbox>>>>,
-    /// The bytes that its streams hold.
-    held: AtomicUsize,
-    /// The bytes that h2 has written since the connection's task last asked.
+    /// The bytes that wait in the connection's streams for their readers.
+    buffered: AtomicUsize,
+    /// The bytes that h2 has written since the connection's task last took this count.
     written: AtomicUsize,
-    /// The size of headers that the other side accepts; that of nodes unless it has announced one.
+    /// The size of headers that the other side accepts. Until it announces a limit, the limit of nodes is assumed.
     pub(crate) header_limit: AtomicUsize,
     pub(crate) resets: Mutex<RecentResets>,
     /// When the other side sent GOAWAY.
     pub(crate) going_away: OnceLock<Instant>,
     /// Whether the connection has failed or was closed.
     pub(crate) ended: AtomicBool,
-    /// The timeout of the ping that a [`Pinger`] has asked for, in milliseconds, or [`NO_PING`]. The pinger wakes the `task`.
+    /// The timeout of the ping that a [`Pinger`] has requested, in milliseconds, or [`NO_PING`]. The pinger wakes the `task`.
     ping_timeout_ms: AtomicU32,
     tolerates_outages: AtomicBool,
     task: OnceLock<Waker>,
@@ -121,7 +123,8 @@ impl Pinger {
         self.ping_within(settings::LAST_PING_TIMEOUT);
     }
 
-    /// Sends a ping, and closes the connection unless something arrives within `timeout`, or that of an earlier ping.
+    /// Sends a ping, and closes the connection unless something arrives within `timeout`. An earlier ping's deadline still
+    /// applies.
     pub fn ping_within(&self, timeout: Duration) {
         let Some(shared) = self.0.upgrade() else { return };
         shared.ping_timeout_ms.fetch_min(u32::try_from(timeout.as_millis()).unwrap_or(NO_PING), Relaxed);
@@ -133,7 +136,7 @@ impl Pinger {
 
 /// The windows of an HTTP/2 connection of either side.
 pub trait Windows {
-    /// Announces the window of all streams. Fails while the last one is not acknowledged.
+    /// Announces the window of all streams. Fails while the previous announcement is not acknowledged.
     fn set_stream_window(&mut self, size: u32) -> Result<(), h2::Error>;
     /// Sets the window of the connection.
     fn set_connection_window(&mut self, size: u32);
@@ -159,10 +162,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Windows for server::Connection<S, Bytes>
     }
 }
 
-/// What the other side knows of our settings.
+/// Whether the other side has acknowledged our latest SETTINGS frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Announcement {
+enum SettingsState {
+    /// The settings of the handshake are not acknowledged yet.
     First,
+    /// A later change of the window is not acknowledged yet.
     Pending,
     Acknowledged,
 }
@@ -171,17 +176,17 @@ enum Announcement {
 #[derive(Debug)]
 pub struct FlowControl {
     shared: Arc<Shared>,
-    began: Instant,
+    started_at: Instant,
     estimator: WindowEstimator,
     /// For a client, the largest estimate so far. .NET keeps sending what a window has once allowed, so h2 would reset its stream.
-    peak: Option<u32>,
+    peak_window: Option<u32>,
     is_between_nodes: bool,
     /// Set between nodes, after the first round trip.
     queue: Option<Box<QueueSampler>>,
     stream_window: u32,
     connection_window: u32,
-    announcement: Announcement,
-    subscribed: bool,
+    settings_state: SettingsState,
+    is_subscribed: bool,
     pings: Option<PingPong>,
     keep_alive: Option<(KeepAlive, Pin<Box<Sleep>>)>,
     next_ping: Instant,
@@ -200,7 +205,7 @@ impl FlowControl {
             budget,
             reader: Mutex::new(Reader { meter: Meter::after(preface), early_ack }),
             inboxes: Mutex::default(),
-            held: AtomicUsize::new(0),
+            buffered: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
             header_limit: AtomicUsize::new(HEAD_TAKEN as usize),
             resets: Mutex::default(),
@@ -212,15 +217,15 @@ impl FlowControl {
         };
         Self {
             shared: Arc::new(shared),
-            began: Instant::now(),
+            started_at: Instant::now(),
             estimator: WindowEstimator::default(),
-            peak: None,
+            peak_window: None,
             is_between_nodes: false,
             queue: None,
             stream_window,
             connection_window: connection_window(stream_window),
-            announcement: Announcement::First,
-            subscribed: false,
+            settings_state: SettingsState::First,
+            is_subscribed: false,
             pings: None,
             keep_alive: keep_alive.map(|keep_alive| (keep_alive, Box::pin(sleep(keep_alive.interval)))),
             next_ping: Instant::now(),
@@ -232,14 +237,14 @@ impl FlowControl {
     ///
     /// # Errors
     ///
-    /// The client does not speak it, or is gone.
+    /// The client does not speak HTTP/2, or is gone.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         stream: S,
         inbound: Inbound,
         budget: &'static Budget,
     ) -> Result<(server::Connection<Tap<S, Metered>, Bytes>, Self), h2::Error> {
-        let mut flow = Self::new(budget, PREFACE, inbound.keep_alive());
-        flow.peak = matches!(inbound, Inbound::Client { .. }).then_some(WINDOW_BASE);
+        let mut flow = Self::new(budget, PREFACE_LEN, inbound.keep_alive());
+        flow.peak_window = matches!(inbound, Inbound::Client { .. }).then_some(WINDOW_BASE);
         flow.is_between_nodes = inbound == Inbound::Peer;
         let stream = Tap::through(stream, Metered(flow.shared.clone()));
         let mut http2 = settings::server(inbound, flow.stream_window).handshake(stream).await?;
@@ -298,7 +303,7 @@ impl FlowControl {
         }
         self.receive_pong(context);
         // A sender that does not acknowledge a smaller window gets no larger one for the connection, either.
-        if self.announcement == Announcement::Acknowledged {
+        if self.settings_state == SettingsState::Acknowledged {
             self.resize(context, http2);
         }
         Poll::Pending
@@ -306,21 +311,21 @@ impl FlowControl {
 
     /// Lets the budget and the connection's streams wake its task.
     fn subscribe_once(&mut self, context: &Context<'_>) {
-        if self.subscribed {
+        if self.is_subscribed {
             return;
         }
-        self.subscribed = true;
+        self.is_subscribed = true;
         self.shared.budget.subscribe(Arc::as_ptr(&self.shared).addr(), context.waker());
         self.shared.task.get_or_init(|| context.waker().clone());
     }
 
-    /// Takes what has arrived since the last poll, and counts the data that waits in the streams that have received some.
+    /// Takes what has arrived since the last poll, and charges the unread data of the receiving streams to the budget.
     fn take_arrivals(&self) -> Arrivals {
         let (arrivals, streams) = lock(&self.shared.reader).meter.take();
         if !streams.is_empty() {
             let inboxes = lock(&self.shared.inboxes);
             for inbox in streams.iter().filter_map(|id| inboxes.get(id)) {
-                lock(inbox).count(&self.shared);
+                lock(inbox).charge_unread(&self.shared);
             }
         }
         arrivals
@@ -339,20 +344,20 @@ impl FlowControl {
 
     /// Records that the other side has acknowledged our settings. The first time, that completes the first round trip.
     fn record_acknowledgement(&mut self) {
-        if self.announcement == Announcement::First {
+        if self.settings_state == SettingsState::First {
             self.estimator.established(self.now());
             if self.is_between_nodes {
                 self.queue = Some(Box::new(QueueSampler::new(self.now())));
             }
         }
-        self.announcement = Announcement::Acknowledged;
+        self.settings_state = SettingsState::Acknowledged;
     }
 
     /// Records the bytes that were written and `received`. Returns whether a ping is due, as a sample for the window or for the
     /// queue's limit.
     fn record_traffic(&mut self, received: u64) -> bool {
-        let began = self.began;
-        let now = || MonotonicTime::at(began.elapsed());
+        let started_at = self.started_at;
+        let now = || MonotonicTime::at(started_at.elapsed());
         let mut queue_needs_sample = false;
         if let Some(queue) = &mut self.queue {
             queue.sent(self.shared.written.swap(0, Relaxed), now);
@@ -382,37 +387,40 @@ impl FlowControl {
         self.queue.as_ref().map_or(u32::MAX, |queue| queue.limit())
     }
 
-    /// The window, unless data beyond the queue's limit may still be on its way.
+    /// The stream window, or `None` while data beyond the queue's limit may still be on its way.
     fn settled_window(&self) -> Option<u32> {
         let limit = self.queue_limit();
         let is_settled = limit == u32::MAX
-            || (self.announcement == Announcement::Acknowledged && self.stream_window <= limit);
+            || (self.settings_state == SettingsState::Acknowledged && self.stream_window <= limit);
         is_settled.then_some(self.stream_window)
     }
 
+    /// Announces a new window for streams if the estimate or a limit has changed, and adjusts the connection's window.
     fn resize(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) {
-        self.peak = self.peak.map(|peak| peak.max(self.estimator.window()));
+        self.peak_window = self.peak_window.map(|peak_window| peak_window.max(self.estimator.window()));
         let limit = self.shared.budget.window_limit().min(self.queue_limit());
-        let window = self.peak.unwrap_or(self.estimator.window()).min(limit);
+        let window = self.peak_window.unwrap_or(self.estimator.window()).min(limit);
         if window != self.stream_window && http2.set_stream_window(window).is_ok() {
             // Data under the former window may be on its way, so a smaller one waits for the real ACK.
             if window > self.stream_window {
                 lock(&self.shared.reader).early_ack.begin();
             }
-            (self.stream_window, self.announcement) = (window, Announcement::Pending);
+            self.stream_window = window;
+            self.settings_state = SettingsState::Pending;
             // h2 sends the settings when it is polled again.
             context.waker().wake_by_ref();
         }
-        let window = self.shared.held.load(Relaxed) + connection_window(self.stream_window) as usize;
-        let window = u32::try_from(window.min(WINDOW_LIMIT)).expect("below 2^31");
+        let window = self.shared.buffered.load(Relaxed) + connection_window(self.stream_window) as usize;
+        let window = u32::try_from(window.min(HTTP2_WINDOW_MAX)).expect("below 2^31");
         if window != self.connection_window {
             self.connection_window = window;
             http2.set_connection_window(window);
         }
     }
 
+    /// Sends a ping, and starts a sample with it.
     fn ping(&mut self) {
-        // Fails while the last one awaits its response.
+        // Fails while the previous ping awaits its response.
         if self.pings.as_mut().is_some_and(|pings| pings.send_ping(Ping::opaque()).is_ok()) {
             let now = self.now();
             let window = self.settled_window();
@@ -423,8 +431,8 @@ impl FlowControl {
         }
     }
 
-    /// Any byte counts as a response, because on a saturated link a ping queues behind other data.
-    fn poll_vanished(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    /// Sends the ping that a [`Pinger`] has requested, if any, and moves the deadline for a response forward.
+    fn send_requested_ping(&mut self) {
         if self.shared.ping_timeout_ms.load(Relaxed) != NO_PING
             && let Some((_, timer)) = &mut self.keep_alive
         {
@@ -437,6 +445,12 @@ impl FlowControl {
             self.ping_deadline = Some(deadline);
             self.ping();
         }
+    }
+
+    /// Sends the pings that are due. Ready once the deadline of a ping has passed. Any byte is accepted as a response, because on
+    /// a saturated link a ping queues behind other data.
+    fn poll_vanished(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.send_requested_ping();
         while let Some((keep_alive, timer)) = &mut self.keep_alive
             && timer.as_mut().poll(context).is_ready()
         {
@@ -452,7 +466,11 @@ impl FlowControl {
                 self.next_ping = now + keep_alive.interval;
                 self.ping_deadline.get_or_insert(now + keep_alive.timeout);
             }
-            timer.as_mut().reset(self.ping_deadline.map_or(self.next_ping, |at| at.min(self.next_ping)));
+            let wake_at = match self.ping_deadline {
+                Some(deadline) => deadline.min(self.next_ping),
+                None => self.next_ping,
+            };
+            timer.as_mut().reset(wake_at);
             if is_due {
                 self.ping();
             }
@@ -461,7 +479,7 @@ impl FlowControl {
     }
 
     fn now(&self) -> MonotonicTime {
-        MonotonicTime::at(self.began.elapsed())
+        MonotonicTime::at(self.started_at.elapsed())
     }
 }
 

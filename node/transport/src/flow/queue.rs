@@ -7,28 +7,36 @@ use crate::{
 use p2p_types::MonotonicTime;
 use std::sync::LazyLock;
 
-static LIMITED: LazyLock<GuardCount> = LazyLock::new(GuardCount::default);
+static LIMITED_CONNECTIONS: LazyLock<GuardCount> = LazyLock::new(GuardCount::default);
 
 /// The number of this process's connections whose windows are limited to fit a slow link.
 pub fn connections_on_slow_links() -> usize {
-    LIMITED.get()
+    LIMITED_CONNECTIONS.get()
 }
 
+/// Pairs each ping with its response, and passes the result to a [`QueueLimit`].
 #[derive(Debug)]
 pub(super) struct QueueSampler {
     limit: QueueLimit,
     /// The data since the last ping or its response.
     received: u64,
-    /// When the ping that is on its way was sent, and under which window.
-    ping: Option<(MonotonicTime, u32)>,
-    /// Counts the connection in [`LIMITED`].
-    counted: Option<CountGuard>,
+    ping: Option<PendingPing>,
+    /// Counts the connection in [`LIMITED_CONNECTIONS`].
+    limited_guard: Option<CountGuard>,
+}
+
+/// A ping that awaits its response.
+#[derive(Debug)]
+struct PendingPing {
+    sent_at: MonotonicTime,
+    /// The window of each stream when the ping was sent.
+    window: u32,
 }
 
 impl QueueSampler {
     /// For a connection that completes its first round trip `now`.
     pub(super) fn new(now: MonotonicTime) -> Self {
-        Self { limit: QueueLimit::new(now.elapsed()), received: 0, ping: None, counted: None }
+        Self { limit: QueueLimit::new(now.elapsed()), received: 0, ping: None, limited_guard: None }
     }
 
     /// The largest window that suits the link; `u32::MAX` if there is no limit.
@@ -42,13 +50,13 @@ impl QueueSampler {
         self.update_count();
     }
 
-    /// Counts the connection in [`LIMITED`] for as long as it has a limit.
+    /// Counts the connection in [`LIMITED_CONNECTIONS`] for as long as it has a limit.
     fn update_count(&mut self) {
         let is_limited = self.limit() < u32::MAX;
         if !is_limited {
-            self.counted = None;
-        } else if self.counted.is_none() {
-            self.counted = Some(LIMITED.guard());
+            self.limited_guard = None;
+        } else if self.limited_guard.is_none() {
+            self.limited_guard = Some(LIMITED_CONNECTIONS.guard());
         }
     }
 
@@ -58,17 +66,19 @@ impl QueueSampler {
         self.limit.needs_sample(self.received)
     }
 
-    /// Starts a sample under `window`. Without one, data of an earlier window may still be on its way, and the ping is no sample.
+    /// Starts a sample under `window`. If that is `None`, data of an earlier window may still be on its way, and the ping is no
+    /// sample.
     pub(super) fn ping_sent(&mut self, now: MonotonicTime, window: Option<u32>) {
         self.received = 0;
-        self.ping = window.map(|window| (now, window));
+        self.ping = window.map(|window| PendingPing { sent_at: now, window });
     }
 
-    /// Completes the sample, if the ping was one. `wanted` is the window that the connection would have without the limit.
+    /// Completes the sample, if the ping has started a sample. `wanted` is the window that the connection would have without the
+    /// limit.
     pub(super) fn pong_received(&mut self, now: MonotonicTime, wanted: u32) {
         let received = std::mem::take(&mut self.received);
-        if let Some((sent, window)) = self.ping.take() {
-            self.limit.record(now, Sample { window, received, took: now.since(sent) }, wanted);
+        if let Some(PendingPing { sent_at, window }) = self.ping.take() {
+            self.limit.record(now, Sample { window, received, took: now.since(sent_at) }, wanted);
             self.update_count();
         }
     }

@@ -23,16 +23,16 @@ pub(super) struct Inbox {
     /// What was taken out of h2, followed by `merged`. Its window is returned only when the reader takes it.
     parts: VecDeque<Bytes>,
     merged: BytesMut,
-    /// h2 knows one waker per stream, which [`Self::count`] replaces.
+    /// The waker of the body's reader. h2 stores one waker per stream, so [`Self::charge_unread`] must poll with this one.
     reader: Waker,
     charge: Charge,
 }
 
 impl Inbox {
-    /// Merges the small frames that have arrived, and counts all unread data against the budget.
-    pub(super) fn count(&mut self, connection: &Shared) {
+    /// Merges the small frames that have arrived, and charges all unread data to the budget.
+    pub(super) fn charge_unread(&mut self, connection: &Shared) {
         let reader = self.reader.clone();
-        // If the reader waits, h2 has woken it for these. An error or the end will be reported again.
+        // If the reader waits, h2 has already woken it for these frames. An error or the end will be reported again.
         while let Poll::Ready(Some(Ok(data))) = self.stream.poll_data(&mut Context::from_waker(&reader)) {
             if !self.merged.is_empty() && self.merged.len() + data.len() > MERGED_BELOW {
                 // A copy has no spare capacity.
@@ -45,13 +45,14 @@ impl Inbox {
             }
         }
         let unread = self.stream.flow_control().used_capacity();
-        self.hold(unread, connection);
+        self.set_buffered(unread, connection);
     }
 
-    /// Sets how many `bytes` this stream holds, in the budget and in the total of its `connection`.
-    fn hold(&mut self, bytes: usize, connection: &Shared) {
+    /// Sets how many `bytes` this stream has buffered, in the budget and in the total of its `connection`.
+    fn set_buffered(&mut self, bytes: usize, connection: &Shared) {
         if bytes != self.charge.bytes() {
-            connection.held.fetch_add(bytes.wrapping_sub(self.charge.bytes()), Relaxed);
+            // If the charge shrinks, the difference wraps around, and adding it subtracts.
+            connection.buffered.fetch_add(bytes.wrapping_sub(self.charge.bytes()), Relaxed);
             self.charge.set(bytes);
         }
     }
@@ -73,38 +74,40 @@ impl Inbox {
         connection: &Shared,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         while let Some(data) = ready!(self.poll_data(context)?) {
-            // Passing empty frames on would make the next node close its connection at the 101st that ends nothing.
+            // Passing empty frames on would make the next node close its connection at the 101st empty frame without END_STREAM.
             if !data.is_empty() {
                 // Fails only if the stream has ended.
                 self.stream.flow_control().release_capacity(data.len()).ok();
-                self.hold(self.charge.bytes().saturating_sub(data.len()), connection);
+                self.set_buffered(self.charge.bytes().saturating_sub(data.len()), connection);
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
         }
-        Poll::Ready(ready!(self.stream.poll_trailers(context)?).map(|trailers| Ok(Frame::trailers(trailers))))
+        let trailers = ready!(self.stream.poll_trailers(context)?);
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 }
 
 /// A stream that the connection's task can reach, even if its reader never polls it.
 #[derive(Debug)]
-struct Registered {
+struct RegisteredInbox {
     inbox: Arc<Mutex<Inbox>>,
     id: u32,
     connection: Arc<Shared>,
 }
 
-impl Drop for Registered {
+impl Drop for RegisteredInbox {
     fn drop(&mut self) {
         lock(&self.connection.inboxes).remove(&self.id);
-        lock(&self.inbox).hold(0, &self.connection);
+        lock(&self.inbox).set_buffered(0, &self.connection);
     }
 }
 
+/// What follows the first frame of a body.
 #[derive(Debug)]
-enum Rest {
+enum Remainder {
     /// Nothing follows but these trailers.
     Ended(Option<HeaderMap>),
-    Open(Registered),
+    Open(RegisteredInbox),
 }
 
 /// The body of a request or response. It yields no empty frames.
@@ -112,14 +115,14 @@ enum Rest {
 pub struct RecvBody {
     /// The data frame that had already arrived when the body was created.
     first: Option<Bytes>,
-    rest: Rest,
+    rest: Remainder,
 }
 
 impl RecvBody {
     pub(super) fn new(mut stream: RecvStream, connection: &Arc<Shared>) -> Self {
         // Most bodies are one frame that has arrived with the headers, and need no bookkeeping.
-        let now = &mut Context::from_waker(Waker::noop());
-        let first = match stream.poll_data(now) {
+        let no_wait = &mut Context::from_waker(Waker::noop());
+        let first = match stream.poll_data(no_wait) {
             Poll::Ready(Some(Ok(data))) if !data.is_empty() => Some(data),
             Poll::Ready(_) | Poll::Pending => None,
         };
@@ -127,8 +130,8 @@ impl RecvBody {
             // Fails only if the stream has ended.
             stream.flow_control().release_capacity(data.len()).ok();
         }
-        if let Poll::Ready(Ok(trailers)) = stream.poll_trailers(now) {
-            return Self { first, rest: Rest::Ended(trailers) };
+        if let Poll::Ready(Ok(trailers)) = stream.poll_trailers(no_wait) {
+            return Self { first, rest: Remainder::Ended(trailers) };
         }
         let id = stream.stream_id().as_u32();
         let mut inbox = Inbox {
@@ -138,12 +141,12 @@ impl RecvBody {
             reader: Waker::noop().clone(),
             charge: connection.budget.charge(0),
         };
-        // Under the lock, so that the connection's task cannot miss data between counting and registering.
+        // Under the lock, so that the connection's task cannot miss data between charging and registering.
         let mut inboxes = lock(&connection.inboxes);
-        inbox.count(connection);
+        inbox.charge_unread(connection);
         let inbox = Arc::new(Mutex::new(inbox));
         inboxes.insert(id, inbox.clone());
-        Self { first, rest: Rest::Open(Registered { inbox, id, connection: connection.clone() }) }
+        Self { first, rest: Remainder::Open(RegisteredInbox { inbox, id, connection: connection.clone() }) }
     }
 }
 
@@ -159,18 +162,18 @@ impl Body for RecvBody {
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         match &mut self.rest {
-            Rest::Ended(trailers) => {
+            Remainder::Ended(trailers) => {
                 Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
             }
-            Rest::Open(open) => lock(&open.inbox).poll_frame(context, &open.connection),
+            Remainder::Open(open) => lock(&open.inbox).poll_frame(context, &open.connection),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         self.first.is_none()
             && match &self.rest {
-                Rest::Ended(trailers) => trailers.is_none(),
-                Rest::Open(open) => {
+                Remainder::Ended(trailers) => trailers.is_none(),
+                Remainder::Open(open) => {
                     let inbox = lock(&open.inbox);
                     inbox.parts.is_empty() && inbox.merged.is_empty() && inbox.stream.is_end_stream()
                 }

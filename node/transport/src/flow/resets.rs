@@ -1,7 +1,7 @@
-//! Streams that a server has reset, and may still count.
+//! Streams that a server has reset, and may still count against its limit of streams.
 //!
-//! ASP.NET Core keeps a stream that it ended before the request for 5 s, and refuses new ones while a connection has twice its
-//! limit of concurrent streams. h2 cannot release it sooner, since it sends nothing on a stream that was reset.
+//! ASP.NET Core keeps a stream that it ended before the request for 5 s, and refuses new streams while a connection has twice its
+//! limit of concurrent streams. h2 cannot release such a stream sooner, since it sends nothing on a stream that was reset.
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ const PERIOD: Duration = Duration::from_secs(7);
 #[derive(Debug, Default)]
 pub(crate) struct RecentResets {
     /// When the current period began; `None` while nothing is counted.
-    since: Option<Instant>,
+    period_start: Option<Instant>,
     current: usize,
     previous: usize,
 }
@@ -21,7 +21,7 @@ pub(crate) struct RecentResets {
 impl RecentResets {
     pub(super) fn add(&mut self, resets: usize) {
         self.expire();
-        self.since.get_or_insert_with(Instant::now);
+        self.period_start.get_or_insert_with(Instant::now);
         self.current += resets;
     }
 
@@ -30,11 +30,13 @@ impl RecentResets {
         self.current + self.previous
     }
 
-    /// Begins a new period for each that has passed, which forgets the resets of the period before the last.
+    /// Starts a new period for each period that has passed. Only the resets of the last two periods are remembered.
     fn expire(&mut self) {
-        while let Some(since) = self.since.filter(|since| since.elapsed() >= PERIOD) {
+        while let Some(period_start) = self.period_start
+            && period_start.elapsed() >= PERIOD
+        {
             self.previous = std::mem::take(&mut self.current);
-            self.since = (self.previous > 0).then_some(since + PERIOD);
+            self.period_start = if self.previous > 0 { Some(period_start + PERIOD) } else { None };
         }
     }
 }

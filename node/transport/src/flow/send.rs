@@ -23,14 +23,14 @@ use std::{
 pub struct BodySender {
     stream: SendStream<Bytes>,
     /// Data that waits for window.
-    waiting: Bytes,
-    /// The size of the frame whose rest is `waiting`. That rest keeps the whole frame alive.
+    unsent: Bytes,
+    /// The size of the frame that `unsent` was cut from. Any part of it keeps the whole frame alive.
     frame_length: usize,
-    /// Counts the held memory against the budget while data waits for window.
-    blocked: Option<Charge>,
+    /// Charges the buffered data to the budget while data waits for window.
+    blocked_charge: Option<Charge>,
     sent: usize,
     /// Whether the stream was ended or reset.
-    complete: bool,
+    is_complete: bool,
     trailers_limit: Option<usize>,
 }
 
@@ -39,11 +39,11 @@ impl BodySender {
     pub fn new(stream: SendStream<Bytes>) -> Self {
         Self {
             stream,
-            waiting: Bytes::new(),
+            unsent: Bytes::new(),
             frame_length: 0,
-            blocked: None,
+            blocked_charge: None,
             sent: 0,
-            complete: false,
+            is_complete: false,
             trailers_limit: None,
         }
     }
@@ -64,29 +64,31 @@ impl BodySender {
         context: &mut Context<'_>,
         body: &mut B,
     ) -> Poll<Result<(), h2::Error>> {
-        while !self.complete {
-            if !self.waiting.is_empty() {
+        while !self.is_complete {
+            if !self.unsent.is_empty() {
                 let length = ready!(self.poll_window(context))?;
-                let part = self.waiting.split_to(length);
-                let ends = self.waiting.is_empty() && body.is_end_stream();
-                self.stream.send_data(part, ends)?;
+                let part = self.unsent.split_to(length);
+                let is_last = self.unsent.is_empty() && body.is_end_stream();
+                self.stream.send_data(part, is_last)?;
                 self.sent += length;
-                self.complete = ends;
+                self.is_complete = is_last;
                 continue;
             }
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
+                // While the body has nothing to send, only a reset by the receiver can end the wait.
                 return self.stream.poll_reset(context).map(|reason| Err(reason?.into()));
             };
-            match frame.transpose().map_err(|_| Reason::INTERNAL_ERROR)?.map(|frame| frame.into_data()) {
+            let frame = frame.transpose().map_err(|_| Reason::INTERNAL_ERROR)?;
+            match frame.map(|frame| frame.into_data()) {
                 Some(Ok(data)) => {
                     self.frame_length = data.len();
-                    self.waiting = data;
+                    self.unsent = data;
                 }
                 // `into_data` hands back a frame that is not data: the trailers.
                 Some(Err(frame)) => self.end(frame.into_trailers().unwrap_or_default())?,
                 None => {
                     self.stream.send_data(Bytes::new(), true)?;
-                    self.complete = true;
+                    self.is_complete = true;
                 }
             }
         }
@@ -95,7 +97,7 @@ impl BodySender {
 
     /// Waits until some of the data can be sent, and returns how much.
     fn poll_window(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
-        let length = self.waiting.len();
+        let length = self.unsent.len();
         // A first frame no larger than the smallest window goes to h2 as it is, which spares small calls the reservation.
         if self.sent == 0 && length <= WINDOW_MIN as usize {
             return Poll::Ready(Ok(length));
@@ -103,11 +105,11 @@ impl BodySender {
         self.stream.reserve_capacity(length);
         loop {
             if let capacity @ 1.. = self.stream.capacity() {
-                self.blocked = None;
+                self.blocked_charge = None;
                 return Poll::Ready(Ok(capacity.min(length)));
             }
             // Charges the frame that waits here, up to `BULK`, but at least the `SEND_BUFFER` that h2 may hold.
-            self.blocked
+            self.blocked_charge
                 .get_or_insert_with(|| Budget::global().charge(self.frame_length.clamp(SEND_BUFFER, BULK)));
             ready!(self.stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
         }
@@ -120,7 +122,7 @@ impl BodySender {
 
     /// Whether data waits for window. The body is not polled meanwhile.
     pub fn is_blocked(&self) -> bool {
-        self.blocked.is_some()
+        self.blocked_charge.is_some()
     }
 
     /// Ends the stream with `trailers`, and drops the data that waits.
@@ -133,20 +135,20 @@ impl BodySender {
             return Err(Reason::CANCEL.into());
         }
         self.stream.send_trailers(trailers)?;
-        self.complete = true;
+        self.is_complete = true;
         Ok(())
     }
 
     /// Resets the stream.
     pub fn reset(&mut self, reason: Reason) {
         self.stream.send_reset(reason);
-        self.complete = true;
+        self.is_complete = true;
     }
 }
 
 impl Drop for BodySender {
     fn drop(&mut self) {
-        if !self.complete {
+        if !self.is_complete {
             self.reset(Reason::CANCEL);
         }
     }

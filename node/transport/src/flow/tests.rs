@@ -171,8 +171,8 @@ async fn a_thousand_stalled_streams_stay_within_the_budget_and_hold_up_no_other(
         let uploads: Vec<_> = (0..1000).map(|_| upload(&client, [megabyte.clone()])).collect();
         sleep(SETTLED).await;
         let stalled: Vec<_> = std::iter::from_fn(|| server.requests.try_recv().ok()).collect();
-        let held = server.budget.held();
-        assert!(stalled.len() == 1000 && (BUDGET / 4..=BUDGET).contains(&held), "{held}");
+        let buffered = server.budget.held();
+        assert!(stalled.len() == 1000 && (BUDGET / 4..=BUDGET).contains(&buffered), "{buffered}");
 
         let _other = upload(&client, [zeros(100_000)]);
         assert_eq!(timeout(SETTLED, length(server.accept().await.0)).await, Ok(100_000));
@@ -222,11 +222,11 @@ async fn a_call_that_is_dropped_while_its_request_waits_for_window_is_reset() {
 async fn a_client_has_vanished_once_it_ignores_a_ping() {
     let (near, far) = link(Duration::ZERO);
     let (server, since) = (Server::start(far, 256 << 20), Instant::now());
-    let KeepAlive { interval, timeout: patience } = Inbound::Client { streams: 1 }.keep_alive().unwrap();
+    let KeepAlive { interval, timeout: ping_timeout } = Inbound::Client { streams: 1 }.keep_alive().unwrap();
     let (_sender, mut client) = h2::client::handshake(near).await.unwrap();
     timeout(interval * 7 / 2, &mut client).await.unwrap_err();
     server.task.await.unwrap();
-    assert_eq!(since.elapsed().as_secs(), (interval * 4 + patience).as_secs());
+    assert_eq!(since.elapsed().as_secs(), (interval * 4 + ping_timeout).as_secs());
 }
 
 #[tokio::test(start_paused = true)]
@@ -322,7 +322,7 @@ fn with_late_acks(inner: DuplexStream, preface: usize) -> DuplexStream {
 async fn a_request_may_overtake_the_ack_of_its_window() {
     let (near, far) = link(FAR);
     let mut server = Server::start(far, 256 << 20);
-    let (client, connection) = h2::client::handshake(with_late_acks(near, PREFACE)).await.unwrap();
+    let (client, connection) = h2::client::handshake(with_late_acks(near, PREFACE_LEN)).await.unwrap();
     tokio::spawn(connection);
     let _stream = upload(&client, [zeros(20 << 20)]);
     assert_eq!(length(server.accept().await.0).await, 20 << 20);

@@ -1,5 +1,5 @@
 //! A server that responds without reading a body, as handlers of Python's `http.server` may, reads it as the next request. The
-//! caller would choose that one's verb and `p2p-principal`, so this module finds bodies that begin with a request line.
+//! caller would choose that request's verb and `p2p-principal`, so this module finds bodies that begin with a request line.
 
 use super::headers::Framing;
 use crate::resumed::Resumed;
@@ -14,14 +14,14 @@ use std::{
 };
 use tonic::{Status, body::Body};
 
-/// Python's `http.server` reads no longer request line.
+/// The longest request line that Python's `http.server` reads, in bytes.
 const LINE_MAX: usize = 64 * 1024;
-/// No server knows a longer verb.
+/// An upper bound for the length of the verbs that servers know.
 const VERB_MAX: usize = 64;
 const VERSION: &[u8] = b"HTTP/";
-const REFUSAL: &str = "the body begins with an HTTP request line, which a server could take for a second request, and that \
-    line came over a second after the head; send it sooner, or with Transfer-Encoding: chunked; if the server discards \
-    the bodies that it does not read, give the service `check_bodies: false` (--no-check-bodies)";
+const LATE_LINE_ERROR: &str = "the body begins with an HTTP request line, which a server could take for a second request, \
+    and that line came over a second after the head; send it sooner, or with Transfer-Encoding: chunked; if the server \
+    discards the bodies that it does not read, give the service `check_bodies: false` (--no-check-bodies)";
 /// How long the head of a request waits for the start of its body. The client may be waiting for a response first.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// The body was cut.
 pub async fn begins_with_request_line(request: &mut Request<Body>) -> Result<bool, Status> {
-    let Some(mut guarded) = Guarded::take(request) else { return Ok(false) };
+    let Some(mut guarded) = GuardedBody::take(request) else { return Ok(false) };
     let start = poll_fn(|context| guarded.poll_start(context));
     let Ok(start) = tokio::time::timeout(VERDICT_TIMEOUT, start).await else {
         *request.body_mut() = Body::new(guarded);
@@ -44,7 +44,7 @@ pub async fn begins_with_request_line(request: &mut Request<Body>) -> Result<boo
 }
 
 /// A body that is withheld while it can still become a request line, and fails if it does.
-pub(super) struct Guarded {
+pub(super) struct GuardedBody {
     body: Body,
     length: u64,
     withheld: BytesMut,
@@ -52,8 +52,8 @@ pub(super) struct Guarded {
     is_released: bool,
 }
 
-impl Guarded {
-    /// Takes the body out of `request`, if that has a valid, positive Content-Length.
+impl GuardedBody {
+    /// Takes the body out of `request`, if the request has a valid, positive Content-Length.
     pub(super) fn take(request: &mut Request<Body>) -> Option<Self> {
         let Ok(Framing::Length(length @ 1..)) = Framing::of_request(request.headers()) else { return None };
         let body = std::mem::take(request.body_mut());
@@ -82,7 +82,7 @@ impl Guarded {
     }
 }
 
-impl HttpBody for Guarded {
+impl HttpBody for GuardedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -95,13 +95,14 @@ impl HttpBody for Guarded {
         }
         let (verdict, bytes) = ready!(self.poll_start(context))?;
         if verdict == BodyCheck::Request {
-            return Poll::Ready(Some(Err(Status::invalid_argument(REFUSAL))));
+            return Poll::Ready(Some(Err(Status::invalid_argument(LATE_LINE_ERROR))));
         }
         self.is_released = true;
         Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
 }
 
+/// Whether a body begins with a request line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BodyCheck {
     Undecided,
@@ -113,7 +114,7 @@ pub(super) enum BodyCheck {
 #[derive(Debug, Default)]
 struct FirstLine {
     length: usize,
-    /// The words that have begun.
+    /// The number of words so far, including the current word.
     words: usize,
     /// The length of the current word; zero between words.
     word_length: usize,
@@ -124,10 +125,15 @@ struct FirstLine {
 impl FirstLine {
     /// Reads the next `bytes` of a body.
     fn read(&mut self, bytes: &[u8], are_last: bool) -> BodyCheck {
+        // The end of the body also ends the line.
         let end = are_last.then_some(b'\n');
-        let mut verdicts = bytes.iter().copied().chain(end).map(|byte| self.next(byte));
-        let otherwise = if are_last { BodyCheck::Harmless } else { BodyCheck::Undecided };
-        verdicts.find(|verdict| *verdict != BodyCheck::Undecided).unwrap_or(otherwise)
+        for byte in bytes.iter().copied().chain(end) {
+            let verdict = self.next(byte);
+            if verdict != BodyCheck::Undecided {
+                return verdict;
+            }
+        }
+        if are_last { BodyCheck::Harmless } else { BodyCheck::Undecided }
     }
 
     /// Reads one byte. At the end of the line, two words are a request if the verb is GET, and three words with any verb.
@@ -135,9 +141,9 @@ impl FirstLine {
         self.length += 1;
         // Python also splits words at the ASCII separators FS, GS, RS and US.
         let is_space = char::from(byte).is_whitespace() || (0x1c..=0x1f).contains(&byte);
-        let fits = if is_space { self.end_word() } else { self.extend_word(byte) };
+        let may_be_request = if is_space { self.end_word() } else { self.extend_word(byte) };
         match (byte, self.words) {
-            _ if !fits || self.length > LINE_MAX + 1 => BodyCheck::Harmless,
+            _ if !may_be_request || self.length > LINE_MAX + 1 => BodyCheck::Harmless,
             (b'\n', 2) if !self.is_other_verb => BodyCheck::Request,
             (b'\n', 3) => BodyCheck::Request,
             (b'\n', 1..) => BodyCheck::Harmless,
@@ -164,13 +170,15 @@ impl FirstLine {
     /// Ends the current word, if any. Returns whether the line can still be a request line: not if the version is too short.
     fn end_word(&mut self) -> bool {
         let length = std::mem::take(&mut self.word_length);
-        self.is_other_verb |= self.words == 1 && (1..b"GET".len()).contains(&length);
-        self.words != 3 || !(1..VERSION.len()).contains(&length)
+        let is_short_verb = self.words == 1 && (1..b"GET".len()).contains(&length);
+        let is_short_version = self.words == 3 && (1..VERSION.len()).contains(&length);
+        self.is_other_verb |= is_short_verb;
+        !is_short_version
     }
 }
 
 /// The verdict on a whole `body` that arrives in pieces of this length.
-pub(super) fn judge(body: &[u8], piece: usize) -> BodyCheck {
+pub(super) fn check_in_pieces(body: &[u8], piece: usize) -> BodyCheck {
     let mut line = FirstLine::default();
     let last = body.len().div_ceil(piece);
     let mut verdicts = body.chunks(piece).zip(1..).map(|(bytes, number)| line.read(bytes, number == last));
@@ -205,7 +213,7 @@ mod tests {
             body in bytes_regex(r"(?-u)[ \n\xa0]{0,2}(GET|GE|GETS|PUT|\{)([ \t\r\n\x1f\x85]{1,2}(/a|HTTP/|HTTP/1\.1|HTT)){0,3}[ \r\n]{0,2}").unwrap(),
             piece in 1..30_usize,
         ) {
-            prop_assert_eq!(judge(&body, piece) == BodyCheck::Request, is_request(&body));
+            prop_assert_eq!(check_in_pieces(&body, piece) == BodyCheck::Request, is_request(&body));
         }
     }
 
@@ -221,7 +229,7 @@ mod tests {
     #[test]
     fn no_more_than_a_line_is_withheld() {
         let line = |length| format!("GET {}", "x".repeat(length - 4));
-        assert_eq!(judge(line(LINE_MAX).as_bytes(), 999), BodyCheck::Request);
+        assert_eq!(check_in_pieces(line(LINE_MAX).as_bytes(), 999), BodyCheck::Request);
         assert_eq!(FirstLine::default().read(line(LINE_MAX + 2).as_bytes(), false), BodyCheck::Harmless);
     }
 
@@ -254,6 +262,6 @@ mod tests {
             Ok(Frame::data(Bytes::from("GET /a\n")))
         }));
         assert!(!begins_with_request_line(&mut request).await.unwrap());
-        assert_eq!(request.frame().await.unwrap().unwrap_err().message(), REFUSAL);
+        assert_eq!(request.frame().await.unwrap().unwrap_err().message(), LATE_LINE_ERROR);
     }
 }

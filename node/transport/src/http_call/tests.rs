@@ -46,7 +46,7 @@ proptest! {
         let mut request = Request::put(&target).body(body(&parts, is_cut)).unwrap();
         *request.headers_mut() = headers.clone();
         let mut request = from_call(to_call("shop", request).unwrap().0).unwrap().0;
-        if let Some(guarded) = smuggling::Guarded::take(&mut request) {
+        if let Some(guarded) = smuggling::GuardedBody::take(&mut request) {
             *request.body_mut() = Body::new(guarded);
         }
         assert_eq!((request.method(), request.uri().to_string(), request.headers()), (&Method::PUT, target, &headers));

@@ -1,4 +1,4 @@
-//! After a 101, the call carries the bytes of both connections as that of a TCP service does.
+//! After a 101, the call carries the bytes of both connections as the call of a TCP service does.
 
 use crate::tcp::{self, Broken, CallerEnd};
 use bytes::Bytes;
@@ -36,13 +36,14 @@ pub struct ClientUpgrade {
 }
 
 impl ClientUpgrade {
-    /// Also returns the body of the call, which has nothing before the 101.
+    /// Returns the body of the call, which yields nothing before the 101, and the caller's end.
     pub(super) fn new(connection: OnUpgrade) -> (Body, Self) {
         let (end, body) = CallerEnd::new();
         (body, Self { connection, end })
     }
 
-    /// Carries the client's connection, once hyper has sent the 101 and given it up. `overdue` is as in [`tcp::call`].
+    /// Carries the client's connection, once hyper has sent the 101 and released the connection. `overdue` is as in
+    /// [`tcp::call`].
     ///
     /// # Errors
     ///

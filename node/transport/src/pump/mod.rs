@@ -11,13 +11,13 @@ use bytes::{Buf as _, Bytes, BytesMut};
 /// An end of the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// It has the client's socket, and sends the request.
+    /// The end that has the client's socket, and sends the request.
     Caller,
-    /// It has the server's socket, and sends the response.
+    /// The end that has the server's socket, and sends the response.
     Provider,
 }
 
-/// What both ends understand. Each includes those before it.
+/// The features that both ends understand. Each mode includes the features of the modes before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
     /// The request closes after its end.
@@ -31,11 +31,11 @@ pub enum Mode {
 /// What an end sends besides data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// Its program sends no more.
+    /// The sender's program has ended its output.
     End,
-    /// It has stopped reading its socket.
+    /// The sender has stopped reading its socket, in order to detach.
     Marker,
-    /// Its half of the call is over. A request cannot tell how, so it counts as clean unless it breaks.
+    /// The sender's half of the call is over. A request has no status, so its close is taken as clean unless the stream breaks.
     Close(Ending),
 }
 
@@ -53,9 +53,9 @@ pub enum Ending {
 /// What an end does next for its half of the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outbound {
-    /// It reads its socket, and sends the data or the end that it finds.
+    /// Read the socket, and send the data or the end of input.
     Read,
-    /// It sends this.
+    /// Send this signal.
     Send(Signal),
     /// Nothing yet.
     Wait,
@@ -64,9 +64,9 @@ pub enum Outbound {
 /// What an end does next with its socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write<'a> {
-    /// It writes these bytes, or some of them.
+    /// Write these bytes, or some of them.
     Data(&'a [u8]),
-    /// It shuts the output down.
+    /// Shut the socket's output down.
     End,
     /// Nothing yet.
     Wait,
@@ -74,7 +74,7 @@ pub enum Write<'a> {
 
 /// How a socket has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum SocketFailure {
     /// A read has failed.
     Read,
     /// A write has failed.
@@ -88,7 +88,7 @@ pub enum Failure {
 pub struct Position {
     /// The bytes so far.
     pub bytes: u64,
-    /// Whether its end has followed them.
+    /// Whether [`Signal::End`] has followed those bytes.
     pub has_ended: bool,
 }
 
@@ -110,9 +110,9 @@ impl Progress {
 
 /// How far a half of the call has come, apart from the data and their end.
 #[derive(Clone, Copy, Debug, Default)]
-struct Half {
+struct HalfState {
     /// Whether its [`Signal::Marker`] has passed.
-    is_marked: bool,
+    has_marker: bool,
     is_closed: bool,
 }
 
@@ -122,15 +122,15 @@ pub struct Pump {
     side: Side,
     mode: Mode,
     progress: Progress,
-    /// The bytes to write next. Only a detaching end receives more meanwhile, which gather in `behind`.
-    front: Bytes,
-    behind: BytesMut,
+    /// The bytes to write next. Only a detaching end receives more meanwhile, which gather in `backlog`.
+    unwritten: Bytes,
+    backlog: BytesMut,
     /// Whether this end has shut its socket's output down.
     is_shut_down: bool,
-    outbound: Half,
-    inbound: Half,
-    is_asked_to_detach: bool,
-    failure: Option<Failure>,
+    outbound: HalfState,
+    inbound: HalfState,
+    is_detach_requested: bool,
+    failure: Option<SocketFailure>,
     /// Whether this end has sent a second end; see [`Mode::Abort`].
     has_aborted: bool,
     /// The call has failed, or the other end has broken the rules.
@@ -150,12 +150,12 @@ impl Pump {
             side,
             mode,
             progress,
-            front: tail,
-            behind: BytesMut::new(),
+            unwritten: tail,
+            backlog: BytesMut::new(),
             is_shut_down: false,
-            outbound: Half::default(),
-            inbound: Half::default(),
-            is_asked_to_detach: false,
+            outbound: HalfState::default(),
+            inbound: HalfState::default(),
+            is_detach_requested: false,
             failure: None,
             has_aborted: false,
             is_broken: false,
@@ -170,29 +170,31 @@ impl Pump {
 
     /// Begins to detach, if the mode allows it.
     pub fn detach(&mut self) {
-        self.is_asked_to_detach |= self.mode == Mode::Resume;
+        self.is_detach_requested |= self.mode == Mode::Resume;
     }
 
     /// Whether this end detaches. It never does after a failure of the socket: Linux reports a reset only once, so the next
     /// reader would see a clean end.
     pub fn is_detaching(&self) -> bool {
-        self.is_asked_to_detach && self.failure.is_none()
+        self.is_detach_requested && self.failure.is_none()
     }
 
-    /// What it sends next.
+    /// What this end sends next. The first rule that matches decides.
     pub fn outbound(&self) -> Outbound {
         let close = |ending| Outbound::Send(Signal::Close(ending));
-        let is_reading = !self.progress.sent.has_ended && !self.outbound.is_marked;
+        let is_reading = !self.progress.sent.has_ended && !self.outbound.has_marker;
         match (self.side, self.failure) {
             _ if self.outbound.is_closed => Outbound::Wait,
             _ if self.is_broken => close(Ending::Reset),
-            (_, Some(Failure::Read)) => close(Ending::Reset),
-            // A program that takes no more may still have sent why.
-            (_, Some(Failure::Write | Failure::Reported)) if is_reading => Outbound::Read,
+            (_, Some(SocketFailure::Read)) => close(Ending::Reset),
+            // A program that no longer reads may still have sent an error message.
+            (_, Some(SocketFailure::Write | SocketFailure::Reported)) if is_reading => Outbound::Read,
             (Side::Caller, Some(_)) if self.must_abort() => Outbound::Send(Signal::End),
             (_, Some(_)) => close(Ending::Reset),
-            _ if self.is_detaching() && !self.outbound.is_marked => Outbound::Send(Signal::Marker),
+            // The socket is healthy from here on.
+            _ if self.is_detaching() && !self.outbound.has_marker => Outbound::Send(Signal::Marker),
             _ if is_reading => Outbound::Read,
+            // Nothing is left to read. The caller closes first, and the provider follows.
             (Side::Caller, None) if self.is_detaching() => close(Ending::Detached),
             (Side::Caller, None) if self.is_shut_down || self.mode == Mode::Plain => close(Ending::Clean),
             (Side::Provider, None) if self.inbound.is_closed && self.is_detaching() => {
@@ -205,15 +207,15 @@ impl Pump {
 
     /// Whether the provider would take the close of the request for a half-close, and let its server go on.
     fn must_abort(&self) -> bool {
-        self.mode >= Mode::Abort && !self.has_aborted && !self.outbound.is_marked && !self.is_shut_down
+        self.mode >= Mode::Abort && !self.has_aborted && !self.outbound.has_marker && !self.is_shut_down
     }
 
-    /// Records that it has read and sent so many bytes.
+    /// Records that this end has read and sent `length` bytes.
     pub fn sent_data(&mut self, length: usize) {
         self.progress.sent.bytes += length as u64;
     }
 
-    /// Records that it has sent `signal`.
+    /// Records that this end has sent `signal`.
     pub fn sent(&mut self, signal: Signal) {
         match signal {
             Signal::End => {
@@ -221,7 +223,7 @@ impl Pump {
                 self.has_aborted = self.progress.sent.has_ended;
                 self.progress.sent.has_ended = true;
             }
-            Signal::Marker => self.outbound.is_marked = true,
+            Signal::Marker => self.outbound.has_marker = true,
             Signal::Close(ending) => {
                 self.outbound.is_closed = true;
                 if self.side == Side::Provider {
@@ -231,43 +233,43 @@ impl Pump {
         }
     }
 
-    /// Whether it takes the next message. Otherwise that waits, which slows the other end down.
+    /// Whether this end takes the next message. Otherwise the message waits, which slows the other end down.
     pub fn is_receiving(&self) -> bool {
         !self.inbound.is_closed && self.can_write() && (self.is_detaching() || self.write() == Write::Wait)
     }
 
     /// Takes data of the other end.
     pub fn receive_data(&mut self, data: Bytes) {
-        if self.progress.received.has_ended || self.inbound.is_marked {
+        if self.progress.received.has_ended || self.inbound.has_marker {
             return self.break_off();
         }
         self.progress.received.bytes += data.len() as u64;
-        if self.front.is_empty() {
-            self.front = data;
+        if self.unwritten.is_empty() {
+            self.unwritten = data;
         } else {
-            self.behind.extend_from_slice(&data);
+            self.backlog.extend_from_slice(&data);
         }
     }
 
-    /// Takes a signal of the other end.
+    /// Takes a signal of the other end. A signal that is not valid in the current state breaks the connection off.
     pub fn receive(&mut self, signal: Signal) {
         let has_ended = self.progress.received.has_ended;
         match (signal, self.side) {
-            (Signal::End, _) if !has_ended && !self.inbound.is_marked => {
+            (Signal::End, _) if !has_ended && !self.inbound.has_marker => {
                 self.progress.received.has_ended = true
             }
-            (Signal::Marker, _) if self.mode == Mode::Resume && !self.inbound.is_marked => {
-                self.inbound.is_marked = true;
+            (Signal::Marker, _) if self.mode == Mode::Resume && !self.inbound.has_marker => {
+                self.inbound.has_marker = true;
                 self.detach();
             }
-            (Signal::Close(Ending::Clean), Side::Provider) if has_ended || self.inbound.is_marked => {
+            (Signal::Close(Ending::Clean), Side::Provider) if has_ended || self.inbound.has_marker => {
                 self.inbound.is_closed = true;
             }
             (Signal::Close(Ending::Clean), Side::Caller) if self.is_shut_down => {
                 self.ending = Some(Ending::Clean)
             }
             (Signal::Close(Ending::Detached), Side::Caller)
-                if self.inbound.is_marked && self.outbound.is_closed && self.is_detaching() =>
+                if self.inbound.has_marker && self.outbound.is_closed && self.is_detaching() =>
             {
                 self.ending = Some(Ending::Detached);
             }
@@ -291,14 +293,14 @@ impl Pump {
             (None, _) => false,
             (Some(_), Side::Provider) => true,
             // A caller goes on until the response ends, so that the rest of the request reaches the server.
-            (Some(failure), Side::Caller) => failure == Failure::Write,
+            (Some(failure), Side::Caller) => failure == SocketFailure::Write,
         };
         self.ending.is_none() && !self.is_broken && !has_failed
     }
 
-    /// What it writes next.
+    /// What this end writes to its socket next.
     pub fn write(&self) -> Write<'_> {
-        match &self.front[..] {
+        match &self.unwritten[..] {
             _ if !self.can_write() => Write::Wait,
             [] if self.progress.received.has_ended && !self.is_shut_down => Write::End,
             [] => Write::Wait,
@@ -306,26 +308,26 @@ impl Pump {
         }
     }
 
-    /// Records that it has written so many bytes.
+    /// Records that this end has written `length` bytes to its socket.
     pub fn wrote(&mut self, length: usize) {
-        self.front.advance(length);
-        if self.front.is_empty() {
-            self.front = std::mem::take(&mut self.behind).freeze();
+        self.unwritten.advance(length);
+        if self.unwritten.is_empty() {
+            self.unwritten = std::mem::take(&mut self.backlog).freeze();
         }
     }
 
-    /// Records that it has shut the output down.
+    /// Records that this end has shut the output down.
     pub fn wrote_end(&mut self) {
         self.is_shut_down = true;
     }
 
     /// Records a failure of its socket. A failed read is never replaced by a later failure, and a caller's failed write gives
     /// the connection up.
-    pub fn fail(&mut self, failure: Failure) {
-        if self.failure != Some(Failure::Read) {
+    pub fn fail(&mut self, failure: SocketFailure) {
+        if self.failure != Some(SocketFailure::Read) {
             self.failure = Some(failure);
         }
-        if self.side == Side::Caller && failure == Failure::Write {
+        if self.side == Side::Caller && failure == SocketFailure::Write {
             self.break_off();
         }
     }
@@ -348,14 +350,14 @@ impl Pump {
         self.progress
     }
 
-    /// The number of bytes that it has received, but not written.
+    /// The length of the tail: the bytes that this end has received, but not written.
     pub fn tail_length(&self) -> usize {
-        self.front.len() + self.behind.len()
+        self.unwritten.len() + self.backlog.len()
     }
 
-    /// Takes those bytes, as a copy that keeps no buffer of the call alive.
+    /// Takes the tail, as a copy that keeps no buffer of the call alive.
     pub fn take_tail(&mut self) -> Bytes {
-        [std::mem::take(&mut self.front), std::mem::take(&mut self.behind).freeze()].concat().into()
+        [std::mem::take(&mut self.unwritten), std::mem::take(&mut self.backlog).freeze()].concat().into()
     }
 }
 

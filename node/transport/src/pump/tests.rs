@@ -5,7 +5,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::collections::VecDeque;
 
 /// The bytes that a socket takes before its program reads, and the messages that a call has in flight.
-const ROOM: usize = 6;
+const CAPACITY: usize = 6;
 
 #[derive(Debug)]
 enum Message {
@@ -14,7 +14,7 @@ enum Message {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Seen {
+enum ObservedEnd {
     End,
     Reset,
 }
@@ -22,8 +22,8 @@ enum Seen {
 /// A program with its socket, which reports a reset once, as Linux does.
 #[derive(Debug, Default)]
 struct Program {
-    says: Vec<u8>,
-    said: usize,
+    output: Vec<u8>,
+    written: usize,
     /// How much of that the pump has read.
     taken: usize,
     has_half_closed: bool,
@@ -32,10 +32,10 @@ struct Program {
     /// What `tcp::Socket` remembers, and a new call does not.
     has_lost_error: bool,
     unread: VecDeque<u8>,
-    heard: Vec<u8>,
+    received: Vec<u8>,
     has_fin: bool,
     is_stalled: bool,
-    seen: Option<Seen>,
+    observed_end: Option<ObservedEnd>,
 }
 
 impl Program {
@@ -44,12 +44,12 @@ impl Program {
             return;
         }
         if rng.random() {
-            self.has_half_closed = self.said == self.says.len();
-            self.said = (self.said + rng.random_range(0..5)).min(self.says.len());
+            self.has_half_closed = self.written == self.output.len();
+            self.written = (self.written + rng.random_range(0..5)).min(self.output.len());
         } else if !self.is_stalled {
-            self.heard.extend(self.unread.drain(..rng.random_range(0..=self.unread.len())));
+            self.received.extend(self.unread.drain(..rng.random_range(0..=self.unread.len())));
             if self.unread.is_empty() && self.has_fin {
-                self.seen.get_or_insert(Seen::End);
+                self.observed_end.get_or_insert(ObservedEnd::End);
             }
         }
     }
@@ -69,15 +69,16 @@ impl End {
         let signal = match pump.outbound() {
             Outbound::Wait => return None,
             Outbound::Send(signal) => signal,
-            Outbound::Read if program.taken < program.said => {
-                let data = &program.says[program.taken..rng.random_range(program.taken + 1..=program.said)];
+            Outbound::Read if program.taken < program.written => {
+                let data =
+                    &program.output[program.taken..rng.random_range(program.taken + 1..=program.written)];
                 program.taken += data.len();
                 pump.sent_data(data.len());
                 return Some(Message::Data(Bytes::copy_from_slice(data)));
             }
             Outbound::Read if program.has_half_closed => Signal::End,
             Outbound::Read if std::mem::take(&mut program.has_unreported_error) || program.has_lost_error => {
-                pump.fail(Failure::Read);
+                pump.fail(SocketFailure::Read);
                 return None;
             }
             // The trap: once its error is consumed, a reset socket reads as if it had ended.
@@ -102,10 +103,10 @@ impl End {
         match pump.write() {
             Write::Data(_) if program.has_crashed => {
                 program.has_lost_error |= std::mem::take(&mut program.has_unreported_error);
-                pump.fail(Failure::Write);
+                pump.fail(SocketFailure::Write);
             }
             Write::Data(data) => {
-                let length = rng.random_range(0..=data.len().min(ROOM - program.unread.len()));
+                let length = rng.random_range(0..=data.len().min(CAPACITY - program.unread.len()));
                 program.unread.extend(&data[..length]);
                 pump.wrote(length);
             }
@@ -113,7 +114,7 @@ impl End {
                 program.has_fin = true;
                 pump.wrote_end();
             }
-            Write::Wait if program.has_unreported_error => pump.fail(Failure::Reported),
+            Write::Wait if program.has_unreported_error => pump.fail(SocketFailure::Reported),
             Write::Wait => {}
         }
     }
@@ -137,8 +138,8 @@ impl World {
     fn new(seed: u64, mode: Mode) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let ends = [Side::Caller, Side::Provider].map(|side| {
-            let says = (0..rng.random_range(0..120)).map(|_| rng.random()).collect();
-            let program = Program { says, ..Program::default() };
+            let output = (0..rng.random_range(0..120)).map(|_| rng.random()).collect();
+            let program = Program { output, ..Program::default() };
             End { pump: Pump::new(side, mode), program, inbox: VecDeque::new() }
         });
         Self { ends, rng, resumed: 0 }
@@ -155,7 +156,7 @@ impl World {
             0 => ends[at].program.step(rng),
             1 => ends[at].receive(),
             2 => ends[at].write(rng),
-            _ if ends[1 - at].inbox.len() < ROOM => {
+            _ if ends[1 - at].inbox.len() < CAPACITY => {
                 let message = ends[at].send(rng);
                 ends[1 - at].inbox.extend(message);
             }
@@ -219,21 +220,25 @@ impl World {
             assert!(pump.ending().is_some(), "it hangs: {pump:?}");
             // A socket that was parked in vain is reset, too. One whose output is complete delivers it first.
             if program.has_fin {
-                program.heard.extend(program.unread.drain(..));
+                program.received.extend(program.unread.drain(..));
             }
-            program.seen.get_or_insert(if program.has_fin { Seen::End } else { Seen::Reset });
+            program.observed_end.get_or_insert(if program.has_fin {
+                ObservedEnd::End
+            } else {
+                ObservedEnd::Reset
+            });
             assert!(pump.ending() != Some(Ending::Clean) || program.has_fin);
         }
     }
 
-    /// Each program has heard all and an end, or a prefix and a reset.
+    /// Each program has received all bytes and an end, or a prefix and a reset.
     fn check(&self, seed: u64) {
         for (end, other) in self.ends.iter().zip(self.ends.iter().rev()) {
-            let Program { heard, seen, has_crashed, .. } = &end.program;
-            assert!(other.program.says.starts_with(heard), "seed {seed}: a wrong byte");
-            let is_whole = *heard == other.program.says && other.program.has_half_closed;
+            let Program { received, observed_end, has_crashed, .. } = &end.program;
+            assert!(other.program.output.starts_with(received), "seed {seed}: a wrong byte");
+            let is_whole = *received == other.program.output && other.program.has_half_closed;
             assert!(
-                *has_crashed || is_whole || *seen == Some(Seen::Reset),
+                *has_crashed || is_whole || *observed_end == Some(ObservedEnd::Reset),
                 "seed {seed}: a part as the whole"
             );
         }

@@ -1,10 +1,10 @@
-//! The caller's end.
+//! The caller's end of a call that carries a TCP connection. It has the client's socket.
 
 use super::{
     Broken, IsConnection, SilentEnd, Socket, early_end,
     parked::{Detachable, ParkId, Parked},
     pump::{Driver, Link},
-    watched,
+    watch_socket,
 };
 use crate::pump::{Mode, Pump, Side};
 use bytes::Bytes;
@@ -17,23 +17,24 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
-/// The caller's end of a call. Nothing is read before a provider has accepted the call, so that it can go to another.
+/// The caller's end of a call. Nothing is read before a provider has accepted the call, so that the call can still go to another
+/// provider.
 #[derive(Debug)]
-pub struct CallerEnd<R = Socket>(Driver<R>);
+pub struct CallerEnd<R = Socket> {
+    driver: Driver<R>,
+}
 
 impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
-    /// Also returns the body of the request, which ends if this is dropped.
+    /// Returns a new end and the body of its request, which ends if the end is dropped.
     pub(crate) fn new() -> (Self, Body) {
         let link = Link::new(Pump::new(Side::Caller, Mode::Plain), None);
-        let end = Self(Driver(link.clone()));
+        let end = Self { driver: Driver { link: link.clone() } };
         let messages = stream::poll_fn(move |context| link.poll_message(context).map(Result::ok));
-        (
-            end,
-            Body::new(StreamBody::new(messages.fuse().map(|message| Ok::<_, Status>(Frame::data(message))))),
-        )
+        let frames = messages.fuse().map(|message| Ok::<_, Status>(Frame::data(message)));
+        (end, Body::new(StreamBody::new(frames)))
     }
 
-    /// Also returns the request for `path`.
+    /// Returns a new end and its request for `path`.
     pub fn open(path: &MethodPath) -> (Self, Request<Body>) {
         let (end, body) = Self::new();
         let mut request = Request::new(body);
@@ -47,8 +48,8 @@ impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
     }
 
     /// Starts to send what `reader` yields, once a provider has accepted the call.
-    fn begin(&self, mode: Mode, reader: R) {
-        self.0.0.change(|state| {
+    fn start_sending(&self, mode: Mode, reader: R) {
+        self.driver.link.change(|state| {
             state.pump = Pump::new(Side::Caller, mode);
             state.reader = Some(reader);
         });
@@ -61,15 +62,15 @@ impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
         response: &mut B,
         overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
     ) -> Result<(), Broken> {
-        self.begin(Mode::Plain, reader);
-        self.0.run(Side::Caller, response, writer, overdue).await.map(drop)
+        self.start_sending(Mode::Plain, reader);
+        self.driver.run(Side::Caller, response, writer, overdue).await.map(drop)
     }
 }
 
 impl CallerEnd {
     /// Begins to send what `socket` reads, to a provider that has accepted the call.
     pub fn attach(&self, socket: &Socket) {
-        self.begin(Mode::Abort, socket.clone());
+        self.start_sending(Mode::Abort, socket.clone());
     }
 
     /// [`Self::attach`] for a socket whose claim the provider has granted.
@@ -78,12 +79,12 @@ impl CallerEnd {
     ///
     /// The socket is broken.
     pub fn resume(&self, parked: Parked) -> std::io::Result<Socket> {
-        parked.resume(Side::Caller, &self.0.0)
+        parked.resume(Side::Caller, &self.driver.link)
     }
 
-    /// What controls this end.
+    /// A handle that can detach this end.
     pub fn detachable(&self) -> Detachable {
-        Detachable::of(&self.0.0)
+        Detachable::of(&self.driver.link)
     }
 
     /// Carries the attached `socket` until both directions have ended, or until the provider has parked its socket under the
@@ -91,7 +92,7 @@ impl CallerEnd {
     ///
     /// # Errors
     ///
-    /// For any other end, also if the client vanishes, or is gone after its end of input.
+    /// The connection has ended in any other way, also if the client vanishes, or is gone after its end of input.
     pub async fn carry<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
         &self,
         socket: &Socket,
@@ -100,14 +101,14 @@ impl CallerEnd {
     ) -> Result<Option<(ParkId, Parked)>, Broken> {
         let id = tokio::select! {
             biased;
-            ended = self.0.run(Side::Caller, response, socket.clone(), overdue) => ended?,
-            never = watched(socket, &self.0.0) => match never {},
+            ended = self.driver.run(Side::Caller, response, socket.clone(), overdue) => ended?,
+            never = watch_socket(socket, &self.driver.link) => match never {},
         };
         let Some(id) = id else {
             socket.end_cleanly();
             return Ok(None);
         };
-        Ok(Some((id, Parked::of(socket, &self.0.0)?)))
+        Ok(Some((id, Parked::of(socket, &self.driver.link)?)))
     }
 }
 
@@ -115,17 +116,17 @@ impl CallerEnd {
 ///
 /// # Errors
 ///
-/// The status with which it was refused.
+/// The status with which the call was refused.
 pub fn check_accepted(headers: &HeaderMap) -> Result<(), Broken> {
     if headers.contains_key(Status::GRPC_STATUS) { Err(early_end(Some(headers))) } else { Ok(()) }
 }
 
 /// The caller's end: `send`s the request for `path`, and carries the bytes of `reader` and `writer` until both directions have
-/// ended. Nothing is read before a provider has accepted the call, so that it can go to another.
+/// ended. Nothing is read before a provider has accepted the call, so that the call can still go to another provider.
 ///
 /// # Errors
 ///
-/// For any other end.
+/// The connection has ended in any other way.
 pub async fn call<B, F>(
     path: &MethodPath,
     ends: (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
@@ -163,7 +164,7 @@ where
         biased;
         // Boxed, so that an open connection does not keep the memory that only its start needs.
         response = Box::pin(send(request)) => response?,
-        // The call may wait in a queue, which its cancellation leaves.
+        // The call may be waiting in a queue. Cancelling it frees its slot there.
         Some(SilentEnd::Reset) = client.silent_end() => return Ok(()),
     };
     check_accepted(response.headers())?;

@@ -1,24 +1,25 @@
-//! Asks the kernel about one TCP socket of this host (see sock_diag(7)).
+//! Queries the kernel about one TCP socket of this host (see sock_diag(7)).
 
 use std::{io, net::SocketAddr};
 
 /// The length of `inet_diag_msg`, and of the header of each attribute behind it.
-const MESSAGE: usize = 72;
-const ATTRIBUTE: usize = 4;
-/// `INET_DIAG_INFO`
-const INFO: u16 = 2;
+const MESSAGE_LEN: usize = 72;
+const ATTRIBUTE_HEADER_LEN: usize = 4;
+/// The attribute that holds `struct tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
 
-/// The `struct tcp_info` of the socket at `local` that is connected to `remote`. `getsockopt` has it only for unsafe code.
+/// The `struct tcp_info` of the socket at `local` that is connected to `remote`. Reading it with `getsockopt` would need unsafe
+/// code.
 pub(super) fn tcp_info(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>> {
-    let message = find(local, remote, 1 << (INFO - 1)).ok()??;
-    let mut attributes = message.get(MESSAGE..)?;
+    let message = find(local, remote, 1 << (INET_DIAG_INFO - 1)).ok()??;
+    let mut attributes = message.get(MESSAGE_LEN..)?;
     loop {
         let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
-        let value = attributes.get(ATTRIBUTE..length)?;
-        if attributes[2..ATTRIBUTE] == INFO.to_ne_bytes() {
+        let value = attributes.get(ATTRIBUTE_HEADER_LEN..length)?;
+        if attributes[2..ATTRIBUTE_HEADER_LEN] == INET_DIAG_INFO.to_ne_bytes() {
             return Some(value.to_vec());
         }
-        attributes = attributes.get(length.next_multiple_of(ATTRIBUTE)..)?;
+        attributes = attributes.get(length.next_multiple_of(ATTRIBUTE_HEADER_LEN)..)?;
     }
 }
 
@@ -35,7 +36,8 @@ fn find(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Opt
     Ok(query(local, remote, extensions)?.filter(|message| message[PORTS] == ports))
 }
 
-/// Fails if the kernel knows no TCP sockets at all, for which it gives the same error as for one that has gone.
+/// Fails if the kernel cannot report TCP sockets at all. It then returns the same error as for a socket that is gone, so this
+/// queries a socket that is known to exist.
 pub(super) fn check_support() -> io::Result<()> {
     let listener = std::net::TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
@@ -53,18 +55,19 @@ fn query(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Op
     use std::{cell::Cell, net::IpAddr, os::fd::OwnedFd};
 
     thread_local! {
-        /// Opening and closing one costs more than a query. After an error it is dropped, with any late response.
+        /// The thread's netlink socket. Opening and closing a socket costs more than a query. After an error it is dropped, with
+        /// any late response.
         static SOCKET: Cell<Option<OwnedFd>> = const { Cell::new(None) };
     }
 
-    const BY_FAMILY: u16 = 20;
-    const REQUEST: u16 = 1;
-    const ERROR: u16 = 2;
-    const TCP: u8 = 6;
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    const NLMSG_ERROR: u16 = 2;
+    const IPPROTO_TCP: u8 = 6;
     /// The length of `nlmsghdr`.
     const HEAD: usize = 16;
 
-    let address = |of: SocketAddr| match of.ip().to_canonical() {
+    let address = |endpoint: SocketAddr| match endpoint.ip().to_canonical() {
         IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
@@ -73,11 +76,11 @@ fn query(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Op
     let request = [
         // nlmsghdr: the length of the whole request, its type and flags, and no sequence number or port.
         &72_u32.to_ne_bytes()[..],
-        &BY_FAMILY.to_ne_bytes(),
-        &REQUEST.to_ne_bytes(),
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
         &[0; 8],
         // inet_diag_req_v2: any state, any interface, no cookie.
-        &[u8::try_from(family.as_raw()).map_err(io::Error::other)?, TCP, extensions, 0],
+        &[u8::try_from(family.as_raw()).map_err(io::Error::other)?, IPPROTO_TCP, extensions, 0],
         &[0xff; 4],
         &ports,
         &address(local),
@@ -94,15 +97,15 @@ fn query(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Op
     let mut response = [0; 1024];
     recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
     SOCKET.set(Some(socket));
-    let word = |at: usize| [response[at], response[at + 1], response[at + 2], response[at + 3]];
-    if response[4..6] == ERROR.to_ne_bytes() {
-        let error = io::Error::from_raw_os_error(i32::from_ne_bytes(word(HEAD)).saturating_neg());
+    let four_bytes_at = |at: usize| [response[at], response[at + 1], response[at + 2], response[at + 3]];
+    if response[4..6] == NLMSG_ERROR.to_ne_bytes() {
+        let error = io::Error::from_raw_os_error(i32::from_ne_bytes(four_bytes_at(HEAD)).saturating_neg());
         return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
     Ok(Some(response[HEAD..].to_vec()))
 }
 
-/// Only Linux can tell.
+/// Only Linux has `sock_diag`.
 #[cfg(not(target_os = "linux"))]
 fn query(_local: SocketAddr, _remote: SocketAddr, _extensions: u8) -> io::Result<Option<Vec<u8>>> {
     Err(io::ErrorKind::Unsupported.into())

@@ -1,4 +1,4 @@
-//! Ends a handshake whose other host has vanished, but not one whose other host is merely busy.
+//! Ends a handshake whose other host has vanished, but not a handshake whose other host is merely busy.
 
 use rustix::net::sockopt;
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-/// Before the first keepalive probe, and between probes. A host that has rebooted responds to one with a reset.
+/// Before the first keepalive probe, and between probes. A host that has rebooted responds to a probe with a reset.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lets the kernel probe the other host of a socket, until it is dropped.

@@ -33,16 +33,17 @@ thread_local! {
     static SPARE: Cell<Option<BytesMut>> = const { Cell::new(None) };
 }
 
-/// What has arrived at `reader`, as one message. An empty one is the end.
+/// What has arrived at `reader`, as one message. An empty message means the end of input.
 pub(super) fn poll_read_message(
     reader: &mut (impl AsyncRead + Unpin),
     context: &mut Context<'_>,
 ) -> Poll<io::Result<Bytes>> {
     // A message may have to wait for a stalled reader, so it shrinks with the windows.
-    let room = (Budget::global().window_limit() as usize / 2).clamp(SEND_BUFFER, MESSAGE_MAX);
-    let spare = SPARE.take().filter(|spare| spare.capacity() == room - SKEW);
-    let mut message = spare.unwrap_or_else(|| skew::buffer(room - SKEW));
+    let size_limit = (Budget::global().window_limit() as usize / 2).clamp(SEND_BUFFER, MESSAGE_MAX);
+    let spare = SPARE.take().filter(|spare| spare.capacity() == size_limit - SKEW);
+    let mut message = spare.unwrap_or_else(|| skew::buffer(size_limit - SKEW));
     message.clear();
+    // A placeholder for the prefix, whose length is filled in after the read.
     message.extend_from_slice(EMPTY);
     let Poll::Ready(read) = poll_read_buf(Pin::new(reader), context, &mut message)? else {
         SPARE.set(Some(message));
@@ -50,7 +51,7 @@ pub(super) fn poll_read_message(
     };
     let length = u32::try_from(read).map_err(io::Error::other)?;
     message[1..PREFIX].copy_from_slice(&length.to_be_bytes());
-    if message.len() >= room / 4 {
+    if message.len() >= size_limit / 4 {
         return Poll::Ready(Ok(message.freeze()));
     }
     // A small message must not keep the whole buffer alive while it waits.
@@ -59,7 +60,7 @@ pub(super) fn poll_read_message(
     Poll::Ready(Ok(copy))
 }
 
-/// The message for `signal`. A close has none.
+/// The message for `signal`. A close has no message, so its [`Ending`] is returned as the error.
 pub(super) fn encode(signal: Signal) -> Result<Bytes, Ending> {
     match signal {
         Signal::End => Ok(Bytes::from_static(EMPTY)),
@@ -75,16 +76,16 @@ pub(super) enum Piece {
     Signal(Signal),
 }
 
-fn compressed() -> Status {
+fn compression_error() -> Status {
     Status::unimplemented("the messages of a TCP service are not compressed")
 }
 
 /// Splits the bytes of a call's body into the payload of its messages, and signals.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
-    /// The prefix of the next message, of which `known` bytes have arrived.
+    /// The prefix of the next message, of which `prefix_filled` bytes have arrived.
     prefix: [u8; PREFIX],
-    known: usize,
+    prefix_filled: usize,
     /// The bytes that are left of the current message.
     rest: usize,
     ended: bool,
@@ -107,7 +108,7 @@ impl Decoder {
                 None => return Ok(None),
                 Some(Piece::Data(bytes)) => return Ok(Some(bytes)),
                 Some(Piece::Signal(Signal::End)) => self.ended = true,
-                Some(Piece::Signal(_)) => return Err(compressed()),
+                Some(Piece::Signal(_)) => return Err(compression_error()),
             }
         }
     }
@@ -115,14 +116,14 @@ impl Decoder {
     /// Takes the next piece from `data`, if it has one.
     pub(super) fn next_piece(&mut self, data: &mut Bytes) -> Result<Option<Piece>, Status> {
         while self.rest == 0 && !data.is_empty() {
-            self.prefix[self.known] = data.get_u8();
-            self.known = (self.known + 1) % PREFIX;
+            self.prefix[self.prefix_filled] = data.get_u8();
+            self.prefix_filled = (self.prefix_filled + 1) % PREFIX;
             match self.prefix {
-                _ if self.known > 0 => {}
+                _ if self.prefix_filled > 0 => {}
                 prefix if prefix == EMPTY => return Ok(Some(Piece::Signal(Signal::End))),
                 prefix if prefix == MARKER => return Ok(Some(Piece::Signal(Signal::Marker))),
                 [0, length @ ..] => self.rest = u32::from_be_bytes(length) as usize,
-                _ => return Err(compressed()),
+                _ => return Err(compression_error()),
             }
         }
         let bytes = data.split_to(self.rest.min(data.len()));
@@ -133,7 +134,8 @@ impl Decoder {
 
 /// The bytes in `pieces`, and whether they end; `None` for an error.
 fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Option<(Vec<u8>, bool)> {
-    let (mut decoder, mut all) = (Decoder::default(), Vec::new());
+    let mut decoder = Decoder::default();
+    let mut all = Vec::new();
     for mut piece in pieces.into_iter().map(Bytes::copy_from_slice) {
         while let Some(bytes) = decoder.next(&mut piece).ok()? {
             all.extend(bytes);
@@ -142,7 +144,7 @@ fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Option<(Vec<u8>, bo
     Some((all, decoder.ended))
 }
 
-/// Reads `bytes` in one piece and in many, which must come to the same. For the fuzz targets.
+/// Reads `bytes` in one piece and in many, which must give the same result. For the fuzz targets.
 pub fn fuzz_decoder(bytes: &[u8]) {
     assert_eq!(decode([bytes]), decode(bytes.chunks(3)));
     super::parked::fuzz_header(bytes);

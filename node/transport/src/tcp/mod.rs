@@ -1,13 +1,13 @@
 //! A TCP connection as one bidirectional call, `NAME/Connect`.
 //!
 //! The provider dials first, and then sends the response's headers. After them, each message in either direction is some bytes of
-//! the connection, and an empty one is the end of that direction. The status is OK once both have ended. Whatever else ends the
-//! call resets both sockets, so that nobody takes a part for the whole.
+//! the connection, and an empty message is the end of that direction. The status is OK once both have ended. Whatever else ends
+//! the call resets both sockets, so that nobody takes a part for the whole.
 //!
-//! If the client's socket fails, the caller ends the request without the empty message, or sends a second one if it has sent that
-//! already. Cancelling the call instead would discard the bytes that the server has yet to read.
+//! If the client's socket fails, the caller ends the request without the empty message, or sends a second empty message if it has
+//! sent the first already. Cancelling the call instead would discard the bytes that the server has yet to read.
 //!
-//! Between two nodes, a call can be detached from its sockets, and a later one resumes them. `crate::pump` has the rules.
+//! Between two nodes, a call can be detached from its sockets, and a later call resumes them. `crate::pump` has the rules.
 //!
 //! | file | contents |
 //! |---|---|
@@ -18,7 +18,7 @@
 //! | `socket` | a socket that is reset unless it ends cleanly |
 //! | `keepalive` `handshake_guard` | detects a vanished host; the same during a handshake |
 //! | `quick_ack` | sends the ACK that a program waits for |
-//! | `diag` | asks the kernel about a socket |
+//! | `diag` | queries the kernel about a socket |
 //! | `owner` | the Unix user at the other end of a loopback connection |
 
 mod caller;
@@ -44,7 +44,7 @@ pub use provider::{resume, serve};
 pub use quick_ack::HttpAck;
 pub use socket::{ClientWatch, SilentEnd, Socket, listen, listen_beside};
 
-use crate::{pump::Failure, status};
+use crate::{pump::SocketFailure, status};
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::BodyExt as _;
@@ -92,7 +92,7 @@ pub fn is_end_by_a_program(code: Code) -> bool {
     [Code::Ok, Code::Aborted, Code::Cancelled].contains(&code)
 }
 
-/// Whether `length` bytes of a call's body have any of its connection, and not only its end.
+/// Whether `length` bytes of a call's body contain payload, and not only the empty message.
 pub fn has_payload(length: usize) -> bool {
     length > messages::PREFIX
 }
@@ -108,9 +108,10 @@ fn reset() -> Status {
 
 /// The error with which `trailers` end a call too early.
 fn early_end(trailers: Option<&http::HeaderMap>) -> Broken {
-    Broken::Call(
-        trailers.and_then(status::read).filter(|status| status.code() != Code::Ok).unwrap_or_else(reset),
-    )
+    match trailers.and_then(status::read) {
+        Some(status) if status.code() != Code::Ok => Broken::Call(status),
+        Some(_) | None => Broken::Call(reset()),
+    }
 }
 
 /// Reads the status that follows the empty message.
@@ -121,21 +122,25 @@ pub(crate) async fn final_status(
     pump::read_trailers(last.as_ref().and_then(Frame::trailers_ref)).map(drop)
 }
 
-/// Tells `link` when `socket` is reset, or its other host has vanished. Never resolves.
-async fn watched(socket: &Socket, link: &Link<Socket>) -> ! {
+/// Notifies `link` when `socket` is reset, or its other host has vanished. Never resolves.
+async fn watch_socket(socket: &Socket, link: &Link<Socket>) -> ! {
     let failed = async {
         socket.failed().await;
-        link.change(|state| state.pump.fail(Failure::Reported));
+        link.change(|state| state.pump.fail(SocketFailure::Reported));
     };
     tokio::join!(socket.watch(), failed).0
 }
 
-/// `body`, of either direction, which tells `count` how many bytes of the connection pass.
+/// Wraps `body`, of either direction, and calls `count` with the payload bytes of each frame.
 pub fn counted(body: Body, count: impl Fn(usize) + Send + 'static) -> Body {
     let mut decoder = Decoder::default();
     Body::new(body.map_frame(move |frame| {
         let mut data = frame.data_ref().cloned().unwrap_or_default();
-        count(std::iter::from_fn(|| decoder.next(&mut data).ok()?).map(|bytes| bytes.len()).sum());
+        let mut length = 0;
+        while let Ok(Some(payload)) = decoder.next(&mut data) {
+            length += payload.len();
+        }
+        count(length);
         frame
     }))
 }

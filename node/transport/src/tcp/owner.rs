@@ -7,7 +7,7 @@ use std::{io, net::SocketAddr};
 ///
 /// # Errors
 ///
-/// The system cannot tell.
+/// The kernel cannot be queried.
 pub fn owner(peer: SocketAddr, local: SocketAddr) -> io::Result<Option<u32>> {
     /// Offsets in `inet_diag_msg`.
     const UID: usize = 64;
@@ -16,8 +16,8 @@ pub fn owner(peer: SocketAddr, local: SocketAddr) -> io::Result<Option<u32>> {
     let Some(message) = super::diag::lookup(peer, local)? else {
         return super::diag::check_support().map(|()| None);
     };
-    let word = |at: usize| Some(u32::from_ne_bytes(*message.get(at..)?.first_chunk()?));
-    let (Some(uid), Some(inode)) = (word(UID), word(INODE)) else { return Ok(None) };
+    let u32_at = |at: usize| Some(u32::from_ne_bytes(*message.get(at..)?.first_chunk()?));
+    let (Some(uid), Some(inode)) = (u32_at(UID), u32_at(INODE)) else { return Ok(None) };
     // A closed socket has no inode. The kernel reports it as root's, at once or after some milliseconds.
     if inode == 0 && uid == 0 {
         return Ok(None);

@@ -1,8 +1,8 @@
-//! A socket between two calls, and the headers with which nodes agree on that.
+//! A socket between two calls, and the headers with which nodes agree on parking and resuming it.
 
 use super::{
     Socket,
-    pump::{Link, State},
+    pump::{EndState, Link},
 };
 use crate::{
     flow::{Budget, Charge},
@@ -48,28 +48,28 @@ impl ParkId {
     }
 
     pub(super) fn add_to(self, trailers: &mut HeaderMap) {
-        trailers.insert(PARKED, secret(&self.to_text()));
+        trailers.insert(PARKED, sensitive_value(&self.to_text()));
     }
 }
 
 /// A header value that is marked as sensitive.
-fn secret(text: &str) -> HeaderValue {
+fn sensitive_value(text: &str) -> HeaderValue {
     let mut value = HeaderValue::from_str(text).expect("digits and spaces are a value");
     value.set_sensitive(true);
     value
 }
 
-/// What an entry node asks of a provider.
+/// What an entry node requests of a provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resume {
     /// A new connection, which either end may detach.
     Offer,
-    /// The socket with this id, for a caller's end that has come so far.
+    /// The socket with this id, and the progress of the caller's end.
     Claim(ParkId, Progress),
 }
 
 impl Resume {
-    /// Removes it from the `headers` of a request.
+    /// Removes the offer or claim from the `headers` of a request.
     pub fn take(headers: &mut HeaderMap) -> Option<Self> {
         Self::parse(headers.remove(RESUME)?.to_str().ok()?)
     }
@@ -78,7 +78,7 @@ impl Resume {
         let position = |bytes: &str, has_ended: &str| {
             Some(Position { bytes: bytes.parse().ok()?, has_ended: has_ended.parse().ok()? })
         };
-        // A claim has five words. A sixth takes all the rest, and makes the text invalid.
+        // A claim has five fields. A sixth takes all the rest, and makes the text invalid.
         match text.splitn(6, ' ').collect::<Vec<&str>>()[..] {
             [OFFER] => Some(Self::Offer),
             [id, sent, has_sent_end, received, has_received_end] => Some(Self::Claim(
@@ -92,14 +92,14 @@ impl Resume {
         }
     }
 
-    /// Adds it to the `headers` of a request.
+    /// Adds the offer or claim to the `headers` of a request.
     pub fn ask(self, headers: &mut HeaderMap) {
         let position = |position: Position| format!("{} {}", position.bytes, position.has_ended);
         let value = match self {
             Self::Offer => HeaderValue::from_static(OFFER),
-            Self::Claim(id, it) => {
-                secret(&[id.to_text(), position(it.sent), position(it.received)].join(" "))
-            }
+            Self::Claim(id, progress) => sensitive_value(
+                &[id.to_text(), position(progress.sent), position(progress.received)].join(" "),
+            ),
         };
         headers.insert(RESUME, value);
     }
@@ -117,14 +117,14 @@ impl Resume {
         headers.insert(RESUME, HeaderValue::from_static(self.consent()));
     }
 
-    /// Whether the `headers` of a response have the provider's consent. A provider that does not know claims would take one for a
-    /// new connection.
+    /// Whether the `headers` of a response have the provider's consent. A provider that does not know claims would take a claim
+    /// for a new connection.
     pub fn is_granted(self, headers: &HeaderMap) -> bool {
         headers.get(RESUME).is_some_and(|value| value == self.consent())
     }
 }
 
-/// Checks that a header which parses is written as one that means the same.
+/// Checks that any header which parses keeps its meaning when it is written and parsed again. For the fuzz targets.
 pub(super) fn fuzz_header(bytes: &[u8]) {
     if let Some(resume) = str::from_utf8(bytes).ok().and_then(Resume::parse) {
         let mut headers = HeaderMap::new();
@@ -183,7 +183,7 @@ impl Parked {
         }))
     }
 
-    /// Makes it the socket of `link`, in this thread's runtime.
+    /// Makes this the socket of `link`, in this thread's runtime.
     pub(super) fn resume(self, side: Side, link: &Link<Socket>) -> io::Result<Socket> {
         let socket = Socket::resumed(self.socket)?;
         link.change(|state| {
@@ -199,7 +199,7 @@ impl Parked {
         self.progress
     }
 
-    /// What it has received, and has yet to write.
+    /// The bytes that were received from the other end, but not yet written to the socket.
     pub fn tail(&self) -> &[u8] {
         &self.tail
     }
@@ -211,40 +211,41 @@ impl AsFd for Parked {
     }
 }
 
-/// Controls one end of a call, without keeping it open. A provider's is an extension of its response.
+/// Controls one end of a call, without keeping it open. A provider's handle is an extension of its response.
 #[derive(Clone, Debug)]
-pub struct Detachable(Weak<Mutex<State<Socket>>>);
+pub struct Detachable(Weak<Mutex<EndState<Socket>>>);
 
 impl Detachable {
     pub(super) fn of(link: &Link<Socket>) -> Self {
         Self(Arc::downgrade(&link.0))
     }
 
-    fn change(&self, change: impl FnOnce(&mut State<Socket>)) {
+    fn change(&self, change: impl FnOnce(&mut EndState<Socket>)) {
         if let Some(state) = self.0.upgrade() {
             Link(state).change(change);
         }
     }
 
-    /// Lets it detach: when the other end does, or when its writes stall while `is_way_leaving` holds.
-    pub fn allow(&self, is_way_leaving: impl Fn() -> bool + Send + 'static) {
+    /// Lets this end detach: when the other end does, or when its writes stall while `is_hop_leaving` returns true.
+    pub fn allow(&self, is_hop_leaving: impl Fn() -> bool + Send + 'static) {
         self.change(|state| {
             state.pump.allow_detaching();
-            state.is_way_leaving = Some(Box::new(is_way_leaving));
+            state.is_hop_leaving = Some(Box::new(is_hop_leaving));
         });
     }
 
-    /// Sets what keeps and names the socket of a provider that has detached. Without an id, the call ends with a reset.
+    /// Sets the function that stores the socket of a provider that has detached, and returns its id. Without an id, the call ends
+    /// with a reset.
     pub fn park_with(&self, park: impl FnOnce(Parked) -> Option<ParkId> + Send + 'static) {
         self.change(|state| state.park = Some(Box::new(park)));
     }
 
-    /// Sets what is called if the connection is reset because the budget has no room for its tail.
+    /// Sets the function that is called if the connection is reset because the budget has no capacity for its tail.
     pub fn on_overflow(&self, report: fn()) {
         self.change(|state| state.on_overflow = Some(report));
     }
 
-    /// Makes it detach now.
+    /// Makes this end detach now.
     pub fn detach(&self) {
         self.change(|state| state.pump.detach());
     }

@@ -1,10 +1,10 @@
-//! The provider's end.
+//! The provider's end of a call that carries a TCP connection. It has the server's socket.
 
 use super::{
     Socket,
     parked::{Detachable, ParkId, Parked},
     pump::{Driver, Link},
-    reset, watched,
+    reset, watch_socket,
 };
 use crate::pump::{Ending, Mode, Pump, Side};
 use futures_util::stream;
@@ -19,13 +19,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
-/// The provider's end: the response to `request`, once it has dialled `socket`. `held` is dropped with the response.
-pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Response<Body> {
+/// The provider's end: the response to `request`, once it has dialled `socket`. `guard` is dropped with the response.
+pub fn serve(socket: Socket, request: Body, guard: impl Send + 'static) -> Response<Body> {
     serve_linked(
         Link::new(Pump::new(Side::Provider, Mode::Abort), Some(socket.clone())),
         socket,
         request,
-        held,
+        guard,
     )
 }
 
@@ -37,34 +37,34 @@ pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Respon
 pub fn resume(
     parked: Parked,
     request: Body,
-    held: impl Send + 'static,
+    guard: impl Send + 'static,
 ) -> io::Result<(Response<Body>, Socket)> {
     let link = Link::new(Pump::new(Side::Provider, Mode::Resume), None);
     let socket = parked.resume(Side::Provider, &link)?;
-    Ok((serve_linked(link, socket.clone(), request, held), socket))
+    Ok((serve_linked(link, socket.clone(), request, guard), socket))
 }
 
-/// The response that carries `socket` over `link`. Its trailers tell whether the connection ended cleanly, was parked, or was
+/// The response that carries `socket` over `link`. Its trailers report whether the connection ended cleanly, was parked, or was
 /// reset.
 fn serve_linked(
     link: Link<Socket>,
     socket: Socket,
     request: Body,
-    held: impl Send + 'static,
+    guard: impl Send + 'static,
 ) -> Response<Body> {
-    let driver = Driver(link.clone());
+    let driver = Driver { link: link.clone() };
     let writer = socket.clone();
     let driving = async move {
         tokio::select! {
             biased;
             () = drive(&driver, request, writer.clone()) => {}
-            never = watched(&writer, &driver.0) => match never {},
+            never = watch_socket(&writer, &driver.link) => match never {},
         }
     };
     let detachable = Detachable::of(&link);
     let body = respond(link, driving, move |link, ending| {
-        // Moves `held` into the closure, which lives as long as the body.
-        let _held = &held;
+        // Moves `guard` into the closure, which lives as long as the body.
+        let _guard = &guard;
         match ending {
             Ending::Clean => {
                 socket.end_cleanly();
@@ -84,7 +84,7 @@ fn serve_linked(
     response
 }
 
-/// Hands the socket of a detached end to whoever keeps it, and returns its id; `None` if it cannot be kept.
+/// Hands the socket of a detached end to the function that stores it, and returns its id; `None` if it cannot be stored.
 fn park(socket: &Socket, link: &Link<Socket>) -> Option<ParkId> {
     let park = link.change(|state| state.park.take())?;
     park(Parked::of(socket, link).ok()?)
@@ -97,7 +97,7 @@ pub(crate) fn serve_stream(
 ) -> Body {
     let (reader, writer) = tokio::io::split(connection);
     let link = Link::new(Pump::new(Side::Provider, Mode::Abort), Some(reader));
-    let driver = Driver(link.clone());
+    let driver = Driver { link: link.clone() };
     respond(link, async move { drive(&driver, request, writer).await }, |_, ending| {
         trailers(if ending == Ending::Clean { Status::ok("") } else { reset() })
     })
@@ -105,7 +105,7 @@ pub(crate) fn serve_stream(
 
 /// Writes the messages of `request` to `writer` until the call ends.
 async fn drive<R>(driver: &Driver<R>, mut request: Body, writer: impl AsyncWrite + Unpin) {
-    // The result is not needed: the response tells how the call has ended.
+    // The result is not needed: the response reports how the call has ended.
     driver.run(Side::Provider, &mut request, writer, |_, _| Poll::Pending).await.ok();
 }
 
@@ -121,10 +121,13 @@ fn respond<R: AsyncRead + Send + Unpin + 'static>(
         if driving.is_none() {
             return Poll::Ready(None);
         }
-        let frame = ready!(link.poll_message(context)).map(Frame::data).unwrap_or_else(|ending| {
-            driving = None;
-            Frame::trailers(close(&link, ending))
-        });
+        let frame = match ready!(link.poll_message(context)) {
+            Ok(message) => Frame::data(message),
+            Err(ending) => {
+                driving = None;
+                Frame::trailers(close(&link, ending))
+            }
+        };
         Poll::Ready(Some(Ok::<_, !>(frame)))
     })))
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     flow::{Budget, Charge},
-    pump::{Ending, Failure, Outbound, Pump, Side, Signal, Write},
+    pump::{Ending, Outbound, Pump, Side, Signal, SocketFailure, Write},
     status,
 };
 use bytes::Bytes;
@@ -32,32 +32,33 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-/// How long the status waits for the request to end, once both directions have. Sent earlier, it costs a stream reset.
+/// How long the status waits for the request to end, once both directions have ended. Sent earlier, it costs a stream reset.
 const REQUEST_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Whenever writes have waited this long in total, the other end's marker may be stuck behind them.
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Keeps a provider's socket, and names it; `None` if it cannot.
+/// Stores a provider's socket, and returns its id; `None` if it cannot be stored.
 pub(super) type Park = Box<dyn FnOnce(Parked) -> Option<ParkId> + Send>;
 
-pub(super) struct State<R> {
+/// The state of one end of a call. `R` reads the end's socket.
+pub(super) struct EndState<R> {
     pub(super) pump: Pump,
     /// `None` until the call is accepted.
     pub(super) reader: Option<R>,
-    /// Counts the tail of a detaching or resumed end.
+    /// Charges the tail of a detaching or resumed end to the budget.
     pub(super) charge: Charge,
     /// Whether a node that carries the call is about to detach it.
-    pub(super) is_way_leaving: Option<Box<dyn Fn() -> bool + Send>>,
+    pub(super) is_hop_leaving: Option<Box<dyn Fn() -> bool + Send>>,
     pub(super) park: Option<Park>,
-    /// Called if the budget has no room for the tail, which resets the connection.
+    /// Called if the budget has no capacity for the tail, which resets the connection.
     pub(super) on_overflow: Option<fn()>,
     /// Wakes the body that this end sends.
-    sender: Waker,
-    driver: Waker,
+    body_waker: Waker,
+    driver_waker: Waker,
 }
 
 /// What the body and the driver of one end share. The lock is never held while the other end is polled, which may be local.
-pub(crate) struct Link<R>(pub(super) Arc<Mutex<State<R>>>);
+pub(crate) struct Link<R>(pub(super) Arc<Mutex<EndState<R>>>);
 
 impl<R> Clone for Link<R> {
     fn clone(&self) -> Self {
@@ -73,33 +74,33 @@ impl<R> std::fmt::Debug for Link<R> {
 
 impl<R> Link<R> {
     pub(super) fn new(pump: Pump, reader: Option<R>) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(EndState {
             pump,
             reader,
             charge: Budget::global().charge(0),
-            is_way_leaving: None,
+            is_hop_leaving: None,
             park: None,
             on_overflow: None,
-            sender: Waker::noop().clone(),
-            driver: Waker::noop().clone(),
+            body_waker: Waker::noop().clone(),
+            driver_waker: Waker::noop().clone(),
         })))
     }
 
     /// Changes the state from outside the body and the driver, and wakes both.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut State<R>) -> T) -> T {
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut EndState<R>) -> T) -> T {
         let mut state = lock(&self.0);
-        state.sender.wake_by_ref();
-        state.driver.wake_by_ref();
+        state.body_waker.wake_by_ref();
+        state.driver_waker.wake_by_ref();
         change(&mut state)
     }
 
-    /// Changes the state as the driver. It wakes the body only if that has something new to do.
-    fn step<T>(&self, step: impl FnOnce(&mut State<R>) -> T) -> T {
+    /// Changes the state as the driver. It wakes the body only if the body has something new to do.
+    fn change_as_driver<T>(&self, change: impl FnOnce(&mut EndState<R>) -> T) -> T {
         let mut state = lock(&self.0);
         let before = state.pump.outbound();
-        let result = step(&mut state);
+        let result = change(&mut state);
         if state.pump.outbound() != before {
-            state.sender.wake_by_ref();
+            state.body_waker.wake_by_ref();
         }
         result
     }
@@ -109,7 +110,7 @@ impl<R: AsyncRead + Unpin> Link<R> {
     /// The next message to send, or how this half of the call closes.
     pub(super) fn poll_message(&self, context: &mut Context<'_>) -> Poll<Result<Bytes, Ending>> {
         let state = &mut *lock(&self.0);
-        state.sender.clone_from(context.waker());
+        state.body_waker.clone_from(context.waker());
         let signal = loop {
             match (state.pump.outbound(), &mut state.reader) {
                 (Outbound::Send(signal), _) => break signal,
@@ -120,23 +121,25 @@ impl<R: AsyncRead + Unpin> Link<R> {
                         state.pump.sent_data(message.len() - PREFIX);
                         return Poll::Ready(Ok(message));
                     }
-                    Err(_) => state.pump.fail(Failure::Read),
+                    Err(_) => state.pump.fail(SocketFailure::Read),
                 },
             }
         };
         state.pump.sent(signal);
-        state.driver.wake_by_ref();
+        state.driver_waker.wake_by_ref();
         Poll::Ready(super::messages::encode(signal))
     }
 }
 
-/// The driver's hold on a [`Link`]. Dropped before the end, it breaks the connection off.
+/// The side of a [`Link`] that writes to the socket. Dropped before the end, it breaks the connection off.
 #[derive(Debug)]
-pub(crate) struct Driver<R>(pub(super) Link<R>);
+pub(crate) struct Driver<R> {
+    pub(super) link: Link<R>,
+}
 
 impl<R> Drop for Driver<R> {
     fn drop(&mut self) {
-        self.0.step(|state| {
+        self.link.change_as_driver(|state| {
             state.pump.break_off();
             // The body may outlive this, and must not keep the socket open.
             state.reader = None;
@@ -145,7 +148,7 @@ impl<R> Drop for Driver<R> {
 }
 
 impl<R> Driver<R> {
-    /// Writes the messages of `body` to `writer` until the call ends. While that waits, `overdue` may end it with trailers.
+    /// Writes the messages of `body` to `writer` until the call ends. While a write waits, `overdue` may end it with trailers.
     /// Returns the id under which the provider has parked its socket, if it has.
     pub(super) async fn run<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
         &self,
@@ -155,24 +158,26 @@ impl<R> Driver<R> {
         mut overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
     ) -> Result<Option<ParkId>, Broken> {
         let mut input = Input { side, data: Bytes::new(), decoder: Decoder::default(), close: None };
-        let mut output = Output { writer, needs_flush: false, error: None, stall: Stall::default() };
-        let mut patience: Option<Pin<Box<Sleep>>> = None;
+        let mut output = Output { writer, needs_flush: false, error: None, stall: StallTimer::default() };
+        let mut close_timer: Option<Pin<Box<Sleep>>> = None;
         let ending = poll_fn(|context| {
             let mut piece: Option<Piece> = None;
             loop {
-                let next = self.0.step(|state| state.advance(piece.take(), &mut output, context));
+                let next =
+                    self.link.change_as_driver(|state| state.advance(piece.take(), &mut output, context));
                 piece = Some(match next {
-                    Next::End(ending) => return Poll::Ready(ending),
-                    Next::Receive => ready!(input.poll_piece(body, context)),
-                    Next::ReceiveClose => match input.poll_piece(body, context) {
+                    DriverAction::End(ending) => return Poll::Ready(ending),
+                    DriverAction::Receive => ready!(input.poll_piece(body, context)),
+                    DriverAction::ReceiveClose => match input.poll_piece(body, context) {
                         Poll::Ready(piece) => piece,
                         Poll::Pending => {
-                            let timer = patience.get_or_insert_with(|| Box::pin(sleep(REQUEST_END_TIMEOUT)));
+                            let timer =
+                                close_timer.get_or_insert_with(|| Box::pin(sleep(REQUEST_END_TIMEOUT)));
                             ready!(timer.as_mut().poll(context));
                             Piece::Signal(Signal::Close(Ending::Clean))
                         }
                     },
-                    Next::Wait => {
+                    DriverAction::Wait => {
                         let trailers = ready!(overdue(body, context));
                         input.close_with(Err(early_end(Some(&trailers))))
                     }
@@ -181,17 +186,17 @@ impl<R> Driver<R> {
         })
         .await;
         match (ending, output.error, input.close) {
-            (Ending::Clean | Ending::Detached, _, close) => Ok(close.and_then(Result::ok).flatten()),
-            (Ending::Reset, Some(error), _) => Err(Broken::Write(error)),
-            (Ending::Reset, None, close) => {
-                Err(close.and_then(Result::err).unwrap_or_else(|| reset().into()))
-            }
+            (Ending::Clean | Ending::Detached, _, Some(Ok(park_id))) => Ok(park_id),
+            (Ending::Clean | Ending::Detached, _, Some(Err(_)) | None) => Ok(None),
+            (Ending::Reset, Some(write_error), _) => Err(Broken::Write(write_error)),
+            (Ending::Reset, None, Some(Err(call_error))) => Err(call_error),
+            (Ending::Reset, None, Some(Ok(_)) | None) => Err(reset().into()),
         }
     }
 }
 
 /// What the driver does once it has written what it can.
-enum Next {
+enum DriverAction {
     /// Takes the next piece of the other end's body.
     Receive,
     /// Waits for the other end's body to close, for at most [`REQUEST_END_TIMEOUT`].
@@ -201,27 +206,28 @@ enum Next {
     End(Ending),
 }
 
-impl<R> State<R> {
-    /// One step of the driver: gives the `received` piece to the pump, writes what the socket takes, and says what to do next.
+impl<R> EndState<R> {
+    /// One step of the driver: gives the `received` piece to the pump, writes what the socket takes, and returns what to do next.
     fn advance(
         &mut self,
         received: Option<Piece>,
         output: &mut Output<impl AsyncWrite + Unpin>,
         context: &mut Context<'_>,
-    ) -> Next {
-        let Self { pump, charge, is_way_leaving, on_overflow, driver, .. } = self;
-        driver.clone_from(context.waker());
+    ) -> DriverAction {
+        let Self { pump, charge, is_hop_leaving, on_overflow, driver_waker, .. } = self;
+        driver_waker.clone_from(context.waker());
         match received {
             Some(Piece::Data(data)) => pump.receive_data(data),
             Some(Piece::Signal(signal)) => pump.receive(signal),
             None => {}
         }
-        // Stalled writes may hide the other end's marker, so this end detaches by itself if the way is leaving.
+        // Stalled writes may hide the other end's marker, so this end detaches by itself if a node that carries the call is about
+        // to detach it.
         if output.poll_write(pump, context).is_ready() {
             output.stall.pause();
-        } else if let Some(is_way_leaving) = is_way_leaving
+        } else if let Some(is_hop_leaving) = is_hop_leaving
             && output.stall.poll(context).is_ready()
-            && is_way_leaving()
+            && is_hop_leaving()
         {
             pump.detach();
         }
@@ -233,10 +239,12 @@ impl<R> State<R> {
             pump.break_off();
         }
         match pump.ending() {
-            Some(ending) => Next::End(ending),
-            None if pump.awaits_only_close() => Next::ReceiveClose,
-            None if pump.is_receiving() && (pump.is_detaching() || !output.needs_flush) => Next::Receive,
-            None => Next::Wait,
+            Some(ending) => DriverAction::End(ending),
+            None if pump.awaits_only_close() => DriverAction::ReceiveClose,
+            None if pump.is_receiving() && (pump.is_detaching() || !output.needs_flush) => {
+                DriverAction::Receive
+            }
+            None => DriverAction::Wait,
         }
     }
 }
@@ -263,21 +271,22 @@ impl Input {
                 Ok(None) => {}
                 Err(status) => break Err(status.into()),
             }
-            match ready!(Pin::new(&mut *body).poll_frame(context))
-                .map(|result| result.map(|frame| frame.into_data()))
-            {
-                Some(Ok(Ok(data))) => self.data = data,
-                Some(Err(status)) => break Err(status.into()),
+            let frame = match ready!(Pin::new(&mut *body).poll_frame(context)).transpose() {
+                Ok(frame) => frame,
+                Err(status) => break Err(status.into()),
+            };
+            match frame.map(|frame| frame.into_data()) {
+                Some(Ok(data)) => self.data = data,
                 // A provider reads a request, whose end has no status.
-                Some(Ok(Err(_))) | None if self.side == Side::Provider => break Ok(None),
-                Some(Ok(Err(frame))) => break read_trailers(frame.trailers_ref()),
+                Some(Err(_)) | None if self.side == Side::Provider => break Ok(None),
+                Some(Err(trailers)) => break read_trailers(trailers.trailers_ref()),
                 None => break Err(early_end(None)),
             }
         };
         Poll::Ready(self.close_with(close))
     }
 
-    /// Records how the body has closed, and returns the signal that tells the pump.
+    /// Records how the body has closed, and returns the matching signal for the pump.
     fn close_with(&mut self, close: Result<Option<ParkId>, Broken>) -> Piece {
         Piece::Signal(Signal::Close(match self.close.insert(close) {
             Ok(None) => Ending::Clean,
@@ -295,18 +304,19 @@ pub(super) fn read_trailers(trailers: Option<&HeaderMap>) -> Result<Option<ParkI
     }
 }
 
+/// Writes the pump's data to the socket.
 struct Output<W> {
     writer: W,
     needs_flush: bool,
     error: Option<io::Error>,
-    stall: Stall,
+    stall: StallTimer,
 }
 
 impl<W: AsyncWrite + Unpin> Output<W> {
-    /// Writes what `pump` has. Ready when nothing is left, or when a write has failed, which the pump is told.
+    /// Writes what `pump` has. Ready when nothing is left, or when a write has failed, which is recorded in the pump.
     fn poll_write(&mut self, pump: &mut Pump, context: &mut Context<'_>) -> Poll<()> {
         if let Err(error) = ready!(self.poll_try_write(pump, context)) {
-            pump.fail(Failure::Write);
+            pump.fail(SocketFailure::Write);
             self.needs_flush = false;
             self.error = Some(error);
         }
@@ -340,15 +350,15 @@ impl<W: AsyncWrite + Unpin> Output<W> {
 
 /// Adds up the time that writes wait.
 #[derive(Default)]
-struct Stall {
+struct StallTimer {
     waited: Duration,
     since: Option<Instant>,
     /// Boxed, because most connections never wait.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Stall {
-    /// Counts from now on. Ready at each [`STALL_TIMEOUT`].
+impl StallTimer {
+    /// Records that a write is waiting. Ready whenever the total reaches [`STALL_TIMEOUT`].
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let due = *self.since.get_or_insert_with(Instant::now) + STALL_TIMEOUT.saturating_sub(self.waited);
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
@@ -358,12 +368,15 @@ impl Stall {
         ready!(timer.as_mut().poll(context));
         self.waited = Duration::ZERO;
         self.since = None;
-        // Sets the timer again.
+        // The next poll sets the timer again.
         context.waker().wake_by_ref();
         Poll::Ready(())
     }
 
+    /// Records that no write is waiting. The total so far remains.
     fn pause(&mut self) {
-        self.waited += self.since.take().map_or(Duration::ZERO, |since| since.elapsed());
+        if let Some(since) = self.since.take() {
+            self.waited += since.elapsed();
+        }
     }
 }

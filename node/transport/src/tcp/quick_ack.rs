@@ -10,7 +10,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-/// How long a response may take to carry the ACK. Sending one after each read would slow quick round trips.
+/// How long a response may take to carry the ACK. Sending an ACK after each read would slow quick round trips.
 const ACK_DELAY: Duration = Duration::from_millis(2);
 /// A message with more headers is acknowledged like an incomplete one.
 const HEADERS_MAX: usize = 64;
@@ -28,12 +28,12 @@ fn acknowledge(stream: &TcpStream) {
 #[derive(Debug, Default)]
 pub(super) struct TimedAck {
     is_due: bool,
-    /// Reads do not move it, so a busy connection sets one timer for many.
+    /// Reads do not restart the timer, so a busy connection sets one timer for many.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl TimedAck {
-    /// Follows a read of `stream`. A completed read makes an ACK due; one that would block runs the timer that sends it.
+    /// Follows a read of `stream`. A completed read makes an ACK due; a read that would block runs the timer that sends it.
     pub(super) fn after_read(&mut self, stream: &TcpStream, would_block: bool, context: &mut Context<'_>) {
         if !would_block {
             self.is_due = true;
@@ -53,7 +53,7 @@ impl TimedAck {
     }
 }
 
-/// Acknowledges the parts of HTTP/1 messages. One that arrives whole, as most do, costs no system call.
+/// Acknowledges the parts of HTTP/1 messages. A message that arrives whole, as most do, costs no system call.
 #[derive(Debug, Default)]
 pub struct HttpAck {
     is_due: bool,
@@ -75,16 +75,17 @@ impl HttpAck {
     }
 }
 
-/// Whether `bytes` are exactly one HTTP/1 message. hyper knows this, too, but does not tell its socket.
+/// Whether `bytes` are exactly one HTTP/1 message. hyper knows this, too, but does not pass it on to the socket.
 pub(crate) fn is_whole_message(bytes: &[u8]) -> bool {
-    let mut room = [MaybeUninit::<Header<'_>>::uninit(); HEADERS_MAX];
+    let mut header_slots = [MaybeUninit::<Header<'_>>::uninit(); HEADERS_MAX];
     let (parsed, headers, implies_no_body) = if bytes.starts_with(b"HTTP/") {
         let mut head = Response::new(&mut []);
-        let parsed = ParserConfig::default().parse_response_with_uninit_headers(&mut head, bytes, &mut room);
+        let parsed =
+            ParserConfig::default().parse_response_with_uninit_headers(&mut head, bytes, &mut header_slots);
         (parsed, head.headers, matches!(head.code, Some(204 | 304)))
     } else {
         let mut head = Request::new(&mut []);
-        (head.parse_with_uninit_headers(bytes, &mut room), head.headers, true)
+        (head.parse_with_uninit_headers(bytes, &mut header_slots), head.headers, true)
     };
     let Ok(Status::Complete(head_length)) = parsed else { return false };
     let header = |name: &str| headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_start_of_a_message_counts_as_whole() {
+    fn no_prefix_of_a_message_is_whole() {
         for message in [
             "GET / HTTP/1.1\r\nHost: a\r\n\r\n",
             "PUT / HTTP/1.0\r\nContent-Length: 5\r\n\r\n\r\n\r\na",

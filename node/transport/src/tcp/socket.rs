@@ -73,11 +73,12 @@ struct Shared {
     reader: std::sync::Mutex<(OwnedReadHalf, TimedAck)>,
     /// `None` only while the socket is dropped.
     writer: Option<OwnedWriteHalf>,
-    /// The system reports a reset or a timeout once. If the writer gets it, the reader would see a clean end.
+    /// Whether a write or a peek has got a reset or a timeout. The kernel reports that only once, so without this flag the reader
+    /// would see a clean end.
     was_reset: AtomicBool,
-    /// The output is complete, but the connection has not ended cleanly.
+    /// Whether the output is complete, but the connection has not ended cleanly.
     is_half_closed: AtomicBool,
-    /// Set by the first read: its time, if it found the end of input while the output was open.
+    /// Set by the first read: to its time if it found the end of input while the output was open, and otherwise to `None`.
     hung_up_at: OnceLock<Option<Instant>>,
 }
 
@@ -88,7 +89,7 @@ impl Drop for Shared {
         if *self.is_half_closed.get_mut() && !keepalive::is_acknowledged(writer.as_ref()) {
             set_socket_linger(writer.as_ref(), None).ok();
         }
-        // Dropping it would send a FIN before the reset.
+        // Dropping the write half would send a FIN before the reset.
         writer.forget();
     }
 }
@@ -98,7 +99,7 @@ impl Socket {
     ///
     /// # Errors
     ///
-    /// It is broken already.
+    /// The socket is broken already.
     pub fn new(stream: TcpStream) -> io::Result<Self> {
         stream.set_nodelay(true).ok();
         // With a linger time of zero, closing the socket resets the connection.
@@ -114,7 +115,7 @@ impl Socket {
         })))
     }
 
-    /// Takes over a parked socket. Its other side has not hung up at once, whatever it does now.
+    /// Takes over a parked socket. It is not a new connection, so [`Self::hung_up_at`] stays `None`.
     pub(super) fn resumed(parked: OwnedFd) -> io::Result<Self> {
         let socket = Self::new(TcpStream::from_std(parked.into())?)?;
         socket.0.hung_up_at.get_or_init(|| None);
@@ -126,7 +127,7 @@ impl Socket {
         self.stream().as_fd().try_clone_to_owned()
     }
 
-    /// Lets what was written arrive after it is dropped.
+    /// Makes the drop of this socket a graceful close, which still delivers what was written.
     pub(crate) fn end_cleanly(&self) {
         self.0.is_half_closed.store(false, Ordering::Relaxed);
         set_socket_linger(self.stream(), None).ok();
@@ -217,7 +218,7 @@ impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream().poll_write_ready(context))?;
-            // No read may come between an error and the flag.
+            // The reader's lock keeps any read from coming between a failed write and the setting of `was_reset`.
             let (_, ack) = &mut *p2p_types::lock(&self.0.reader);
             match self.stream().try_write(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

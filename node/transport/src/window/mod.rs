@@ -1,8 +1,8 @@
 //! Flow control: how large the windows of a connection should be.
 //!
-//! A window caps throughput at one window per round trip, and is also what a stalled reader makes us hold. So each connection
-//! grows its window toward the link's bandwidth-delay product ([`WindowEstimator`]), and all of them stay below a limit that
-//! falls as the node's memory budget fills ([`window_limit`]). Between nodes, a window also shrinks to fit a slow link
+//! A window caps throughput at one window per round trip, and is also how much we must buffer for a stalled reader. So each
+//! connection grows its window toward the link's bandwidth-delay product ([`WindowEstimator`]), and all of them stay below a
+//! limit that falls as the node's memory budget fills ([`window_limit`]). Between nodes, a window also shrinks to fit a slow link
 //! ([`QueueLimit`]).
 
 mod queue;
@@ -22,11 +22,11 @@ pub const WINDOW_MIN: u32 = 4 << 10;
 const WINDOW_LONG_LINK: u32 = 4 << 20;
 /// From this round trip on, [`WINDOW_BASE`] would not fill half a gigabit link.
 const LONG_LINK: Duration = Duration::from_millis(4);
-/// How long the shortest round trip counts, as in BBR. Routes change.
+/// How long the shortest round trip stays valid, as in BBR. Routes change.
 const ROUND_TRIP_EXPIRY: Duration = Duration::from_secs(10);
 /// The data that must arrive between two samples. gRPC servers close a connection that pings without it.
 const SAMPLE_AFTER: u64 = 32 << 10;
-/// Pause after a sample that did not grow the window. It doubles up to [`DELAY_MAX`].
+/// Delay after a sample that did not grow the window. It doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_millis(10);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -35,31 +35,31 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 pub struct WindowEstimator {
     window: u32,
     /// Whether the window rests only on one long round trip, which may as well be due to a busy host.
-    guessed: bool,
+    is_guess: bool,
     /// The shortest recent round trip. Longer ones include time in queues.
     round_trip: Option<RoundTrip>,
     /// The data since the last ping or its response.
     received: u64,
     ping_sent: Option<MonotonicTime>,
-    pause: Duration,
+    sample_delay: Duration,
     next_sample: MonotonicTime,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct RoundTrip {
     took: Duration,
-    measured: MonotonicTime,
+    measured_at: MonotonicTime,
 }
 
 impl Default for WindowEstimator {
     fn default() -> Self {
         Self {
             window: WINDOW_BASE,
-            guessed: false,
+            is_guess: false,
             round_trip: None,
             received: 0,
             ping_sent: None,
-            pause: DELAY_MIN,
+            sample_delay: DELAY_MIN,
             next_sample: MonotonicTime::at(Duration::ZERO),
         }
     }
@@ -73,10 +73,10 @@ impl WindowEstimator {
 
     /// Records that the connection, which began at the zero of its clock, has completed its first round trip.
     pub fn established(&mut self, now: MonotonicTime) {
-        self.round_trip = Some(RoundTrip { took: now.elapsed(), measured: now });
+        self.round_trip = Some(RoundTrip { took: now.elapsed(), measured_at: now });
         if now.elapsed() >= LONG_LINK {
             self.window = WINDOW_LONG_LINK;
-            self.guessed = true;
+            self.is_guess = true;
         }
     }
 
@@ -112,12 +112,12 @@ impl WindowEstimator {
         let wanted = window_for(received, took, shortest);
         if wanted > self.window {
             self.window = wanted;
-            self.guessed = false;
-            self.pause = DELAY_MIN;
+            self.is_guess = false;
+            self.sample_delay = DELAY_MIN;
             self.next_sample = now;
         } else {
-            self.next_sample = now + self.pause;
-            self.pause = DELAY_MAX.min(2 * self.pause);
+            self.next_sample = now + self.sample_delay;
+            self.sample_delay = DELAY_MAX.min(2 * self.sample_delay);
         }
     }
 
@@ -125,25 +125,25 @@ impl WindowEstimator {
     fn update_shortest_round_trip(&mut self, now: MonotonicTime, took: Duration) -> Duration {
         if let Some(shortest) = self.round_trip
             && shortest.took < took
-            && now.since(shortest.measured) < ROUND_TRIP_EXPIRY
+            && now.since(shortest.measured_at) < ROUND_TRIP_EXPIRY
         {
             return shortest.took;
         }
-        self.round_trip = Some(RoundTrip { took, measured: now });
+        self.round_trip = Some(RoundTrip { took, measured_at: now });
         took
     }
 
-    /// A short round trip refutes the guess that the link is long, and a long one under load suggests it.
+    /// A short round trip refutes the guess that the link is long, and a long round trip under load supports it.
     fn update_guess(&mut self, took: Duration, received: u64) {
         let is_long = took >= LONG_LINK;
         let is_loaded = received >= u64::from(self.window / 4);
-        if self.guessed && !is_long {
+        if self.is_guess && !is_long {
             self.window = WINDOW_BASE;
-            self.guessed = false;
+            self.is_guess = false;
         } else if is_long && is_loaded && self.window < WINDOW_LONG_LINK {
             // The route may have become longer, which the shortest round trip shows only when it expires.
             self.window = WINDOW_LONG_LINK;
-            self.guessed = true;
+            self.is_guess = true;
         }
     }
 }
@@ -157,19 +157,19 @@ fn window_for(received: u64, took: Duration, shortest_round_trip: Duration) -> u
     u32::try_from(wanted).unwrap_or(WINDOW_MAX).next_power_of_two()
 }
 
-/// The largest window that any stream may have while `held` bytes of the `budget` are in use. Always a power of two.
+/// The largest window that any stream may have while `buffered` bytes of the `budget` are in use. Always a power of two.
 ///
 /// Grown windows share the first half of the budget. In the second, a stream gets a 512th of what is left, so that thousands
 /// of them fit.
-pub fn window_limit(budget: usize, held: usize) -> u32 {
-    let free = budget.saturating_sub(held);
-    let grown = free.saturating_sub(budget / 2) / 3;
-    let plain = (free / 512).min(WINDOW_BASE as usize);
-    1 << grown.max(plain).clamp(WINDOW_MIN as usize, WINDOW_MAX as usize).ilog2()
+pub fn window_limit(budget: usize, buffered: usize) -> u32 {
+    let free = budget.saturating_sub(buffered);
+    let grown_limit = free.saturating_sub(budget / 2) / 3;
+    let base_limit = (free / 512).min(WINDOW_BASE as usize);
+    1 << grown_limit.max(base_limit).clamp(WINDOW_MIN as usize, WINDOW_MAX as usize).ilog2()
 }
 
-/// How much a connection whose streams have this `window` may have on its way. What stalled streams hold comes on top, so that
-/// they hold up no other.
+/// How much a connection whose streams have this `window` may have on its way. The buffered data of stalled streams comes on top,
+/// so that they block no other stream.
 pub fn connection_window(window: u32) -> u32 {
     (16 * window).clamp(WINDOW_BASE, WINDOW_LONG_LINK).max(2 * window)
 }
@@ -221,16 +221,20 @@ mod tests {
 
         #[test]
         fn stalled_streams_stay_within_the_budget(megabytes in 64..2048_usize, streams in 1..1200_usize) {
-            let (budget, mut held) = (megabytes << 20, 0);
+            let (budget, mut buffered) = (megabytes << 20, 0);
             for _ in 0..streams {
-                held += window_limit(budget, held) as usize;
+                buffered += window_limit(budget, buffered) as usize;
             }
-            prop_assert!(held <= budget, "{held}");
+            prop_assert!(buffered <= budget, "{buffered}");
         }
 
         #[test]
-        fn the_limit_only_falls_as_the_budget_fills(budget in 0..1_usize << 32, held in 0..1_usize << 32, more in 0..1_usize << 24) {
-            prop_assert!(window_limit(budget, held + more) <= window_limit(budget, held));
+        fn the_limit_only_falls_as_the_budget_fills(
+            budget in 0..1_usize << 32,
+            buffered in 0..1_usize << 32,
+            more in 0..1_usize << 24,
+        ) {
+            prop_assert!(window_limit(budget, buffered + more) <= window_limit(budget, buffered));
         }
     }
 

@@ -1,7 +1,8 @@
-//! A queue is not a long link. On a slow one, a large window only makes a download stand before all other streams.
+//! Limits the window on a slow link, where a large window only lets a download queue up ahead of all other streams.
 //!
-//! The two look alike while the link is full. So once pings stay slow, the window falls to almost nothing for one of them, as in
-//! BBR's ProbeRTT. That gives the unloaded round trip, and the window then follows the rate times that.
+//! While a link is full, a long queue and a long distance look alike: both make pings slow. So once pings stay slow, the window
+//! falls to almost nothing for one ping, as in BBR's ProbeRTT. That gives the unloaded round trip, and the window then follows
+//! the rate times that.
 //!
 //! Pings and window updates also wait behind what we send ourselves, which no smaller window cures. So nothing is limited while
 //! we send in bulk, and a slow ping never shrinks a window without a probe.
@@ -15,21 +16,21 @@ const LIMIT_MIN: u32 = 16 << 10;
 /// A shorter delay is always acceptable. Busy hosts cause as much.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// How long pings must be slow before the window is limited, so that a burst passes at full speed.
-const STANDING: Duration = Duration::from_secs(1);
+const SLOW_PERIOD_MIN: Duration = Duration::from_secs(1);
 /// A connection sends in bulk if it writes this many bytes within [`BULK_PERIOD`], which is half a megabit a second.
 const BULK_BYTES: u64 = 16 << 10;
 const BULK_PERIOD: Duration = Duration::from_millis(250);
 /// The samples that bulk spoils: the ping that is on its way, and the next, which waits behind it.
-const SPOILED: u8 = 2;
+const SAMPLES_SPOILED_BY_BULK: u8 = 2;
 
-/// A ping whose sender already knew the window.
+/// The measurement of one ping, sent after the other side had acknowledged the window.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     /// The window of each stream.
     pub window: u32,
     /// The data that arrived before the response.
     pub received: u64,
-    /// How long that took.
+    /// The time until the response.
     pub took: Duration,
 }
 
@@ -44,46 +45,54 @@ impl Sample {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum LimitState {
     /// No limit applies. The value is how long pings have been slow.
     Unlimited(Duration),
     /// The window is [`LIMIT_MIN`] until a ping has measured the unloaded round trip. The value is the last sample under load.
     Probing(Sample),
-    /// The limit is `window`, and the last probe ended at `probed`.
-    Limited { window: u32, probed: MonotonicTime },
+    /// The limit is `window`, and the last probe ended at `probed_at`.
+    Limited { window: u32, probed_at: MonotonicTime },
 }
 
 /// Limits the window of a connection between nodes to what its link carries without a long queue.
 #[derive(Debug)]
 pub struct QueueLimit {
-    state: State,
-    /// The round trip without a queue: the shortest since the last probe, including that.
-    unloaded: Duration,
-    /// The bytes that were written since `marked`.
+    state: LimitState,
+    /// The round trip without a queue: the shortest since the last probe began.
+    unloaded_round_trip: Duration,
+    /// The bytes that were written since `last_bulk_at`.
     sent: u64,
     /// When `sent` last reached [`BULK_BYTES`].
-    marked: Option<MonotonicTime>,
+    last_bulk_at: Option<MonotonicTime>,
     /// How many of the next samples are discarded.
-    spoiled: u8,
+    samples_to_skip: u8,
 }
 
 impl QueueLimit {
-    /// For a connection whose first round trip took `unloaded`.
-    pub fn new(unloaded: Duration) -> Self {
-        Self { state: State::Unlimited(Duration::ZERO), unloaded, sent: 0, marked: None, spoiled: 0 }
+    /// For a connection whose first round trip took `unloaded_round_trip`.
+    pub fn new(unloaded_round_trip: Duration) -> Self {
+        Self {
+            state: LimitState::Unlimited(Duration::ZERO),
+            unloaded_round_trip,
+            sent: 0,
+            last_bulk_at: None,
+            samples_to_skip: 0,
+        }
     }
 
-    /// Records that we have written `bytes`, and lifts the limit if that is bulk. `now` is read only if it may be.
+    /// Records that we have written `bytes`, and lifts the limit if that is bulk. `now` is read only once enough bytes have added
+    /// up.
     pub fn sent(&mut self, bytes: u64, now: impl FnOnce() -> MonotonicTime) {
         self.sent += bytes;
         if self.sent < BULK_BYTES {
             return;
         }
         let now = now();
-        let is_soon = self.marked.replace(now).is_some_and(|marked| now.since(marked) < BULK_PERIOD);
+        let previous = self.last_bulk_at.replace(now);
+        let is_soon = previous.is_some_and(|previous| now.since(previous) < BULK_PERIOD);
         if is_soon || self.sent >= 2 * BULK_BYTES {
-            self.state = State::Unlimited(Duration::ZERO);
-            self.spoiled = SPOILED;
+            self.state = LimitState::Unlimited(Duration::ZERO);
+            self.samples_to_skip = SAMPLES_SPOILED_BY_BULK;
         }
         self.sent = 0;
     }
@@ -91,54 +100,59 @@ impl QueueLimit {
     /// The largest window that a stream may have.
     pub fn window(&self) -> u32 {
         match self.state {
-            State::Unlimited(_) => u32::MAX,
-            State::Probing(_) => LIMIT_MIN,
-            State::Limited { window, .. } => window,
+            LimitState::Unlimited(_) => u32::MAX,
+            LimitState::Probing(_) => LIMIT_MIN,
+            LimitState::Limited { window, .. } => window,
         }
     }
 
     /// Whether a ping is due, after this much data since the last.
     pub fn needs_sample(&self, received: u64) -> bool {
         match self.state {
-            State::Unlimited(_) => false,
-            State::Probing(_) => true,
-            State::Limited { .. } => received >= u64::from(LIMIT_MIN / 2),
+            LimitState::Unlimited(_) => false,
+            LimitState::Probing(_) => true,
+            LimitState::Limited { .. } => received >= u64::from(LIMIT_MIN / 2),
         }
     }
 
-    /// Records a sample. The connection would have the window `wanted` without this limit.
+    /// Records a sample. `wanted` is the window that the connection would have without this limit.
     pub fn record(&mut self, now: MonotonicTime, sample: Sample, wanted: u32) {
-        if self.spoiled > 0 {
-            self.spoiled -= 1;
+        if self.samples_to_skip > 0 {
+            self.samples_to_skip -= 1;
             return;
         }
-        let is_probe = matches!(self.state, State::Probing(_));
-        self.unloaded = if is_probe { sample.took } else { self.unloaded.min(sample.took) };
+        let is_probe = matches!(self.state, LimitState::Probing(_));
+        self.unloaded_round_trip =
+            if is_probe { sample.took } else { self.unloaded_round_trip.min(sample.took) };
         // A receiver returns window in steps, so less would not fill the link.
-        let delay = DELAY_MIN.max(3 * self.unloaded);
+        let delay = DELAY_MIN.max(3 * self.unloaded_round_trip);
         let fitting = sample.window_for(delay);
         // Unless much data has arrived meanwhile, the window does not explain the time of the ping.
         let is_loaded = sample.received >= u64::from(sample.window.min(WINDOW_BASE) / 4);
         let is_slow = is_loaded && sample.took > delay + delay / 4;
         self.state = match self.state {
-            State::Unlimited(_) if !is_slow => State::Unlimited(Duration::ZERO),
-            State::Unlimited(slow) if slow + sample.took < STANDING => State::Unlimited(slow + sample.took),
-            State::Unlimited(_) => State::Probing(sample),
-            State::Probing(loaded) => State::Limited { window: loaded.window_for(delay), probed: now },
-            // The link carries more than any window that is wanted.
-            State::Limited { .. } if fitting >= wanted.max(WINDOW_LONG_LINK) => {
-                State::Unlimited(Duration::ZERO)
+            LimitState::Unlimited(_) if !is_slow => LimitState::Unlimited(Duration::ZERO),
+            LimitState::Unlimited(slow) if slow + sample.took < SLOW_PERIOD_MIN => {
+                LimitState::Unlimited(slow + sample.took)
             }
-            State::Limited { probed, .. }
-                if is_slow || (is_loaded && now.since(probed) >= ROUND_TRIP_EXPIRY) =>
+            LimitState::Unlimited(_) => LimitState::Probing(sample),
+            LimitState::Probing(loaded) => {
+                LimitState::Limited { window: loaded.window_for(delay), probed_at: now }
+            }
+            // The link carries more than any window that is wanted.
+            LimitState::Limited { .. } if fitting >= wanted.max(WINDOW_LONG_LINK) => {
+                LimitState::Unlimited(Duration::ZERO)
+            }
+            LimitState::Limited { probed_at, .. }
+                if is_slow || (is_loaded && now.since(probed_at) >= ROUND_TRIP_EXPIRY) =>
             {
-                State::Probing(sample)
+                LimitState::Probing(sample)
             }
             // The limit rises only by more than a quarter, and falls only after a probe.
-            State::Limited { window, probed } if fitting - fitting / 5 > window => {
-                State::Limited { window: fitting, probed }
+            LimitState::Limited { window, probed_at } if fitting - fitting / 5 > window => {
+                LimitState::Limited { window: fitting, probed_at }
             }
-            limited @ State::Limited { .. } => limited,
+            limited @ LimitState::Limited { .. } => limited,
         };
     }
 }
@@ -187,7 +201,7 @@ mod tests {
                 let (share, slowest) = run();
                 prop_assert!(share > 0.95, "{share}");
                 prop_assert!(limit.window() == u32::MAX || slowest <= DELAY_MIN.max(3 * round_trip).mul_f64(1.3), "{slowest:?}");
-                prop_assert!(slowest < STANDING);
+                prop_assert!(slowest < SLOW_PERIOD_MIN);
             }
         }
     }
@@ -228,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn small_requests_leave_the_limit_in_force() {
+    fn small_requests_do_not_lift_the_limit() {
         let mut limit = QueueLimit::new(Duration::from_millis(20));
         let mut now = MonotonicTime::default();
         download(&mut limit, &mut now, 1.25e6, Duration::from_millis(20), 1.0);
@@ -244,7 +258,7 @@ mod tests {
         let mut limit = QueueLimit::new(Duration::from_millis(1));
         limit.record(
             MonotonicTime::default(),
-            Sample { window: WINDOW_BASE, received: 900, took: 9 * STANDING },
+            Sample { window: WINDOW_BASE, received: 900, took: 9 * SLOW_PERIOD_MIN },
             WINDOW_BASE,
         );
         assert_eq!(limit.window(), u32::MAX);
