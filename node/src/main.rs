@@ -3,7 +3,7 @@
 use clap::Parser;
 use p2p_node::{
     app::{self, Arguments, EXIT_CONFIG, preflight},
-    config::ConfigFile,
+    config::{Config, ConfigFile},
 };
 use std::{io::Write as _, process::ExitCode};
 
@@ -14,7 +14,8 @@ static ALLOCATOR: p2p_heap::SplitAllocator<mimalloc::MiMalloc> =
     p2p_heap::SplitAllocator::new(mimalloc::MiMalloc);
 
 fn main() -> ExitCode {
-    // Debian gives every process huge pages, of which a node would use only a part. A kernel without them has nothing to turn off.
+    // Debian gives every process huge pages, of which a node would use only a part. A kernel without them has nothing to turn
+    // off.
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
     p2p_heap::fix_thresholds();
@@ -31,21 +32,18 @@ fn main() -> ExitCode {
     })
 }
 
+/// Handles `--check`: prints the warnings and errors of the configuration.
 fn check(file: &ConfigFile) -> ExitCode {
     p2p_persist::owner::follow_directories();
     let path = file.path().display();
-    let checked = file.load().map_err(|errors| errors.to_string()).and_then(|config| {
-        let verdict = preflight::check(&config, None, preflight::Context::Node);
-        for warning in verdict.warnings {
-            writeln!(std::io::stderr(), "note: {warning}").ok();
-        }
-        let errors: Vec<_> = verdict.errors.iter().map(|error| format!("{path}: {error}")).collect();
-        if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
-    });
-    // If the output is closed, the exit code still tells the result.
+    let checked = match file.load() {
+        Ok(config) => run_preflight(&config, file),
+        Err(errors) => Err(errors.to_string()),
+    };
+    // If the output is closed, the exit code still reports the result.
     match checked {
-        Err(mistakes) => {
-            writeln!(std::io::stderr(), "{mistakes}").ok();
+        Err(errors) => {
+            writeln!(std::io::stderr(), "{errors}").ok();
             ExitCode::from(EXIT_CONFIG)
         }
         Ok(()) => {
@@ -53,4 +51,15 @@ fn check(file: &ConfigFile) -> ExitCode {
             ExitCode::SUCCESS
         }
     }
+}
+
+/// Prints the warnings of the preflight. The error has a line for each problem that the node would refuse.
+fn run_preflight(config: &Config, file: &ConfigFile) -> Result<(), String> {
+    let path = file.path().display();
+    let result = preflight::check(config, None, preflight::Context::Node);
+    for warning in result.warnings {
+        writeln!(std::io::stderr(), "note: {warning}").ok();
+    }
+    let errors: Vec<_> = result.errors.iter().map(|error| format!("{path}: {error}")).collect();
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }

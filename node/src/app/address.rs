@@ -1,4 +1,4 @@
-//! How other nodes reach this one, kept up to date: its relays and its local address if it is outbound-only, otherwise its
+//! Keeps up to date how other nodes reach this node: its relays and its local address if it is outbound-only, otherwise its
 //! address.
 
 use super::publish::Publisher;
@@ -13,10 +13,10 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// Pause between looks at the host's routes. Nothing is sent.
+/// The interval between checks of the host's routes. A check sends no packet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of members towards which the routes are looked up.
-const MEMBERS: usize = 4;
+const SAMPLED_MEMBERS: usize = 4;
 
 /// Keeps the node reachable for as long as it runs.
 pub(super) async fn stay_reachable(
@@ -75,7 +75,8 @@ async fn follow_host_address(
     }
 }
 
-/// Resets the connections to other nodes if the host has lost the address that it had `before`. They would only hang.
+/// Resets the connections to other nodes if the host has lost the address that it had `before`. Those connections would only
+/// hang.
 fn sever_if_gone(before: Option<SocketAddr>, gossip: &Gossip) {
     if before.is_some_and(|before| !advertise::is_local(before.ip())) {
         gossip.pool().sever();
@@ -83,7 +84,7 @@ fn sever_if_gone(before: Option<SocketAddr>, gossip: &Gossip) {
 }
 
 /// Updates the local address of an outbound-only node, and returns whether it has changed. The address is that of the default
-/// route, since the route to other members may lead into a VPN. It stays while there is no such route.
+/// route, since the route to other members may lead into a VPN. The address is left unchanged while there is no such route.
 pub(super) fn follow_local_address(listening: SocketAddr, publisher: &Publisher) -> bool {
     let current = publisher.local_address.borrow().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip());
     let ip = if listening.ip().is_unspecified() {
@@ -101,16 +102,16 @@ pub(super) fn follow_local_address(listening: SocketAddr, publisher: &Publisher)
 }
 
 /// The addresses of a few other members.
-fn others(view: &View, publisher: &Publisher) -> Vec<SocketAddr> {
+fn peer_addresses(view: &View, publisher: &Publisher) -> Vec<SocketAddr> {
     let own = publisher.identity.current().spiffe().name.clone();
-    let others =
-        view.members.iter().filter(|(node, _)| **node != own).filter_map(|(_, member)| member.address);
-    others.filter(|address| *address != OUTBOUND_ONLY).take(MEMBERS).collect()
+    let others = view.members.iter().filter(|(node, _)| **node != own);
+    let addresses = others.filter_map(|(_, member)| member.address);
+    addresses.filter(|address| *address != OUTBOUND_ONLY).take(SAMPLED_MEMBERS).collect()
 }
 
 async fn publish(publisher: &Publisher) {
-    if let Err(refusal) = publisher.publish().await {
-        tracing::error!(error = %refusal, "how to reach this node could not be published");
+    if let Err(error) = publisher.publish().await {
+        tracing::error!(%error, "how to reach this node could not be published");
     }
 }
 
@@ -124,12 +125,13 @@ async fn next_address(
 ) -> SocketAddr {
     loop {
         sleep(POLL_INTERVAL).await;
-        let others = others(&gossip.view().borrow(), publisher);
+        let peer_addresses = peer_addresses(&gossip.view().borrow(), publisher);
         let current = publisher.advertised().unwrap_or(listening).ip();
         // Until a member is known, the route to the seeds is the best guess.
-        let is_guess_good =
-            others.is_empty() && advertise::is_local(current) && (on_one_host || !current.is_loopback());
-        if let Some(ip) = advertise::successor(current, listening, &others)
+        let is_guess_good = peer_addresses.is_empty()
+            && advertise::is_local(current)
+            && (on_one_host || !current.is_loopback());
+        if let Some(ip) = advertise::successor(current, listening, &peer_addresses)
             && !is_guess_good
         {
             return SocketAddr::new(ip, listening.port());

@@ -43,7 +43,7 @@ pub struct Arguments {
     ///
     /// Prefer a file or standard input, because every user of the host can see the command line in the
     /// process list.
-    #[arg(long, value_name = "TOKEN|@FILE|-", value_parser = source)]
+    #[arg(long, value_name = "TOKEN|@FILE|-", value_parser = parse_join_source)]
     pub join: Option<JoinSource>,
 
     /// Accept admin certificates and access tokens even if the list of revocations on disk was lost
@@ -59,7 +59,7 @@ pub struct Arguments {
     pub check: bool,
 }
 
-fn source(argument: &str) -> Result<JoinSource, !> {
+fn parse_join_source(argument: &str) -> Result<JoinSource, !> {
     Ok(JoinSource::from_argument(argument))
 }
 

@@ -11,11 +11,14 @@ use prometheus_client::{
 
 /// A gauge that is read at each scrape.
 #[derive(Debug)]
-struct Reading(fn(&Budget) -> usize);
+struct BudgetGauge {
+    read: fn(&Budget) -> usize,
+}
 
-impl EncodeMetric for Reading {
+impl EncodeMetric for BudgetGauge {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> std::fmt::Result {
-        encoder.encode_gauge(&i64::try_from(self.0(Budget::global())).unwrap_or(i64::MAX))
+        let value = (self.read)(Budget::global());
+        encoder.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX))
     }
 
     fn metric_type(&self) -> MetricType {
@@ -23,30 +26,31 @@ impl EncodeMetric for Reading {
     }
 }
 
+/// Sizes the budget, and registers its gauges.
 pub(super) fn start(config: &Config, metrics: &Metrics) {
     resize(config);
     metrics.register_in(
         Unit::Bytes,
         "buffered",
         "Data of calls that waits for its reader",
-        Reading(Budget::held),
+        BudgetGauge { read: Budget::held },
     );
     metrics.register_in(
         Unit::Bytes,
         "buffered_limit",
         "Memory budget for that data (buffer_max_bytes)",
-        Reading(Budget::size),
+        BudgetGauge { read: Budget::size },
     );
     metrics.register_in(
         Unit::Bytes,
         "stream_window_limit",
         "The largest flow-control window that the budget allows a stream now",
-        Reading(|budget| budget.window_limit() as usize),
+        BudgetGauge { read: |budget| budget.window_limit() as usize },
     );
     metrics.register(
         "stream_window_limited_connections",
         "Connections with other nodes whose flow-control windows are limited to fit a slow link",
-        Reading(|_| connections_on_slow_links()),
+        BudgetGauge { read: |_| connections_on_slow_links() },
     );
 }
 

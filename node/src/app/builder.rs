@@ -3,7 +3,7 @@
 use super::{
     error::StartError,
     node::Node,
-    start::{self, Host, Ports},
+    start::{self, Ports, StartingNode},
 };
 use crate::server::resume::handover::Sockets;
 use bytes::Bytes;
@@ -119,23 +119,32 @@ impl NodeBuilder {
     /// Starts the node, and sets `is_visible` before other nodes can hear of it. From then on, each wait is bounded.
     pub(super) async fn start_announcing(self, is_visible: &AtomicBool) -> Result<Node, StartError> {
         let Self { config, services, join, accept_state_loss, reload_source, parked } = self;
-        // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.
+        // Only a daemon gets call threads by default. Compiled-in services may block, or rely on work stealing; an embedding
+        // program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
 
         let (prepared, mut state) = start::open_state(&config, join.is_some(), accept_state_loss).await?;
         let ports = Ports::bind(&config, is_daemon).await?;
-        let host =
-            Host::identify(config, join, &ports, &mut state.tokens, state.anchors, &state.writes).await?;
-        let gossip_file = host.claim_state(state.directory).await?;
+        let starting =
+            StartingNode::identify(config, join, &ports, &mut state.tokens, state.anchors, &state.writes)
+                .await?;
+        let gossip_file = starting.claim_state(state.directory).await?;
         is_visible.store(true, Ordering::Relaxed);
 
-        let data_plane = host.build_data_plane(&ports, &state.known_signers).await;
-        let membership =
-            host.start_gossip(&data_plane, gossip_file, state.writer, state.kept, state.policy).await;
+        let data_plane = starting.build_data_plane(&ports, &state.known_signers).await;
+        let membership = starting
+            .start_gossip(
+                &data_plane,
+                gossip_file,
+                state.revocation_writer,
+                state.stored_revocations,
+                state.policy,
+            )
+            .await;
         state
             .known_services
-            .restore(&data_plane.registry, membership.has_cluster() && !host.is_coordinator());
-        let parts = host.build_parts(
+            .restore(&data_plane.registry, membership.has_cluster() && !starting.is_coordinator());
+        let parts = starting.build_parts(
             data_plane,
             &membership,
             state.tokens,
@@ -143,14 +152,14 @@ impl NodeBuilder {
             state.services,
             reload_source,
         );
-        let stack = host.build_stack(&parts, &membership, services)?;
+        let stack = starting.build_stack(&parts, &membership, services)?;
         let (mut node, listeners) =
-            host.serve_peers(ports, parts, stack, membership, prepared, state.taken_ports).await?;
+            starting.serve_peers(ports, parts, stack, membership, prepared, state.taken_ports).await?;
 
         node.follow_signers(state.signers);
         node.remember_services(state.known_services);
         node.rotate_signers().await?;
-        host.serve_clients(&mut node, listeners, parked).await;
+        starting.serve_clients(&mut node, listeners, parked).await;
         Ok(node)
     }
 }

@@ -85,10 +85,10 @@ pub(super) fn services(
     policy_store: Arc<PolicyStore>,
     in_flight: InFlight,
 ) -> Result<Vec<LocalService>, ServiceError> {
-    let ours = Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS));
-    let mut services = between_nodes(parts, config, in_flight, &ours)?;
-    services.extend(for_clients(parts, config, policy_store, &ours)?);
-    services.extend(standard(parts, ours)?);
+    let own_schema = Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS));
+    let mut services = between_nodes(parts, config, in_flight, &own_schema)?;
+    services.extend(for_clients(parts, config, policy_store, &own_schema)?);
+    services.extend(standard(parts, own_schema)?);
     Ok(services)
 }
 
@@ -97,33 +97,34 @@ fn between_nodes(
     parts: &Parts,
     config: &Config,
     in_flight: InFlight,
-    ours: &Arc<Schema>,
+    own_schema: &Arc<Schema>,
 ) -> Result<Vec<LocalService>, ServiceError> {
     let local = &parts.local;
     let pool = local.gossip.pool();
-    let gossip =
-        GossipServiceServer::new(GossipFrames(local.gossip.clone())).max_decoding_message_size(MAX_FRAME);
-    let peers =
-        PeerServiceServer::new(PeerCalls(pool.streams().clone())).max_decoding_message_size(FRAME_MAX);
+    let gossip = GossipServiceServer::new(GossipFrames { gossip: local.gossip.clone() })
+        .max_decoding_message_size(MAX_FRAME);
+    let peers = PeerServiceServer::new(PeerCalls { streams: pool.streams().clone() })
+        .max_decoding_message_size(FRAME_MAX);
     let relay = Relay::new(local.id.clone(), pool.clone(), parts.shutdown.clone(), config);
     let relay = RelayServiceServer::new(relay).max_decoding_message_size(p2p_peer::relay::DATA_MAX + 16);
-    let sessions = SessionServiceServer::new(Sessions(local.gossip.clone()))
+    let sessions = SessionServiceServer::new(Sessions { gossip: local.gossip.clone() })
         .max_decoding_message_size(p2p_peer::reauth::PROOF_MAX);
-    let upstreams = UpstreamServiceServer::new(ServerConnections(parts.upstreams.clone()))
+    let upstreams = UpstreamServiceServer::new(ServerConnections { upstreams: parts.upstreams.clone() })
         .max_decoding_message_size(upstream::REQUEST_MAX);
-    let queue =
-        QueueServiceServer::new(Tickets(parts.router.clone())).max_decoding_message_size(queue::REQUEST_MAX);
-    let links = LinkServiceServer::new(Links(pool.clone())).max_decoding_message_size(link::REQUEST_MAX);
+    let queue = QueueServiceServer::new(Tickets { router: parts.router.clone() })
+        .max_decoding_message_size(queue::REQUEST_MAX);
+    let links =
+        LinkServiceServer::new(Links { pool: pool.clone() }).max_decoding_message_size(link::REQUEST_MAX);
     let tunnel_end = TunnelEndServiceServer::new(TunnelEnd::new(in_flight, pool.clone()));
     Ok(vec![
-        LocalService::new(gossip, ours.clone())?,
-        LocalService::new(peers, ours.clone())?,
-        LocalService::new(relay, ours.clone())?,
-        LocalService::new(sessions, ours.clone())?,
-        LocalService::new(upstreams, ours.clone())?,
-        LocalService::new(queue, ours.clone())?,
-        LocalService::new(links, ours.clone())?,
-        LocalService::new(decompressing!(tunnel_end), ours.clone())?,
+        LocalService::new(gossip, own_schema.clone())?,
+        LocalService::new(peers, own_schema.clone())?,
+        LocalService::new(relay, own_schema.clone())?,
+        LocalService::new(sessions, own_schema.clone())?,
+        LocalService::new(upstreams, own_schema.clone())?,
+        LocalService::new(queue, own_schema.clone())?,
+        LocalService::new(links, own_schema.clone())?,
+        LocalService::new(decompressing!(tunnel_end), own_schema.clone())?,
     ])
 }
 
@@ -132,14 +133,14 @@ fn for_clients(
     parts: &Parts,
     config: &Config,
     policy_store: Arc<PolicyStore>,
-    ours: &Arc<Schema>,
+    own_schema: &Arc<Schema>,
 ) -> Result<Vec<LocalService>, ServiceError> {
     let trust =
         TrustServiceServer::new(Trust { local: parts.local.clone(), enrolment: parts.enrolment.clone() });
     let cluster = ClusterServiceServer::new(cluster(parts));
     let registry =
         RegistryServiceServer::new(methods(parts)).max_decoding_message_size(MAX_REGISTRATION_BYTES);
-    // Leaves room for the frame around the largest message.
+    // The margin is for the fields of the request that wrap the largest message.
     let call_limit = (config.rpc_max_message_bytes as usize).saturating_add(4096);
     let call = CallService { generic: parts.generic_calls(), gossip: parts.local.gossip.clone() };
     let call = RpcServiceServer::new(call)
@@ -151,27 +152,27 @@ fn for_clients(
     let exchange = TokenExchangeServiceServer::new(exchange).max_decoding_message_size(MAX_AUTH_BYTES);
     let enrollment =
         EnrollmentServiceServer::new(enrollment(parts)).max_decoding_message_size(MAX_ENROLMENT_BYTES);
-    let join_tokens = JoinTokenServiceServer::new(JoinTokens(parts.enrolment.clone()))
+    let join_tokens = JoinTokenServiceServer::new(JoinTokens { enrolment: parts.enrolment.clone() })
         .max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let system = SystemServiceServer::new(system(parts));
     let policy = PolicyServiceServer::new(policies(parts, policy_store));
     Ok(vec![
-        LocalService::new(decompressing!(trust), ours.clone())?,
-        LocalService::new(decompressing!(cluster), ours.clone())?,
-        LocalService::new(decompressing!(registry), ours.clone())?,
-        LocalService::new(decompressing!(call), ours.clone())?,
-        LocalService::new(decompressing!(insight), ours.clone())?,
-        LocalService::new(decompressing!(auth), ours.clone())?,
-        LocalService::new(decompressing!(exchange), ours.clone())?,
-        LocalService::new(decompressing!(enrollment), ours.clone())?,
-        LocalService::new(decompressing!(join_tokens), ours.clone())?,
-        LocalService::new(decompressing!(system), ours.clone())?,
-        LocalService::new(decompressing!(policy), ours.clone())?,
+        LocalService::new(decompressing!(trust), own_schema.clone())?,
+        LocalService::new(decompressing!(cluster), own_schema.clone())?,
+        LocalService::new(decompressing!(registry), own_schema.clone())?,
+        LocalService::new(decompressing!(call), own_schema.clone())?,
+        LocalService::new(decompressing!(insight), own_schema.clone())?,
+        LocalService::new(decompressing!(auth), own_schema.clone())?,
+        LocalService::new(decompressing!(exchange), own_schema.clone())?,
+        LocalService::new(decompressing!(enrollment), own_schema.clone())?,
+        LocalService::new(decompressing!(join_tokens), own_schema.clone())?,
+        LocalService::new(decompressing!(system), own_schema.clone())?,
+        LocalService::new(decompressing!(policy), own_schema.clone())?,
     ])
 }
 
 /// The standard services of gRPC: health and reflection.
-fn standard(parts: &Parts, ours: Arc<Schema>) -> Result<Vec<LocalService>, ServiceError> {
+fn standard(parts: &Parts, own_schema: Arc<Schema>) -> Result<Vec<LocalService>, ServiceError> {
     let health = Health { registry: parts.registry.clone(), shutdown: parts.shutdown.clone() };
     let health = HealthServer::new(health).max_decoding_message_size(MAX_HEALTH_BYTES);
     let reflection = Reflection {
@@ -184,7 +185,7 @@ fn standard(parts: &Parts, ours: Arc<Schema>) -> Result<Vec<LocalService>, Servi
     let schema_v1 = Arc::new(Schema::built_in(v1::FILE_DESCRIPTOR_SET));
     let schema_alpha = Arc::new(Schema::built_in(v1alpha::FILE_DESCRIPTOR_SET));
     Ok(vec![
-        LocalService::new(decompressing!(health), ours)?,
+        LocalService::new(decompressing!(health), own_schema)?,
         LocalService::new(decompressing!(reflection_v1), schema_v1)?,
         LocalService::new(decompressing!(reflection_alpha), schema_alpha)?,
     ])
@@ -270,7 +271,7 @@ fn policies(parts: &Parts, store: Arc<PolicyStore>) -> Policies {
 mod tests {
     use super::*;
 
-    /// They are only read when somebody asks for them, and must be valid then.
+    /// The schemas are decoded only on their first use, and must be valid then.
     #[test]
     fn the_schemas_of_built_in_services_are_valid() {
         for set in [p2p_proto::DESCRIPTORS, v1::FILE_DESCRIPTOR_SET, v1alpha::FILE_DESCRIPTOR_SET] {
@@ -280,7 +281,7 @@ mod tests {
 
     #[test]
     fn every_method_of_the_system_has_its_row_in_the_table_of_access() {
-        let ours = Schema::built_in(p2p_proto::DESCRIPTORS);
+        let own_schema = Schema::built_in(p2p_proto::DESCRIPTORS);
         for service in [
             "Auth",
             "Cluster",
@@ -295,7 +296,7 @@ mod tests {
             "TokenExchange",
         ] {
             let name = format!("p2p.v1.{service}Service").parse().expect("a name");
-            for method in ours.methods(&name).expect("its methods") {
+            for method in own_schema.methods(&name).expect("its methods") {
                 let path = method.path.as_str();
                 assert!(p2p_auth::policy::is_listed(path), "{path} is missing from the table");
             }

@@ -32,17 +32,17 @@ pub(super) async fn obtain(
         Ok(store) => return Ok(store),
         Err(error) => error,
     };
-    let is_out_of_time = error.valid_at().is_some();
-    if !is_out_of_time || !config.https_enabled {
+    let is_outside_validity = error.valid_at().is_some();
+    if !is_outside_validity || !config.https_enabled {
         return Err(error.into());
     }
-    revive(config, files.clone(), error, tokens, renewals).await?;
+    recover_expired(config, files.clone(), error, tokens, renewals).await?;
     Ok(load(config, &files).await??)
 }
 
-/// Replaces a certificate that has expired, or is of the future, with one from its own CA, or from a coordinator that
-/// accepts the old key as proof.
-async fn revive(
+/// Replaces a certificate that has expired or is not yet valid. The new certificate comes from the node's own CA, or from a
+/// coordinator that accepts the old key as proof.
+async fn recover_expired(
     config: &Config,
     files: IdentityFiles,
     expired: IdentityError,
@@ -50,32 +50,33 @@ async fn revive(
     renewals: &RenewalMetrics,
 ) -> Result<(), StartError> {
     let Some(last_second) = expired.valid_at() else { return Err(expired.into()) };
-    let (expectation, load_files) = (Expected::of(config), files.clone());
+    let expected = Expected::of(config);
+    let load_files = files.clone();
     // Loaded as of its last valid second, so that it can still sign.
-    let identity = blocking(move || NodeIdentity::load(&load_files, &expectation, last_second)).await??;
+    let identity = blocking(move || NodeIdentity::load(&load_files, &expected, last_second)).await??;
     if identity.stands_alone() {
         return Err(expired.into());
     }
     tracing::warn!(%expired, "recovering");
-    let joined = tokens.coordinators().into_iter();
+    let joined_seeds = tokens.coordinators().into_iter();
     let recovery = Recovery {
         names: configured::names(config),
         expired: identity,
         files,
-        seeds: config.coordinator_addresses.iter().cloned().chain(joined).collect(),
+        seeds: config.coordinator_addresses.iter().cloned().chain(joined_seeds).collect(),
         ttl: config.enrolled_certificate_ttl,
     };
     match recover(recovery).await {
-        Ok(how) => {
-            renewals.count(how.as_str());
+        Ok(method) => {
+            renewals.count(method.as_str());
             tracing::info!(node = %config.node_id, "recovered; a new certificate and key are written");
             Ok(())
         }
-        Err(why) => Err(StartError::Recover { expired: Box::new(expired), why: Box::new(why) }),
+        Err(error) => Err(StartError::Recover { expired: Box::new(expired), why: Box::new(error) }),
     }
 }
 
-/// Names for a coordinator's next certificate, in addition to those in the present one.
+/// Names for a coordinator's next certificate, in addition to the names in its current certificate.
 pub(super) fn names(config: &Config, advertised: &[SocketAddr]) -> Vec<San> {
     let mut names = configured::names(config);
     if !config.outbound_only {
@@ -88,7 +89,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     Ok(tokio::task::spawn_blocking(work).await?)
 }
 
-/// Creates the node's certificate if it has none, and need not join for one.
+/// Creates the node's certificate if that is missing, unless the node must join to get it.
 async fn create_if_missing(
     config: &Config,
     files: &IdentityFiles,
@@ -96,11 +97,11 @@ async fn create_if_missing(
 ) -> Result<Created, StartError> {
     let config = config.clone();
     let files = files.clone();
-    blocking(move || make(&config, &files, may_join)).await?
+    blocking(move || create_blocking(&config, &files, may_join)).await?
 }
 
 /// The blocking part of [`create_if_missing`]. First completes a join or renewal that was interrupted.
-fn make(config: &Config, files: &IdentityFiles, may_join: bool) -> Result<Created, StartError> {
+fn create_blocking(config: &Config, files: &IdentityFiles, may_join: bool) -> Result<Created, StartError> {
     if enrolled::complete(files).map_err(JoinError::from)? {
         tracing::info!(certificate = %files.cert.display(), "completed an interrupted join or renewal");
     }
@@ -125,11 +126,11 @@ async fn enrol(
 ) -> Result<(), StartError> {
     let token = blocking(move || source.read()).await?.map_err(JoinError::from)?;
     // The route to the coordinator determines which address to advertise.
-    let mut towards = config.clone();
-    if towards.coordinator_addresses.is_empty() {
-        towards.coordinator_addresses = token.coordinators.clone();
+    let mut with_seeds = config.clone();
+    if with_seeds.coordinator_addresses.is_empty() {
+        with_seeds.coordinator_addresses = token.coordinators.clone();
     }
-    let mut advertised = advertise::addresses(&towards, listening).await.into_iter();
+    let mut advertised = advertise::addresses(&with_seeds, listening).await.into_iter();
     let joining = Joining {
         node: config.node_id.clone(),
         role: if config.coordinator_mode { Role::Coordinator } else { Role::Worker },

@@ -101,8 +101,10 @@ pub enum StartError {
 
 /// The message for a port that cannot be opened.
 pub(super) fn listen_error(address: &SocketAddr, error: &io::Error) -> String {
-    let hint =
-        hardening::port_hint(address.port()).filter(|_| error.kind() == io::ErrorKind::PermissionDenied);
-    let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-    format!("cannot listen on {address}: {error}{hint}")
+    if let Some(hint) = hardening::port_hint(address.port())
+        && error.kind() == io::ErrorKind::PermissionDenied
+    {
+        return format!("cannot listen on {address}: {error}; {hint}");
+    }
+    format!("cannot listen on {address}: {error}")
 }

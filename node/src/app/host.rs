@@ -23,22 +23,23 @@ use tokio::{
 
 /// How often the host is checked, and how soon a request that has succeeded may be repeated.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How soon a request that has failed is repeated. Each one starts a unit.
+/// How soon a failed request is repeated. Each request starts a systemd unit.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 const NO_SOCKET: &str = "p2p-host.socket does not run for this node";
 
-/// A request, and what has come of it.
+/// A request to `p2p-host`, with its response.
 #[derive(Debug)]
 struct Attempt {
     request: Request,
-    began: Instant,
+    started: Instant,
     response: Response,
 }
 
 impl Attempt {
     fn may_be_repeated(&self) -> bool {
-        self.began.elapsed() >= if self.response.is_ok() { CHECK_INTERVAL } else { RETRY_DELAY }
+        let delay = if self.response.is_ok() { CHECK_INTERVAL } else { RETRY_DELAY };
+        self.started.elapsed() >= delay
     }
 }
 
@@ -49,15 +50,15 @@ struct Attempts {
     table: Option<Attempt>,
 }
 
-/// The host of a node.
+/// Keeps the names and the nftables table on the node's host up to date.
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct HostSetup {
     server: Arc<Server>,
     attempts: Mutex<Attempts>,
     problems: watch::Sender<HostProblems>,
 }
 
-impl Host {
+impl HostSetup {
     pub(super) fn new(server: Arc<Server>, problems: watch::Sender<HostProblems>) -> Self {
         Self { server, attempts: Mutex::default(), problems }
     }
@@ -76,14 +77,14 @@ impl Host {
         }
         let before = self.problems.send_replace(problems.clone());
         if problems.names != before.names
-            && let Some(why) = &problems.names
+            && let Some(reason) = &problems.names
         {
-            tracing::warn!(why, "the names of listeners do not resolve");
+            tracing::warn!(why = reason, "the names of listeners do not resolve");
         }
         if problems.table != before.table
-            && let Some(why) = &problems.table
+            && let Some(reason) = &problems.table
         {
-            tracing::info!(why, "a TCP client that closes at once may not be identified");
+            tracing::info!(why = reason, "a TCP client that closes at once may not be identified");
         }
     }
 
@@ -94,29 +95,30 @@ impl Host {
         {
             return last.response.clone();
         }
-        let has_met_unmarked = self.server.listeners().take_unmarked();
+        let has_unmarked_connection = self.server.listeners().take_unmarked();
         let is_loaded = last.as_ref().is_some_and(|last| last.response.is_ok());
-        if is_loaded && !has_met_unmarked {
+        if is_loaded && !has_unmarked_connection {
             return Ok(());
         }
         attempt(Request::LoadTable, last, deadline).await
     }
 }
 
-/// The lines for the named ones among the `declared` listeners. A name is unreachable if none of its ports is open, or if another
-/// program has one of them, and would get its clients.
+/// The entries of `/etc/hosts` for the `declared` listeners that have a name. A name is unreachable if none of its ports is open,
+/// or if another program has one of its ports, and would get its clients.
 fn entries_of(declared: &[Declared]) -> Vec<Entry> {
     let mut addresses = BTreeMap::new();
     let mut taken = Vec::new();
     for Declared { listener, problem } in declared {
-        let (Some(name), IpAddr::V4(own)) = (&listener.name, listener.listen.ip()) else { continue };
+        let (Some(name), IpAddr::V4(listener_ip)) = (&listener.name, listener.listen.ip()) else { continue };
         let address = addresses.entry(name.clone()).or_insert(UNREACHABLE);
         match problem.as_deref() {
-            None => *address = own,
+            None => *address = listener_ip,
             Some(TAKEN) => taken.push((name.clone(), UNREACHABLE)),
             Some(_) => {}
         }
     }
+    // A taken port overrides the address that another, open port has given the same name.
     addresses.extend(taken);
     addresses.into_iter().map(|(name, address)| Entry { name, address }).collect()
 }
@@ -145,18 +147,18 @@ async fn attempt(request: Request, last: &mut Option<Attempt>, deadline: Instant
     {
         return last.response.clone();
     }
-    let began = Instant::now();
-    let response = match timeout(deadline.duration_since(began), call(&request)).await {
-        Ok(Ok(response)) => response.map_err(|why| format!("p2p-host has failed: {why}")),
+    let started = Instant::now();
+    let response = match timeout(deadline.duration_since(started), call(&request)).await {
+        Ok(Ok(response)) => response.map_err(|reason| format!("p2p-host has failed: {reason}")),
         Ok(Err(error)) => Err(format!("p2p-host has not responded: {error}")),
         Err(_elapsed) => Err(format!("p2p-host has not responded within {} s", host::TIMEOUT.as_secs())),
     };
-    *last = Some(Attempt { request, began, response: response.clone() });
+    *last = Some(Attempt { request, started, response: response.clone() });
     response
 }
 
-/// Whether the socket exists, and belongs to this node's user. Root could open it, too, but a second node on the host, as of
-/// `p2pctl dev`, must not replace the names of the first.
+/// Whether the socket exists, and belongs to this node's user. Root could open the socket, too, but a second node on the host,
+/// such as a node of `p2pctl dev`, must not replace the names of the first.
 fn has_socket() -> bool {
     let own_user = rustix::process::geteuid().as_raw();
     std::fs::metadata(host::SOCKET).is_ok_and(|socket| socket.uid() == own_user)

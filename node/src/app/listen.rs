@@ -25,14 +25,15 @@ pub(super) fn listen_locally(path: &Path) -> Result<LocalSocket, StartError> {
     Ok(socket)
 }
 
-/// Creates the unit's directory of `socket` for a run in a terminal, since a boot leaves none.
+/// Creates the directory of `socket` if systemd normally does that. After a boot it is missing for a node that runs in a
+/// terminal.
 fn create_runtime_directory(socket: &Path) -> io::Result<()> {
     let Some(directory) = socket.parent().filter(|directory| hardening::is_managed(directory)) else {
         return Ok(());
     };
     p2p_persist::owner::create_directories(directory, 0o750).map_err(|error| {
-        let why = format!("{} is missing, and this user cannot create it: {error}", directory.display());
-        io::Error::new(error.kind(), why)
+        let message = format!("{} is missing, and this user cannot create it: {error}", directory.display());
+        io::Error::new(error.kind(), message)
     })
 }
 

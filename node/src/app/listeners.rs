@@ -1,8 +1,8 @@
 //! The listeners that are open: the node's own, and those that the cluster's policy declares for it.
 //!
-//! A listener of the policy that cannot open never fails a start, a reload or the policy. It keeps a problem, which is a finding.
+//! A listener of the policy that cannot open never fails a start, a reload or the policy. Its problem is reported as a finding.
 
-use super::{host::Host, taken_ports::TakenPorts};
+use super::{host::HostSetup, taken_ports::TakenPorts};
 use crate::server::{
     Server,
     listener::{Bound, is_port_of_another_program},
@@ -33,16 +33,16 @@ pub(super) struct AllListeners {
     auth: Arc<Auth>,
     upstreams: Arc<Upstreams>,
     server: Arc<Server>,
-    /// The policy's entries for this node; `None` until it knows the policy.
+    /// The policy's listeners for this node; `None` until the node knows the policy.
     entries: Mutex<Option<Vec<Listener>>>,
-    /// What has become of them.
+    /// The same listeners, each with its problem if it is not open.
     declared: watch::Sender<Vec<Declared>>,
-    /// The version of the policy that they stem from.
+    /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
     taken: TakenPorts,
     /// The addresses at ::1 that listeners on `localhost` could not get.
     second_sockets_failed: Mutex<BTreeSet<SocketAddr>>,
-    host: Host,
+    host: HostSetup,
 }
 
 impl AllListeners {
@@ -53,7 +53,7 @@ impl AllListeners {
         declared: watch::Sender<Vec<Declared>>,
         declared_version: watch::Sender<u64>,
         taken: TakenPorts,
-        host: Host,
+        host: HostSetup,
     ) -> Self {
         Self {
             auth,
@@ -80,13 +80,14 @@ impl AllListeners {
         self.host.repair(if has_policy { Some(&declared) } else { None }).await;
     }
 
-    /// Lets the next opening try the ports that other programs had.
+    /// Lets the next call of [`Self::open`] try the ports that other programs had.
     pub(super) fn forget_taken_ports(&self) {
         self.taken.retain(&[]);
         lock(&self.second_sockets_failed).clear();
     }
 
-    /// Takes the entries of the policy in force, and returns whether they have changed. A missing policy closes nothing.
+    /// Reads this node's listeners from the current policy, and returns whether they have changed. While the node awaits a
+    /// policy, no listener is closed.
     pub(super) fn read_policy(&self) -> bool {
         let state = self.auth.cluster_policy();
         let entries = match &**state {
@@ -98,9 +99,9 @@ impl AllListeners {
             }
         };
         self.taken.retain(&entries);
-        let mut known = lock(&self.entries);
-        let has_changed = known.as_ref() != Some(&entries);
-        *known = Some(entries);
+        let mut current = lock(&self.entries);
+        let has_changed = current.as_ref() != Some(&entries);
+        *current = Some(entries);
         has_changed
     }
 
@@ -114,7 +115,7 @@ impl AllListeners {
         self.open_with(config, own, |all| self.server.open_listeners(all));
     }
 
-    /// [`Self::open`], which leaves the opening to `open`.
+    /// Like [`Self::open`], but passes the bound sockets to `open` instead of the server.
     pub(super) fn open_with(&self, config: &Config, mut bound: Bound, open: impl FnOnce(Bound)) {
         let entries = lock(&self.entries).clone();
         let declared = self.bind(config, entries.as_deref().unwrap_or_default(), &mut bound);
@@ -126,14 +127,15 @@ impl AllListeners {
         self.record(declared);
     }
 
-    /// Tells the upstreams the addresses of the node's `own` listeners ahead of their opening, since a call to one would loop.
+    /// Gives the upstreams the addresses of the node's `own` listeners before those open, since a call to a listener would loop.
     pub(super) fn never_dial(&self, config: &Config, own: &Bound) {
         let mut addresses = own.addresses();
         addresses.extend(open_addresses(&self.declared.borrow()));
         self.upstreams.set_own_addresses(addresses, config.listen_socket.clone());
     }
 
-    /// Adds those of the policy's `entries` to `bound` that the host allows, and that can be bound.
+    /// Binds each of the policy's `entries` that the host allows, and adds it to `bound`. Returns all entries with their
+    /// problems.
     fn bind(&self, config: &Config, entries: &[Listener], bound: &mut Bound) -> Vec<Declared> {
         let mut declared = plan(config, entries, &self.upstreams.addresses());
         for Declared { listener, problem } in &mut declared {
@@ -147,7 +149,8 @@ impl AllListeners {
     /// Adds `listener` to `bound`, unless its port belongs to another program. The error is the listener's problem.
     fn bind_one(&self, listener: &Listener, bound: &mut Bound) -> Result<(), String> {
         let sockets = self.server.listeners();
-        // A run in a terminal takes the socket that systemd keeps for the unit for another program's.
+        // A node that ran in a terminal mistakes the socket that systemd keeps for the unit for another program's, and records
+        // it.
         if sockets.holds(listener.listen) {
             self.taken.remove(listener);
         }
@@ -166,8 +169,8 @@ impl AllListeners {
 
     /// Publishes `declared`, and logs each problem once.
     fn record(&self, declared: Vec<Declared>) {
-        let known = self.declared.send_replace(declared.clone());
-        for new in declared.iter().filter(|listener| !known.contains(listener)) {
+        let previous = self.declared.send_replace(declared.clone());
+        for new in declared.iter().filter(|listener| !previous.contains(listener)) {
             if let Some(error) = &new.problem {
                 let address = new.listener.listen;
                 tracing::error!(%address, error, "a listener of the policy is not open");

@@ -11,7 +11,7 @@
 //! | `certificate` | the node's certificate at start: loaded, created or obtained by joining |
 //! | `publish` | the node's own records, and the certificates in them |
 //! | `address` | how other nodes reach this one, kept up to date |
-//! | `source` | what the upstreams choose their source address by, kept up to date |
+//! | `source` | the network facts from which the upstreams choose their source address |
 //! | `ready` | what a start waits for before it serves clients |
 //! | `upkeep` | renewal of certificates, and reloads when their files change |
 //! | `preflight` | whether a configuration will work |

@@ -6,12 +6,12 @@ use p2p_identity::{PeerCertificate, pem};
 use p2p_types::NodeId;
 use std::path::PathBuf;
 
-/// The configuration at `path`, with the name in the node's certificate or else in its token, if it asks for that. Whatever
-/// cannot be read is left to the start, which reports it. Blocks.
+/// The configuration at `path`. With `node_id_from_certificate`, its `node_id` is the name in the node's certificate, or else in
+/// its join token. An unreadable file is ignored here, because the start reports it. Blocks.
 pub fn named_config_file(path: PathBuf, mut sets: Vec<String>, join: Option<&JoinSource>) -> ConfigFile {
     if let Ok(config) = ConfigFile::new(&path, sets.clone()).load()
         && is_nameless(&config)
-        && let Some(name) = name(&config, join)
+        && let Some(name) = name_from_credentials(&config, join)
     {
         // Quoted, because YAML reads some names as numbers.
         sets.push(format!("node_id=\"{name}\""));
@@ -26,7 +26,7 @@ fn is_nameless(config: &Config) -> bool {
 }
 
 /// The name in the node's certificate or, without one, in its join token.
-fn name(config: &Config, join: Option<&JoinSource>) -> Option<NodeId> {
+fn name_from_credentials(config: &Config, join: Option<&JoinSource>) -> Option<NodeId> {
     if let Ok(text) = std::fs::read(&config.ssl_cert_file) {
         let chain = pem::certificates(&text).ok()?;
         return Some(PeerCertificate::parse(&chain[0]).ok()?.spiffe.name);

@@ -21,28 +21,29 @@ use tokio::{
     task::JoinError,
 };
 
-/// Minimum pause between publications of changed services, so that a flapping upstream does not flood the cluster.
+/// Minimum delay between publications of changed services, so that a flapping upstream does not flood the cluster.
 const SERVICES_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a token signer must be orphaned before this node publishes it. Random, so that few members begin at once.
 const ORPHANED_DELAY: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(4);
-/// Minimum pause between searches for orphaned signers.
+/// Minimum delay between searches for orphaned signers.
 const SIGNERS_DELAY: Duration = Duration::from_millis(200);
 
-/// The feature that every node announces. A coordinator of 0.11.0 takes a member without it for too old to read the policy.
+/// The feature that every node announces. A coordinator of 0.11.0 considers a member without the feature too old to read the
+/// policy.
 const POLICY_FEATURE: &str = "policy-0.11";
 
-/// Expiry of the certificates in force, and the renewal time of our own.
+/// The expiry times of the current certificates, and the renewal time of the node's own certificate.
 #[derive(Debug)]
-struct Expiry {
+struct ExpiryGauges {
     certificate: Gauge,
     renewal: Gauge,
     ca: Gauge,
 }
 
-impl Expiry {
+impl ExpiryGauges {
     fn set(&self, identity: &NodeIdentity) {
-        let seconds = |at: UnixTime| i64::try_from(at.as_secs()).unwrap_or(i64::MAX);
+        let seconds = |time: UnixTime| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
         self.certificate.set(seconds(identity.not_after()));
         self.renewal.set(seconds(identity.renewal_time()));
         self.ca.set(identity.ca_not_after().map_or(0, seconds));
@@ -76,22 +77,22 @@ pub(super) struct Publisher {
     /// Where the nodes on its LAN reach an outbound-only node.
     pub(super) local_address: watch::Sender<Option<SocketAddr>>,
     relay_enabled: bool,
-    /// Whether the node is ephemeral, if it knows.
+    /// Whether the node is ephemeral; `None` if that is unknown.
     pub(super) ephemeral: watch::Sender<Option<bool>>,
     /// Whether the node is known to be permanent, by its configuration or its join. Its name then stays reserved while it is
     /// away.
     pub(super) keeps_name: watch::Sender<bool>,
-    /// Whether its stop is its retirement.
+    /// Whether the node retires with its stop.
     pub(super) is_retiring: watch::Sender<bool>,
     zone_and_labels: std::sync::Mutex<(String, Labels)>,
     policy: watch::Receiver<Standing>,
-    expiry: Expiry,
+    expiry: ExpiryGauges,
     /// The token signers that this node publishes because their coordinators do not.
     orphaned_signers: watch::Sender<Vec<TokenSigner>>,
     departure: watch::Sender<Option<Departure>>,
-    /// Held while certificates change, so that the last publication matches the certificate in force.
-    change: Mutex<()>,
-    /// Held from reading the records until gossip has them, so that older ones cannot overtake newer ones.
+    /// Held while certificates change, so that the last publication matches the current certificate.
+    identity_change: Mutex<()>,
+    /// Held from reading the records until gossip has them, so that older records cannot overtake newer records.
     publishing: Mutex<()>,
 }
 
@@ -105,7 +106,20 @@ impl Publisher {
         policy: watch::Receiver<Standing>,
         metrics: &Metrics,
     ) -> Arc<Self> {
-        let expiry = Expiry { certificate: metrics.create("certificate_expiry_timestamp_seconds", "Expiry of this node's certificate, as Unix time"), renewal: metrics.create("certificate_renewal_timestamp_seconds", "Time at which this node's certificate is due for renewal, as Unix time"), ca: metrics.create("ca_certificate_expiry_timestamp_seconds", "Expiry of the root certificate that vouches for this node's certificate, as Unix time; 0 without a CA") };
+        let expiry = ExpiryGauges {
+            certificate: metrics.create(
+                "certificate_expiry_timestamp_seconds",
+                "Expiry of this node's certificate, as Unix time",
+            ),
+            renewal: metrics.create(
+                "certificate_renewal_timestamp_seconds",
+                "Time at which this node's certificate is due for renewal, as Unix time",
+            ),
+            ca: metrics.create(
+                "ca_certificate_expiry_timestamp_seconds",
+                "Expiry of the root certificate that vouches for this node's certificate, as Unix time; 0 without a CA",
+            ),
+        };
         Arc::new(Self {
             identity: identity.clone(),
             issuer: parts.issuer.clone(),
@@ -123,7 +137,7 @@ impl Publisher {
             expiry,
             orphaned_signers: watch::Sender::default(),
             departure: watch::Sender::default(),
-            change: Mutex::new(()),
+            identity_change: Mutex::new(()),
             publishing: Mutex::new(()),
         })
     }
@@ -136,19 +150,19 @@ impl Publisher {
         lock(&self.advertised)
     }
 
-    /// Advertises `address` from the next publication on. Returns the one before.
+    /// Advertises `address` from the next publication on. Returns the previous address.
     pub(super) fn move_to(&self, address: SocketAddr) -> Option<SocketAddr> {
         std::mem::replace(&mut *self.addresses(), vec![address]).first().copied()
     }
 
-    /// Publishes this node's record and services, with the identity in force. If that has expired, they are published with
-    /// its successor.
+    /// Publishes this node's record and services, signed with the current identity. If that identity has expired, they are
+    /// published later, with its successor.
     pub(super) async fn publish(&self) -> Result<(), Refusal> {
         let _publishing = self.publishing.lock().await;
         loop {
             let identity = self.identity.current();
             match self.publish_as(&identity).await {
-                // Gossip has signed with the key of a certificate that came in between.
+                // The certificate was replaced meanwhile, so gossip has signed with the new key. Try again.
                 Err(Refusal::Untrusted { .. }) if !Arc::ptr_eq(&identity, &self.identity.current()) => {}
                 Err(Refusal::Untrusted { .. }) if UnixTime::now() > identity.not_after() => return Ok(()),
                 result => return result,
@@ -213,8 +227,8 @@ impl Publisher {
     /// Publishes how far the node's stop has come.
     pub(super) async fn announce(&self, departure: Departure) {
         self.departure.send_replace(Some(departure));
-        if let Err(refusal) = self.publish().await {
-            tracing::warn!(error = %refusal, "could not tell the cluster that this node is stopping");
+        if let Err(error) = self.publish().await {
+            tracing::warn!(%error, "could not tell the cluster that this node is stopping");
         }
     }
 
@@ -231,7 +245,7 @@ impl Publisher {
     ///
     /// The outer error is a panic, the inner one a problem with the files. Either way nothing has changed.
     pub(super) async fn reload(&self) -> Result<Result<Reloaded, IdentityError>, JoinError> {
-        self.change(|store| store.reload(UnixTime::now())).await
+        self.change_identity(|store| store.reload(UnixTime::now())).await
     }
 
     /// Reports what [`Self::reload`] would do.
@@ -244,25 +258,26 @@ impl Publisher {
         tokio::task::spawn_blocking(move || identity.preview(UnixTime::now())).await
     }
 
-    /// Runs `work`, which may block and change the identity in force, and publishes the identity if it did. Only one change
-    /// runs at a time.
-    pub(super) async fn change<T: Send + 'static>(
+    /// Runs `work`, which may block and replace the current identity, and publishes the identity if it was replaced. Only one
+    /// change runs at a time.
+    pub(super) async fn change_identity<T: Send + 'static>(
         &self,
         work: impl FnOnce(&IdentityStore) -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        let _change = self.change.lock().await;
-        let (before, identity) = (self.identity.current(), self.identity.clone());
-        let done = tokio::task::spawn_blocking(move || work(&identity)).await?;
+        let _change = self.identity_change.lock().await;
+        let before = self.identity.current();
+        let identity = self.identity.clone();
+        let result = tokio::task::spawn_blocking(move || work(&identity)).await?;
         if !Arc::ptr_eq(&before, &self.identity.current())
-            && let Err(refusal) = self.publish().await
+            && let Err(error) = self.publish().await
         {
-            tracing::error!(error = %refusal, "the new certificate could not be published");
+            tracing::error!(%error, "the new certificate could not be published");
         }
-        Ok(done)
+        Ok(result)
     }
 
-    /// Creates and replaces the keys that sign access tokens. Returns whether there are new ones, or why this node has
-    /// none.
+    /// Creates and replaces the keys that sign access tokens. Returns whether there are new keys. The error says why this node
+    /// has no key.
     pub(super) async fn rotate_signers(&self) -> Result<bool, String> {
         let issuer = self.issuer.clone();
         match tokio::task::spawn_blocking(move || issuer.rotate(UnixTime::now())).await {
@@ -278,8 +293,8 @@ pub(super) async fn follow_services(publisher: Arc<Publisher>) {
     let mut changes = publisher.registry.local_changes();
     changes.mark_changed();
     while changes.changed().await.is_ok() {
-        if let Err(refusal) = publisher.publish().await {
-            tracing::error!(error = %refusal, "the services of this node could not be published");
+        if let Err(error) = publisher.publish().await {
+            tracing::error!(%error, "the services of this node could not be published");
         }
         tokio::time::sleep(SERVICES_DELAY).await;
     }
@@ -292,6 +307,7 @@ pub(super) async fn follow_orphaned_signers(
 ) {
     let mut views = publisher.gossip.view();
     let own = publisher.identity.current().spiffe().name.clone();
+    // When to publish the changed list of signers; `None` while the published list is current.
     let mut due: Option<tokio::time::Instant> = None;
     loop {
         let view = views.borrow_and_update().clone();
@@ -307,8 +323,8 @@ pub(super) async fn follow_orphaned_signers(
             let publish_at = *due.get_or_insert_with(|| now + rand::random_range(ORPHANED_DELAY));
             if now >= publish_at {
                 publisher.orphaned_signers.send_replace(orphaned);
-                if let Err(refusal) = publisher.publish().await {
-                    tracing::error!(error = %refusal, "the token signers of other nodes could not be published");
+                if let Err(error) = publisher.publish().await {
+                    tracing::error!(%error, "the token signers of other nodes could not be published");
                 }
             }
         }
@@ -319,25 +335,25 @@ pub(super) async fn follow_orphaned_signers(
     }
 }
 
-/// Publishes which policy this node enforces, if others need that. If all members did, each apply would cost every node a state
-/// of every other.
+/// Publishes which policy this node enforces, if other nodes need to know. If all members published it, every node would receive
+/// new records from every other node at each change of the policy.
 pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
-    let mut standing = publisher.policy.clone();
+    let mut policy_status = publisher.policy.clone();
     // Other nodes read the version in a coordinator's record, which proves that there is a policy.
     let is_coordinator = publisher.identity.current().spiffe().role == Role::Coordinator;
     let mut published = None;
     let mut was_closed = true;
     loop {
-        let Standing { enforced, closed } = standing.borrow_and_update().clone();
+        let Standing { enforced, closed } = policy_status.borrow_and_update().clone();
         // Peers send the document to a node until its record has a policy, so a node that has lacked the policy publishes it.
         if enforced != published && (was_closed || is_coordinator) {
             published.clone_from(&enforced);
-            if let Err(refusal) = publisher.publish().await {
-                tracing::error!(error = %refusal, "the version of the policy could not be published");
+            if let Err(error) = publisher.publish().await {
+                tracing::error!(%error, "the version of the policy could not be published");
             }
         }
         was_closed = closed.is_some();
-        if standing.changed().await.is_err() {
+        if policy_status.changed().await.is_err() {
             return;
         }
     }
@@ -355,8 +371,8 @@ pub(super) async fn keep_rotating(publisher: Arc<Publisher>) {
         match publisher.rotate_signers().await {
             Ok(false) => {}
             Ok(true) => {
-                if let Err(refusal) = publisher.publish().await {
-                    tracing::error!(error = %refusal, "the new token signer could not be published");
+                if let Err(error) = publisher.publish().await {
+                    tracing::error!(%error, "the new token signer could not be published");
                 }
             }
             // Only for debugging: it was logged as a warning at start, and `token issue` reports it, too.

@@ -1,4 +1,4 @@
-//! What a starting node waits for, so that its first call works. Each wait is bounded: a node that is alone must serve, too.
+//! What a starting node waits for, so that its first call works. Each wait is bounded: a node without peers must serve, too.
 
 use p2p_cluster::{
     gossip::Gossip,
@@ -12,11 +12,11 @@ use tokio::time::{sleep, timeout};
 
 /// How long the first checks of the node's upstreams may take: more than one check, and less than peers wait for a restart.
 const UPSTREAMS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it may take to meet a member, and then again to catch up with it.
+/// How long the node waits to meet a member, and then again to catch up with that member.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits for the first check of each upstream. Published earlier, they would fail the calls that wait for this node.
+/// Waits for the first check of each upstream. Published earlier, the upstreams would fail the calls that wait for this node.
 pub(super) async fn upstreams(upstreams: &Upstreams) {
     until(UPSTREAMS_TIMEOUT, || upstreams.are_checked()).await;
 }
@@ -24,7 +24,7 @@ pub(super) async fn upstreams(upstreams: &Upstreams) {
 /// Waits for the cluster's routes and its current policy, and for a relay if the node needs one.
 pub(super) async fn cluster(gossip: &Gossip, registry: &Registry, policy: &PolicyStore, wait: Wait) {
     let has_met_member = || current_view(gossip).members.len() > 1;
-    until(CLUSTER_TIMEOUT, || has_met_member() || is_alone(gossip, registry, wait)).await;
+    until(CLUSTER_TIMEOUT, || has_met_member() || expects_no_member(gossip, registry, wait)).await;
     if !has_met_member() {
         return;
     }
@@ -42,10 +42,10 @@ fn current_view(gossip: &Gossip) -> Arc<View> {
 
 /// Whether the node need not expect to meet a member. `wait`, which also governs the wait for a policy, tells whether the node
 /// has a cluster to dial.
-fn is_alone(gossip: &Gossip, registry: &Registry, wait: Wait) -> bool {
+fn expects_no_member(gossip: &Gossip, registry: &Registry, wait: Wait) -> bool {
     match wait {
-        // The node has nobody to dial, but outbound-only members would dial it. So it expects one if others have provided
-        // services before.
+        // The node has nobody to dial, but outbound-only members would dial it. So it expects a member if other nodes have
+        // provided services before.
         Wait::No => !registry.remembers_providers(),
         Wait::ForSeeds | Wait::ForMember => gossip.policy().borrow().seeds_failed,
     }
@@ -56,17 +56,18 @@ fn has_routes(gossip: &Gossip, registry: &Registry) -> bool {
     gossip.knows_members() && Arc::ptr_eq(&registry.cluster(), &current_view(gossip))
 }
 
-/// Whether the enforced policy is as new as the one that gossip holds, and as any that a member announces.
+/// Whether the enforced policy is at least as new as the version that gossip stores, and as every version that a member
+/// announces.
 fn enforces_newest_policy(gossip: &Gossip, policy: &PolicyStore) -> bool {
-    let held = gossip.policy().borrow().held.current.as_ref().map(|revision| revision.stamp.version);
+    let stored = gossip.policy().borrow().held.current.as_ref().map(|revision| revision.stamp.version);
     let view = current_view(gossip);
     let stamps = view.members.values().filter_map(|member| member.records.node.policy.as_ref());
     let announced = stamps.map(|stamp| stamp.version).max();
     let enforced = policy.standing().borrow().enforced.as_ref().map(|stamp| stamp.version);
-    enforced >= held && enforced >= announced
+    enforced >= stored && enforced >= announced
 }
 
-/// Whether `node` is outbound-only and has no relay yet, although a member offers to be one.
+/// Whether `node` is outbound-only and has no relay yet, although a member offers to relay.
 fn lacks_relay(view: &View, node: &NodeId) -> bool {
     let Some(own) = view.members.get(node) else { return false };
     own.records.node.outbound_only
@@ -74,12 +75,12 @@ fn lacks_relay(view: &View, node: &NodeId) -> bool {
         && view.members.values().any(|member| relay::offers(member, relay::RELAY))
 }
 
-/// Waits until `is_done`, for at most `limit`.
-pub(super) async fn until(limit: Duration, is_done: impl Fn() -> bool) {
+/// Waits until `is_done`, for at most `time_limit`.
+pub(super) async fn until(time_limit: Duration, is_done: impl Fn() -> bool) {
     let poll = async {
         while !is_done() {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(limit, poll).await.ok();
+    timeout(time_limit, poll).await.ok();
 }

@@ -5,11 +5,11 @@
 //! ```
 //!
 //! All steps of a reload that can fail come before the first change. The last of them is the reload of the certificates, which
-//! are checked and put into force in one step.
+//! are checked and activated in one step.
 
 use super::{
     listeners::AllListeners,
-    preflight::{Issue, Part, Prepared, Service, prepare},
+    preflight::{Issue, LoadedService, OptionalPart, Prepared, prepare},
     publish::Publisher,
 };
 use crate::{
@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Timeout for reading a configuration's files: a reload must not keep a node from stopping.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between attempts to open what the node has started without.
+/// The interval between attempts to open the parts that the node has started without.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a reload was refused.
@@ -58,7 +58,7 @@ pub enum ReloadError {
     /// The certificate files cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The disk does not answer.
+    /// The disk does not respond.
     #[error("the configuration could not be read within {} s; is the disk, or a network file system, stuck?", READ_TIMEOUT.as_secs())]
     Slow,
     /// A panic while reading.
@@ -68,7 +68,7 @@ pub enum ReloadError {
 
 impl ReloadError {
     /// Each error, as a line of text.
-    pub(super) fn mistakes(&self) -> Vec<String> {
+    pub(super) fn messages(&self) -> Vec<String> {
         match self {
             Self::Config(errors) => errors.errors.iter().map(ToString::to_string).collect(),
             Self::Service(_)
@@ -81,8 +81,8 @@ impl ReloadError {
 }
 
 /// Logs the result of a successful reload.
-pub(super) fn tell(report: &ReloadReport) {
-    let list = |keys: &[&str]| Some(keys.join(", ")).filter(|keys| !keys.is_empty());
+pub(super) fn log_report(report: &ReloadReport) {
+    let list = |keys: &[&str]| if keys.is_empty() { None } else { Some(keys.join(", ")) };
     let applied = list(&report.applied);
     let needs_restart = list(&report.needs_restart);
     if report.certificates {
@@ -96,7 +96,7 @@ pub(super) fn tell(report: &ReloadReport) {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Labels {
+struct ReloadLabels {
     result: &'static str,
 }
 
@@ -109,7 +109,7 @@ pub(super) struct Reloadable {
     pub(super) insight: Arc<Insight>,
     pub(super) limits: Arc<Limits>,
     /// The coordinators that the node's join token has named.
-    pub(super) joined_at: Vec<p2p_config::SeedAddress>,
+    pub(super) join_seeds: Vec<p2p_config::SeedAddress>,
     /// Whether its join has made the node ephemeral, if the coordinator could tell.
     pub(super) joined_ephemeral: Option<bool>,
     pub(super) has_joined_as_permanent: bool,
@@ -119,20 +119,20 @@ pub(super) struct Reloadable {
     pub(super) publisher: Arc<Publisher>,
 }
 
-/// What came of the configuration in force.
+/// The result of applying the current configuration.
 #[derive(Debug, Default)]
-struct Applied {
-    services: Vec<Service>,
+struct AppliedConfig {
+    services: Vec<LoadedService>,
     /// The parts that could not be opened since the start.
-    unavailable: Vec<Part>,
+    unavailable: Vec<OptionalPart>,
 }
 
-impl Applied {
-    /// Fails with the first issue of `prepared`, other than those that the node already runs with. An access log that is
-    /// `in_force`, but cannot be opened again, keeps no other change from taking effect.
-    fn refuse_new_issues(&self, prepared: &mut Prepared, in_force: &Config) -> Result<(), ReloadError> {
-        let same_log = Part::AccessLog(in_force.access_log.clone());
-        let is_known = |part: &Part| *part == same_log || self.unavailable.contains(part);
+impl AppliedConfig {
+    /// Fails with the first issue of `prepared` that the node does not already run with. If the access log of the `current`
+    /// configuration cannot be opened again, that does not block other changes.
+    fn refuse_new_issues(&self, prepared: &mut Prepared, current: &Config) -> Result<(), ReloadError> {
+        let same_log = OptionalPart::AccessLog(current.access_log.clone());
+        let is_known = |part: &OptionalPart| *part == same_log || self.unavailable.contains(part);
         let is_new = |issue: &Issue| !issue.part.as_ref().is_some_and(is_known);
         match prepared.issues.iter().position(is_new) {
             Some(index) => Err(prepared.issues.remove(index).error),
@@ -141,43 +141,43 @@ impl Applied {
     }
 }
 
-/// The configuration in force, and the parts that follow it.
+/// The current configuration, and the parts that follow it.
 #[derive(Clone, Debug)]
-pub(super) struct Live {
+pub(super) struct LiveConfig {
     config: watch::Sender<Config>,
     /// The errors of the unavailable parts.
     errors: watch::Sender<Vec<String>>,
     /// Locked during a change, so that only one runs at a time.
-    applied: Arc<Mutex<Arc<Applied>>>,
-    context: Reloadable,
+    applied: Arc<Mutex<Arc<AppliedConfig>>>,
+    parts: Reloadable,
     /// Cancelled when a stop begins.
     stopping: CancellationToken,
-    reloads: Family<Labels, Counter>,
+    reloads: Family<ReloadLabels, Counter>,
     last_refused: Gauge,
 }
 
-impl Live {
+impl LiveConfig {
     pub(super) fn new(
         config: watch::Sender<Config>,
         errors: watch::Sender<Vec<String>>,
-        context: Reloadable,
+        parts: Reloadable,
         metrics: &Metrics,
     ) -> Self {
-        let results = ["applied", "refused"].map(|result| Labels { result });
+        let results = ["applied", "refused"].map(|result| ReloadLabels { result });
         let reloads = metrics.counters("config_reloads", "Reloads of the configuration by result", results);
         let last_refused = metrics.create("config_reload_refused", "1 if the latest reload was refused");
         Self {
             config,
             errors,
             applied: Arc::default(),
-            context,
+            parts,
             stopping: CancellationToken::new(),
             reloads,
             last_refused,
         }
     }
 
-    /// The configuration in force: that of the start, with the changes made by reloads.
+    /// The current configuration: the initial configuration, with the changes made by reloads.
     pub(super) fn config(&self) -> Config {
         self.config.borrow().clone()
     }
@@ -186,41 +186,43 @@ impl Live {
     pub(super) async fn start(&self, mut prepared: Prepared) -> Result<Bound, JoinError> {
         let log = self.open_log(&mut prepared).await?;
         let listeners = self.bind(&mut prepared);
-        self.context.listeners.never_dial(&self.config(), &listeners);
+        self.parts.listeners.never_dial(&self.config(), &listeners);
         self.apply(&prepared, log).await;
         *self.applied.lock().await = self.record(prepared);
         Ok(listeners)
     }
 
-    /// Opens the node's `own` listeners and those of the policy in force, and goes on with the `parked` connections.
+    /// Opens the node's `own` listeners and the current policy's listeners, and resumes the `parked` connections.
     pub(super) async fn open(&self, own: Bound, parked: Sockets) {
-        let Reloadable { listeners, server, .. } = &self.context;
+        let Reloadable { listeners, server, .. } = &self.parts;
         listeners.read_policy();
         listeners.open_with(&self.config(), own, |all| server.open(all, parked));
         // Applications that start after the node need the names.
         listeners.repair_host().await;
     }
 
-    /// Opens and closes listeners as the policy changes, retries those that are not open, and repairs the host, until [`Self::begin_stop`].
-    pub(super) async fn follow_policy(self, mut standing: watch::Receiver<Standing>) {
-        let listeners = &self.context.listeners;
+    /// Opens and closes listeners as the policy changes, retries the listeners that are not open, and repairs the host, until
+    /// [`Self::begin_stop`].
+    pub(super) async fn follow_policy(self, mut policy_status: watch::Receiver<Standing>) {
+        let listeners = &self.parts.listeners;
         // A reload may give a listener a problem.
         let mut reloaded = self.config.subscribe();
         let follow = async {
             loop {
                 let applied = self.applied.lock().await;
-                let version = standing.borrow_and_update().enforced.as_ref().map_or(0, |stamp| stamp.version);
+                let version =
+                    policy_status.borrow_and_update().enforced.as_ref().map_or(0, |stamp| stamp.version);
                 if listeners.read_policy() || listeners.has_problem() {
                     let config = self.config();
                     // `retry` reports the node's own listeners that fail.
-                    let (own, _failed) = self.context.server.listeners().bind(&config.listeners);
+                    let (own, _failed) = self.parts.server.listeners().bind(&config.listeners);
                     listeners.open(&config, own);
                 }
                 drop(applied);
                 listeners.repair_host().await;
                 listeners.record_followed(version);
                 let changed = tokio::select! {
-                    changed = standing.changed() => changed,
+                    changed = policy_status.changed() => changed,
                     changed = reloaded.changed() => changed,
                     () = tokio::time::sleep(RETRY_INTERVAL), if listeners.has_problem() => Ok(()),
                     () = tokio::time::sleep(super::host::CHECK_INTERVAL) => Ok(()),
@@ -259,14 +261,14 @@ impl Live {
         }
     }
 
-    /// Tries once to open the unavailable parts, and applies those that work now.
+    /// Tries once to open the unavailable parts, and applies the parts that work now.
     async fn retry(&self) -> Result<(), JoinError> {
         // The disk is read without the lock: a file that blocks must not keep a reload from removing it.
         let before = self.applied.lock().await.clone();
         let config = self.config();
         let loaded = before.clone();
         let mut prepared = spawn_blocking(move || prepare(&config, &config, &loaded.services)).await?;
-        let lacks_log = before.unavailable.iter().any(|part| matches!(part, Part::AccessLog(_)));
+        let lacks_log = before.unavailable.iter().any(|part| matches!(part, OptionalPart::AccessLog(_)));
         let log = if lacks_log { self.open_log(&mut prepared).await? } else { None };
         let mut applied = self.applied.lock().await;
         // A reload has come in between, so `prepared` is out of date.
@@ -274,7 +276,7 @@ impl Live {
             return Ok(());
         }
         let listeners = self.bind(&mut prepared);
-        self.context.listeners.open(&self.config(), listeners);
+        self.parts.listeners.open(&self.config(), listeners);
         if prepared.issues.len() < before.unavailable.len() {
             self.apply(&prepared, log).await;
             tracing::info!(
@@ -293,7 +295,7 @@ impl Live {
     ) -> Result<ReloadReport, ReloadError> {
         let outcome = self.check_and_apply(load).await;
         let result = if outcome.is_ok() { "applied" } else { "refused" };
-        self.reloads.get_or_create(&Labels { result }).inc();
+        self.reloads.get_or_create(&ReloadLabels { result }).inc();
         self.last_refused.set(outcome.is_err().into());
         outcome
     }
@@ -306,13 +308,13 @@ impl Live {
     ) -> Result<ReloadReport, ReloadError> {
         let applied = self.applied.lock().await.clone();
         let prepared = self.read(load, &applied).await?;
-        let certificates = in_time(self.context.publisher.preview()).await??;
+        let certificates = with_read_timeout(self.parts.publisher.preview()).await??;
         Ok(report(&self.config(), &prepared.config, certificates, self.warnings_of(&prepared)))
     }
 
-    /// What is valid in a new configuration, but probably a mistake in this cluster.
+    /// Warnings about settings that are valid, but probably not intended in this cluster.
     fn warnings_of(&self, prepared: &Prepared) -> Vec<String> {
-        let Reloadable { auth, upstreams, .. } = &self.context;
+        let Reloadable { auth, upstreams, .. } = &self.parts;
         let policy = auth.cluster_policy().policy().cloned().unwrap_or_default();
         let mut warnings = upstreams.warnings_of(&prepared.definitions());
         warnings.extend(prepared.config.warnings_of_callers(&policy));
@@ -323,19 +325,19 @@ impl Live {
     async fn read(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
-        applied: &Applied,
+        applied: &AppliedConfig,
     ) -> Result<Prepared, ReloadError> {
-        let in_force = self.config();
-        let read = spawn_blocking(move || load().map(|config| prepare(&config, &in_force, &[])));
-        let mut prepared = in_time(read).await??;
+        let current = self.config();
+        let read = spawn_blocking(move || load().map(|config| prepare(&config, &current, &[])));
+        let mut prepared = with_read_timeout(read).await??;
         applied.refuse_new_issues(&mut prepared, &self.config())?;
-        match self.context.upstreams.excess_with(&prepared.definitions()) {
+        match self.parts.upstreams.excess_with(&prepared.definitions()) {
             0 => Ok(prepared),
             excess => Err(ReloadError::TooManyServices(excess)),
         }
     }
 
-    /// Reloads: first takes every step that can fail, and then puts the configuration into force.
+    /// Reloads: first takes every step that can fail, and then applies the configuration.
     async fn check_and_apply(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
@@ -343,14 +345,14 @@ impl Live {
         // 1. All steps that can fail.
         let mut applied = self.applied.lock().await;
         let mut prepared = self.read(load, &applied).await?;
-        let log = in_time(self.open_log(&mut prepared)).await?;
+        let log = with_read_timeout(self.open_log(&mut prepared)).await?;
         let listeners = self.bind(&mut prepared);
         applied.refuse_new_issues(&mut prepared, &self.config())?;
-        // If the disk answers after the timeout, the certificates may still take effect. That is harmless: they were checked.
-        let certificates = in_time(self.context.publisher.reload()).await??;
+        // If the disk responds after the timeout, the certificates may still take effect. That is harmless: they were checked.
+        let certificates = with_read_timeout(self.parts.publisher.reload()).await??;
 
         // 2. From here on nothing can fail.
-        self.context.listeners.never_dial(&self.config(), &listeners);
+        self.parts.listeners.never_dial(&self.config(), &listeners);
         prepared.log_warnings();
         let warnings = self.warnings_of(&prepared);
         for warning in &warnings {
@@ -362,29 +364,32 @@ impl Live {
             report.applied.push("services");
         }
         // A listener that leaves the file may have entered the policy a moment ago.
-        self.context.listeners.read_policy();
-        self.context.listeners.forget_taken_ports();
-        self.context.listeners.open(&self.config(), listeners);
+        self.parts.listeners.read_policy();
+        self.parts.listeners.forget_taken_ports();
+        self.parts.listeners.open(&self.config(), listeners);
         *applied = self.record(prepared);
         Ok(report)
     }
 
     /// Opens the access log; a failure becomes an issue of `prepared`.
     async fn open_log(&self, prepared: &mut Prepared) -> Result<Option<AccessLog>, JoinError> {
-        let insight = self.context.insight.clone();
+        let insight = self.parts.insight.clone();
         let config = prepared.config.clone();
-        Ok(spawn_blocking(move || insight.open_log(&config)).await?.unwrap_or_else(|error| {
-            prepared.issues.push(Issue::access_log(&prepared.config, error.to_string()));
-            None
-        }))
+        match spawn_blocking(move || insight.open_log(&config)).await? {
+            Ok(log) => Ok(log),
+            Err(error) => {
+                prepared.issues.push(Issue::access_log(&prepared.config, error.to_string()));
+                Ok(None)
+            }
+        }
     }
 
     /// Binds the listeners; failures become issues of `prepared`.
     fn bind(&self, prepared: &mut Prepared) -> Bound {
-        let (bound, failed) = self.context.server.listeners().bind(&prepared.config.listeners);
-        prepared
-            .issues
-            .extend(failed.iter().map(|(address, error)| Issue::listener(&prepared.config, *address, error)));
+        let (bound, failed) = self.parts.server.listeners().bind(&prepared.config.listeners);
+        for (address, error) in &failed {
+            prepared.issues.push(Issue::listener(&prepared.config, *address, error));
+        }
         bound
     }
 
@@ -394,65 +399,67 @@ impl Live {
         config.take_over(prepared.config.clone());
         let before = self.config.send_replace(config.clone());
         super::buffers::resize(&config);
-        let context = &self.context;
+        let parts = &self.parts;
         if before.coordinator_addresses != config.coordinator_addresses {
-            context.publisher.gossip.set_seeds(super::state::seeds(&config, &context.joined_at)).await;
+            parts.publisher.gossip.set_seeds(super::state::seeds(&config, &parts.join_seeds)).await;
         }
-        context.local.gossip.expected_members().set_absent_after(config.member_absent_after);
-        context.publisher.ephemeral.send_replace(config.ephemeral.or(context.joined_ephemeral));
+        parts.local.gossip.expected_members().set_absent_after(config.member_absent_after);
+        parts.publisher.ephemeral.send_replace(config.ephemeral.or(parts.joined_ephemeral));
         let keeps_name = match config.ephemeral {
             Some(is_ephemeral) => !is_ephemeral,
-            None => context.has_joined_as_permanent,
+            None => parts.has_joined_as_permanent,
         };
-        context.publisher.keeps_name.send_replace(keeps_name);
-        context.limits.reconfigure(&config);
-        context.server.limit_to((&config).into());
-        context.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
-        context.stack.gateway().scrapers.set(config.metrics_users.clone());
-        context.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
-        context.stack.allow_origins(config.cors_allowed_origins);
+        parts.publisher.keeps_name.send_replace(keeps_name);
+        parts.limits.reconfigure(&config);
+        parts.server.limit_to((&config).into());
+        parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
+        parts.stack.gateway().scrapers.set(config.metrics_users.clone());
+        parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
+        parts.stack.allow_origins(config.cors_allowed_origins);
+        // If a configured log was not opened again, the previous log stays in use.
         if log.is_some() || config.access_log.is_none() {
-            context.insight.log_to(log);
+            parts.insight.log_to(log);
         }
-        super::source::inform(&self.config.subscribe(), context);
-        context.upstreams.allow_remote(config.register_remote_upstreams);
-        context.auth.reconfigure(config.access, config.trusted_proxies);
-        let have_services_changed = context.upstreams.reconfigure(prepared.definitions()).await;
+        super::source::update_upstreams(&self.config.subscribe(), parts);
+        parts.upstreams.allow_remote(config.register_remote_upstreams);
+        parts.auth.reconfigure(config.access, config.trusted_proxies);
+        let have_services_changed = parts.upstreams.reconfigure(prepared.definitions()).await;
         let has_record_changed = before.zone != config.zone
             || before.labels != config.labels
             || before.ephemeral != config.ephemeral;
         if has_record_changed
-            && let Err(refusal) = context.publisher.set_zone_and_labels(config.zone, config.labels).await
+            && let Err(error) = parts.publisher.set_zone_and_labels(config.zone, config.labels).await
         {
-            tracing::error!(error = %refusal, "the node's new settings could not be published");
+            tracing::error!(%error, "the node's new settings could not be published");
         }
         have_services_changed
     }
 
     /// Keeps the source address of the upstreams up to date.
     pub(super) fn follow_source_address(&self) -> impl Future<Output = ()> + use<> {
-        super::source::follow(self.config.subscribe(), self.context.clone())
+        super::source::follow(self.config.subscribe(), self.parts.clone())
     }
 
     /// Reports the issues that the node runs with: each once in the log, and to `doctor`.
-    fn record(&self, prepared: Prepared) -> Arc<Applied> {
+    fn record(&self, prepared: Prepared) -> Arc<AppliedConfig> {
         let errors: Vec<_> = prepared.issues.iter().map(Issue::message).collect();
-        let known = self.errors.send_replace(errors.clone());
-        for error in errors.iter().filter(|error| !known.contains(error)) {
+        let previous = self.errors.send_replace(errors.clone());
+        for error in errors.iter().filter(|error| !previous.contains(error)) {
             tracing::error!(%error, "a part of the configuration is unavailable; retrying");
         }
         let unavailable = prepared.issues.into_iter().filter_map(|issue| issue.part).collect();
-        Arc::new(Applied { services: prepared.services, unavailable })
+        Arc::new(AppliedConfig { services: prepared.services, unavailable })
     }
 }
 
 /// Waits for `read` for at most [`READ_TIMEOUT`].
-async fn in_time<T>(read: impl Future<Output = Result<T, JoinError>>) -> Result<T, ReloadError> {
+async fn with_read_timeout<T>(read: impl Future<Output = Result<T, JoinError>>) -> Result<T, ReloadError> {
     Ok(tokio::time::timeout(READ_TIMEOUT, read).await.map_err(|_elapsed| ReloadError::Slow)??)
 }
 
-fn report(in_force: &Config, new: &Config, certificates: Reloaded, warnings: Vec<String>) -> ReloadReport {
-    let changed = in_force.differences(new);
+/// What a reload from `current` to `new` changes.
+fn report(current: &Config, new: &Config, certificates: Reloaded, warnings: Vec<String>) -> ReloadReport {
+    let changed = current.differences(new);
     let names =
         |effect| changed.iter().filter(|key| key.takes_effect == effect).map(|key| key.name).collect();
     ReloadReport {

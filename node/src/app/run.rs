@@ -1,6 +1,6 @@
 //! A node as a process: configuration, signals, exit codes.
 
-use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::tell, systemd};
+use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::log_report, systemd};
 use crate::server::{build_runtime, resume::handover, stop::fdstore};
 use p2p_config::{ConfigFile, LogFormat, ReloadReport, ReloadRequest, ReloadSource};
 use p2p_proxy::registry::ServiceError;
@@ -37,7 +37,7 @@ pub fn run_with_services(
     let mut is_started = false;
     let code = run(file, Box::new(add), &mut is_started);
     if !is_started && code != ExitCode::SUCCESS {
-        // The next start may fail, too. Clients are refused meanwhile, and do not hang.
+        // The next start may fail, too. Without the sockets that systemd stores, clients are refused meanwhile, and do not hang.
         fdstore::release();
     }
     code
@@ -56,7 +56,7 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
     let config = match file.load() {
         Ok(config) => config,
         Err(errors) => {
-            complain(&errors.to_string());
+            print_error(&errors.to_string());
             return ExitCode::from(EXIT_CONFIG);
         }
     };
@@ -64,7 +64,7 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
     let log = match logging {
         Ok(log) => log,
         Err(error) => {
-            complain(&error);
+            print_error(&error);
             return ExitCode::from(EXIT_CONFIG);
         }
     };
@@ -74,10 +74,11 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
         .unwrap_or_default();
     fdstore::retain(&config, None);
     let builder = add(NodeBuilder::new(config)).map(|builder| builder.resume(parked));
-    let runtime = match runtime(builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime)) {
+    let is_without_calls = builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime);
+    let runtime = match runtime(is_without_calls) {
         Ok(runtime) => runtime,
         Err(error) => {
-            complain(&format!("cannot start the runtime: {error}"));
+            print_error(&format!("cannot start the runtime: {error}"));
             return ExitCode::from(EXIT_FAILURE);
         }
     };
@@ -93,7 +94,7 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
             if tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!(%error, "the node stops");
             } else {
-                complain(&format!("the node stops: {error}"));
+                print_error(&format!("the node stops: {error}"));
             }
             ExitCode::from(EXIT_FAILURE)
         }
@@ -113,10 +114,11 @@ fn raise_open_files_limit() {
 /// Builds the main runtime, which is single-threaded on a single CPU: there is no other worker to share tasks with, and the
 /// overhead of sharing is an eighth of the cost of a hop.
 ///
-/// A runtime `without_calls` has one worker. Gossip would move between several, and each would keep the memory used there.
+/// A runtime `without_calls` has one worker. Gossip would move between several workers, and each worker would keep the memory
+/// used there.
 fn runtime(without_calls: bool) -> std::io::Result<Runtime> {
-    let alone = std::thread::available_parallelism().is_ok_and(|processors| processors.get() == 1);
-    let mut builder = if alone { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let has_one_cpu = std::thread::available_parallelism().is_ok_and(|processors| processors.get() == 1);
+    let mut builder = if has_one_cpu { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     if without_calls {
         builder.worker_threads(1);
     }
@@ -152,8 +154,8 @@ async fn serve(
             () = stop.received() => break,
             _ = hangup.recv() => ReloadRequest::default(),
             Some(request) = requests.recv() => request,
-            patience = watchdog.due() => {
-                watchdog.check(&node, patience).await;
+            timeout = watchdog.due() => {
+                watchdog.check(&node, timeout).await;
                 continue;
             }
             part = node.broken() => return Err(StartError::Broken { part }),
@@ -163,7 +165,7 @@ async fn serve(
             tokio::select! {
                 () = &mut reload => break false,
                 () = stop.received() => break true,
-                patience = watchdog.due() => watchdog.check(&node, patience).await,
+                timeout = watchdog.due() => watchdog.check(&node, timeout).await,
             }
         };
         if stopped {
@@ -196,7 +198,7 @@ async fn shut_down(
     }
 }
 
-/// Handles a reload request and answers it.
+/// Handles a reload request and sends its response.
 async fn reload(node: &Node, file: &ConfigFile, log: &LogFilter, request: ReloadRequest) {
     let source = file.clone();
     let outcome = if request.dry_run {
@@ -210,7 +212,7 @@ async fn reload(node: &Node, file: &ConfigFile, log: &LogFilter, request: Reload
     };
     if let Some(response) = request.response {
         // The caller may have gone away.
-        response.send(outcome.map_err(|error| error.mistakes())).ok();
+        response.send(outcome.map_err(|error| error.messages())).ok();
     }
 }
 
@@ -231,7 +233,7 @@ fn log_outcome(node: &Node, log: &LogFilter, outcome: &Result<ReloadReport, Relo
     {
         tracing::error!(error, "the log level could not be changed");
     }
-    tell(report);
+    log_report(report);
 }
 
 /// Signals that ask the node to stop.
@@ -260,7 +262,7 @@ impl StopSignals {
 }
 
 /// Prints an error to stderr, for failures before logging has started.
-fn complain(text: &str) {
+fn print_error(text: &str) {
     // The journal reads the prefix `<3>` as the priority of an error.
     let priority = if p2p_telemetry::stderr_is_journal() { "<3>" } else { "" };
     // If stderr is closed, the exit code has to do.

@@ -9,8 +9,8 @@ use super::{
     parts::Parts,
     preflight::{self, Prepared},
     publish::Publisher,
-    reload::{Live, Reloadable},
-    state::{self, State, is_incomplete, seeds},
+    reload::{LiveConfig, Reloadable},
+    state::{self, StoredState, is_incomplete, seeds},
     taken_ports::TakenPorts,
     upkeep,
 };
@@ -65,27 +65,28 @@ use std::{
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tonic::body::Body;
 
-/// Runs the preflight, and locks and reads the state directory. What a node cannot run without fails when it is opened.
+/// Runs the preflight, and locks and reads the state directory. An issue of the preflight does not fail the start here: an
+/// essential part fails later, when it is opened.
 pub(super) async fn open_state(
     config: &Config,
     may_join: bool,
     accept_state_loss: bool,
-) -> Result<(Prepared, State), StartError> {
-    let wanted = config.clone();
+) -> Result<(Prepared, StoredState), StartError> {
+    let owned_config = config.clone();
     let (prepared, mut state) = tokio::task::spawn_blocking(move || {
-        let prepared = preflight::prepare(&wanted, &wanted, &[]);
+        let prepared = preflight::prepare(&owned_config, &owned_config, &[]);
         prepared.log_warnings();
-        // A first start that its certificate rules out creates nothing.
-        if !may_join && !wanted.state_directory.exists() {
-            configured::usable(&wanted, &IdentityFiles::of(&wanted), UnixTime::now())?;
+        // If the certificate is unusable, a first start fails before it creates the state directory.
+        if !may_join && !owned_config.state_directory.exists() {
+            configured::usable(&owned_config, &IdentityFiles::of(&owned_config), UnixTime::now())?;
         }
-        state::open(&wanted).map(|state| (prepared, state))
+        state::open(&owned_config).map(|state| (prepared, state))
     })
     .await??;
     if !config.coordinator_mode && state.tokens.has_signed() {
         return Err(StartError::WasCoordinator { node: config.node_id.clone() });
     }
-    state.kept.incomplete = is_incomplete(&state.kept, accept_state_loss);
+    state.stored_revocations.incomplete = is_incomplete(&state.stored_revocations, accept_state_loss);
     Ok((prepared, state))
 }
 
@@ -118,27 +119,27 @@ impl Ports {
     }
 }
 
-/// Who and where this node is, and its connections, which all later steps need.
-pub(super) struct Host {
+/// The identity, addresses and connections of a node that is starting, which all later steps need.
+pub(super) struct StartingNode {
     /// The configuration of the start, with the join token's coordinators as seeds if it names none.
     config: Config,
     /// The configuration as reloads change it.
-    in_force: watch::Sender<Config>,
+    current_config: watch::Sender<Config>,
     /// The errors of the parts that the node runs without.
     unavailable: watch::Sender<Vec<String>>,
     /// The listeners of the cluster's policy.
     declared: watch::Sender<Vec<p2p_config::declared::Declared>>,
-    /// The version of the policy that they stem from.
+    /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
     host_problems: watch::Sender<p2p_config::HostProblems>,
     identity: Arc<IdentityStore>,
     anchors: Arc<Anchors>,
     id: SpiffeId,
     cluster: ClusterId,
-    /// Whether it can never have peers.
-    is_alone: bool,
+    /// Whether the node can never have peers.
+    is_standalone: bool,
     /// The coordinators that its join token has named.
-    joined_at: Vec<SeedAddress>,
+    join_seeds: Vec<SeedAddress>,
     listening: SocketAddr,
     advertised: Vec<SocketAddr>,
     revocations: Arc<Revocations>,
@@ -167,8 +168,8 @@ impl Membership {
     }
 }
 
-impl Host {
-    /// Loads the certificates. Without one, the node joins if it was given a token.
+impl StartingNode {
+    /// Loads the certificates. Without a certificate, the node joins if it was given a token.
     pub(super) async fn identify(
         mut config: Config,
         join: Option<JoinSource>,
@@ -191,18 +192,18 @@ impl Host {
         }
         let identity = Arc::new(identity);
         let anchors = Anchors::new(anchors, identity.clone());
-        let present = identity.current();
-        let in_force = watch::Sender::new(config.clone());
+        let current_identity = identity.current();
+        let current_config = watch::Sender::new(config.clone());
         config.coordinator_addresses = seeds(&config, &tokens.coordinators());
         let revocations = Revocations::new(&metrics);
         let peers_max = config.peer_connections_max.get() as usize;
         Ok(Self {
             pool: Arc::new(PeerPool::new(identity.clone(), revocations.clone(), peers_max, &metrics)),
             revocations,
-            id: present.spiffe().clone(),
-            cluster: present.cluster_id().clone(),
-            is_alone: present.stands_alone() || !config.https_enabled,
-            joined_at: tokens.coordinators(),
+            id: current_identity.spiffe().clone(),
+            cluster: current_identity.cluster_id().clone(),
+            is_standalone: current_identity.stands_alone() || !config.https_enabled,
+            join_seeds: tokens.coordinators(),
             listening: ports.listening,
             advertised: advertise::addresses(&config, ports.listening).await,
             shutdown: ports.watch.clone(),
@@ -211,7 +212,7 @@ impl Host {
             declared_version: watch::Sender::default(),
             host_problems: watch::Sender::default(),
             config,
-            in_force,
+            current_config,
             identity,
             anchors,
             metrics,
@@ -235,7 +236,7 @@ impl Host {
     }
 
     fn seeds(&self) -> &[SeedAddress] {
-        if self.is_alone { &[] } else { &self.config.coordinator_addresses }
+        if self.is_standalone { &[] } else { &self.config.coordinator_addresses }
     }
 
     /// Builds what carries calls: the registry, authentication and the router.
@@ -252,8 +253,8 @@ impl Host {
         metrics.observe_runtimes(threads.runtimes());
         let registry = Arc::new(Registry::new(id.name.clone(), metrics));
         let revoked = revocations.clone();
-        let objection = move |token: &AccessToken| objection_to(token, &revoked);
-        let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(objection), metrics));
+        let check_revoked = move |token: &AccessToken| revocation_refusal(token, &revoked);
+        let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(check_revoked), metrics));
         verifier.signers().restore(known_signers, &identity.current().trust(), UnixTime::now());
         let auth = Arc::new(Auth::new(verifier, revocations.clone(), metrics).of_cluster(cluster));
         let insight = Arc::new(Insight::new(id.name.clone(), metrics));
@@ -276,15 +277,15 @@ impl Host {
         data_plane: &DataPlane,
         file: GossipFile,
         writer: RevocationWriter,
-        kept: StoredRevocations,
+        stored_revocations: StoredRevocations,
         policy: PolicyFile,
     ) -> Membership {
         let Self { config, identity, metrics, .. } = self;
         let file = Arc::new(file);
         let knows_members = !file.members().is_empty();
-        let wait = if self.is_alone || (self.seeds().is_empty() && !knows_members) {
+        let wait = if self.is_standalone || (self.seeds().is_empty() && !knows_members) {
             Wait::No
-        } else if !self.joined_at.is_empty() && !knows_members {
+        } else if !self.join_seeds.is_empty() && !knows_members {
             Wait::ForMember
         } else {
             Wait::ForSeeds
@@ -313,12 +314,12 @@ impl Host {
                 .gossip_compression_enabled
                 .then_some(usize::try_from(config.gossip_compression_threshold).unwrap_or(usize::MAX)),
             links_max: config.peer_connections_max.get() as usize,
-            may_have_peers: !self.is_alone,
+            may_have_peers: !self.is_standalone,
             file: file.clone(),
             revoking: Revoking {
                 table: self.revocations.clone(),
                 writer,
-                kept,
+                kept: stored_revocations,
                 autosave: config.state_autosave_interval,
             },
         };
@@ -335,11 +336,11 @@ impl Host {
     fn enrolment(&self, membership: &Membership, tokens: TokenStore) -> Arc<Enrolment> {
         let Self { config, identity, advertised, revocations, metrics, .. } = self;
         let gossip = &membership.gossip;
-        let teller = gossip.clone();
+        let revoker = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
         let hand_over = move |node: &NodeId, held_since: u64| {
-            let told = teller.revoke(Revoke::HandOver { node: node.clone(), held_since });
-            runtime.block_on(told).map(drop)
+            let revoked = revoker.revoke(Revoke::HandOver { node: node.clone(), held_since });
+            runtime.block_on(revoked).map(drop)
         };
         let issuing = Issuing {
             identity: identity.clone(),
@@ -381,13 +382,14 @@ impl Host {
             Box::new(revoked_before),
         );
         let issuer = Arc::new(issuer.with_signer_ttl(config.token_signer_ttl));
-        let heir = gossip.clone();
+        let inheriting_gossip = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
-        let inherit = move |left_behind: &BTreeSet<NodeId>| runtime.block_on(heir.inherit(left_behind));
+        let inherit =
+            move |left_behind: &BTreeSet<NodeId>| runtime.block_on(inheriting_gossip.inherit(left_behind));
         let rotation =
             Rotation::new(rotation, identity.clone(), anchors.clone(), gossip.view(), Box::new(inherit));
         rotation.follow(gossip.expected_members().clone());
-        let remote = config.register_remote_upstreams;
+        let allows_remote_upstreams = config.register_remote_upstreams;
         let limits = Arc::new(Limits::new(config, metrics));
         Parts {
             facts: NodeFacts {
@@ -404,7 +406,13 @@ impl Host {
                 gossip: gossip.clone(),
                 revocations: revocations.clone(),
             },
-            upstreams: Upstreams::new(registry.clone(), identity.clone(), services, remote, metrics),
+            upstreams: Upstreams::new(
+                registry.clone(),
+                identity.clone(),
+                services,
+                allows_remote_upstreams,
+                metrics,
+            ),
             limits,
             audit: self.audit.clone(),
             enrolment,
@@ -416,7 +424,7 @@ impl Host {
             insight,
             tracer,
             shutdown: self.shutdown.clone(),
-            running: Running::new(self.in_force.subscribe(), reload_source)
+            running: Running::new(self.current_config.subscribe(), reload_source)
                 .with_unavailable(self.unavailable.subscribe())
                 .with_declared(self.declared.subscribe(), self.declared_version.subscribe())
                 .with_host_problems(self.host_problems.subscribe()),
@@ -480,9 +488,9 @@ impl Host {
             parts.local.gossip.view(),
             metrics,
         );
-        let standing = membership.policy.standing();
+        let policy_status = membership.policy.standing();
         let publisher =
-            Publisher::new(config, identity, anchors, &parts, &self.advertised, standing, metrics);
+            Publisher::new(config, identity, anchors, &parts, &self.advertised, policy_status, metrics);
         if config.outbound_only {
             super::address::follow_local_address(self.listening, &publisher);
         }
@@ -498,7 +506,7 @@ impl Host {
             upstreams: parts.upstreams.clone(),
             insight: parts.insight.clone(),
             limits: parts.limits.clone(),
-            joined_at: self.joined_at.clone(),
+            join_seeds: self.join_seeds.clone(),
             stack: stack.clone(),
             server: server.clone(),
             listeners: Arc::new(AllListeners::new(
@@ -508,42 +516,46 @@ impl Host {
                 self.declared.clone(),
                 self.declared_version.clone(),
                 taken_ports,
-                super::host::Host::new(server.clone(), self.host_problems.clone()),
+                super::host::HostSetup::new(server.clone(), self.host_problems.clone()),
             )),
             publisher: publisher.clone(),
         };
-        let live = Live::new(self.in_force.clone(), self.unavailable.clone(), reloadable, metrics);
-        let listeners = live.start(prepared).await?;
-        if config.peer_stream_enabled && !self.is_alone {
+        let live_config =
+            LiveConfig::new(self.current_config.clone(), self.unavailable.clone(), reloadable, metrics);
+        let listeners = live_config.start(prepared).await?;
+        if config.peer_stream_enabled && !self.is_standalone {
             let registry = parts.registry.clone();
             let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
             let streams = self.pool.streams();
             streams.switch_on(calls_of_peers(stack), is_unary, self.address(), self.shutdown.clone());
         }
         let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
-        let renewal = (!self.is_alone).then(|| self.renewal(&parts, &publisher));
+        let renewal = if self.is_standalone { None } else { Some(self.renewal(&parts, &publisher)) };
         let ca_renewer = self.ca_renewer(&parts.local.gossip);
-        let memory = || {
-            Memory::new(membership.file.clone(), self.id.name.clone(), parts.local.gossip.view())
-                .with_lan(self.pool.relays().on_lan())
+        let memory = if self.is_standalone {
+            None
+        } else {
+            let memory =
+                Memory::new(membership.file.clone(), self.id.name.clone(), parts.local.gossip.view());
+            Some(memory.with_lan(self.pool.relays().on_lan()))
         };
-        let context = NodeHandles {
-            memory: (!self.is_alone).then(memory),
+        let handles = NodeHandles {
+            memory,
             parts,
             membership,
-            live,
+            live_config,
             publisher,
             metrics: metrics.clone(),
             shutdown: ports.shutdown,
             server,
             listening: self.listening,
         };
-        Ok((Node::start(context, server_task, renewal, ca_renewer).await?, listeners))
+        Ok((Node::start(handles, server_task, renewal, ca_renewer).await?, listeners))
     }
 
     /// Waits for the policy and the routes, and then opens the listeners.
     pub(super) async fn serve_clients(self, node: &mut Node, listeners: Bound, parked: Sockets) {
-        if !self.is_alone {
+        if !self.is_standalone {
             node.stay_reachable(self.config);
         }
         node.follow_policy().await;
@@ -582,8 +594,8 @@ impl Host {
     }
 }
 
-/// Why a token with a valid signature is refused: revocations may be missing, or one covers the token or its lineage.
-fn objection_to(token: &AccessToken, revocations: &Revocations) -> Option<TokenRefusal> {
+/// Why a token with a valid signature is refused: revocations may be missing, or a revocation covers the token or its lineage.
+fn revocation_refusal(token: &AccessToken, revocations: &Revocations) -> Option<TokenRefusal> {
     if revocations.is_incomplete() {
         return Some(TokenRefusal::StateLost);
     }
@@ -604,7 +616,7 @@ pub(super) struct DataPlane {
     tracer: Tracer,
 }
 
-/// Puts the cluster's policy into force for the calls of this node.
+/// Applies the cluster's policy to the calls of this node.
 #[derive(Debug)]
 struct PolicyEnforcer {
     registry: Arc<Registry>,
@@ -613,7 +625,7 @@ struct PolicyEnforcer {
 
 impl Enforcer for PolicyEnforcer {
     fn enforce(&self, state: PolicyState) {
-        // Providers first: a node that opens must not send a call to one that the policy excludes.
+        // The registry comes first: once `auth` admits calls, no call may go to a provider that the policy excludes.
         self.registry.set_policy(state.policy().cloned());
         self.auth.set_cluster_policy(state);
     }

@@ -14,12 +14,12 @@ use p2p_identity::{AnchorsFile, IdentityFiles, start_mark};
 use p2p_persist::{GossipFile, PersistError, StateDirectory, Writes};
 use p2p_proxy::{registry::KnownServices, upstream::ServiceFile};
 
-/// The state that start-up reads, and the files that keep it.
-pub(super) struct State {
+/// The state that start-up reads, and the files that store it.
+pub(super) struct StoredState {
     pub(super) directory: StateDirectory,
     pub(super) tokens: TokenStore,
-    pub(super) writer: RevocationWriter,
-    pub(super) kept: StoredRevocations,
+    pub(super) revocation_writer: RevocationWriter,
+    pub(super) stored_revocations: StoredRevocations,
     pub(super) signers: SignerFile,
     pub(super) known_signers: Vec<Chain>,
     pub(super) anchors: AnchorsFile,
@@ -32,7 +32,7 @@ pub(super) struct State {
 }
 
 /// Opens the state directory and reads its contents. Blocks.
-pub(super) fn open(config: &Config) -> Result<State, StartError> {
+pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
     let directory = StateDirectory::open(&config.state_directory)?;
     tracing::info!(directory = %directory.path().display(), "state directory");
     // Each pair is the default name of a state file, and its configured one.
@@ -43,17 +43,19 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
     ])?;
     let tokens = TokenStore::load(&directory)?;
     let (signers, known_signers) = SignerFile::load(&directory)?;
-    // Whoever has verified tokens has stored revocations before.
+    // A node that has signed or verified tokens has stored revocations before, so a missing list means that they were lost.
     let has_run = tokens.has_signed() || !known_signers.is_empty() || has_start_mark(config);
     check_owner(config)?;
-    let (writer, kept) = RevocationWriter::open(&directory, &config.jwt_blacklist_file, has_run)?;
-    let (anchors, rotation) = (AnchorsFile::load(&directory)?, RotationFile::load(&directory)?);
+    let (revocation_writer, stored_revocations) =
+        RevocationWriter::open(&directory, &config.jwt_blacklist_file, has_run)?;
+    let anchors = AnchorsFile::load(&directory)?;
+    let rotation = RotationFile::load(&directory)?;
     let services = ServiceFile::load(&directory, &config.service_state_file)?;
     let writes = directory.writes().clone();
-    Ok(State {
+    Ok(StoredState {
         tokens,
-        writer,
-        kept,
+        revocation_writer,
+        stored_revocations,
         signers,
         known_signers,
         anchors,
@@ -105,8 +107,8 @@ pub(super) fn claim(config: &Config, directory: &StateDirectory) -> Result<Gossi
 }
 
 /// Whether revocations may be missing, so that neither a token nor an admin's certificate can be accepted.
-pub(super) fn is_incomplete(kept: &StoredRevocations, accept_state_loss: bool) -> bool {
-    if !kept.incomplete {
+pub(super) fn is_incomplete(stored_revocations: &StoredRevocations, accept_state_loss: bool) -> bool {
+    if !stored_revocations.incomplete {
         return false;
     }
     if accept_state_loss {
@@ -122,10 +124,10 @@ pub(super) fn is_incomplete(kept: &StoredRevocations, accept_state_loss: bool) -
     true
 }
 
-/// The seeds to find the cluster by: those configured, or else those of the join token.
-pub(super) fn seeds(config: &Config, joined_at: &[SeedAddress]) -> Vec<SeedAddress> {
+/// The seeds at which to look for the cluster: the configured addresses, or else the coordinators of the join token.
+pub(super) fn seeds(config: &Config, join_seeds: &[SeedAddress]) -> Vec<SeedAddress> {
     if config.coordinator_addresses.is_empty() {
-        joined_at.to_vec()
+        join_seeds.to_vec()
     } else {
         config.coordinator_addresses.clone()
     }

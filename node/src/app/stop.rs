@@ -1,7 +1,7 @@
 //! The steps of a stop, in order. [`Stop::run`] lists them, and each of the longer ones has an `impl` of its own below.
 //!
-//! Inbound calls may need the host's listeners, so those close last. `crate::server::stop::wait` decides which calls each step waits for,
-//! and docs/design/restarts.md has the reasons.
+//! Inbound calls may need the host's listeners, so the listeners close last. `crate::server::stop::wait` decides which calls each
+//! step waits for, and docs/design/restarts.md has the reasons.
 
 use super::{node::NodeHandles, parts::Parts, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
 use crate::server::{
@@ -35,7 +35,7 @@ const ARRIVALS_AFTER_GOAWAY: Duration = Duration::from_millis(500);
 /// Timeout for leaving the cluster.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// What the TCP connections of a restart may add.
+/// The time that detaching the TCP connections may add to a restart.
 const DETACHING: Duration = DETACH_TIMEOUT.saturating_add(TUNNEL_FLUSH);
 const _: () = assert!(DETACHING.as_millis() == p2p_gossip::relay::RELEASE_MARGIN.as_millis());
 
@@ -61,7 +61,7 @@ pub(super) struct Stop<'a> {
 
 impl<'a> Stop<'a> {
     pub(super) fn new(node: &'a NodeHandles) -> Self {
-        Self { node, pool: node.parts.local.gossip.pool(), grace: node.live.config().shutdown_grace }
+        Self { node, pool: node.parts.local.gossip.pool(), grace: node.live_config.config().shutdown_grace }
     }
 
     /// Stops the node, whose tasks are `server` and `background`.
@@ -71,7 +71,7 @@ impl<'a> Stop<'a> {
         background: impl IntoIterator<Item = JoinHandle<()>>,
     ) {
         self.save_members().await;
-        self.heed_retirement().await;
+        self.read_retirement_request().await;
         // 1. Everything still serves, but calls prefer other providers.
         self.finish().await;
         // 2. Other nodes send no more calls. The listeners stay open while this host's servers and clients need them.
@@ -81,7 +81,7 @@ impl<'a> Stop<'a> {
         self.exit(background).await;
     }
 
-    /// Saves the present members for the next start, before others stop, too.
+    /// Saves the current members for the next start, before others stop, too.
     async fn save_members(&self) {
         if let Some(memory) = &self.node.memory {
             memory.save().await;
@@ -89,9 +89,9 @@ impl<'a> Stop<'a> {
     }
 
     /// Makes this stop the node's retirement if `p2pctl leave` has asked for that.
-    async fn heed_retirement(&self) {
-        let directory = self.node.live.config().state_directory;
-        // A failure is not logged here: `p2pctl leave` reports a request that was not taken.
+    async fn read_retirement_request(&self) {
+        let directory = self.node.live_config.config().state_directory;
+        // A failure is not logged here: `p2pctl leave` reports a request that the node has not read.
         if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || marks::take_retirement(&directory)).await {
             tracing::info!("retiring: the other nodes will not expect this one back");
             self.node.publisher.is_retiring.send_replace(true);
@@ -108,32 +108,32 @@ impl<'a> Stop<'a> {
 
     /// Leaves the routes of other nodes. Returns the members that wait for this relay to release its tunnels.
     async fn leave(&self) -> Option<TunnelEnds> {
-        let began = Instant::now();
+        let started = Instant::now();
         self.node.shutdown.advance(Phase::Leaving);
         if self.is_database_host() {
-            self.finish_own_requests(began).await;
+            self.finish_own_requests(started).await;
         }
         let releases_tunnels = self.pool.relays_tcp();
         self.announce_leaving(releases_tunnels).await;
-        self.await_users_of_listeners(began).await;
-        self.finish_local_calls(began).await;
+        self.await_users_of_listeners(started).await;
+        self.finish_local_calls(started).await;
         let ends = if releases_tunnels { Some(self.connect_to_tunnel_ends().await) } else { None };
-        self.announce_exit(began, releases_tunnels).await;
+        self.announce_exit(started, releases_tunnels).await;
         ends
     }
 
-    /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.
+    /// Stops accepting, and waits until the `server` has no connections, or only the connections of expired calls.
     async fn cut_over(&self, server: JoinHandle<()>, ends: Option<TunnelEnds>) {
-        let began = Instant::now();
+        let started = Instant::now();
         self.node.parts.router.close_queue(self.grace);
         self.node.shutdown.advance(Phase::Draining);
         self.leave_gossip().await;
         tokio::select! {
             biased;
             () = self.await_closed_connections(server) => {}
-            () = self.give_up_on_calls(ends, began) => {}
+            () = self.give_up_on_calls(ends, started) => {}
         }
-        self.flush_traces(began).await;
+        self.flush_traces(started).await;
     }
 
     /// Hands the detached TCP connections over, ends all tasks and connections, and writes what is still in memory.
@@ -156,24 +156,25 @@ impl<'a> Stop<'a> {
     }
 }
 
-/// The parts of [`Stop::leave`], which `began` at the given time.
+/// The parts of [`Stop::leave`]. `started` is the time at which that step began.
 impl Stop<'_> {
-    /// Whether the node has listeners for HTTP or gRPC, and is the only provider of a TCP service but of no HTTP or gRPC one.
-    /// The only provider of an HTTP or gRPC method cannot stop this way: its requests cannot move, and may need the listeners.
+    /// Whether the node has listeners for HTTP or gRPC, and is the only provider of a TCP service, but not the only provider of
+    /// any HTTP or gRPC service. The only provider of an HTTP or gRPC method cannot stop this way: its requests cannot move, and
+    /// may need the listeners.
     fn is_database_host(&self) -> bool {
         self.node.parts.router.is_needed_only_for_tcp() && self.node.server.has_request_listeners()
     }
 
     /// Lets the requests from this host end first: they may need its database, which other nodes stop reaching once it leaves.
     /// Before that, the inbound requests, which may need the listeners, move to other providers.
-    async fn finish_own_requests(&self, began: Instant) {
+    async fn finish_own_requests(&self, started: Instant) {
         self.node.publisher.announce(Departure::Stopping).await;
-        self.await_users_of_listeners(began).await;
+        self.await_users_of_listeners(started).await;
         self.node.server.drain_request_listeners();
-        self.await_drained_calls(&[Direction::Local, Direction::Outbound], began).await;
+        self.await_drained_calls(&[Direction::Local, Direction::Outbound], started).await;
     }
 
-    /// Tells other nodes to send no more calls, with the latest time at which this one may exit.
+    /// Tells other nodes to send no more calls, with the latest time at which this node may exit.
     async fn announce_leaving(&self, releases: bool) {
         let exits_within = longest_exit(self.grace);
         self.node.publisher.announce(Departure::Leaving { exits_within, detaching: false, releases }).await;
@@ -182,34 +183,34 @@ impl Stop<'_> {
     }
 
     /// Waits until an announcement has spread, the inbound calls have ended, and nobody needs the listeners.
-    async fn await_users_of_listeners(&self, began: Instant) {
+    async fn await_users_of_listeners(&self, started: Instant) {
         let step = Step::Leave(Direction::Inbound);
         sleep(LEAVE_MIN).await;
-        self.await_own_calls(step, began).await;
-        let time_left = step.timeout(self.grace).saturating_sub(began.elapsed());
+        self.await_own_calls(step, started).await;
+        let time_left = step.timeout(self.grace).saturating_sub(started.elapsed());
         until(time_left, || self.are_listeners_unused()).await;
     }
 
-    /// Whether no call is held, and no client may be about to reuse its connection. Held calls count because a node that has
-    /// left gossip would not hear that their provider or relay is back.
+    /// Whether no call is waiting for its provider or relay, and no client may be about to reuse its connection. Waiting calls
+    /// matter because a node that has left gossip would not hear that their provider or relay is back.
     fn are_listeners_unused(&self) -> bool {
         let holds_calls = self.node.parts.registry.holds_calls() || self.pool.holds_calls();
         !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_DELAY)
     }
 
     /// Drains the listeners that lead to this host's own servers, since no announcement keeps their clients away.
-    async fn finish_local_calls(&self, began: Instant) {
+    async fn finish_local_calls(&self, started: Instant) {
         self.node.server.drain_listeners_of_local_services();
         // The wait for inbound calls may have used up the step's timeout, so this wait is timed from a later start.
-        let timed_from = began + LEAVE_MIN;
+        let timed_from = started + LEAVE_MIN;
         self.await_drained_calls(&[Direction::Local], timed_from).await;
     }
 
     /// Waits for the calls of listeners that were just drained, whose last requests need a moment to arrive.
-    async fn await_drained_calls(&self, directions: &[Direction], began: Instant) {
+    async fn await_drained_calls(&self, directions: &[Direction], started: Instant) {
         sleep(POLL_INTERVAL).await;
         for direction in directions {
-            self.await_own_calls(Step::Leave(*direction), began).await;
+            self.await_own_calls(Step::Leave(*direction), started).await;
         }
     }
 
@@ -218,19 +219,19 @@ impl Stop<'_> {
         TunnelEnds::connect(self.pool, &view, &self.pool.both_tunnel_ends()).await
     }
 
-    /// Announces a closer estimate of the exit: other nodes hold calls until then, even if this one never returns.
-    async fn announce_exit(&self, began: Instant, releases: bool) {
+    /// Announces a closer estimate of the exit: other nodes hold calls until then, even if this node never returns.
+    async fn announce_exit(&self, started: Instant, releases: bool) {
         let mut time_left = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
         let detaching = self.node.server.parking().will_detach();
         if detaching || releases {
             time_left = time_left.saturating_add(DETACHING);
         }
-        let exits_within = began.elapsed().saturating_add(time_left);
+        let exits_within = started.elapsed().saturating_add(time_left);
         self.node.publisher.announce(Departure::Leaving { exits_within, detaching, releases }).await;
     }
 }
 
-/// The parts of [`Stop::cut_over`], which `began` at the given time.
+/// The parts of [`Stop::cut_over`]. `started` is the time at which that step began.
 impl Stop<'_> {
     /// Ends the gossip streams, which would never end by themselves.
     async fn leave_gossip(&self) {
@@ -257,9 +258,9 @@ impl Stop<'_> {
     }
 
     /// Waits until the open calls have had their time and the TCP connections have detached, and logs that the rest is cut.
-    async fn give_up_on_calls(&self, ends: Option<TunnelEnds>, began: Instant) {
+    async fn give_up_on_calls(&self, ends: Option<TunnelEnds>, started: Instant) {
         let calls = timeout(self.grace, self.only_expired_calls_remain());
-        let (in_time, (), ()) = join3(calls, self.detach(began), self.release_tunnels(ends, began)).await;
+        let (in_time, (), ()) = join3(calls, self.detach(started), self.release_tunnels(ends, started)).await;
         if in_time.is_err() || self.node.server.in_flight().has_call_of(self.grace) {
             tracing::warn!(
                 grace_seconds = self.grace.as_secs(),
@@ -274,23 +275,24 @@ impl Stop<'_> {
     /// is a response that is still being sent. Never returns either if the end of a tunnel has not responded, so the caller
     /// needs a timeout.
     async fn only_expired_calls_remain(&self) {
-        let began = Instant::now();
-        let (awaited, ()) =
+        let started = Instant::now();
+        let (outcome, ()) =
             tokio::join!(self.await_own_and_relayed_calls(Step::CutOver), sleep(STREAM_GRACE));
-        if awaited != Awaited::SomeExpired {
+        if outcome != WaitOutcome::SomeExpired {
             return std::future::pending().await;
         }
         // More calls may have arrived meanwhile.
-        self.await_own_calls(Step::CutOver, began).await;
+        self.await_own_calls(Step::CutOver, started).await;
         sleep(TUNNEL_FLUSH).await;
     }
 
-    /// In a restart, detaches the TCP connections. That comes after the last request, which may use one of a pool.
-    async fn detach(&self, began: Instant) {
+    /// In a restart, detaches the TCP connections. That comes after the last request, which may use a TCP connection from a
+    /// client's pool.
+    async fn detach(&self, started: Instant) {
         let parking = self.node.server.parking();
         let has_connections = parking.will_detach();
         if has_connections {
-            self.await_last_request(began).await;
+            self.await_last_request(started).await;
         }
         parking.detach_all().await;
         if has_connections {
@@ -299,22 +301,22 @@ impl Stop<'_> {
     }
 
     /// Lets the TCP connections that this node relays detach, after the last request here and at the `ends` of its tunnels.
-    async fn release_tunnels(&self, ends: Option<TunnelEnds>, began: Instant) {
+    async fn release_tunnels(&self, ends: Option<TunnelEnds>, started: Instant) {
         let Some(mut ends) = ends else { return };
-        timeout(self.grace, join(self.await_last_request(began), ends.await_calls(self.grace))).await.ok();
+        timeout(self.grace, join(self.await_last_request(started), ends.await_calls(self.grace))).await.ok();
         let tunnels_closed = until(DETACHING, || !self.pool.relays_tcp());
         timeout(DETACHING, join(ends.release(), tunnels_closed)).await.ok();
     }
 
     /// Waits for this node's calls, including those that were on their way when it sent the GOAWAY.
-    async fn await_last_request(&self, began: Instant) {
+    async fn await_last_request(&self, started: Instant) {
         sleep(ARRIVALS_AFTER_GOAWAY).await;
-        self.await_own_calls(Step::CutOver, began).await;
+        self.await_own_calls(Step::CutOver, started).await;
     }
 
     /// Sends the last spans, within what is left of the grace.
-    async fn flush_traces(&self, began: Instant) {
-        let time_left = self.grace.saturating_sub(began.elapsed());
+    async fn flush_traces(&self, started: Instant) {
+        let time_left = self.grace.saturating_sub(started.elapsed());
         if timeout(time_left, self.node.parts.tracer.close()).await.is_err() {
             tracing::warn!("the trace collector did not accept the last spans in time");
         }
@@ -323,7 +325,7 @@ impl Stop<'_> {
 
 /// How a wait for calls has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaited {
+enum WaitOutcome {
     /// No call from before the wait is open.
     AllEnded,
     /// A call from before the wait is still open, but has had its time.
@@ -339,42 +341,42 @@ impl Stop<'_> {
         !self.node.server.in_flight().is_empty() || !self.pool.tunnel_ends().is_empty()
     }
 
-    /// Waits until those of this node's calls that a `step` awaits have ended or expired.
-    async fn await_own_calls(&self, step: Step, began: Instant) -> Awaited {
-        let has_expired = self.node.server.in_flight().wait(step, began, self.grace).await;
-        if has_expired { Awaited::SomeExpired } else { Awaited::AllEnded }
+    /// Waits until the calls of this node that `step` awaits have ended or expired.
+    async fn await_own_calls(&self, step: Step, started: Instant) -> WaitOutcome {
+        let has_expired = self.node.server.in_flight().wait(step, started, self.grace).await;
+        if has_expired { WaitOutcome::SomeExpired } else { WaitOutcome::AllEnded }
     }
 
-    /// Waits for this node's calls, and for those at the ends of its tunnels, since a relay cannot see into them.
-    async fn await_own_and_relayed_calls(&self, step: Step) -> Awaited {
+    /// Waits for this node's calls, and for the calls at the ends of its tunnels, since a relay cannot see into them.
+    async fn await_own_and_relayed_calls(&self, step: Step) -> WaitOutcome {
         let ends = self.pool.tunnel_ends();
         let (own, relayed) = tokio::join!(
             self.await_own_calls(step, Instant::now()),
             join_all(ends.iter().map(|end| self.await_calls_at(end, step)))
         );
-        if relayed.contains(&Awaited::Unknown) {
-            Awaited::Unknown
-        } else if relayed.contains(&Awaited::SomeExpired) {
-            Awaited::SomeExpired
+        if relayed.contains(&WaitOutcome::Unknown) {
+            WaitOutcome::Unknown
+        } else if relayed.contains(&WaitOutcome::SomeExpired) {
+            WaitOutcome::SomeExpired
         } else {
             own
         }
     }
 
     /// Asks the `end` of a tunnel to respond when its calls have ended or expired.
-    async fn await_calls_at(&self, end: &NodeId, step: Step) -> Awaited {
-        let Some(address) = self.address_of(end) else { return Awaited::Unknown };
-        let Ok(connection) = self.pool.get(end, address).await else { return Awaited::Unknown };
-        let Ok(grace_ms) = self.grace.as_millis().try_into() else { return Awaited::Unknown };
+    async fn await_calls_at(&self, end: &NodeId, step: Step) -> WaitOutcome {
+        let Some(address) = self.address_of(end) else { return WaitOutcome::Unknown };
+        let Ok(connection) = self.pool.get(end, address).await else { return WaitOutcome::Unknown };
+        let Ok(grace_ms) = self.grace.as_millis().try_into() else { return WaitOutcome::Unknown };
         let mut request = tonic::Request::new(AwaitCallsRequest::default());
         request.get_mut().grace_ms = grace_ms;
         request.get_mut().cutting_over = step == Step::CutOver;
         request.set_timeout(longest(self.grace));
         let response = TunnelEndServiceClient::new(connection.channel()).await_calls(request).await;
         match response {
-            Ok(response) if response.get_ref().overdue => Awaited::SomeExpired,
-            Ok(_) => Awaited::AllEnded,
-            Err(_) => Awaited::Unknown,
+            Ok(response) if response.get_ref().overdue => WaitOutcome::SomeExpired,
+            Ok(_) => WaitOutcome::AllEnded,
+            Err(_) => WaitOutcome::Unknown,
         }
     }
 

@@ -1,4 +1,4 @@
-//! The listeners of the policy that have found another program at their port. The node leaves such a port alone, also after a
+//! The listeners of the policy that have found another program at their port. The node does not bind such a port, also after a
 //! reboot: if it took the port while that program restarts, the program's clients would reach a different server.
 
 use p2p_config::Listener;
@@ -15,19 +15,19 @@ const FILE: &str = "taken_ports.json";
 
 /// The contents of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Stored {
-    listeners: BTreeSet<Entry>,
+struct StoredListeners {
+    listeners: BTreeSet<TakenListener>,
 }
 
-/// A listener of the policy. One that leads elsewhere is another listener, which may try the port again.
+/// A listener of the policy. With another target or protocol it is a different listener, which may try the port again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Entry {
+struct TakenListener {
     listen: SocketAddr,
     target: String,
     protocol: String,
 }
 
-impl Entry {
+impl TakenListener {
     fn of(listener: &Listener) -> Self {
         Self {
             listen: listener.listen,
@@ -37,40 +37,40 @@ impl Entry {
     }
 }
 
-/// Those listeners. Each change is saved in the background.
+/// The listeners whose port another program had. Each change is saved in the background.
 #[derive(Debug)]
 pub(super) struct TakenPorts {
-    entries: Arc<Mutex<BTreeSet<Entry>>>,
-    file: Arc<Mutex<StateFile<Stored>>>,
+    entries: Arc<Mutex<BTreeSet<TakenListener>>>,
+    file: Arc<Mutex<StateFile<StoredListeners>>>,
 }
 
 impl TakenPorts {
     /// Reads the file. Blocks.
     pub(super) fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
-        let (file, loaded) = StateFile::<Stored>::load(directory, FILE)?;
+        let (file, loaded) = StateFile::<StoredListeners>::load(directory, FILE)?;
         let stored = loaded.ok().unwrap_or_default();
         Ok(Self { entries: Arc::new(Mutex::new(stored.listeners)), file: Arc::new(Mutex::new(file)) })
     }
 
     pub(super) fn contains(&self, listener: &Listener) -> bool {
-        lock(&self.entries).contains(&Entry::of(listener))
+        lock(&self.entries).contains(&TakenListener::of(listener))
     }
 
     pub(super) fn insert(&self, listener: &Listener) {
-        if lock(&self.entries).insert(Entry::of(listener)) {
+        if lock(&self.entries).insert(TakenListener::of(listener)) {
             self.save();
         }
     }
 
     pub(super) fn remove(&self, listener: &Listener) {
-        if lock(&self.entries).remove(&Entry::of(listener)) {
+        if lock(&self.entries).remove(&TakenListener::of(listener)) {
             self.save();
         }
     }
 
     /// Forgets all listeners but the `declared` ones.
     pub(super) fn retain(&self, declared: &[Listener]) {
-        let declared: BTreeSet<_> = declared.iter().map(Entry::of).collect();
+        let declared: BTreeSet<_> = declared.iter().map(TakenListener::of).collect();
         let mut entries = lock(&self.entries);
         if !entries.is_subset(&declared) {
             entries.retain(|entry| declared.contains(entry));
@@ -82,10 +82,10 @@ impl TakenPorts {
         let entries = self.entries.clone();
         let file = self.file.clone();
         tokio::task::spawn_blocking(move || {
-            // The entries are read under the file's lock, so that the last save has the newest ones.
+            // The entries are read under the file's lock, so that the last save has the newest entries.
             let file = lock(&file);
             let listeners = lock(&entries).clone();
-            if let Err(error) = file.save(&Stored { listeners }) {
+            if let Err(error) = file.save(&StoredListeners { listeners }) {
                 tracing::error!(%error, "the ports of other programs could not be saved; a restart may take them");
             }
         });

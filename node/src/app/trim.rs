@@ -1,8 +1,8 @@
 //! When the node returns free memory to the kernel.
 //!
-//! Buffers come from glibc, which gives each thread an arena, and shrinks that only from its end. Left alone, every call thread
-//! would keep the most that slow readers have ever made it buffer. Small blocks come from mimalloc, which keeps free pages for
-//! each thread until that thread returns them.
+//! Buffers come from glibc, which gives each thread an arena, and shrinks that only from its end. Without a trim, every call
+//! thread would keep the most that slow readers have ever made it buffer. Small blocks come from mimalloc, which keeps free pages
+//! for each thread until that thread returns them.
 
 use p2p_telemetry::resident_bytes;
 use p2p_transport::flow::Budget;
@@ -33,16 +33,16 @@ pub(super) async fn keep_heap_small(call_threads: Vec<Handle>) {
     }
 }
 
-/// Waits until the buffered bytes have fallen by a quarter of the budget. Growth of the process counts as well, because one
+/// Waits until the buffered bytes have fallen by a quarter of the budget. Growth of the process is added to the fall, because one
 /// thread's buffers may fill as fast as another's empty.
 async fn much_may_be_free(budget: &Budget) {
-    let resident = resident_bytes();
-    let held = budget.held();
+    let resident_before = resident_bytes();
+    let buffered_before = budget.held();
     loop {
         budget.changed_under_load().await;
         sleep(DELAY).await;
-        let fallen = held.saturating_sub(budget.held());
-        let grown = resident_bytes().saturating_sub(resident);
+        let fallen = buffered_before.saturating_sub(budget.held());
+        let grown = resident_bytes().saturating_sub(resident_before);
         if fallen + grown > budget.size() / 4 {
             return;
         }

@@ -12,8 +12,11 @@ use p2p_types::NodeId;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// Connections to those members. One that is not reached, or fails, ends its tunnels by itself before the announced exit.
-pub(super) struct TunnelEnds(Vec<TunnelEndServiceClient<Connection>>);
+/// Connections to the members at the ends of the tunnels. A member that is not reached, or fails, ends its tunnels by itself
+/// before the announced exit.
+pub(super) struct TunnelEnds {
+    clients: Vec<TunnelEndServiceClient<Connection>>,
+}
 
 impl TunnelEnds {
     /// Connects to the `ends`. Call it before the cut-over, after which no outbound-only member can be dialled.
@@ -30,17 +33,18 @@ impl TunnelEnds {
                 clients.push(TunnelEndServiceClient::new(connection.channel()));
             }
         }
-        Self(clients)
+        Self { clients }
     }
 
     /// Waits for the calls that have reached these members through tunnels.
     pub(super) async fn await_calls(&mut self, grace: Duration) {
         let request = AwaitRelayedCallsRequest { grace_ms: grace.as_millis().try_into().unwrap_or(u32::MAX) };
-        join_all(self.0.iter_mut().map(|end| end.await_relayed_calls(request))).await;
+        join_all(self.clients.iter_mut().map(|end| end.await_relayed_calls(request))).await;
     }
 
     /// Tells these members to let their TCP connections detach.
     pub(super) async fn release(mut self) {
-        join_all(self.0.iter_mut().map(|end| end.release_tunnels(ReleaseTunnelsRequest::default()))).await;
+        join_all(self.clients.iter_mut().map(|end| end.release_tunnels(ReleaseTunnelsRequest::default())))
+            .await;
     }
 }

@@ -10,34 +10,34 @@ use p2p_types::backoff::Backoff;
 use std::{sync::Arc, time::Duration};
 
 /// Interval at which the certificate files are checked for changes.
-const LOOK: Duration = Duration::from_secs(2);
-/// Interval at which a waiting renewal looks at the certificate and the clock, which may both have been changed.
-const GLANCE: Duration = Duration::from_secs(10);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a waiting renewal checks the certificate and the clock, which may both have been changed.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum pause between attempts during a rotation of the root, which waits for every node.
+/// Maximum delay between attempts during a rotation of the root, which waits for every node.
 const REISSUE_DELAY: Duration = Duration::from_secs(10);
 
-/// Pause after the first failed attempt; doubles after each. A node that has just started may have asked too early.
+/// Delay after the first failed attempt; doubles after each failure. A node that has just started may have asked too early.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause between attempts: less than the time for which a coordinator reports a refusal.
+/// Maximum delay between attempts: less than the time for which a coordinator reports a refusal.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum RenewalError {
     #[error(transparent)]
     Renew(#[from] RenewError),
     #[error("the new certificate is written, but cannot be used: {0}")]
     Reload(#[from] IdentityError),
 }
 
-impl From<EnrolledError> for Failed {
+impl From<EnrolledError> for RenewalError {
     fn from(error: EnrolledError) -> Self {
         Self::Renew(error.into())
     }
 }
 
-impl Failed {
+impl RenewalError {
     fn as_str(&self) -> &'static str {
         match self {
             Self::Renew(error) => error.as_str(),
@@ -48,9 +48,9 @@ impl Failed {
 
 /// Reloads the public certificate whenever its files change.
 pub(super) async fn watch_public(files: PublicFiles, identity: Arc<IdentityStore>) {
-    let mut reported: Option<String> = None;
+    let mut last_error: Option<String> = None;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(FILE_CHECK_INTERVAL).await;
         let files = files.clone();
         let Ok(loaded) = tokio::task::spawn_blocking(move || files.load()).await else { return };
         match loaded {
@@ -58,17 +58,17 @@ pub(super) async fn watch_public(files: PublicFiles, identity: Arc<IdentityStore
                 if identity.set_public(&public) {
                     tracing::info!("new public certificate in force");
                 }
-                reported = None;
+                last_error = None;
             }
             Err(error) => {
                 let error = error.to_string();
-                if reported.as_ref() != Some(&error) {
+                if last_error.as_ref() != Some(&error) {
                     tracing::warn!(
                         error,
                         "the public certificate has changed but cannot be used; the one in force stays"
                     );
                 }
-                reported = Some(error);
+                last_error = Some(error);
             }
         }
     }
@@ -78,20 +78,21 @@ pub(super) async fn watch_public(files: PublicFiles, identity: Arc<IdentityStore
 pub(super) async fn watch_files(publisher: Arc<Publisher>) {
     let mut watch = FileWatch::new(&publisher.identity);
     loop {
-        tokio::time::sleep(LOOK).await;
-        let look = move |store: &IdentityStore| {
-            let told = watch.look(store, UnixTime::now());
-            (watch, told)
+        tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+        // The check runs on another thread, so `watch` moves there and comes back with the result.
+        let check_files = move |store: &IdentityStore| {
+            let reload_result = watch.look(store, UnixTime::now());
+            (watch, reload_result)
         };
-        let told;
-        (watch, told) = match publisher.change(look).await {
-            Ok(looked) => looked,
+        let reload_result;
+        (watch, reload_result) = match publisher.change_identity(check_files).await {
+            Ok(checked) => checked,
             Err(error) => {
                 tracing::error!(%error, "certificate files are no longer watched");
                 return;
             }
         };
-        match told {
+        match reload_result {
             None => {}
             Some(Ok(())) => {
                 let not_after = publisher.identity.current().not_after().as_secs();
@@ -108,14 +109,14 @@ pub(super) async fn watch_files(publisher: Arc<Publisher>) {
 pub(super) async fn follow_trust(publisher: Arc<Publisher>) {
     let mut changes = publisher.anchors.subscribe();
     while changes.changed().await.is_ok() {
-        if let Err(refusal) = publisher.publish().await {
-            tracing::error!(error = %refusal, "the new trust bundle could not be published");
+        if let Err(error) = publisher.publish().await {
+            tracing::error!(%error, "the new trust bundle could not be published");
         }
     }
 }
 
 /// Why a certificate is to be renewed now.
-enum Due {
+enum RenewalCause {
     /// Its renewal time has come.
     BySchedule,
     /// The issuer's clock was ahead, in which case nobody accepts the certificate, or this node's clock is behind.
@@ -124,15 +125,15 @@ enum Due {
     NewRoot(Bundle),
 }
 
-impl Due {
-    fn of(present: &NodeIdentity, bundle: Option<Bundle>, now: UnixTime) -> Option<Self> {
+impl RenewalCause {
+    fn of(current: &NodeIdentity, bundle: Option<Bundle>, now: UnixTime) -> Option<Self> {
         if let Some(bundle) = bundle
-            && needs_reissue(present, &bundle, now)
+            && needs_reissue(current, &bundle, now)
         {
             Some(Self::NewRoot(bundle))
-        } else if now < present.certificate().not_before {
+        } else if now < current.certificate().not_before {
             Some(Self::NotYetValid)
-        } else if now >= present.renewal_time() {
+        } else if now >= current.renewal_time() {
             Some(Self::BySchedule)
         } else {
             None
@@ -148,7 +149,7 @@ impl Due {
     }
 }
 
-/// Renews the node's certificate whenever that is [`Due`].
+/// Renews the node's certificate whenever there is a [`RenewalCause`].
 pub(super) async fn renew(
     publisher: Arc<Publisher>,
     mut renewer: Renewer,
@@ -157,55 +158,60 @@ pub(super) async fn renew(
 ) {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
-        let present = publisher.identity.current();
+        let current = publisher.identity.current();
         let bundle = publisher.anchors.bundle();
         let now = UnixTime::now();
-        let Some(due) = Due::of(&present, bundle, now) else {
+        let Some(cause) = RenewalCause::of(&current, bundle, now) else {
             backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-            wait_for(&publisher, &present, schedule::left(present.renewal_time(), now).min(GLANCE)).await;
+            wait_for(
+                &publisher,
+                &current,
+                schedule::left(current.renewal_time(), now).min(RENEWAL_CHECK_INTERVAL),
+            )
+            .await;
             continue;
         };
         renewer.seeds = publisher.gossip.seeds();
-        let failed = match renew_once(&publisher, &renewer, due.bundle()).await {
-            Ok(word) => {
-                metrics.count(word);
+        let failure = match renew_once(&publisher, &renewer, cause.bundle()).await {
+            Ok(method_label) => {
+                metrics.count(method_label);
                 continue;
             }
-            Err(failed) => failed,
+            Err(failure) => failure,
         };
-        if is_early_in_rotation(&failed, &due, backoff.peek()) {
-            wait_for(&publisher, &present, next_delay(&mut backoff)).await;
+        if is_early_in_rotation(&failure, &cause, backoff.peek()) {
+            wait_for(&publisher, &current, next_delay(&mut backoff)).await;
             continue;
         }
-        metrics.count(failed.as_str());
-        if let Failed::Renew(error) = &failed {
+        metrics.count(failure.as_str());
+        if let RenewalError::Renew(error) = &failure {
             enrolment.record_own_failure(error);
         }
-        let left = schedule::left(present.not_after(), UnixTime::now());
-        let pause = delay_after_failure(&due, left, &mut backoff);
+        let time_left = schedule::left(current.not_after(), UnixTime::now());
+        let delay = delay_after_failure(&cause, time_left, &mut backoff);
         tracing::warn!(
-            error = %failed, seconds_left = left.as_secs(), pause_seconds = pause.as_secs(),
+            error = %failure, seconds_left = time_left.as_secs(), pause_seconds = delay.as_secs(),
             "certificate not renewed; trying again"
         );
-        wait_for(&publisher, &present, pause).await;
+        wait_for(&publisher, &current, delay).await;
     }
 }
 
 /// Whether one of the first attempts in a rotation has got a certificate of the old root. That is not reported: a coordinator
 /// that joined issues below the old root for a moment, until its own CA is reissued.
-fn is_early_in_rotation(failed: &Failed, due: &Due, backoff: Duration) -> bool {
-    let is_no_gain = matches!(failed, Failed::Renew(RenewError::Files(EnrolledError::NoGain(_))));
-    is_no_gain && matches!(due, Due::NewRoot(_)) && backoff < REISSUE_DELAY
+fn is_early_in_rotation(failure: &RenewalError, cause: &RenewalCause, backoff: Duration) -> bool {
+    let is_no_gain = matches!(failure, RenewalError::Renew(RenewError::Files(EnrolledError::NoGain(_))));
+    is_no_gain && matches!(cause, RenewalCause::NewRoot(_)) && backoff < REISSUE_DELAY
 }
 
-/// The pause after a failed attempt: the `backoff`, which it doubles, but no longer than the lifetime that is `left` allows. An
-/// urgent renewal waits at most [`REISSUE_DELAY`].
-fn delay_after_failure(due: &Due, left: Duration, backoff: &mut Backoff) -> Duration {
-    let by_lifetime = schedule::retry_delay(left, rand::random());
-    let pause = by_lifetime.min(next_delay(backoff));
-    match due {
-        Due::BySchedule => pause,
-        Due::NotYetValid | Due::NewRoot(_) => pause.min(REISSUE_DELAY),
+/// The delay after a failed attempt: the next step of `backoff`, shortened if the certificate has little `time_left`. An urgent
+/// renewal waits at most [`REISSUE_DELAY`].
+fn delay_after_failure(cause: &RenewalCause, time_left: Duration, backoff: &mut Backoff) -> Duration {
+    let by_lifetime = schedule::retry_delay(time_left, rand::random());
+    let delay = by_lifetime.min(next_delay(backoff));
+    match cause {
+        RenewalCause::BySchedule => delay,
+        RenewalCause::NotYetValid | RenewalCause::NewRoot(_) => delay.min(REISSUE_DELAY),
     }
 }
 
@@ -214,46 +220,47 @@ fn next_delay(backoff: &mut Backoff) -> Duration {
     backoff.next_delay().mul_f64(rand::random_range(1.0..1.5))
 }
 
-/// Waits for `pause`, or until `present` is replaced or no longer in time, or the trust bundle is replaced.
-async fn wait_for(publisher: &Publisher, present: &Arc<NodeIdentity>, pause: Duration) {
+/// Waits for `delay`, or until `current` is replaced or no longer valid, or the trust bundle is replaced.
+async fn wait_for(publisher: &Publisher, current: &Arc<NodeIdentity>, delay: Duration) {
     let mut trust = publisher.anchors.subscribe();
-    let until = tokio::time::Instant::now() + pause;
+    let until = tokio::time::Instant::now() + delay;
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(until) => return,
             _changed = trust.changed() => return,
-            () = tokio::time::sleep(GLANCE) => {}
+            () = tokio::time::sleep(RENEWAL_CHECK_INTERVAL) => {}
         }
-        if !Arc::ptr_eq(&publisher.identity.current(), present)
-            || !present.certificate().is_in_time(UnixTime::now())
+        if !Arc::ptr_eq(&publisher.identity.current(), current)
+            || !current.certificate().is_in_time(UnixTime::now())
         {
             return;
         }
     }
 }
 
-/// Asks for a new certificate, and puts it into force. Returns how it was obtained, as a word for the metrics.
+/// Requests a new certificate, and activates it. Returns how it was obtained, as a label for the metrics.
 async fn renew_once(
     publisher: &Publisher,
     renewer: &Renewer,
     bundle: Option<Bundle>,
-) -> Result<&'static str, Failed> {
+) -> Result<&'static str, RenewalError> {
     let renewal = renewer.ask().await?;
-    let how = renewal.how;
-    let replace = move |store: &IdentityStore| -> Result<Reloaded, Failed> {
-        let (files, now) = (store.files(), UnixTime::now());
-        let done = store.rewrite(now, |present| match &bundle {
-            // The rotation of the CA has issued it in the meantime.
-            Some(bundle) if !needs_reissue(present, bundle, now) => Ok(()),
-            Some(_) | None => renewal.install(files, present, bundle.as_ref(), now).map(drop),
+    let method = renewal.how;
+    let replace = move |store: &IdentityStore| -> Result<Reloaded, RenewalError> {
+        let files = store.files();
+        let now = UnixTime::now();
+        let done = store.rewrite(now, |current| match &bundle {
+            // The rotation of the CA has issued the new certificate in the meantime.
+            Some(bundle) if !needs_reissue(current, bundle, now) => Ok(()),
+            Some(_) | None => renewal.install(files, current, bundle.as_ref(), now).map(drop),
         });
         Ok(done??)
     };
-    if publisher.change(replace).await.map_err(RenewError::from)?? == Reloaded::Replaced {
+    if publisher.change_identity(replace).await.map_err(RenewError::from)?? == Reloaded::Replaced {
         let not_after = publisher.identity.current().not_after().as_secs();
-        tracing::info!(not_after, how = how.as_str(), "certificate renewed; open connections stay");
+        tracing::info!(not_after, how = method.as_str(), "certificate renewed; open connections stay");
     }
-    Ok(how.as_str())
+    Ok(method.as_str())
 }
 
 #[cfg(test)]
@@ -263,8 +270,8 @@ mod tests {
     #[test]
     fn retries_level_off_within_the_ten_minutes_that_a_refusal_is_reported() {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        for pause in std::iter::repeat_with(|| next_delay(&mut backoff)).skip(10).take(10_000) {
-            assert!((BACKOFF_MAX..Duration::from_mins(10)).contains(&pause), "{pause:?}");
+        for delay in std::iter::repeat_with(|| next_delay(&mut backoff)).skip(10).take(10_000) {
+            assert!((BACKOFF_MAX..Duration::from_mins(10)).contains(&delay), "{delay:?}");
         }
     }
 
@@ -272,7 +279,7 @@ mod tests {
     fn only_an_urgent_renewal_cuts_the_backoff_short() {
         let month = Duration::from_hours(30 * 24);
         let mut backoff = Backoff::new(BACKOFF_MAX, BACKOFF_MAX);
-        assert!(delay_after_failure(&Due::BySchedule, month, &mut backoff) > REISSUE_DELAY);
-        assert_eq!(delay_after_failure(&Due::NotYetValid, month, &mut backoff), REISSUE_DELAY);
+        assert!(delay_after_failure(&RenewalCause::BySchedule, month, &mut backoff) > REISSUE_DELAY);
+        assert_eq!(delay_after_failure(&RenewalCause::NotYetValid, month, &mut backoff), REISSUE_DELAY);
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates of nodes that expire soon, and the words for whatever else expires.
+//! Certificates of nodes that expire soon, and the wording that all findings about expiry share.
 
 use p2p_proto::{
     Timestamp,
@@ -12,7 +12,7 @@ pub const CHECK: &str = "certificate_expiry";
 /// A token that was issued for longer than this is long-lived.
 const LONG_LIFE_SECONDS: i64 = 7 * 86_400;
 
-/// Whether a token with this `lifetime`, in Unix seconds, is one that somebody must remember to renew.
+/// Whether somebody must remember to renew a token with this `lifetime`, in Unix seconds.
 pub fn is_long_lived(lifetime: &Range<i64>) -> bool {
     lifetime.end.saturating_sub(lifetime.start) > LONG_LIFE_SECONDS
 }
@@ -23,35 +23,38 @@ pub fn soon(end: &Timestamp, within: Duration, now: i64) -> bool {
     end.seconds <= now.saturating_add(within)
 }
 
-/// Says when `whose` expires, or has expired.
-pub fn ends(whose: &str, end: &Timestamp, now: i64) -> String {
-    let word = if end.seconds > now { "expires" } else { "expired" };
-    format!("{whose} {word} {} ({end})", relative(Some(end), now))
+/// Says when `subject` expires, or has expired.
+pub fn ends(subject: &str, end: &Timestamp, now: i64) -> String {
+    let verb = if end.seconds > now { "expires" } else { "expired" };
+    format!("{subject} {verb} {} ({end})", relative(Some(end), now))
 }
 
-/// Reports the nodes whose certificate expires within the given time, except those that have left or were evicted.
+/// Reports the nodes whose certificate expires within the given time, except nodes that have left or were evicted.
 pub fn of_nodes(nodes: &[NodeInfo], within: Duration, now: i64) -> Vec<Finding> {
-    let present = nodes.iter().filter(|node| match node.state() {
-        MemberState::Alive | MemberState::Suspect | MemberState::Down | MemberState::Unspecified => {
-            !node.evicted
+    let mut findings = Vec::new();
+    for node in nodes {
+        if node.evicted || node.state() == MemberState::Left {
+            continue;
         }
-        MemberState::Left => false,
-    });
-    let found = present.filter_map(|node| {
-        let end = node.cert_expires_at.as_ref().filter(|end| soon(end, within, now))?;
-        Some(Finding {
-            check: CHECK.into(),
-            subject: node.node_id.clone(),
-            what: ends("its certificate", end, now),
-            why: "other nodes reject an expired certificate, so the node can neither serve nor make calls. Nodes renew after \
-                  two thirds of a certificate's lifetime; if this one is late, its log says why"
-                .into(),
-            fix: fix(node), ..Finding::default() })
-    });
-    found.collect()
+        if let Some(end) = &node.cert_expires_at
+            && soon(end, within, now)
+        {
+            findings.push(Finding {
+                check: CHECK.into(),
+                subject: node.node_id.clone(),
+                what: ends("its certificate", end, now),
+                why: "other nodes reject an expired certificate, so the node can neither serve nor make calls. Nodes renew after \
+                      two thirds of a certificate's lifetime; if this one is late, its log says why"
+                    .into(),
+                fix: fix(node),
+                ..Finding::default()
+            });
+        }
+    }
+    findings
 }
 
-/// How to get the node a certificate with the same rights; one created by hand may have others.
+/// How to get the node a certificate with the same rights; a certificate created by hand may have other rights.
 fn fix(node: &NodeInfo) -> String {
     let id = &node.node_id;
     let role = &node.role;
@@ -92,17 +95,17 @@ mod tests {
             node("w-3", "worker", MemberState::Left, 1),
         ];
         let month = Duration::from_secs(30 * 86_400);
-        let found = of_nodes(&nodes, month, NOW);
-        let whats: Vec<_> =
-            found.iter().map(|finding| (finding.subject.as_str(), finding.what.as_str())).collect();
+        let findings = of_nodes(&nodes, month, NOW);
+        let descriptions: Vec<_> =
+            findings.iter().map(|finding| (finding.subject.as_str(), finding.what.as_str())).collect();
         assert_eq!(
-            whats,
+            descriptions,
             [
                 ("w-1", "its certificate expires in 30d (2026-01-31T00:00:00Z)"),
                 ("w-2", "its certificate expired 2d ago (2025-12-30T00:00:00Z)"),
             ]
         );
-        let fix = &found[0].fix;
+        let fix = &findings[0].fix;
         assert!(
             fix.contains("`p2pctl cluster join-token create --node w-1 --role worker --replace`"),
             "{fix}"

@@ -6,13 +6,14 @@ use p2p_proto::v1::{Finding, JoinTokenInfo, JoinTokenState};
 use p2p_types::advice::quoted;
 use std::time::Duration;
 
-/// Reports those of `tokens` that expire within the given time.
+/// Reports the `tokens` for future hosts that expire within the given time, and have no successor.
 pub fn ending(tokens: &[JoinTokenInfo], within: Duration, now: i64) -> Vec<Finding> {
-    let standing: Vec<&JoinTokenInfo> = tokens.iter().filter(|token| is_standing(token)).collect();
+    let for_future_hosts: Vec<&JoinTokenInfo> =
+        tokens.iter().filter(|token| is_for_future_hosts(token)).collect();
     let mut findings = Vec::new();
-    for token in &standing {
+    for token in &for_future_hosts {
         let Some(end) = &token.expires_at else { continue };
-        if !soon(end, within, now) || standing.iter().any(|other| succeeds(other, token)) {
+        if !soon(end, within, now) || for_future_hosts.iter().any(|other| is_successor(other, token)) {
             continue;
         }
         let hosts = if token.node_id.is_empty() { "any host" } else { &token.node_id };
@@ -44,7 +45,7 @@ pub fn ending(tokens: &[JoinTokenInfo], within: Duration, now: i64) -> Vec<Findi
 }
 
 /// Whether `token` was made for hosts to come: it has a long life and uses left, and nobody has revoked it.
-fn is_standing(token: &JoinTokenInfo) -> bool {
+fn is_for_future_hosts(token: &JoinTokenInfo) -> bool {
     let (Some(start), Some(end)) = (&token.created_at, &token.expires_at) else { return false };
     token.state() != JoinTokenState::Revoked
         && token.uses_left > 0
@@ -52,8 +53,8 @@ fn is_standing(token: &JoinTokenInfo) -> bool {
 }
 
 /// Whether `later` outlasts `token`, and admits all its hosts in the same role.
-fn succeeds(later: &JoinTokenInfo, token: &JoinTokenInfo) -> bool {
-    // A token for one host does not replace that of a group.
+fn is_successor(later: &JoinTokenInfo, token: &JoinTokenInfo) -> bool {
+    // A token for one host does not replace the token of a group.
     if later.uses == 1 && token.uses > 1 {
         return false;
     }
@@ -74,7 +75,7 @@ fn successor_command(token: &JoinTokenInfo) -> String {
         quoted(&token.role),
         token.uses
     );
-    // A stored token may lack the name that a new one needs.
+    // A stored token may lack the name that a new token needs.
     let names = match (token.node_id.as_str(), token.uses) {
         ("", 1) => "NAME",
         ("", _) => "PATTERN",

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`cluster`] | members, services and calls | nodes, for status, the web UI and alerts |
 //! | [`node`] | one node and its host | that node |
-//! | [`expiry`] [`join_tokens`] [`leases`] | what ends soon | `p2pctl doctor` |
+//! | [`expiry`] [`join_tokens`] [`leases`] | certificates, tokens and leases that expire soon | `p2pctl doctor` |
 //! | [`open_policy`] [`versions`] | what the policy leaves open; mixed releases | `p2pctl doctor` |
 
 pub mod cluster;

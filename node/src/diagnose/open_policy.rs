@@ -28,12 +28,12 @@ pub fn open_to_any_provider(service: &ServiceName, line: u64, members: &[NodeInf
     )
 }
 
-fn finding(what: String, why: &'static str, command: &str) -> Finding {
+fn finding(what: String, impact: &'static str, command: &str) -> Finding {
     Finding {
         check: "policy".into(),
         subject: "the policy".to_owned(),
         what,
-        why: why.into(),
+        why: impact.into(),
         fix: format!("`{command}`"),
         ..Finding::default()
     }

@@ -9,17 +9,17 @@ use std::collections::BTreeMap;
 
 const TOO_OLD: &str = "version_too_old";
 
-/// Whether `finding` is that of [`too_old`], or that of a node about a member that it refuses.
+/// Whether `finding` comes from [`too_old`], or from a node that refuses a member for its release.
 pub fn is_about_too_old(finding: &Finding) -> bool {
     finding.check == TOO_OLD
 }
 
-/// Reports the members that are too old for the cluster. Those that are down count, because other nodes refuse them.
+/// Reports the members that are too old for the cluster. Members that are down are included, because other nodes refuse them.
 pub fn too_old(nodes: &[NodeInfo]) -> Option<Finding> {
     let mut old = Vec::new();
     for node in nodes {
         let is_gone = node.evicted || (node.state() == MemberState::Left && node.absent_at.is_none());
-        // The version is empty if the answering node has no record of the member.
+        // The version is empty if the responding node has no record of the member.
         if !is_gone && !node.version.is_empty() && is_too_old(&node.version) {
             old.push(format!("{} ({})", node.node_id, node.version));
         }
@@ -41,7 +41,7 @@ pub fn too_old(nodes: &[NodeInfo]) -> Option<Finding> {
     })
 }
 
-/// Reports live nodes that run different releases. Those that are [`too_old`] have their own finding.
+/// Reports live nodes that run different releases. Members that are [`too_old`] have their own finding.
 pub fn mixed(nodes: &[NodeInfo]) -> Option<Finding> {
     let mut releases: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.state() == MemberState::Alive && !node.evicted) {
@@ -51,16 +51,21 @@ pub fn mixed(nodes: &[NodeInfo]) -> Option<Finding> {
     }
     let mut releases: Vec<_> = releases.into_iter().collect();
     releases.sort_by_key(|(release, _)| numbers(release));
-    let shown: Vec<String> =
+    if releases.len() <= 1 {
+        return None;
+    }
+    let descriptions: Vec<String> =
         releases.iter().map(|(release, nodes)| format!("{release} ({})", first_few(nodes))).collect();
-    (releases.len() > 1).then(|| Finding {
+    Some(Finding {
         check: "version_skew".into(),
         subject: "the cluster".to_owned(),
-        what: format!("its nodes run different releases: {}", shown.join(", ")),
+        what: format!("its nodes run different releases: {}", descriptions.join(", ")),
         why: "this works during an upgrade, but features of the newer release are not available everywhere".into(),
         fix: "finish the upgrade, one node at a time (docs/upgrading.md); `p2pctl cluster nodes -o wide` shows the remaining \
-               nodes"
-            .to_owned(), ..Finding::default() })
+              nodes"
+            .to_owned(),
+        ..Finding::default()
+    })
 }
 
 /// The numbers in a version, by which 1.9.0 comes before 1.10.0.
@@ -77,13 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn releases_are_told_with_the_nodes_that_run_them() {
+    fn releases_are_reported_with_the_nodes_that_run_them() {
         let old = node("c-1", "1.9.0", MemberState::Alive);
         let gone = node("w-9", "1.0.9", MemberState::Left);
         assert_eq!(mixed(&[old.clone(), gone.clone()]), None);
         let new = [node("w-1", "1.10.0", MemberState::Alive), node("w-2", "1.10.0", MemberState::Alive)];
-        let found = mixed(&[&[old, gone], new.as_slice()].concat()).expect("two releases");
-        assert_eq!(found.what, "its nodes run different releases: 1.9.0 (c-1), 1.10.0 (w-1, w-2)");
+        let finding = mixed(&[&[old, gone], new.as_slice()].concat()).expect("two releases");
+        assert_eq!(finding.what, "its nodes run different releases: 1.9.0 (c-1), 1.10.0 (w-1, w-2)");
     }
 
     #[test]
@@ -102,13 +107,13 @@ mod tests {
             absent_at: Some(Default::default()),
             ..node("w-3", "0.10.0", MemberState::Left)
         });
-        let found = too_old(&nodes).expect("three members");
+        let finding = too_old(&nodes).expect("three members");
         assert_eq!(
-            found.what,
+            finding.what,
             "it has members that are older than 0.11.0: w-1 (0.10.0), w-2 (0.10.0), w-3 (0.10.0)"
         );
         assert_eq!(
-            found.fix,
+            finding.fix,
             "upgrade each to 0.11.0 first; see docs/upgrading.md#upgrade-from-an-older-release"
         );
         assert_eq!(mixed(&nodes), None, "such a mixture does not work, not even during an upgrade");

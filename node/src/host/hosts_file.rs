@@ -23,7 +23,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether the block may have this address. Any other could send a client's password to another host.
+    /// Whether the block may have this address. Any other address could send a client's password to another host.
     pub fn has_valid_address(&self) -> bool {
         self.address == UNREACHABLE || host_name::is_in_range(self.address.into())
     }
@@ -40,24 +40,24 @@ fn is_entry(line: &[u8]) -> bool {
 /// `file` with a block of these `entries`, or without a block if there are none. No other byte changes.
 ///
 /// A new block comes first, where it needs no line break after the file's last line. Lines that somebody has added within the
-/// block are kept, behind it.
+/// block are moved behind it.
 pub fn with_block(file: &[u8], entries: &[Entry]) -> Vec<u8> {
-    let mut kept = Vec::with_capacity(file.len());
-    let mut block_at = None;
+    let mut other_lines = Vec::with_capacity(file.len());
+    let mut block_offset = None;
     let mut is_in_block = false;
     for line in file.split_inclusive(|byte| *byte == b'\n') {
         let text = line.trim_ascii();
         if text == BEGIN.as_bytes() {
-            block_at.get_or_insert(kept.len());
+            block_offset.get_or_insert(other_lines.len());
             is_in_block = true;
         } else if is_in_block && text == END.as_bytes() {
             is_in_block = false;
         } else if !is_in_block || !is_entry(text) {
-            kept.extend_from_slice(line);
+            other_lines.extend_from_slice(line);
         }
     }
     if entries.is_empty() {
-        return kept;
+        return other_lines;
     }
 
     let mut block = format!("{BEGIN}\n");
@@ -69,7 +69,7 @@ pub fn with_block(file: &[u8], entries: &[Entry]) -> Vec<u8> {
         }
     }
     block.push_str(&format!("{END}\n"));
-    let (before, after) = kept.split_at(block_at.unwrap_or(0));
+    let (before, after) = other_lines.split_at(block_offset.unwrap_or(0));
     [before, block.as_bytes(), after].concat()
 }
 

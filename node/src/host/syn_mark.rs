@@ -13,7 +13,7 @@ const ACKNOWLEDGMENT: usize = 8;
 const FLAGS: usize = 13;
 const URGENT_POINTER: usize = 18;
 const URG_AND_ACK: u8 = 0x30;
-/// The offset of the next header's number in that of IPv6, and the number of TCP.
+/// The offset of the next header's number in the header of IPv6, and the number of TCP.
 const NEXT_HEADER: usize = 6;
 const TCP: u8 = 6;
 const IPV6_HEADER: usize = 40;
@@ -38,6 +38,7 @@ pub fn ruleset() -> String {
 /// The uid in `syn`, the headers of IP and TCP. Returns `None` unless the table has marked the packet.
 pub fn user_of(syn: &[u8]) -> Option<u32> {
     let first = *syn.first()?;
+    // The upper half of the first byte is the IP version. In IPv4, the lower half is the header's length in units of 4 bytes.
     let ip_header = match first >> 4 {
         4 => usize::from(first & 0x0f) * 4,
         // A client could choose the content of an extension header.

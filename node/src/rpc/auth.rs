@@ -1,6 +1,6 @@
 //! `p2p.v1.AuthService`: access tokens, issued by coordinators and verified anywhere.
 
-use super::{caller, note, note_made, revoke};
+use super::{audit_result, audit_target, caller, revoke};
 use crate::local_node::LocalNode;
 use p2p_auth::{
     Auth, Caller, not_coordinator,
@@ -38,7 +38,7 @@ impl AuthService for AccessTokens {
         request: Request<IssueTokenRequest>,
     ) -> Result<Response<IssueTokenResponse>, Status> {
         let caller = caller(request.extensions())?;
-        note(request.extensions(), || {
+        audit_target(request.extensions(), || {
             let message = request.get_ref();
             let may_issue: String =
                 message.may_issue.iter().map(|glob| format!(", may issue {glob}")).collect();
@@ -47,7 +47,7 @@ impl AuthService for AccessTokens {
         let (_, extensions, message) = request.into_parts();
         let issued = self.issue(&caller, message).await.map_err(|fault| fault.to_status())?;
         if let Some(AccessTokenInfo { jti, expires_at: Some(end), .. }) = &issued.info {
-            note_made(&extensions, &format!("token {jti}, expires {end}"));
+            audit_result(&extensions, &format!("token {jti}, expires {end}"));
         }
         Ok(Response::new(issued))
     }
@@ -57,16 +57,18 @@ impl AuthService for AccessTokens {
         request: Request<VerifyTokenRequest>,
     ) -> Result<Response<VerifyTokenResponse>, Status> {
         let caller = caller(request.extensions())?;
-        Ok(Response::new(self.judge(&caller, &request.into_inner().token)))
+        Ok(Response::new(self.check_token(&caller, &request.into_inner().token)))
     }
 
     async fn revoke_token(
         &self,
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<RevokeTokenResponse>, Status> {
-        let by = caller(request.extensions())?.proven().clone();
-        note(request.extensions(), || revoke::named(self.auth.verifier(), request.get_ref()));
-        let revoked = revoke::revoke(&self.local, self.auth.verifier(), request.into_inner(), &by).await;
+        let actor = caller(request.extensions())?.proven().clone();
+        audit_target(request.extensions(), || {
+            revoke::audit_description(self.auth.verifier(), request.get_ref())
+        });
+        let revoked = revoke::revoke(&self.local, self.auth.verifier(), request.into_inner(), &actor).await;
         revoked.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -95,31 +97,32 @@ impl AccessTokens {
             ));
         }
         new.scope.check_rights().map_err(|error| invalid("scope", error))?;
-        if let Some(own) = caller.token() {
-            within_minter(own, &mut new, now)?;
+        if let Some(minter_token) = caller.token() {
+            limit_to_minter(minter_token, &mut new, now)?;
         }
         let may_issue = message.may_issue.iter().map(|glob| glob.parse()).collect::<Result<_, _>>();
         let may_issue = may_issue.map_err(|error| invalid("may_issue", error))?;
         let delegation = Delegation::new(caller.token().map(AsRef::as_ref), &new.subject, may_issue);
-        let delegation = delegation.map_err(|why| Fault::new(Reason::Denied, why))?;
+        let delegation = delegation.map_err(|message| Fault::new(Reason::Denied, message))?;
         self.sign(&new, delegation, &caller.proven().to_string(), now).await
     }
 
-    /// Signs the token `new`, and logs that it was issued at the request of `by`.
+    /// Signs the token `new`, and logs that it was issued at the request of `actor`.
     pub(super) async fn sign(
         &self,
         new: &NewAccessToken,
         delegation: Delegation,
-        by: &str,
+        actor: &str,
         now: UnixTime,
     ) -> Result<IssueTokenResponse, Fault> {
         let may_issue = delegation.may_issue.iter().map(ToString::to_string).collect();
-        let (issuer, asked) = (self.issuer.clone(), new.clone());
-        let made = tokio::task::spawn_blocking(move || issuer.issue(&asked, &delegation, now)).await;
-        let made = made.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
-        let (token, issued) = made.map_err(|error| self.fault(error))?;
+        let issuer = self.issuer.clone();
+        let requested = new.clone();
+        let signed = tokio::task::spawn_blocking(move || issuer.issue(&requested, &delegation, now)).await;
+        let signed = signed.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
+        let (token, issued) = signed.map_err(|error| self.fault(error))?;
         tracing::info!(
-            token.id = issued.jti, subject = %new.subject, scope = %new.scope, %by,
+            token.id = issued.jti, subject = %new.subject, scope = %new.scope, by = %actor,
             expires_at = issued.expires_at, "access token issued"
         );
         Ok(IssueTokenResponse { token, info: Some(issued_info(new, issued, may_issue)) })
@@ -140,10 +143,10 @@ impl AccessTokens {
     }
 
     /// Whether this node accepts a token. Anonymous callers learn no more than a request with the token would tell them.
-    fn judge(&self, caller: &Caller, token: &str) -> VerifyTokenResponse {
+    fn check_token(&self, caller: &Caller, token: &str) -> VerifyTokenResponse {
         let node_id = self.local.id.to_string();
         let verdict = self.auth.verifier().verify(token, UnixTime::now());
-        let stranger = matches!(caller.proven(), Principal::Anonymous);
+        let is_anonymous = matches!(caller.proven(), Principal::Anonymous);
         match verdict {
             Ok(token) => VerifyTokenResponse {
                 node_id,
@@ -155,8 +158,8 @@ impl AccessTokens {
             Err(refusal) => VerifyTokenResponse {
                 node_id,
                 accepted: false,
-                reason: if stranger { refusal.public_label() } else { refusal.as_str() }.to_owned(),
-                message: if stranger { refusal.public().to_owned() } else { refusal.to_string() },
+                reason: if is_anonymous { refusal.public_label() } else { refusal.as_str() }.to_owned(),
+                message: if is_anonymous { refusal.public().to_owned() } else { refusal.to_string() },
                 info: None,
             },
         }
@@ -165,27 +168,27 @@ impl AccessTokens {
 
 /// Fails if `new` has more scope or a longer life than the caller's `own` token. Shortens the default lifetime to fit, and
 /// records the minters, so that `new` is revoked with them.
-fn within_minter(own: &AccessToken, new: &mut NewAccessToken, now: UnixTime) -> Result<(), Fault> {
-    if let Some(beyond) = new.scope.first_beyond(&own.scope) {
+fn limit_to_minter(minter_token: &AccessToken, new: &mut NewAccessToken, now: UnixTime) -> Result<(), Fault> {
+    if let Some(beyond) = new.scope.first_beyond(&minter_token.scope) {
         return Err(Fault::new(
             Reason::Denied,
             format!("this token's scope does not include {beyond}, so it cannot grant it"),
         ));
     }
-    let left = Duration::from_secs(own.expires_at.saturating_sub(now.as_secs()));
+    let time_left = Duration::from_secs(minter_token.expires_at.saturating_sub(now.as_secs()));
     if new.ttl.is_zero() {
-        new.ttl = DEFAULT_TTL.min(left);
+        new.ttl = DEFAULT_TTL.min(time_left);
     }
-    if new.ttl > left || left.is_zero() {
+    if new.ttl > time_left || time_left.is_zero() {
         return Err(Fault::new(
             Reason::Denied,
             format!(
                 "this token expires in {} s and cannot issue one that lives longer; pass a shorter --ttl",
-                left.as_secs()
+                time_left.as_secs()
             ),
         ));
     }
-    new.minters = own.minters_below();
+    new.minters = minter_token.minters_below();
     if new.minters.len() > MAX_MINTERS {
         return Err(Fault::new(
             Reason::Denied,

@@ -31,12 +31,12 @@ use tonic::{Code, Request, Status};
 const FAN_OUT: usize = 64;
 /// Maximum number of results that wait for a slow reader.
 const RESULTS_QUEUE: usize = 16;
-/// Maximum size of a node's response: many are held at once.
-const RESPONSE: ResponseLimit =
+/// Maximum size of a node's response: many responses are in memory at once.
+const RESPONSE_LIMIT: ResponseLimit =
     ResponseLimit { bytes: 256 * 1024, name: "the limit per node in a broadcast" };
-/// The part (1/n) of the time, and its maximum, that is reserved for reporting nodes that have not answered.
-const KEPT_SHARE: u32 = 10;
-const KEPT_MAX: Duration = Duration::from_secs(1);
+/// The part (1/n) of the time, and its maximum, that is reserved for reporting nodes that have not responded.
+const RESERVED_SHARE: u32 = 10;
+const RESERVED_MAX: Duration = Duration::from_secs(1);
 
 /// The response of `Broadcast`.
 pub(super) type Results = BoxStream<'static, Result<BroadcastResponse, Status>>;
@@ -63,13 +63,13 @@ impl Filter {
     }
 
     fn selects(&self, member: &MemberView) -> bool {
-        let own = &member.records.node.labels;
+        let member_labels = &member.records.node.labels;
         self.role.is_none_or(|role| role == member.role())
-            && self.labels.iter().all(|(name, value)| own.get(name) == Some(value))
+            && self.labels.iter().all(|(name, value)| member_labels.get(name) == Some(value))
     }
 
     /// For example ` with role worker and label disk=ssd`.
-    fn words(&self) -> String {
+    fn description(&self) -> String {
         let role = self.role.iter().map(|role| format!("role {role}"));
         let labels = self.labels.iter().map(|(name, value)| format!("label {name}={value}"));
         let all: Vec<String> = role.chain(labels).collect();
@@ -78,7 +78,7 @@ impl Filter {
 }
 
 /// The request, as it is sent.
-struct Encoded {
+struct EncodedRequest {
     message: Bytes,
     /// The method that decodes the response, if the caller has sent JSON.
     json: Option<JsonMethod>,
@@ -90,13 +90,13 @@ struct Broadcast {
     method: Arc<Method>,
     caller: Arc<Caller>,
     payload: Payload,
-    encoded: Encoded,
+    encoded: EncodedRequest,
     started: Instant,
-    /// When the nodes must have answered.
+    /// When the nodes must have responded.
     deadline: Instant,
     nodes: u32,
     inherited: Inherited,
-    note: Option<AuditNote>,
+    audit_note: Option<AuditNote>,
 }
 
 /// Starts a broadcast. The stream yields the results, and ends after the last.
@@ -120,7 +120,7 @@ pub(super) async fn broadcast(
     if let Some(deadline) = unlisted::deadline_of_caller(&headers, &caller) {
         end = end.min(deadline);
     }
-    let room = router.begin_broadcast()?;
+    let permit = router.begin_broadcast()?;
     let payload = payload.unwrap_or_else(|| Payload::Json("{}".to_owned()));
     let encoded = encode(router, method.described(), &payload).await?;
     let targets = targets(gossip, generic.registry.node(), &method, &filter);
@@ -128,11 +128,11 @@ pub(super) async fn broadcast(
         let path = &method.info.path;
         let text = format!(
             "no live node{} provides {path}; `p2pctl cluster nodes -o wide` shows them",
-            filter.words()
+            filter.description()
         );
         return Err(Fault::new(Reason::NotFound, text));
     }
-    let kept = (end.saturating_duration_since(started) / KEPT_SHARE).min(KEPT_MAX);
+    let reserved = (end.saturating_duration_since(started) / RESERVED_SHARE).min(RESERVED_MAX);
     let nodes = u32::try_from(targets.len()).unwrap_or(u32::MAX);
     let broadcast = Broadcast {
         router: router.clone(),
@@ -141,14 +141,14 @@ pub(super) async fn broadcast(
         payload,
         encoded,
         started,
-        deadline: end.checked_sub(kept).unwrap_or(end),
+        deadline: end.checked_sub(reserved).unwrap_or(end),
         nodes,
         inherited: Inherited::of(&headers),
-        note: audit_event.as_ref().map(|audit_event| audit_event.note().clone()),
+        audit_note: audit_event.as_ref().map(|audit_event| audit_event.note().clone()),
     };
     let (sender, receiver) = mpsc::channel(RESULTS_QUEUE);
     tokio::spawn(async move {
-        let _room = room;
+        let _permit = permit;
         let all = broadcast.run(targets, &sender);
         // The broadcast ends early if its reader is gone or too slow.
         tokio::select! {
@@ -163,31 +163,31 @@ pub(super) async fn broadcast(
             }
         }
     });
-    Ok(complete(receiver, nodes).boxed())
+    Ok(result_stream(receiver, nodes).boxed())
 }
 
-async fn encode(router: &Router, method: &Method, payload: &Payload) -> Result<Encoded, Fault> {
+async fn encode(router: &Router, method: &Method, payload: &Payload) -> Result<EncodedRequest, Fault> {
     match payload {
-        Payload::Binary(message) => Ok(Encoded { message: message.clone(), json: None }),
+        Payload::Binary(message) => Ok(EncodedRequest { message: message.clone(), json: None }),
         Payload::Json(text) => {
             let json = router.json_method(method).await?;
             let message = json.encode(text)?;
-            Ok(Encoded { message, json: Some(json) })
+            Ok(EncodedRequest { message, json: Some(json) })
         }
     }
 }
 
-/// The results. If some were lost because nobody read them in time, the stream ends with an error.
-fn complete(
+/// Streams the results of `nodes` nodes. If results were lost because nobody read them in time, the stream ends with an error.
+fn result_stream(
     receiver: mpsc::Receiver<BroadcastResponse>,
     nodes: u32,
 ) -> impl stream::Stream<Item = Result<BroadcastResponse, Status>> {
-    stream::unfold((receiver, nodes), |(mut receiver, left)| async move {
+    stream::unfold((receiver, nodes), |(mut receiver, remaining)| async move {
         match receiver.recv().await {
-            Some(result) => Some((Ok(result), (receiver, left.saturating_sub(1)))),
-            None if left == 0 => None,
+            Some(result) => Some((Ok(result), (receiver, remaining.saturating_sub(1)))),
+            None if remaining == 0 => None,
             None => {
-                let text = format!("the results of {left} nodes were not read in time");
+                let text = format!("the results of {remaining} nodes were not read in time");
                 let status = Fault::new(Reason::DeadlineExceeded, text).to_status();
                 Some((Err(status), (receiver, 0)))
             }
@@ -195,7 +195,7 @@ fn complete(
     })
 }
 
-/// Alive and suspect members that provide the method and match the filter. The suspect ones come last, because
+/// Alive and suspect members that provide the method and match the filter. The suspect members come last, because
 /// they may take all the time.
 fn targets(gossip: &Gossip, own: &NodeId, method: &Method, filter: &Filter) -> Vec<Arc<Endpoint>> {
     let view = gossip.view().borrow().clone();
@@ -239,7 +239,7 @@ impl Broadcast {
     }
 
     async fn response_of(&self, provider: &Arc<Endpoint>) -> BroadcastResponse {
-        let result = self.ask(provider).await.unwrap_or_else(|fault| Err(fault.to_status()));
+        let result = self.call_provider(provider).await.unwrap_or_else(|fault| Err(fault.to_status()));
         self.router.count_result(result.is_ok());
         let elapsed = self.started.elapsed().as_millis();
         BroadcastResponse {
@@ -250,8 +250,8 @@ impl Broadcast {
         }
     }
 
-    /// The message as encoded for `node`, if that publishes other descriptors than most.
-    async fn encoded_for(&self, node: &NodeId) -> Result<Option<Encoded>, Fault> {
+    /// The request as encoded for `node`; `None` if that node publishes the same descriptors as most providers.
+    async fn encoded_for(&self, node: &NodeId) -> Result<Option<EncodedRequest>, Fault> {
         let method = self.method.described_by(node);
         if method.descriptor_digest == self.method.described().descriptor_digest {
             return Ok(None);
@@ -260,30 +260,30 @@ impl Broadcast {
     }
 
     /// Calls one provider. The outer error is a fault on the way, and the inner one is the provider's own status.
-    async fn ask(&self, provider: &Arc<Endpoint>) -> Result<Result<NodeResult, Status>, Fault> {
+    async fn call_provider(&self, provider: &Arc<Endpoint>) -> Result<Result<NodeResult, Status>, Fault> {
         if Instant::now() >= self.deadline {
             return Err(Fault::new(
                 Reason::DeadlineExceeded,
                 "the deadline passed before this node was called",
             ));
         }
-        let other = Box::pin(self.encoded_for(&provider.node)).await?;
-        let Encoded { message, json } = other.as_ref().unwrap_or(&self.encoded);
+        let reencoded = Box::pin(self.encoded_for(&provider.node)).await?;
+        let EncodedRequest { message, json } = reencoded.as_ref().unwrap_or(&self.encoded);
         let call = UnaryCall {
             method: &self.method,
             caller: &self.caller,
             target: Target::Provider(provider),
             deadline: Some(self.deadline),
-            limit: RESPONSE,
+            limit: RESPONSE_LIMIT,
             inherited: &self.inherited,
-            note: self.note.as_ref(),
+            note: self.audit_note.as_ref(),
         };
         let response = match self.router.send(call, message).await?.result {
             Ok(response) => response,
             Err(status) => return Ok(Err(status)),
         };
         Ok(Ok(match json {
-            Some(json) => NodeResult::Json(json.decode(response, RESPONSE)?),
+            Some(json) => NodeResult::Json(json.decode(response, RESPONSE_LIMIT)?),
             None => NodeResult::Binary(response),
         }))
     }
@@ -294,21 +294,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn results_that_nobody_read_are_missed_aloud() {
+    async fn lost_results_end_the_stream_with_an_error() {
         let (sender, receiver) = mpsc::channel(2);
         sender.send(BroadcastResponse::default()).await.expect("room");
         drop(sender);
-        let all: Vec<_> = complete(receiver, 3).collect().await;
+        let all: Vec<_> = result_stream(receiver, 3).collect().await;
         assert_eq!(all.len(), 2);
         let status = all[1].as_ref().expect_err("incomplete");
         assert_eq!(status.message(), "the results of 2 nodes were not read in time");
     }
 
     #[test]
-    fn a_filter_says_what_it_means() {
+    fn a_filter_describes_its_role_and_labels() {
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
         let filter = Filter::new("worker", labels).expect("a filter");
-        assert_eq!(filter.words(), " with role worker and label disk=ssd");
+        assert_eq!(filter.description(), " with role worker and label disk=ssd");
         for bad in ["admin", "king"] {
             let fault = Filter::new(bad, BTreeMap::new()).expect_err(bad);
             assert!(fault.message.contains("write coordinator or worker"), "{}", fault.message);

@@ -1,6 +1,6 @@
-//! `p2p.v1.ClusterService`: the cluster as this node sees it. The gateway shows the same.
+//! `p2p.v1.ClusterService`: the cluster as this node sees it. The gateway serves the same data.
 
-use super::{caller, events, evict, note};
+use super::{audit_target, caller, events, evict};
 use crate::{diagnose::cluster as findings, local_node::LocalNode};
 use p2p_auth::Auth;
 use p2p_cluster::{enrol::Enrolment, gossip::Gossip};
@@ -46,8 +46,8 @@ impl ClusterService for Cluster {
     }
 
     async fn why(&self, request: Request<WhyRequest>) -> Result<Response<WhyResponse>, Status> {
-        let why = events::why(&self.local, &request.into_inner().node_id).await;
-        why.map(Response::new).map_err(|fault| fault.to_status())
+        let response = events::why(&self.local, &request.into_inner().node_id).await;
+        response.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     type EventsStream = events::Events;
@@ -58,16 +58,16 @@ impl ClusterService for Cluster {
     }
 
     async fn evict(&self, request: Request<EvictRequest>) -> Result<Response<EvictResponse>, Status> {
-        let by = caller(request.extensions())?.principal.clone();
-        note(request.extensions(), || format!("node {}", request.get_ref().node_id));
-        let evicted = evict::evict(&self.local, &self.enrolment, request.into_inner(), &by).await;
+        let actor = caller(request.extensions())?.principal.clone();
+        audit_target(request.extensions(), || format!("node {}", request.get_ref().node_id));
+        let evicted = evict::evict(&self.local, &self.enrolment, request.into_inner(), &actor).await;
         evicted.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn readmit(&self, request: Request<ReadmitRequest>) -> Result<Response<ReadmitResponse>, Status> {
-        let by = caller(request.extensions())?.principal.clone();
-        note(request.extensions(), || format!("node {}", request.get_ref().node_id));
-        let readmitted = evict::readmit(&self.local, request.into_inner(), &by).await;
+        let actor = caller(request.extensions())?.principal.clone();
+        audit_target(request.extensions(), || format!("node {}", request.get_ref().node_id));
+        let readmitted = evict::readmit(&self.local, request.into_inner(), &actor).await;
         readmitted.map(Response::new).map_err(|fault| fault.to_status())
     }
 }
@@ -82,26 +82,27 @@ pub(crate) fn members(gossip: &Gossip) -> Vec<NodeInfo> {
     gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| true))
 }
 
-/// The [`members`] that `view` lacks, and the members of `view` that are `wanted`.
+/// The [`missing`] members, and the members of `view` for which `is_wanted` is true.
 pub(crate) fn listed(
     gossip: &Gossip,
     expected: &Expectations,
     view: &View,
-    wanted: impl Fn(&MemberView) -> bool,
+    is_wanted: impl Fn(&MemberView) -> bool,
 ) -> Vec<NodeInfo> {
-    let shown = view.members.iter().filter(|(_, member)| wanted(member)).map(|(node, member)| NodeInfo {
-        via: via(gossip, node, member),
-        local_address: local_address(gossip, node, member),
-        absent_at: expected.absent_at(node).map(timestamp_ms),
-        ..node_info(node, member)
-    });
+    let in_view =
+        view.members.iter().filter(|(_, member)| is_wanted(member)).map(|(node, member)| NodeInfo {
+            via: via(gossip, node, member),
+            local_address: local_address(gossip, node, member),
+            absent_at: expected.absent_at(node).map(timestamp_ms),
+            ..node_info(node, member)
+        });
     let missing = absent(expected, view).filter(|member| member.last_change.is_some());
-    let mut members: Vec<_> = shown.chain(missing).collect();
+    let mut members: Vec<_> = in_view.chain(missing).collect();
     members.sort_by(|one, other| one.node_id.cmp(&other.node_id));
     members
 }
 
-/// The expected members of which this node has no records. Those without `last_change` may still be booting.
+/// The expected members of which this node has no records. Members without `last_change` may still be booting.
 pub(crate) fn absent<'a>(expected: &'a Expectations, view: &'a View) -> impl Iterator<Item = NodeInfo> {
     expected.absent(view).map(|(node, member)| {
         let ExpectedMember { epoch, role, zone, address, services, down_since, withdrawn, .. } =
@@ -123,13 +124,13 @@ pub(crate) fn absent<'a>(expected: &'a Expectations, view: &'a View) -> impl Ite
     })
 }
 
-/// The [`absent`] members that count as down or left.
+/// The [`absent`] members that are considered down or left.
 pub(super) fn missing(gossip: &Gossip) -> Vec<NodeInfo> {
     gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| false))
 }
 
-/// The relays through which this node reaches a member: none on the same LAN, else its detour, else those that the member
-/// lists.
+/// The relays through which this node reaches a member. A member on the same LAN needs no relay. Otherwise this is the relay of a
+/// detour, or else the relays that the member lists.
 pub(super) fn via(gossip: &Gossip, node: &NodeId, member: &MemberView) -> Vec<String> {
     if !local_address(gossip, node, member).is_empty() {
         return Vec::new();
@@ -149,7 +150,7 @@ pub(super) fn local_address(gossip: &Gossip, node: &NodeId, member: &MemberView)
     gossip.pool().relays().on_lan().borrow().get(node).map(ToString::to_string).unwrap_or_default()
 }
 
-/// The relays that a live outbound-only member lists. A member may list anything, so only three valid names are shown.
+/// The relays that a live outbound-only member lists. A member may list anything, so only three valid names are returned.
 fn relays(member: &MemberView) -> Vec<String> {
     if !member.may_serve() {
         return Vec::new();
@@ -160,7 +161,8 @@ fn relays(member: &MemberView) -> Vec<String> {
 
 fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
     let record = &member.records.node;
-    let idle = member.records.services.iter().filter(|(_, service)| service.state() != ServiceState::Serving);
+    let not_serving =
+        member.records.services.iter().filter(|(_, service)| service.state() != ServiceState::Serving);
     NodeInfo {
         node_id: node.to_string(),
         role: member.role().to_string(),
@@ -181,7 +183,7 @@ fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
         ephemeral: expectations::is_ephemeral(member),
         absent_at: None,
         grant: member.records.signer.grant.as_ref().map_or_else(|| vec!["*".to_owned()], Grant::globs),
-        service_states: idle
+        service_states: not_serving
             .map(|(name, service)| (name.to_string(), service.state().as_str().to_owned()))
             .collect(),
     }
@@ -196,13 +198,13 @@ pub(super) fn timestamp_ms(unix_ms: u64) -> Timestamp {
 /// The state of the cluster in numbers, and its problems.
 pub(crate) fn status(local: &LocalNode, auth: &Auth) -> ClusterStatus {
     let view = local.view();
-    let unwell = local.gossip.expected_members().with(|expected, view| {
+    let not_alive = local.gossip.expected_members().with(|expected, view| {
         listed(&local.gossip, expected, view, |member| member.state != MemberState::Alive)
     });
     let count = |state| {
-        u32::try_from(unwell.iter().filter(|member| member.state() == state).count()).unwrap_or(u32::MAX)
+        u32::try_from(not_alive.iter().filter(|member| member.state() == state).count()).unwrap_or(u32::MAX)
     };
-    let own = own_problems(local, auth, &view).into_iter().map(|(what, _fix)| what);
+    let own = own_problems(local, auth, &view).into_iter().map(|problem| problem.description);
     let alive = view.members.values().filter(|member| member.state == MemberState::Alive);
     let coordinators = alive.clone().filter(|member| member.role() == Role::Coordinator).count();
     let services: BTreeSet<_> = alive.flat_map(|member| member.records.services.keys()).collect();
@@ -215,52 +217,63 @@ pub(crate) fn status(local: &LocalNode, auth: &Auth) -> ClusterStatus {
         left: count(MemberState::Left),
         coordinators: u32::try_from(coordinators).unwrap_or(u32::MAX),
         services: u32::try_from(services.len()).unwrap_or(u32::MAX),
-        problems: own.chain(findings::of_members(&unwell, unix_now()).map(|found| found.summary)).collect(),
+        problems: own
+            .chain(findings::of_members(&not_alive, unix_now()).map(|finding| finding.summary))
+            .collect(),
     }
 }
 
-/// What this node lacks, each with its fix.
-pub(crate) fn own_problems(local: &LocalNode, auth: &Auth, view: &View) -> Vec<(String, &'static str)> {
+/// Something that this node lacks.
+pub(crate) struct OwnProblem {
+    pub description: String,
+    pub fix: &'static str,
+}
+
+/// What this node lacks.
+pub(crate) fn own_problems(local: &LocalNode, auth: &Auth, view: &View) -> Vec<OwnProblem> {
     const READ_LOG: &str = "`journalctl -u p2p-node -p warning` on its host has the details";
     let mut problems = Vec::new();
     if !local.gossip.seeds().is_empty() && view.members.len() <= 1 {
-        problems.push((
-            "this node has reached none of its coordinator_addresses; see its log for each address"
-                .to_owned(),
-            READ_LOG,
-        ));
+        problems.push(OwnProblem {
+            description:
+                "this node has reached none of its coordinator_addresses; see its log for each address"
+                    .to_owned(),
+            fix: READ_LOG,
+        });
     }
     if local.revocations.is_incomplete() {
-        problems.push((
-            "revocations were lost, and no other node has restored them yet: no admin certificate and no access token is accepted here"
+        problems.push(OwnProblem {
+            description: "revocations were lost, and no other node has restored them yet: no admin certificate and no access token is accepted here"
                 .to_owned(),
-            READ_LOG,
-        ));
+            fix: READ_LOG,
+        });
     }
-    if let Some(why) = auth.cluster_policy().awaited() {
-        problems.push((
-            format!("this node refuses calls of user services until it has the cluster's policy: {why}"),
-            READ_LOG,
-        ));
+    if let Some(reason) = auth.cluster_policy().awaited() {
+        problems.push(OwnProblem {
+            description: format!(
+                "this node refuses calls of user services until it has the cluster's policy: {reason}"
+            ),
+            fix: READ_LOG,
+        });
     }
     let own = view.members.get(&local.id).map(|own| &own.records.node);
     if own.is_some_and(|own| own.outbound_only && own.relays.is_empty()) {
-        problems.push((
-            "this outbound-only node is connected to no relay, so nodes beyond its LAN cannot reach it".to_owned(),
-            "check its uplink, and that it can connect to a node with relay_enabled; if there is none, run `p2pctl config set relay_enabled \
+        problems.push(OwnProblem {
+            description: "this outbound-only node is connected to no relay, so nodes beyond its LAN cannot reach it".to_owned(),
+            fix: "check its uplink, and that it can connect to a node with relay_enabled; if there is none, run `p2pctl config set relay_enabled \
              true` on a coordinator, and restart that",
-        ));
+        });
     }
     if let Some(own) = own
         && let Some(address) = own.addresses.first()
         && local.gossip.pool().is_undialable()
     {
-        problems.push((
-            format!(
+        problems.push(OwnProblem {
+            description: format!(
                 "other nodes cannot connect to this one at {address}; open the port, or set advertise_addresses or outbound_only"
             ),
-            "on its host, open the port, or use `p2pctl config` to set one of these keys and unset the other, and restart it",
-        ));
+            fix: "on its host, open the port, or use `p2pctl config` to set one of these keys and unset the other, and restart it",
+        });
     }
     problems
 }

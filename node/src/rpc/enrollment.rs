@@ -1,6 +1,6 @@
 //! `p2p.v1.EnrollmentService`: join tokens, created by admins and redeemed by new nodes; renewal and recovery of certificates.
 
-use super::{caller, calling_node, note};
+use super::{audit_target, caller, calling_node};
 use p2p_auth::audit::AuditNote;
 use p2p_cluster::{
     enrol,
@@ -27,12 +27,12 @@ pub(crate) struct Enrollment {
 }
 
 impl Enrollment {
-    /// Whether this coordinator is alone because other nodes refuse it as evicted. One that was restored under a banned id
-    /// meets nobody, so it would rotate alone and report success.
-    async fn is_shut_out(&self) -> bool {
-        let is_alone =
+    /// Whether this coordinator has no peer because other nodes refuse it as evicted. A coordinator that was restored under a
+    /// banned id meets nobody, so it would rotate the CA by itself and report success.
+    async fn is_isolated_by_eviction(&self) -> bool {
+        let has_no_peer =
             self.gossip.view().borrow().members.values().filter(|member| member.serves()).count() < 2;
-        is_alone && self.gossip.is_refused_as_evicted().await
+        has_no_peer && self.gossip.is_refused_as_evicted().await
     }
 }
 
@@ -41,7 +41,7 @@ impl Enrollment {
 impl EnrollmentService for Enrollment {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         let caller = caller(request.extensions())?;
-        let note = note_of(request.extensions());
+        let audit_note = audit_note_of(request.extensions());
         let message = request.into_inner();
         let token = message.token_id.as_ref().try_into().ok().map(TokenId::new);
         let request = EnrolRequest {
@@ -55,8 +55,8 @@ impl EnrollmentService for Enrollment {
             sans: message.sans,
             ca_csr: message.ca_csr.into(),
         };
-        let by = token.map(|id| format!("join token {id}"));
-        let mut response = respond(self.enrolment.enrol(request).await, note, by)?;
+        let grounds = token.map(|id| format!("join token {id}"));
+        let mut response = respond(self.enrolment.enrol(request).await, audit_note, grounds)?;
         if let Some(token) = token {
             response.get_mut().ephemeral = self.enrolment.admits_ephemeral(token).await;
         }
@@ -65,7 +65,7 @@ impl EnrollmentService for Enrollment {
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollResponse>, Status> {
         let caller = caller(request.extensions())?;
-        let note = note_of(request.extensions());
+        let audit_note = audit_note_of(request.extensions());
         let message = request.into_inner();
         let request = enrol::RenewRequest {
             from: caller.connection.address,
@@ -73,16 +73,16 @@ impl EnrollmentService for Enrollment {
             presented: caller.connection.certificate().cloned(),
             csr: message.csr.into(),
         };
-        let mut remark = None;
+        let mut grounds = None;
         let on_restored =
-            || remark = Some("restored from a snapshot: its newer key is not in use".to_owned());
+            || grounds = Some("restored from a snapshot: its newer key is not in use".to_owned());
         let result = self.enrolment.renew(request, on_restored).await;
-        respond(result, note, remark)
+        respond(result, audit_note, grounds)
     }
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<EnrollResponse>, Status> {
         let caller = caller(request.extensions())?;
-        let note = note_of(request.extensions());
+        let audit_note = audit_note_of(request.extensions());
         let message = request.into_inner();
         let request = enrol::RecoverRequest {
             from: caller.connection.address,
@@ -91,33 +91,39 @@ impl EnrollmentService for Enrollment {
             csr: message.csr.into(),
             signature: message.signature.into(),
         };
-        respond(self.enrolment.recover(request).await, note, None)
+        respond(self.enrolment.recover(request).await, audit_note, None)
     }
 
     async fn create_join_token(
         &self,
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
-        let by = admin(request.extensions())?;
-        note(request.extensions(), || {
+        let actor = admin(request.extensions())?;
+        audit_target(request.extensions(), || {
             let message = request.get_ref();
-            let or =
-                |text: &str, other: &str| if text.is_empty() { other.to_owned() } else { text.to_owned() };
-            format!("role {}, node {}", or(&message.role, "worker"), or(&message.node_id, "any"))
+            let or_default = |text: &str, default: &str| {
+                if text.is_empty() { default.to_owned() } else { text.to_owned() }
+            };
+            format!(
+                "role {}, node {}",
+                or_default(&message.role, "worker"),
+                or_default(&message.node_id, "any")
+            )
         });
         let (_, extensions, mut message) = request.into_parts();
         if message.node_id.is_empty() {
-            return Err(nameless(&message.role).to_status());
+            return Err(missing_name_fault(&message.role).to_status());
         }
+        // A name with a `*` is a pattern for many hosts, so the token is not bound to one node.
         let pattern =
             if message.node_id.contains('*') { Some(std::mem::take(&mut message.node_id)) } else { None };
-        let new = new_token(message, by).map_err(|fault| fault.to_status())?;
+        let new = new_token(message, actor).map_err(|fault| fault.to_status())?;
         let created = match pattern {
             Some(pattern) => self.enrolment.create_matching(new, &pattern).await,
             None => self.enrolment.create(new).await,
         };
         let (token, info) = created.map_err(|fault| fault.to_status())?;
-        super::note_made(
+        super::audit_result(
             &extensions,
             &format!("join token {}, expires {}", info.id, info.expires_at.unwrap_or_default()),
         );
@@ -136,16 +142,16 @@ impl EnrollmentService for Enrollment {
         &self,
         request: Request<RevokeJoinTokenRequest>,
     ) -> Result<Response<RevokeJoinTokenResponse>, Status> {
-        let by = admin(request.extensions())?;
-        note(request.extensions(), || format!("join token {}", request.get_ref().id));
+        let actor = admin(request.extensions())?;
+        audit_target(request.extensions(), || format!("join token {}", request.get_ref().id));
         let id = request.into_inner().id.parse().map_err(|error| invalid("id", error).to_status())?;
-        let info = self.enrolment.revoke(id, by).await.map_err(|fault| fault.to_status())?;
+        let info = self.enrolment.revoke(id, actor).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(RevokeJoinTokenResponse { info: Some(info) }))
     }
 
     async fn rotate_ca(&self, request: Request<RotateCaRequest>) -> Result<Response<RotateCaStatus>, Status> {
-        let by = admin(request.extensions())?;
-        note(request.extensions(), || request.get_ref().action().as_str_name().to_owned());
+        let actor = admin(request.extensions())?;
+        audit_target(request.extensions(), || request.get_ref().action().as_str_name().to_owned());
         let message = request.into_inner();
         let action = match message.action() {
             RotateCaAction::Unspecified | RotateCaAction::Look => Action::Look,
@@ -155,14 +161,16 @@ impl EnrollmentService for Enrollment {
         let forced: Result<_, _> = message.force_nodes.iter().map(|node| node.parse()).collect();
         let forced: BTreeSet<NodeId> = forced.map_err(|error| invalid("force_nodes", error).to_status())?;
         match action {
-            Action::Begin => tracing::info!(%by, ?forced, "asked to rotate the CA"),
+            Action::Begin => tracing::info!(by = %actor, ?forced, "asked to rotate the CA"),
             // Repeated until all members are ready.
-            Action::Look | Action::GoOn => tracing::debug!(%by, ?forced, "asked about the CA's rotation"),
+            Action::Look | Action::GoOn => {
+                tracing::debug!(by = %actor, ?forced, "asked about the CA's rotation")
+            }
         }
-        if action == Action::Begin && self.is_shut_out().await {
-            let why = "this coordinator is evicted, so no member would learn the new root; restore the CA's \
+        if action == Action::Begin && self.is_isolated_by_eviction().await {
+            let explanation = "this coordinator is evicted, so no member would learn the new root; restore the CA's \
                        backup on a fresh host, and give `p2pctl init --node` a new id";
-            return Err(Fault::new(Reason::Precondition, why).to_status());
+            return Err(Fault::new(Reason::Precondition, explanation).to_status());
         }
         let status = self.rotation.run(action, forced).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(status))
@@ -183,23 +191,26 @@ impl EnrollmentService for Enrollment {
     }
 }
 
-fn note_of(extensions: &Extensions) -> Option<AuditNote> {
+fn audit_note_of(extensions: &Extensions) -> Option<AuditNote> {
     extensions.get::<AuditNote>().cloned()
 }
 
-/// Builds the response. `note` records for the audit log whose certificate was issued, and on what `grounds`.
+/// Builds the response. `audit_note` records for the audit log whose certificate was issued, and on what `grounds`.
 fn respond(
     result: Result<Enrolled, Refusal>,
-    note: Option<AuditNote>,
+    audit_note: Option<AuditNote>,
     grounds: Option<String>,
 ) -> Result<Response<EnrollResponse>, Status> {
-    if let Some(note) = note {
+    if let Some(audit_note) = audit_note {
         let leaf = result.as_ref().ok().and_then(|enrolled| enrolled.chain.first());
-        let made = leaf.and_then(|leaf| PeerCertificate::parse(leaf).ok());
-        let made = made.map(|made| format!("certificate of {}", made.spiffe));
-        let said: Vec<String> = made.into_iter().chain(grounds).collect();
-        if !said.is_empty() {
-            note.set(said.join(", "));
+        let certificate = leaf.and_then(|leaf| PeerCertificate::parse(leaf).ok());
+        let mut details = Vec::new();
+        if let Some(certificate) = certificate {
+            details.push(format!("certificate of {}", certificate.spiffe));
+        }
+        details.extend(grounds);
+        if !details.is_empty() {
+            audit_note.set(details.join(", "));
         }
     }
     let enrolled = result.map_err(|refusal| refusal.to_fault().to_status())?;
@@ -225,7 +236,7 @@ fn admin(extensions: &Extensions) -> Result<SpiffeId, Status> {
 fn new_token(message: CreateJoinTokenRequest, created_by: SpiffeId) -> Result<NewToken, Fault> {
     let role = match message.role.as_str() {
         "" => Role::Worker,
-        word => word.parse().map_err(|error| invalid("role", error))?,
+        name => name.parse().map_err(|error| invalid("role", error))?,
     };
     let node = match message.node_id.as_str() {
         "" => None,
@@ -242,15 +253,15 @@ fn new_token(message: CreateJoinTokenRequest, created_by: SpiffeId) -> Result<Ne
 }
 
 /// The refusal of a token with which a host could choose its own name, and so take the rights that the policy gives that name.
-fn nameless(role: &str) -> Fault {
-    let why = if role == Role::Coordinator.as_str() {
+fn missing_name_fault(role: &str) -> Fault {
+    let message = if role == Role::Coordinator.as_str() {
         "a join token needs the name of its coordinator: pass --node NAME"
     } else {
         "a join token needs a name, because the policy grants access by name: pass --node NAME, or a pattern such as \
          --node 'web-*'. A pattern makes its hosts ephemeral: nobody misses them once they have stopped. To keep such a \
          host permanent, set `ephemeral: false` in its configuration"
     };
-    Fault::new(Reason::InvalidArgument, why)
+    Fault::new(Reason::InvalidArgument, message)
 }
 
 fn invalid(field: &str, error: impl Display) -> Fault {

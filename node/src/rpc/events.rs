@@ -18,7 +18,7 @@ use tonic::Status;
 /// The response of `Events`.
 pub(super) type Events = BoxStream<'static, Result<EventsResponse, Status>>;
 
-/// Why this node considers a member to be in its present state.
+/// Why this node considers a member to be in its current state.
 pub(super) async fn why(local: &LocalNode, name: &str) -> Result<WhyResponse, Fault> {
     let node: NodeId = name.parse().map_err(|error| {
         Fault::new(Reason::InvalidArgument, format!("{name:?} is not a node id: {error}"))
@@ -52,7 +52,7 @@ pub(super) async fn why(local: &LocalNode, name: &str) -> Result<WhyResponse, Fa
             .map(|member| super::cluster::local_address(&local.gossip, &node, member))
             .unwrap_or_default(),
         seen_by: local.id.to_string(),
-        evidence: evidence.iter().map(|evidence| message(evidence)).collect(),
+        evidence: evidence.iter().map(|evidence| to_message(evidence)).collect(),
     })
 }
 
@@ -86,59 +86,59 @@ fn why_missing(
     }
 }
 
-/// The events of members that this node keeps, oldest first.
+/// The events of members that this node retains, oldest first.
 ///
 /// # Errors
 ///
 /// If the node is shutting down.
 pub(crate) async fn kept(gossip: &Gossip) -> Result<Vec<Evidence>, Fault> {
-    let (kept, _coming) = gossip.watch().await.ok_or_else(stopping)?;
-    Ok(kept.iter().map(|evidence| message(evidence)).collect())
+    let (past, _upcoming) = gossip.watch().await.ok_or_else(shutdown_fault)?;
+    Ok(past.iter().map(|evidence| to_message(evidence)).collect())
 }
 
-fn stopping() -> Fault {
+fn shutdown_fault() -> Fault {
     Fault::new(Reason::ShuttingDown, "this node is shutting down")
 }
 
-/// The events that this node keeps and, with `follow`, new ones until the caller disconnects or the node stops.
+/// The events that this node retains and, with `follow`, new events until the caller disconnects or the node stops.
 pub(super) async fn events(gossip: &Gossip, shutdown: &ShutdownWatch, follow: bool) -> Result<Events, Fault> {
-    let (kept, coming) = gossip.watch().await.ok_or_else(stopping)?;
-    let kept = stream::iter(kept).map(|evidence| found(&evidence));
+    let (past, upcoming) = gossip.watch().await.ok_or_else(shutdown_fault)?;
+    let past = stream::iter(past).map(|evidence| event_of(&evidence));
     if !follow {
-        return Ok(kept.map(Ok).boxed());
+        return Ok(past.map(Ok).boxed());
     }
-    let stopped = stream::once(async { Err(stopping().to_status()) });
-    Ok(kept.chain(following(coming, shutdown.clone())).map(Ok).chain(stopped).boxed())
+    let stopped = stream::once(async { Err(shutdown_fault().to_status()) });
+    Ok(past.chain(follow_events(upcoming, shutdown.clone())).map(Ok).chain(stopped).boxed())
 }
 
 /// The events to come, until gossip ends or the node drains.
-fn following(
-    coming: Receiver<Arc<engine::Evidence>>,
+fn follow_events(
+    upcoming: Receiver<Arc<engine::Evidence>>,
     shutdown: ShutdownWatch,
 ) -> impl stream::Stream<Item = EventsResponse> {
-    stream::unfold((coming, shutdown), |(mut coming, mut shutdown)| async move {
+    stream::unfold((upcoming, shutdown), |(mut upcoming, mut shutdown)| async move {
         let event = tokio::select! {
-            next = next(&mut coming) => next?,
+            next = next(&mut upcoming) => next?,
             () = shutdown.reached(Phase::Draining) => return None,
         };
-        Some((event, (coming, shutdown)))
+        Some((event, (upcoming, shutdown)))
     })
 }
 
 /// The next event or, after a gap, how many were missed. `None` once gossip has ended.
-async fn next(coming: &mut Receiver<Arc<engine::Evidence>>) -> Option<EventsResponse> {
-    match coming.recv().await {
-        Ok(evidence) => Some(found(&evidence)),
+async fn next(upcoming: &mut Receiver<Arc<engine::Evidence>>) -> Option<EventsResponse> {
+    match upcoming.recv().await {
+        Ok(evidence) => Some(event_of(&evidence)),
         Err(RecvError::Lagged(missed)) => Some(EventsResponse { event: Some(Event::Missed(missed)) }),
         Err(RecvError::Closed) => None,
     }
 }
 
-fn found(evidence: &engine::Evidence) -> EventsResponse {
-    EventsResponse { event: Some(Event::Evidence(message(evidence))) }
+fn event_of(evidence: &engine::Evidence) -> EventsResponse {
+    EventsResponse { event: Some(Event::Evidence(to_message(evidence))) }
 }
 
-fn message(evidence: &engine::Evidence) -> Evidence {
+fn to_message(evidence: &engine::Evidence) -> Evidence {
     let reason = match (evidence.from, evidence.to) {
         (Some(MemberState::Down), MemberState::Left) => {
             "an admin ran `p2pctl cluster forget`, or the news of its shutdown came late".to_owned()
@@ -172,30 +172,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_reader_is_told_how_much_it_missed() {
+    async fn a_slow_reader_gets_the_number_of_missed_events() {
         let sender = broadcast::Sender::new(4);
-        let mut coming = sender.subscribe();
+        let mut upcoming = sender.subscribe();
         for at in 0..10 {
             sender.send(evidence(at)).expect("one reads");
         }
-        let missed = next(&mut coming).await.expect("an event").event;
+        let missed = next(&mut upcoming).await.expect("an event").event;
         assert_eq!(missed, Some(Event::Missed(6)));
-        let first = next(&mut coming).await.expect("an event");
-        assert_eq!(first, found(&evidence(6)));
+        let first = next(&mut upcoming).await.expect("an event");
+        assert_eq!(first, event_of(&evidence(6)));
         drop(sender);
         for _ in 7..10 {
-            assert!(next(&mut coming).await.is_some());
+            assert!(next(&mut upcoming).await.is_some());
         }
-        assert_eq!(next(&mut coming).await, None);
+        assert_eq!(next(&mut upcoming).await, None);
     }
 
     #[tokio::test]
-    async fn who_follows_is_let_go_when_the_node_stops() {
+    async fn the_stream_of_events_ends_when_the_node_stops() {
         let sender = broadcast::Sender::new(4);
         let (shutdown, watch) = p2p_transport::shutdown::Shutdown::new();
-        let mut following = std::pin::pin!(following(sender.subscribe(), watch));
+        let mut following = std::pin::pin!(follow_events(sender.subscribe(), watch));
         sender.send(evidence(1)).expect("one reads");
-        assert_eq!(following.next().await, Some(found(&evidence(1))));
+        assert_eq!(following.next().await, Some(event_of(&evidence(1))));
         shutdown.advance(Phase::Draining);
         assert_eq!(following.next().await, None);
     }

@@ -17,7 +17,7 @@ pub(super) async fn evict(
     local: &LocalNode,
     enrolment: &Enrolment,
     request: EvictRequest,
-    by: &Principal,
+    actor: &Principal,
 ) -> Result<EvictResponse, Fault> {
     coordinator_only(local)?;
     let node = node_id(&request.node_id)?;
@@ -35,7 +35,7 @@ pub(super) async fn evict(
             Reason::NotFound,
             format!(
                 "no node {node} is known here; `p2pctl cluster nodes` lists them, and --unknown bans any id{}",
-                meant(&node, view.members.keys())
+                name_hint(&node, view.members.keys())
             ),
         ));
     }
@@ -43,14 +43,14 @@ pub(super) async fn evict(
     let banned_with = dependants(&view, &node);
     let may_hold_root = may_hold_root(enrolment, &view, &node);
     let (receipt, ban_changes) = announce(&local.gossip, &node, Statement::Evict, &banned_with).await?;
-    // The statements of an evicted coordinator do not count.
+    // The eviction has no effect if this coordinator is evicted itself.
     if !local.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
             format!("{} cannot evict {node}: it is evicted itself", local.id),
         ));
     }
-    tracing::info!(member = %node, %by, enforced = receipt.enforced, nodes = receipt.nodes, "node evicted");
+    tracing::info!(member = %node, by = %actor, enforced = receipt.enforced, nodes = receipt.nodes, "node evicted");
     Ok(EvictResponse {
         nodes: receipt.nodes,
         enforced: receipt.enforced,
@@ -63,8 +63,7 @@ pub(super) async fn evict(
     })
 }
 
-/// The members that are banned with `coordinator`, because their certificates rest on its word. Those that have left do not
-/// count.
+/// The members that are banned with `coordinator`, because it vouches for their certificates. Members that have left are omitted.
 pub(super) fn dependants(view: &View, coordinator: &NodeId) -> Vec<NodeId> {
     let mut dependants = Vec::new();
     for (node, member) in &view.members {
@@ -94,14 +93,14 @@ fn may_hold_root(enrolment: &Enrolment, view: &View, node: &NodeId) -> bool {
 pub(super) async fn readmit(
     local: &LocalNode,
     request: ReadmitRequest,
-    by: &Principal,
+    actor: &Principal,
 ) -> Result<ReadmitResponse, Fault> {
     coordinator_only(local)?;
     let node = node_id(&request.node_id)?;
     if !local.revocations.is_evicted(&node) {
         // The limit applies only to tokens and subjects; evicted nodes are always listed.
         let evicted = local.revocations.list(0).nodes;
-        let hint = meant(&node, &evicted);
+        let hint = name_hint(&node, &evicted);
         return Err(Fault::new(Reason::NotFound, format!("node {node} is not evicted{hint}")));
     }
     let (receipt, ban_changes) = announce(&local.gossip, &node, Statement::Readmit, &[]).await?;
@@ -111,7 +110,7 @@ pub(super) async fn readmit(
             format!("{} cannot readmit {node}: it is evicted itself", local.id),
         ));
     }
-    tracing::info!(member = %node, %by, "node readmitted");
+    tracing::info!(member = %node, by = %actor, "node readmitted");
     Ok(ReadmitResponse {
         nodes: receipt.nodes,
         enforced: receipt.enforced,
@@ -127,7 +126,8 @@ enum Statement {
     Readmit,
 }
 
-/// Publishes the eviction or readmission, and waits for all other members to enforce it, except those `banned_with` the node.
+/// Publishes the eviction or readmission, and waits for all other members to enforce it, except the members that are
+/// `banned_with` the node.
 async fn announce(
     gossip: &Gossip,
     node: &NodeId,
@@ -143,8 +143,8 @@ async fn announce(
     if changes != BanChanges::default() {
         tracing::warn!(member = %node, ?changes, "the bans of other nodes have changed with this one's");
     }
-    let but = banned_with.iter().chain([node]).cloned().collect();
-    Ok((gossip.enforce_everywhere(&segments, &but, closed).await, changes))
+    let excluded = banned_with.iter().chain([node]).cloned().collect();
+    Ok((gossip.enforce_everywhere(&segments, &excluded, closed).await, changes))
 }
 
 pub(super) fn node_id(text: &str) -> Result<NodeId, Fault> {
@@ -152,7 +152,7 @@ pub(super) fn node_id(text: &str) -> Result<NodeId, Fault> {
 }
 
 /// A hint at the name in `known` that resembles that of `node`, if there is one.
-pub(super) fn meant<'a>(node: &NodeId, known: impl IntoIterator<Item = &'a NodeId>) -> String {
+pub(super) fn name_hint<'a>(node: &NodeId, known: impl IntoIterator<Item = &'a NodeId>) -> String {
     let nearest = suggest::nearest(node.as_str(), known.into_iter().map(NodeId::as_str));
     nearest.map(|known| format!("; did you mean {known}?")).unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! `p2p.v1.TokenExchangeService`: issues access tokens to the holders of ID tokens.
 
-use super::{auth::AccessTokens, caller, coordinator_only, note_made};
+use super::{audit_result, auth::AccessTokens, caller, coordinator_only};
 use p2p_auth::{
     audit::AuditNote,
     exchange::{Claims, IdTokenVerifier, VerifyError, find_rule},
@@ -24,7 +24,7 @@ pub(crate) struct TokenExchange {
     limits: Arc<Limits>,
     running: Running,
     verifier: IdTokenVerifier,
-    refusal_lines: Throttle,
+    refusal_log_throttle: Throttle,
 }
 
 #[tonic::async_trait]
@@ -38,8 +38,8 @@ impl TokenExchangeService for TokenExchange {
         let caller = caller(&extensions)?;
         // The response would carry the access token back through that node.
         if caller.forwarded_by.is_some() {
-            let why = "send the ID token to a coordinator directly, not through another node";
-            return Err(Fault::new(Reason::Denied, why).to_status());
+            let message = "send the ID token to a coordinator directly, not through another node";
+            return Err(Fault::new(Reason::Denied, message).to_status());
         }
         let issued = self.exchange(&message, caller.address, &extensions).await;
         issued.map(Response::new).map_err(|fault| fault.to_status())
@@ -48,7 +48,13 @@ impl TokenExchangeService for TokenExchange {
 
 impl TokenExchange {
     pub(crate) fn new(tokens: AccessTokens, limits: Arc<Limits>, running: Running) -> Self {
-        Self { tokens, limits, running, verifier: IdTokenVerifier::default(), refusal_lines: Throttle::new() }
+        Self {
+            tokens,
+            limits,
+            running,
+            verifier: IdTokenVerifier::default(),
+            refusal_log_throttle: Throttle::new(),
+        }
     }
 
     async fn exchange(
@@ -60,15 +66,15 @@ impl TokenExchange {
         coordinator_only(&self.tokens.local)?;
         self.limits.failures().admit_token(address)?;
         let claims = self.verify(&request.id_token, address).await?;
-        if let Some(note) = extensions.get::<AuditNote>() {
-            note.set_claims(claims.for_audit());
+        if let Some(audit_note) = extensions.get::<AuditNote>() {
+            audit_note.set_claims(claims.for_audit());
         }
         let new = self.token_for(&claims, &request.audience, address)?;
-        super::note(extensions, || format!("subject {}, scope {}", new.subject, new.scope));
+        super::audit_target(extensions, || format!("subject {}, scope {}", new.subject, new.scope));
         let issued =
             self.tokens.sign(&new, Delegation::default(), &claims.to_string(), UnixTime::now()).await?;
         if let Some(AccessTokenInfo { jti, expires_at: Some(end), .. }) = &issued.info {
-            note_made(extensions, &format!("token {jti}, expires {end}"));
+            audit_result(extensions, &format!("token {jti}, expires {end}"));
         }
         Ok(issued)
     }
@@ -84,7 +90,7 @@ impl TokenExchange {
             VerifyError::UnknownIssuer(issuer) => (Reason::Unauthenticated, Some(issuer)),
             VerifyError::KeysUnavailable(_) => (Reason::ProviderUnreachable, None),
         };
-        if let Some(count) = self.refusal_lines.admit((address, error.to_string(), claimed_issuer)) {
+        if let Some(count) = self.refusal_log_throttle.admit((address, error.to_string(), claimed_issuer)) {
             tracing::warn!(%address, %error, claimed_issuer, count, "token exchange refused");
         }
         let fault = refusal(reason, error.to_string());
@@ -120,7 +126,7 @@ impl TokenExchange {
             }),
             Err(mismatch) => {
                 if let Some(count) =
-                    self.refusal_lines.admit((address, claims.to_string(), mismatch.to_string()))
+                    self.refusal_log_throttle.admit((address, claims.to_string(), mismatch.to_string()))
                 {
                     tracing::warn!(%address, %claims, error = %mismatch, count, "token exchange refused");
                 }
@@ -131,7 +137,7 @@ impl TokenExchange {
     }
 }
 
-/// A refusal that concerns the ID token. The detail tells it from a refusal of the caller's own credentials.
+/// A refusal that concerns the ID token. The detail distinguishes it from a refusal of the caller's own credentials.
 fn refusal(reason: Reason, message: String) -> Fault {
     let mut fault = Fault::new(reason, message);
     fault.metadata = Some(Box::new(("credential", "id_token".to_owned())));

@@ -36,7 +36,7 @@ pub(crate) struct GenericCalls {
 /// The request that carries a generic call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OuterRequest<'a> {
-    /// Its own method: [`CALL`](super::CALL) or [`BROADCAST`](super::BROADCAST).
+    /// The method of the outer request: [`CALL`](super::CALL) or [`BROADCAST`](super::BROADCAST).
     pub method: &'static str,
     pub caller: &'a Arc<Caller>,
     pub headers: &'a HeaderMap,

@@ -6,7 +6,9 @@ use p2p_proto::v1::{EnforceReceipt, GossipFrame, gossip_service_server::GossipSe
 use tonic::{Request, Response, Status, Streaming};
 
 #[derive(Debug)]
-pub(crate) struct GossipFrames(pub Gossip);
+pub(crate) struct GossipFrames {
+    pub gossip: Gossip,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -15,13 +17,13 @@ impl GossipService for GossipFrames {
 
     async fn exchange(&self, request: Request<Streaming<GossipFrame>>) -> Result<Response<Accepted>, Status> {
         let (peer, _) = calling_node(request.extensions())?;
-        let accepted = self.0.accept(peer, request.into_inner()).await;
+        let accepted = self.gossip.accept(peer, request.into_inner()).await;
         accepted.map(Response::new).map_err(|error| error.to_status())
     }
 
     async fn enforce(&self, request: Request<GossipFrame>) -> Result<Response<EnforceReceipt>, Status> {
         let (peer, _) = calling_node(request.extensions())?;
-        let enforced = self.0.enforce_frame(peer, request.into_inner()).await;
+        let enforced = self.gossip.enforce_frame(peer, request.into_inner()).await;
         let enforced = enforced.map_err(|fault| fault.to_status())?;
         Ok(Response::new(EnforceReceipt {
             connections_closed: enforced.connections_closed,

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, codegen::BoxStream};
 
 /// Maximum number of services that `List` returns.
 const LIST_LIMIT: usize = 4_096;
-/// How often a watch looks whether a restart is overdue, which no update announces.
+/// How often a watch checks whether a restart is overdue, which no update announces.
 const RESTART_POLL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
@@ -28,23 +28,23 @@ pub(crate) struct Health {
     pub shutdown: ShutdownWatch,
 }
 
-fn status(up: bool) -> ServingStatus {
-    if up { ServingStatus::Serving } else { ServingStatus::NotServing }
+fn status(is_serving: bool) -> ServingStatus {
+    if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
-/// Whether `request` came in at a listener. Its clients have no other address, so the node's own stop does not show there.
+/// Whether `request` came in at a listener. Its clients have no other address, so the node's own stop is not reported there.
 fn is_at_listener<T>(request: &Request<T>) -> bool {
     request.extensions().get::<Arc<Caller>>().is_some_and(|caller| caller.connection.listener().is_some())
 }
 
-/// Whether the node itself counts as serving.
+/// Whether the node itself is reported as serving.
 fn is_running(health: &Health, at_listener: bool) -> bool {
     at_listener || health.shutdown.phase() == Phase::Running
 }
 
 /// The status of `service`, or of the node for an empty name; `None` if the service is unknown. A service whose calls wait for
 /// a node's restart is serving.
-fn serving(health: &Health, service: &str, at_listener: bool) -> Option<ServingStatus> {
+fn service_status(health: &Health, service: &str, at_listener: bool) -> Option<ServingStatus> {
     let running = is_running(health, at_listener);
     if service.is_empty() {
         return Some(status(running));
@@ -56,20 +56,21 @@ fn serving(health: &Health, service: &str, at_listener: bool) -> Option<ServingS
 }
 
 /// The status of the node, and of every known service.
-fn all(health: &Health, at_listener: bool) -> Result<HealthListResponse, Fault> {
+fn list_statuses(health: &Health, at_listener: bool) -> Result<HealthListResponse, Fault> {
     let running = is_running(health, at_listener);
     let table = health.registry.table();
-    let mut up = BTreeMap::from([(String::new(), running)]);
+    let mut by_service = BTreeMap::from([(String::new(), running)]);
     let described = table.methods.values().map(|method| (method.info.path.service(), method.is_provided()));
     for (service, provided) in described.chain(table.undescribed_services()) {
-        *up.entry(service.to_owned()).or_default() |=
+        *by_service.entry(service.to_owned()).or_default() |=
             running && (provided || health.registry.is_restarting(service));
-        if up.len() > LIST_LIMIT {
+        if by_service.len() > LIST_LIMIT {
             let text = format!("there are more than {LIST_LIMIT} services; ask for one with Check");
             return Err(Fault::new(Reason::TooLarge, text));
         }
     }
-    let statuses = up.into_iter().map(|(service, up)| (service, respond(status(up)))).collect();
+    let statuses =
+        by_service.into_iter().map(|(service, is_serving)| (service, respond(status(is_serving)))).collect();
     Ok(HealthListResponse { statuses })
 }
 
@@ -77,15 +78,15 @@ fn respond(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// [`serving`] for a caller that is confined to `namespace`, to whom other services are unknown.
-fn serving_in(
+/// [`service_status`] for a caller that is confined to `namespace`, to whom other services are unknown.
+fn status_in_namespace(
     health: &Health,
     namespace: Option<&Namespace>,
     service: &str,
     at_listener: bool,
 ) -> Option<ServingStatus> {
     namespace::confine(&health.registry, namespace, service).ok()?;
-    serving(health, service, at_listener)
+    service_status(health, service, at_listener)
 }
 
 #[tonic::async_trait]
@@ -98,7 +99,7 @@ impl health_server::Health for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
-        match serving_in(
+        match status_in_namespace(
             self,
             namespace::of(request.metadata().as_ref()).as_ref(),
             &service,
@@ -113,7 +114,7 @@ impl health_server::Health for Health {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        all(self, is_at_listener(&request)).map(Response::new).map_err(|fault| fault.to_status())
+        list_statuses(self, is_at_listener(&request)).map(Response::new).map_err(|fault| fault.to_status())
     }
 
     /// Sends the current status and each change. An unknown service is not refused, because it may still appear.
@@ -132,7 +133,7 @@ impl health_server::Health for Health {
             let mut last = None;
             loop {
                 let is_restarting = health.registry.is_restarting(&service);
-                let status = serving_in(&health, namespace.as_ref(), &service, at_listener)
+                let status = status_in_namespace(&health, namespace.as_ref(), &service, at_listener)
                     .unwrap_or(ServingStatus::ServiceUnknown);
                 if last != Some(status) {
                     last = Some(status);

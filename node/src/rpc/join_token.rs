@@ -1,4 +1,4 @@
-//! `p2p.v1.JoinTokenService`: tells the bearer of a join token whether it is still of use.
+//! `p2p.v1.JoinTokenService`: tells the bearer of a join token whether it is still usable.
 
 use super::caller;
 use p2p_cluster::enrol::Enrolment;
@@ -9,7 +9,9 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(crate) struct JoinTokens(pub Arc<Enrolment>);
+pub(crate) struct JoinTokens {
+    pub enrolment: Arc<Enrolment>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -19,7 +21,7 @@ impl JoinTokenService for JoinTokens {
         request: Request<CheckJoinTokenRequest>,
     ) -> Result<Response<CheckJoinTokenResponse>, Status> {
         let from = caller(request.extensions())?.connection.address;
-        let checked = self.0.check_token(from, request.into_inner()).await;
+        let checked = self.enrolment.check_token(from, request.into_inner()).await;
         checked.map(Response::new).map_err(|refusal| refusal.to_fault().to_status())
     }
 }

@@ -1,4 +1,4 @@
-//! `p2p.v1.LinkService`: tests the connections with a node that has had to replace one.
+//! `p2p.v1.LinkService`: tests the connections with a node that has had to replace a connection.
 
 use super::calling_node;
 use p2p_peer::PeerPool;
@@ -10,7 +10,9 @@ use tonic::{Request, Response, Status};
 pub(crate) const REQUEST_MAX: usize = 1024;
 
 #[derive(Debug)]
-pub(crate) struct Links(pub Arc<PeerPool>);
+pub(crate) struct Links {
+    pub pool: Arc<PeerPool>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -20,7 +22,7 @@ impl LinkService for Links {
         request: Request<PingConnectionsRequest>,
     ) -> Result<Response<PingConnectionsResponse>, Status> {
         let (node, _) = calling_node(request.extensions())?;
-        self.0.ping_connections(&node, Duration::from_millis(request.get_ref().timeout_ms.into()));
+        self.pool.ping_connections(&node, Duration::from_millis(request.get_ref().timeout_ms.into()));
         Ok(Response::new(PingConnectionsResponse {}))
     }
 }

@@ -9,9 +9,9 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use tonic::{Code, Response, Status};
 
-/// The maximum number of members that are asked at a time.
-const AT_ONCE: usize = 256;
-/// The maximum number of requests in flight while members are asked in turn. Only slow responses overlap that much.
+/// The maximum number of concurrent requests of [`request_all`].
+const CONCURRENCY_MAX: usize = 256;
+/// The maximum number of concurrent requests of [`request_spaced`]. Only slow responses overlap that much.
 const OVERLAP_MAX: usize = 64;
 
 type Responses<T> = Vec<(NodeId, Result<T, Status>)>;
@@ -25,15 +25,16 @@ fn unavailable(error: Arc<DialError>) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// The response to `request` over the connection that `dial` gives, before `deadline`. A connection that gives none may be dead.
-async fn ask_one<T, F: Future<Output = Result<Response<T>, Status>>>(
+/// The response to `request` over the connection that `dial` gives, before `deadline`. If the deadline passes, the connection may
+/// be dead, so the pool is made to check it.
+async fn request_one<T, F: Future<Output = Result<Response<T>, Status>>>(
     gossip: &Gossip,
     deadline: Instant,
     dial: impl Future<Output = Result<PeerConnection, Status>>,
     request: impl FnOnce(Connection) -> F,
 ) -> Result<T, Status> {
     let mut used = None;
-    let response = before(deadline, async {
+    let response = until_deadline(deadline, async {
         let connection = used.insert(dial.await?);
         request(connection.as_ref().unmonitored()).await
     })
@@ -56,49 +57,51 @@ pub(super) async fn connect(gossip: &Gossip, node: &NodeId) -> Result<Connection
 }
 
 /// The response of each of `nodes` to `request`, all within `timeout`.
-pub(super) async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
+pub(super) async fn request_all<T, F: Future<Output = Result<Response<T>, Status>>>(
     gossip: &Gossip,
     nodes: Vec<NodeId>,
     timeout: Duration,
     request: impl Fn(&NodeId, Connection) -> F,
 ) -> Responses<T> {
-    let (deadline, request) = (Instant::now() + timeout, &request);
-    let ask = |node: NodeId| async move {
-        let response = ask_one(gossip, deadline, pooled_connection(gossip, &node), |connection| {
+    let deadline = Instant::now() + timeout;
+    let request = &request;
+    let send = |node: NodeId| async move {
+        let response = request_one(gossip, deadline, pooled_connection(gossip, &node), |connection| {
             request(&node, connection)
         })
         .await;
         (node, response)
     };
     // Unordered, so that a silent member holds up no others.
-    let mut responses: Vec<_> = stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).collect().await;
+    let mut responses: Vec<_> =
+        stream::iter(nodes).map(send).buffer_unordered(CONCURRENCY_MAX).collect().await;
     responses.sort_by(|(one, _), (other, _)| one.cmp(other));
     responses
 }
 
-/// [`ask`] for more members than the pool should hold: starts one request per `pause`, and keeps no new connection. Each
-/// member has the time for a dial on top of `timeout`.
-pub(super) async fn ask_in_turn<T, F: Future<Output = Result<Response<T>, Status>>>(
+/// [`request_all`] for more members than the pool should hold: starts one request per `spacing`, and keeps no new connection.
+/// Each member has the time for a dial on top of `timeout`.
+pub(super) async fn request_spaced<T, F: Future<Output = Result<Response<T>, Status>>>(
     gossip: &Gossip,
     nodes: Vec<NodeId>,
-    pause: Duration,
+    spacing: Duration,
     timeout: Duration,
     request: impl Fn(&NodeId, Connection) -> F,
 ) -> Responses<T> {
     let request = &request;
-    let ask = |(_, node): (Instant, NodeId)| async move {
+    let send = |(_, node): (Instant, NodeId)| async move {
         let dial = async {
             gossip.pool().connection_for_visit(&node, address_of(gossip, &node)?).await.map_err(unavailable)
         };
         let deadline = Instant::now() + DIAL_TIMEOUT + timeout;
-        let response = ask_one(gossip, deadline, dial, |connection| request(&node, connection)).await;
+        let response = request_one(gossip, deadline, dial, |connection| request(&node, connection)).await;
         (node, response)
     };
-    let mut turns = interval(pause);
+    let mut turns = interval(spacing);
     // A node that has stalled must not catch up in a burst.
     turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let turns = stream::poll_fn(move |context| turns.poll_tick(context).map(Some));
-    turns.zip(stream::iter(nodes)).map(ask).buffer_unordered(OVERLAP_MAX).collect().await
+    turns.zip(stream::iter(nodes)).map(send).buffer_unordered(OVERLAP_MAX).collect().await
 }
 
 /// The number of members that gave no response at all.
@@ -108,7 +111,7 @@ pub(super) fn count_silent<T>(responses: &Responses<T>) -> usize {
 }
 
 /// Runs `request` until `deadline`. `timeout_at` alone would poll a late request once, which starts a dial.
-async fn before<T>(
+async fn until_deadline<T>(
     deadline: Instant,
     request: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
@@ -126,9 +129,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_request_starts_after_its_deadline() {
         let deadline = Instant::now() + Duration::from_secs(1);
-        assert_eq!(before(deadline, async { Ok(Response::new(7)) }).await.unwrap(), 7);
-        let silent = before::<()>(deadline, std::future::pending()).await;
-        let late = before::<()>(deadline, async { panic!("it has started") }).await;
+        assert_eq!(until_deadline(deadline, async { Ok(Response::new(7)) }).await.unwrap(), 7);
+        let silent = until_deadline::<()>(deadline, std::future::pending()).await;
+        let late = until_deadline::<()>(deadline, async { panic!("it has started") }).await;
         assert_eq!([silent, late].map(|result| result.unwrap_err().code()), [Code::DeadlineExceeded; 2]);
     }
 }

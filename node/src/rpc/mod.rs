@@ -85,7 +85,7 @@ fn coordinator_only(local: &LocalNode) -> Result<(), Fault> {
     Err(not_coordinator(&local.spiffe_id(), "", &local.gossip.view().borrow()))
 }
 
-/// Refuses unless this node is a coordinator that the root has certified. Other members refuse any other in
+/// Refuses unless this node is a coordinator that the root has certified. Other members refuse any other coordinator in
 /// [`from_root_coordinator`].
 fn root_coordinator_only(local: &LocalNode) -> Result<(), Fault> {
     let identity = local.gossip.pool().identity().current();
@@ -93,17 +93,17 @@ fn root_coordinator_only(local: &LocalNode) -> Result<(), Fault> {
     coordinator_only(local)
 }
 
-/// Records for the audit log what an act concerns; never a secret.
-fn note(extensions: &Extensions, text: impl FnOnce() -> String) {
-    if let Some(note) = extensions.get::<AuditNote>() {
-        note.set(text());
+/// Records the target of the request's action for the audit log. `text` must contain no secret.
+fn audit_target(extensions: &Extensions, text: impl FnOnce() -> String) {
+    if let Some(audit_note) = extensions.get::<AuditNote>() {
+        audit_note.set(text());
     }
 }
 
-/// Records for the audit log what an act has made; never a secret.
-fn note_made(extensions: &Extensions, text: &str) {
-    if let Some(note) = extensions.get::<AuditNote>() {
-        note.set_made(text);
+/// Records for the audit log what the request's action has created. `text` must contain no secret.
+fn audit_result(extensions: &Extensions, text: &str) {
+    if let Some(audit_note) = extensions.get::<AuditNote>() {
+        audit_note.set_made(text);
     }
 }
 
@@ -147,15 +147,12 @@ fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
     Ok(())
 }
 
-/// Like [`from_coordinator`], but also refuses a coordinator that has joined. Such a coordinator cannot make an admin, so its
-/// word that one has asked counts for nothing.
+/// Like [`from_coordinator`], but also refuses a coordinator that has joined. Such a coordinator cannot create an admin, so it is
+/// not trusted to act for an admin either.
 fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
     from_coordinator(extensions)?;
-    if caller(extensions)?
-        .connection
-        .certificate()
-        .is_some_and(|certificate| p2p_auth::has_joined(certificate))
-    {
+    let caller = caller(extensions)?;
+    if caller.connection.certificate().is_some_and(|certificate| p2p_auth::has_joined(certificate)) {
         return Err(Fault::new(Reason::Denied, "a coordinator that has joined may not call this").to_status());
     }
     Ok(())

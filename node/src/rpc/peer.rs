@@ -7,7 +7,9 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
 #[derive(Debug)]
-pub(crate) struct PeerCalls(pub Arc<Streams>);
+pub(crate) struct PeerCalls {
+    pub streams: Arc<Streams>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -17,7 +19,7 @@ impl PeerService for PeerCalls {
 
     async fn calls(&self, request: Request<Streaming<PeerFrame>>) -> Result<Response<Outflow>, Status> {
         let (peer, caller) = calling_node(request.extensions())?;
-        self.0.accept(peer, caller.connection.clone(), request.into_inner()).map(Response::new)
+        self.streams.accept(peer, caller.connection.clone(), request.into_inner()).map(Response::new)
     }
 
     /// Clients of 0.11.0 call this, and send their calls as ordinary requests when it fails.

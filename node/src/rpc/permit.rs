@@ -1,7 +1,7 @@
-//! Ties the acts of `--deploy` to the comparison of the request's service with the token's.
+//! Checks that a token of `--deploy` acts only on the services that it names.
 //!
-//! The stack admits a deployer to these methods before their request is decoded. So the acts in `services.rs` take only a
-//! [`Permitted`] request, which nothing but that comparison can make.
+//! The stack admits a deployer to these methods before their request is decoded, so it cannot compare the services. Therefore the
+//! actions in `services` take only a [`Permitted`] request, which only that comparison can create.
 
 use super::{caller, services};
 use p2p_auth::rights;
@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 
 /// The request of a method whose row in [`rights::DEPLOY`] concerns one service.
 pub(super) trait DeployRequest {
-    /// Each `NAME` or `NAME@INSTANCE`.
+    /// The services that the request concerns, each as `NAME` or `NAME@INSTANCE`.
     fn services(&self) -> &[String];
     /// The state that the request sets, or `Unspecified`.
     fn new_state(&self) -> ServiceState;

@@ -11,7 +11,9 @@ use tonic::{Request, Response, Status, codegen::BoxStream};
 pub(crate) const REQUEST_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
-pub(crate) struct Tickets(pub Arc<Router>);
+pub(crate) struct Tickets {
+    pub router: Arc<Router>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -22,8 +24,8 @@ impl QueueService for Tickets {
         &self,
         request: Request<AwaitSlotRequest>,
     ) -> Result<Response<BoxStream<AwaitSlotResponse>>, Status> {
-        let (_, node) = calling_node(request.extensions())?;
-        let responses = self.0.clone().await_slot(node.connection.clone(), request.into_inner());
+        let (_, caller) = calling_node(request.extensions())?;
+        let responses = self.router.clone().await_slot(caller.connection.clone(), request.into_inner());
         Ok(Response::new(Box::pin(responses.map(Ok))))
     }
 }

@@ -1,10 +1,10 @@
 //! `grpc.reflection.v1` and `v1alpha`, which some clients still need, for every service in the cluster.
 //!
-//! Services of other nodes are described by descriptors that the router fetches and keeps. Clients keep all files in one pool,
+//! Services of other nodes are described by descriptors that the router fetches and caches. Clients keep all files in one pool,
 //! by name. So if two services have different files under one name, every node decides alike:
 //!
-//! - Files with a symbol in common are versions of each other and keep the name. Asked by name, that of the system's services
-//!   counts, or else that of the service that comes first.
+//! - Files with a symbol in common are versions of each other and keep the name. A request by name gets the version of the
+//!   system's services, or else the version of the service that comes first.
 //! - An unrelated file of a later service is served as `SERVICE/NAME`.
 
 use super::caller;
@@ -35,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request about one service waits for the schemas of others, which only decide the names of its files.
 const NAMING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of descriptors fetched at a time for one request.
-const AT_ONCE: usize = 4;
+const CONCURRENCY_MAX: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Reflection {
@@ -57,13 +57,13 @@ struct Session {
 #[derive(Debug, Default)]
 struct Catalog {
     schemas: Vec<(String, Arc<Schema>)>,
-    /// Why a schema could not be fetched, if one could not.
+    /// The error of the last schema that could not be fetched.
     missing: Option<Fault>,
 }
 
 impl Catalog {
     /// Adds the types of `google.rpc`, with which a client decodes the details of an error. They come last, so a
-    /// service's own version of them counts.
+    /// service's own version of them takes precedence.
     fn with_error_details(mut self) -> Self {
         self.schemas.push(("google.rpc".to_owned(), p2p_schema::details::standard_types()));
         self
@@ -98,22 +98,24 @@ impl Catalog {
         encoded.into_iter().map(|file| rename(file, |name| aliases.get(name)?.clone())).collect()
     }
 
-    /// The first result of `find` among the schemas. Without one, the error says why a schema is missing, or else that there is
-    /// no `what`.
-    fn first<T>(&self, what: &str, find: impl Fn(&str, &Schema) -> Option<T>) -> Result<T, Fault> {
-        let found = self.schemas.iter().find_map(|(service, schema)| find(service, schema));
-        found.ok_or_else(|| {
-            self.missing.clone().unwrap_or_else(|| Fault::new(Reason::NotFound, format!("no {what}")))
+    /// The first result of `find` among the schemas. Without a result, the error says why a schema is missing, or else that there
+    /// is no `description`.
+    fn first<T>(&self, description: &str, find: impl Fn(&str, &Schema) -> Option<T>) -> Result<T, Fault> {
+        let result = self.schemas.iter().find_map(|(service, schema)| find(service, schema));
+        result.ok_or_else(|| {
+            self.missing.clone().unwrap_or_else(|| Fault::new(Reason::NotFound, format!("no {description}")))
         })
     }
 
     /// The first file that `find` returns, with its imports.
     fn first_file(
         &self,
-        what: &str,
+        description: &str,
         find: impl Fn(&str, &Schema) -> Option<FileDescriptor>,
     ) -> Result<Vec<Bytes>, Fault> {
-        self.first(what, |service, schema| find(service, schema).map(|file| self.with_imports(schema, file)))
+        self.first(description, |service, schema| {
+            find(service, schema).map(|file| self.with_imports(schema, file))
+        })
     }
 }
 
@@ -138,13 +140,16 @@ impl Session {
             table.methods.values().filter(|method| method.is_provided() && method.protocol().is_grpc())
         {
             let path = &method.info.path;
-            if table.name_in(self.namespace.as_ref(), path.service()).is_some()
-                && self.restricted.as_ref().is_none_or(|caller| may_see(&self.service.auth, caller, method))
-            {
-                let known = services.entry((!path.is_reserved(), path.service())).or_insert(method);
-                if method.rank() < known.rank() {
-                    *known = method;
-                }
+            let is_visible = table.name_in(self.namespace.as_ref(), path.service()).is_some()
+                && self.restricted.as_ref().is_none_or(|caller| may_see(&self.service.auth, caller, method));
+            if !is_visible {
+                continue;
+            }
+            // `false` sorts first, so the services of the system come first.
+            let is_user_service = !path.is_reserved();
+            let best = services.entry((is_user_service, path.service())).or_insert(method);
+            if method.rank() < best.rank() {
+                *best = method;
             }
         }
         services.into_values().cloned().collect()
@@ -165,7 +170,8 @@ impl Session {
         let fetch = |(position, method): (usize, Arc<Method>)| async move {
             (position, self.service.router.schema(&method).await, method)
         };
-        let fetched = stream::iter(services.into_iter().enumerate()).map(fetch).buffer_unordered(AT_ONCE);
+        let fetched =
+            stream::iter(services.into_iter().enumerate()).map(fetch).buffer_unordered(CONCURRENCY_MAX);
         let mut fetched: Vec<_> = fetched.take_until(tokio::time::sleep(timeout)).collect().await;
         fetched.sort_by_key(|(position, ..)| *position);
         let mut catalog = Catalog::default();
@@ -181,7 +187,7 @@ impl Session {
     }
 
     /// The schemas of all services that the caller may see, and the standard types of error details.
-    async fn all(&self) -> Catalog {
+    async fn full_catalog(&self) -> Catalog {
         self.catalog(self.services(), Duration::MAX).await.with_error_details()
     }
 
@@ -190,7 +196,7 @@ impl Session {
         let catalog = self.catalog(self.services(), Duration::MAX).await;
         let mut namesakes = catalog.schemas.iter().filter_map(|(_, schema)| schema.file(name));
         if let Some(first) = namesakes.next()
-            && namesakes.any(|other| differ(first, other))
+            && namesakes.any(|other| files_differ(first, other))
         {
             self.service.router.count_conflict();
         }
@@ -217,18 +223,20 @@ impl Session {
                 return Ok(catalog.with_imports(&schema, file));
             }
         }
-        self.all().await.first_file(&format!("symbol {symbol:?}"), |_, schema| file_of_symbol(schema, symbol))
+        self.full_catalog()
+            .await
+            .first_file(&format!("symbol {symbol:?}"), |_, schema| file_of_symbol(schema, symbol))
     }
 
     async fn file_of_extension(&self, message: &str, number: i32) -> Result<Vec<Bytes>, Fault> {
-        self.all().await.first_file(&format!("extension {number} of {message:?}"), |_, schema| {
+        self.full_catalog().await.first_file(&format!("extension {number} of {message:?}"), |_, schema| {
             let extended = schema.pool().get_message_by_name(message)?;
             Some(extended.get_extension(u32::try_from(number).ok()?)?.parent_file())
         })
     }
 
     async fn extension_numbers(&self, message: &str) -> Result<Vec<i32>, Fault> {
-        self.all().await.first(&format!("message {message:?}"), |_, schema| {
+        self.full_catalog().await.first(&format!("message {message:?}"), |_, schema| {
             let extended = schema.pool().get_message_by_name(message)?;
             let numbers = extended.extensions().map(|extension| extension.number());
             Some(numbers.filter_map(|number| i32::try_from(number).ok()).collect())
@@ -236,14 +244,14 @@ impl Session {
     }
 }
 
-/// Whether `method` shows its service to a caller that is no member: by a token's scope, or because a workload may call it.
+/// Whether `method` reveals its service to a caller that is no member: by a token's scope, or because a workload may call it.
 pub(super) fn may_see(auth: &Auth, caller: &Caller, method: &Method) -> bool {
     let path = &method.info.path;
     match caller.token() {
         Some(token) => token.scope.reaches(path.service()),
         None if caller.workload().is_none() => false,
         None if method.access != Access::UserService => auth.allows(caller, method.access, path.as_str()),
-        // A call that only a provider's own `access` may admit shows nothing, or every workload would see every service.
+        // A call that only a provider's own `access` may admit reveals nothing, or every workload would see every service.
         None => {
             let decision = auth.decide(&caller.requester(path.as_str()), path.as_str());
             decision.is_ok_and(|decision| decision.allowed)
@@ -259,12 +267,13 @@ fn are_related(one: &FileDescriptor, other: &FileDescriptor) -> bool {
         let services = file.service.iter().map(|service| service.name());
         messages.chain(enums).chain(services).chain(file.extension.iter().map(|field| field.name())).collect()
     }
-    let (one, other) = (one.file_descriptor_proto(), other.file_descriptor_proto());
+    let one = one.file_descriptor_proto();
+    let other = other.file_descriptor_proto();
     one.package == other.package && (!symbols(one).is_disjoint(&symbols(other)) || one == other)
 }
 
 /// Whether two files differ in more than comments and source positions.
-fn differ(one: &Bytes, other: &Bytes) -> bool {
+fn files_differ(one: &Bytes, other: &Bytes) -> bool {
     let read = |file: &Bytes| {
         let mut file = FileDescriptorProto::decode(file.clone()).ok()?;
         file.source_code_info = None;
@@ -400,15 +409,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_differ_by_what_they_say_and_not_by_where_they_say_it() {
-        let file = |package: &str, comments: bool| -> Bytes {
-            let source_code_info = comments.then(prost_types::SourceCodeInfo::default);
+    fn files_differ_by_content_and_not_by_source_positions() {
+        let file = |package: &str, has_comments: bool| -> Bytes {
+            let source_code_info = has_comments.then(prost_types::SourceCodeInfo::default);
             let package = Some(package.to_owned());
             FileDescriptorProto { package, source_code_info, ..FileDescriptorProto::default() }
                 .encode_to_vec()
                 .into()
         };
-        assert!(!differ(&file("a", true), &file("a", false)));
-        assert!(differ(&file("a", true), &file("b", true)));
+        assert!(!files_differ(&file("a", true), &file("a", false)));
+        assert!(files_differ(&file("a", true), &file("b", true)));
     }
 }

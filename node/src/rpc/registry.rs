@@ -1,7 +1,7 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
 use super::{
-    caller, coordinator_only, from_coordinator, from_root_coordinator, note, note_made,
+    audit_result, audit_target, caller, coordinator_only, from_coordinator, from_root_coordinator,
     permit::Permitted,
     reflection::may_see,
     root_coordinator_only,
@@ -70,7 +70,7 @@ impl RegistryService for Methods {
         self.may_read(&caller, &service).map_err(|fault| fault.to_status())?;
         let method = method_of(&self.registry, &service, &method);
         let method = method.map_err(|fault| fault.to_status())?;
-        // A forwarded request is answered only from this node's own services.
+        // A forwarded request is served only from this node's own services.
         if forwarded && !method.is_here() {
             let fault = Fault::new(Reason::NotProvided, format!("this node does not provide {service}"));
             return Err(fault.to_status());
@@ -129,7 +129,7 @@ impl RegistryService for Methods {
         let caller = caller(&extensions)?;
         let prefix =
             if settings.namespace.is_empty() { String::new() } else { format!("{}.", settings.namespace) };
-        note(&extensions, || format!("service {prefix}{}", registration.name));
+        audit_target(&extensions, || format!("service {prefix}{}", registration.name));
         if settings.client_certificate.is_some() {
             self.auth.authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
         }
@@ -137,7 +137,7 @@ impl RegistryService for Methods {
         let registered = services::register(&self.services, &self.running, registration, actor(&caller))
             .await
             .map_err(|fault| fault.to_status())?;
-        note_made(&extensions, &format!("upstream {address}"));
+        audit_result(&extensions, &format!("upstream {address}"));
         Ok(Response::new(registered))
     }
 
@@ -145,9 +145,9 @@ impl RegistryService for Methods {
         &self,
         request: Request<DeregisterServiceRequest>,
     ) -> Result<Response<DeregisterServiceResponse>, Status> {
-        note(request.extensions(), || format!("service {}", request.get_ref().name));
-        let by = actor(&*caller(request.extensions())?);
-        let deregistered = self.services.deregister(&request.into_inner().name, by).await;
+        audit_target(request.extensions(), || format!("service {}", request.get_ref().name));
+        let changed_by = actor(&*caller(request.extensions())?);
+        let deregistered = self.services.deregister(&request.into_inner().name, changed_by).await;
         deregistered.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -163,54 +163,54 @@ impl RegistryService for Methods {
         &self,
         request: Request<EndStreamsRequest>,
     ) -> Result<Response<EndStreamsResponse>, Status> {
-        note(request.extensions(), || format!("service {}", request.get_ref().name));
+        audit_target(request.extensions(), || format!("service {}", request.get_ref().name));
         let request = Permitted::check(request)?;
         let ended = self.services.end_streams(&request).map_err(|fault| fault.to_status())?;
         Ok(Response::new(EndStreamsResponse { ended }))
     }
 
     async fn lease(&self, request: Request<LeaseRequest>) -> Result<Response<LeaseResponse>, Status> {
-        note(request.extensions(), || leased(request.get_ref()));
+        audit_target(request.extensions(), || lease_audit_target(request.get_ref()));
         let caller = caller(request.extensions())?;
         // A token is checked here, because the member will see only this node as its caller.
         let request = Permitted::check(request)?;
         let node_id = &request.message().node_id;
         if node_id.is_empty() {
-            let response = self.leases.act(&request, actor(&caller)).await;
+            let response = self.leases.perform(&request, actor(&caller)).await;
             return response.map(Response::new).map_err(|fault| fault.to_status());
         }
         self.auth.authorize_remote_deploy(&caller).map_err(|fault| fault.to_status())?;
         coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         let node = self.member(node_id).map_err(|fault| fault.to_status())?;
         if node == self.local.id {
-            let response = self.leases.act(&request, actor(&caller)).await;
+            let response = self.leases.perform(&request, actor(&caller)).await;
             return response.map(Response::new).map_err(|fault| fault.to_status());
         }
         self.lease_at(&node, request.message(), actor(&caller)).await.map(Response::new)
     }
 
     async fn node_lease(&self, request: Request<LeaseRequest>) -> Result<Response<LeaseResponse>, Status> {
-        note(request.extensions(), || leased(request.get_ref()));
-        // Any coordinator can replace the policy, so a drain gives none of them new power.
+        audit_target(request.extensions(), || lease_audit_target(request.get_ref()));
+        // Any coordinator can replace the policy, so a drain gives no coordinator new power.
         from_coordinator(request.extensions())?;
-        let by = actor(&*caller(request.extensions())?);
+        let changed_by = actor(&*caller(request.extensions())?);
         let request = Permitted::check(request)?;
-        self.leases.act(&request, by).await.map(Response::new).map_err(|fault| fault.to_status())
+        self.leases.perform(&request, changed_by).await.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn control_service(
         &self,
         request: Request<ControlServiceRequest>,
     ) -> Result<Response<ControlServiceResponse>, Status> {
-        note(request.extensions(), || controlled(request.get_ref()));
-        let by = actor(&*caller(request.extensions())?);
+        audit_target(request.extensions(), || control_audit_target(request.get_ref()));
+        let changed_by = actor(&*caller(request.extensions())?);
         // A token is checked here, because the member will see only this node as its caller.
         let request = Permitted::check(request)?;
         let node_id = &request.message().node_id;
         let is_own = self.local.is_coordinator() && node_id == self.local.id.as_str();
         if is_own {
             return self
-                .control_here(&request, by)
+                .control_here(&request, changed_by)
                 .await
                 .map(Response::new)
                 .map_err(|fault| fault.to_status());
@@ -224,7 +224,7 @@ impl RegistryService for Methods {
         let message = request.message();
         if message.state() != ServiceState::Unspecified {
             let state = message.state().as_str();
-            tracing::info!(service = %message.name, %node, state, by, "service state changed at a member");
+            tracing::info!(service = %message.name, %node, state, by = changed_by, "service state changed at a member");
         }
         Ok(Response::new(response.into_inner()))
     }
@@ -233,11 +233,12 @@ impl RegistryService for Methods {
         &self,
         request: Request<ControlServiceRequest>,
     ) -> Result<Response<ControlServiceResponse>, Status> {
-        note(request.extensions(), || controlled(request.get_ref()));
+        audit_target(request.extensions(), || control_audit_target(request.get_ref()));
         from_root_coordinator(request.extensions())?;
-        let by = actor(&*caller(request.extensions())?);
+        let changed_by = actor(&*caller(request.extensions())?);
         let request = Permitted::check(request)?;
-        let response = self.services.control(&request, by).await.map_err(|fault| fault.to_status())?;
+        let response =
+            self.services.control(&request, changed_by).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(response))
     }
 
@@ -245,13 +246,14 @@ impl RegistryService for Methods {
         &self,
         request: Request<SetServiceStateRequest>,
     ) -> Result<Response<SetServiceStateResponse>, Status> {
-        note(request.extensions(), || {
+        audit_target(request.extensions(), || {
             let message = request.get_ref();
             format!("service {}: {}", message.name, message.state().as_str_name())
         });
-        let by = actor(&*caller(request.extensions())?);
+        let changed_by = actor(&*caller(request.extensions())?);
         let request = Permitted::check(request)?;
-        let service = self.services.set_state(&request, by).await.map_err(|fault| fault.to_status())?;
+        let service =
+            self.services.set_state(&request, changed_by).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(SetServiceStateResponse { service: Some(service) }))
     }
 }
@@ -266,45 +268,46 @@ fn actor(caller: &Caller) -> String {
 }
 
 /// What a control request concerns, for the audit log.
-fn controlled(request: &ControlServiceRequest) -> String {
+fn control_audit_target(request: &ControlServiceRequest) -> String {
     format!("service {} at {}: {}", request.name, request.node_id, request.state().as_str_name())
 }
 
 /// What a request for a lease concerns, for the audit log.
-fn leased(request: &LeaseRequest) -> String {
+fn lease_audit_target(request: &LeaseRequest) -> String {
     let at = if request.node_id.is_empty() { String::new() } else { format!(" at {}", request.node_id) };
     format!("service {}{at}: {}", request.names.join(", "), request.action().as_str_name())
 }
 
 impl Methods {
-    /// Passes the `request` of the caller `by` on to the member `node`.
+    /// Passes the `request` of the caller `changed_by` on to the member `node`.
     async fn lease_at(
         &self,
         node: &NodeId,
         request: &LeaseRequest,
-        by: String,
+        changed_by: String,
     ) -> Result<LeaseResponse, Status> {
         let mut member = RegistryServiceClient::new(super::members::connect(&self.local.gossip, node).await?)
             .max_decoding_message_size(LEASE_RESPONSE_MAX);
         let response = member.node_lease(request.clone()).await?.into_inner();
         // The member's log can name only this coordinator.
         if response.is_new {
-            tracing::info!(services = request.names.join(", "), %node, by, "a deploy has claimed a lease at a member");
+            tracing::info!(services = request.names.join(", "), %node, by = changed_by, "a deploy has claimed a lease at a member");
         }
         Ok(response)
     }
 
-    /// Controls a service of this coordinator. No other member has to accept its word, so it need not hold the root.
+    /// Controls a service of this coordinator. No other member has to trust it, so it need not hold the root.
     async fn control_here(
         &self,
         request: &Permitted<ControlServiceRequest>,
-        by: String,
+        changed_by: String,
     ) -> Result<ControlServiceResponse, Fault> {
         coordinator_only(&self.local)?;
         self.member(&request.message().node_id)?;
-        self.services.control(request, by).await
+        self.services.control(request, changed_by).await
     }
 
+    /// Parses `node_id`, and checks that it names a member.
     fn member(&self, node_id: &str) -> Result<NodeId, Fault> {
         if let Ok(node) = node_id.parse::<NodeId>()
             && self.local.gossip.view().borrow().members.contains_key(&node)
@@ -335,24 +338,24 @@ impl Methods {
     }
 }
 
-/// Words the `refusal` of a schema for a token or a workload. The text does not reveal whether the service exists.
+/// Rephrases the `refusal` of a schema for a token or a workload. The text does not reveal whether the service exists.
 fn schema_refusal(caller: &Caller, service: &str, refusal: Fault) -> Fault {
-    let why = if caller.token().is_some() {
+    let message = if caller.token().is_some() {
         format!("this token's scope includes neither a method of {service} nor {GET_DESCRIPTORS}")
     } else if caller.workload().is_some() {
         format!("{} may call no method of {service} that has a schema", caller.name())
     } else {
         return refusal;
     };
-    Fault::new(Reason::Denied, why)
+    Fault::new(Reason::Denied, message)
 }
 
-/// The method of `service` whose descriptors are requested, or else the one that describes the service.
+/// The method of `service` whose descriptors are requested, or else the method that describes the service.
 fn method_of(registry: &Registry, service: &str, method: &str) -> Result<Arc<Method>, Fault> {
     let table = registry.table();
     let named = table.methods.get(format!("/{service}/{method}").as_str());
     let described = named.or_else(|| table.method_of(service)).cloned();
-    // The router says why a method has no schema.
+    // If no method has a schema, any name finds a service that accepts all methods. The router then says why it has no schema.
     if let Some(method) = described.or_else(|| registry.find(&format!("/{service}/Any"))) {
         return Ok(method);
     }

@@ -67,21 +67,23 @@ impl RelayService for Relay {
         let (metadata, _, messages) = request.into_parts();
         let text = |name| metadata.as_ref().get(name)?.to_str().ok();
         let to: Option<NodeId> = text(TUNNEL_TO).and_then(|text| text.parse().ok());
-        // A tunnel ends at this node, is relayed to another member, or is the one with which an outbound-only node accepts an
-        // incoming tunnel.
-        let back = match (to, text(TUNNEL_ID).and_then(|text| text.parse().ok())) {
+        // A tunnel ends at this node, or is relayed to another member. A tunnel with only an id is an outbound-only node's
+        // acceptance of an incoming tunnel.
+        let id = text(TUNNEL_ID).and_then(|text| text.parse().ok());
+        let outbound = match (to, id) {
             (Some(to), _) if to == self.node => pool.deliver(node, received(messages))?,
             (Some(to), _) => {
                 self.check_enabled()?;
-                match text(TUNNEL_TCP) {
-                    Some(_) => pool.forward_tcp(&node, &to, received(messages)).await?,
-                    None => pool.forward(&node, &to, received(messages)).await?,
+                if text(TUNNEL_TCP).is_some() {
+                    pool.forward_tcp(&node, &to, received(messages)).await?
+                } else {
+                    pool.forward(&node, &to, received(messages)).await?
                 }
             }
             (None, Some(id)) => pool.accept_tunnel(&node, id, received(messages))?,
             (None, None) => return Err(Status::invalid_argument("p2p-tunnel-to must be the id of a member")),
         };
-        Ok(Response::new(back.map(Ok).boxed()))
+        Ok(Response::new(outbound.map(Ok).boxed()))
     }
 
     async fn dial_back(

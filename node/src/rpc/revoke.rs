@@ -10,7 +10,7 @@ use p2p_proto::{
     Timestamp,
     v1::{
         ListRevocationsResponse, Revocation, RevocationInfo, RevokeSubject, RevokeTokenRequest,
-        RevokeTokenResponse, SubjectRevocation, revocation::What, revoke_token_request::What as Asked,
+        RevokeTokenResponse, SubjectRevocation, revocation::What, revoke_token_request::What as Requested,
     },
 };
 use p2p_transport::error::{Fault, Reason};
@@ -29,26 +29,26 @@ pub(super) async fn revoke(
     local: &LocalNode,
     verifier: &Verifier,
     request: RevokeTokenRequest,
-    by: &Principal,
+    actor: &Principal,
 ) -> Result<RevokeTokenResponse, Fault> {
     coordinator_only(local)?;
     let entry = entry(verifier, request, UnixTime::now())?;
     let info = info(&entry);
     local.gossip.revoke(Revoke::Entry(entry)).await?;
-    tracing::info!(kind = info.kind, name = info.name, %by, "revoked");
+    tracing::info!(kind = info.kind, name = info.name, by = %actor, "revoked");
     Ok(RevokeTokenResponse { revocation: Some(info) })
 }
 
 /// What is to be revoked, for the audit log. A token that was passed in full is named by its id.
-pub(super) fn named(verifier: &Verifier, request: &RevokeTokenRequest) -> String {
+pub(super) fn audit_description(verifier: &Verifier, request: &RevokeTokenRequest) -> String {
     match &request.what {
         None => "nothing".to_owned(),
-        Some(Asked::Jti(jti)) => format!("token {jti}"),
-        Some(Asked::Token(token)) => match id_of(verifier, token, UnixTime::now()) {
+        Some(Requested::Jti(jti)) => format!("token {jti}"),
+        Some(Requested::Token(token)) => match id_of(verifier, token, UnixTime::now()) {
             Ok((jti, _)) => format!("token {jti}"),
             Err(_refusal) => "a token that is not accepted".to_owned(),
         },
-        Some(Asked::Subject(RevokeSubject { subject, .. })) => format!("subject {subject}"),
+        Some(Requested::Subject(RevokeSubject { subject, .. })) => format!("subject {subject}"),
     }
 }
 
@@ -63,27 +63,27 @@ fn id_of(verifier: &Verifier, token: &str, now: UnixTime) -> Result<(String, u64
 
 /// Checks the request, and builds its log entry, which expires only after all tokens that it covers.
 fn entry(verifier: &Verifier, request: RevokeTokenRequest, now: UnixTime) -> Result<Revocation, Fault> {
-    let invalid = |why: String| Fault::new(Reason::InvalidArgument, why);
+    let invalid = |message: String| Fault::new(Reason::InvalidArgument, message);
     // No existing token lives longer. The store keeps the entry for some minutes more.
-    let longest = now.as_secs() + MAX_TTL.as_secs() + LEEWAY;
+    let latest_expiry = now.as_secs() + MAX_TTL.as_secs() + LEEWAY;
     match request.what {
         None => Err(invalid("name a jti, a token or a subject".to_owned())),
-        Some(Asked::Jti(jti)) => {
-            let fine =
+        Some(Requested::Jti(jti)) => {
+            let is_valid =
                 (1..=MAX_JTI_LEN).contains(&jti.len()) && jti.bytes().all(|byte| byte.is_ascii_graphic());
-            if !fine {
+            if !is_valid {
                 return Err(invalid("jti: a token's id is 1 to 64 visible ASCII characters".to_owned()));
             }
-            Ok(Revocation { expires_at: longest, what: Some(What::Token(jti)) })
+            Ok(Revocation { expires_at: latest_expiry, what: Some(What::Token(jti)) })
         }
-        Some(Asked::Token(token)) => {
+        Some(Requested::Token(token)) => {
             let (jti, expires_at) = id_of(verifier, &token, now)
                 .map_err(|refusal| invalid(format!("nothing to revoke: {refusal}")))?;
             Ok(Revocation { expires_at: expires_at + LEEWAY, what: Some(What::Token(jti)) })
         }
-        Some(Asked::Subject(RevokeSubject { subject, before })) => {
+        Some(Requested::Subject(RevokeSubject { subject, before })) => {
             let subject: Subject = subject.parse().map_err(|error| invalid(format!("subject: {error}")))?;
-            if before > longest {
+            if before > latest_expiry {
                 return Err(invalid("before: at most 30d ahead".to_owned()));
             }
             let before = before.max(now.as_secs() + MIN_AHEAD);
@@ -122,11 +122,14 @@ fn info(entry: &Revocation) -> RevocationInfo {
     }
 }
 
-/// One revocation for display. A Unix time of 0 means none. The end that is shown is that of the entry itself, some minutes
-/// after that of what it revokes.
+/// One revocation for display. A Unix time of 0 means that there is no such time. The displayed expiry is the entry's own, some
+/// minutes after the expiry of the revoked token.
 fn row(kind: &str, name: String, before: u64, expires_at: u64) -> RevocationInfo {
     let time = |seconds: u64| {
-        (seconds != 0).then(|| Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 })
+        if seconds == 0 {
+            return None;
+        }
+        Some(Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 })
     };
     let end = if expires_at == 0 { 0 } else { expires_at.saturating_add(EXPIRY_GRACE.as_secs()) };
     RevocationInfo { kind: kind.to_owned(), name, before: time(before), expires_at: time(end) }

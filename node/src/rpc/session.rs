@@ -7,7 +7,9 @@ use p2p_proto::v1::{CertificateProof, session_service_server::SessionService};
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
-pub(crate) struct Sessions(pub Gossip);
+pub(crate) struct Sessions {
+    pub gossip: Gossip,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -21,10 +23,10 @@ impl SessionService for Sessions {
             .connection
             .session()
             .ok_or_else(|| Status::failed_precondition("the connection has no TLS"))?;
-        let own = self.0.pool().identity().current();
+        let identity = self.gossip.pool().identity().current();
         session
-            .accept(request.get_ref(), &own, UnixTime::now())
+            .accept(request.get_ref(), &identity, UnixTime::now())
             .map_err(|error| Status::unauthenticated(error.to_string()))?;
-        Ok(Response::new(session.prove(&own)))
+        Ok(Response::new(session.prove(&identity)))
     }
 }

@@ -1,11 +1,11 @@
-//! Shows and reloads the settings of this node.
+//! Lists and reloads the settings of this node.
 
 use p2p_config::{GivenBy, NotReloaded, Running, TakesEffect};
 use p2p_proto::v1::{GetConfigResponse, ReloadResponse, Setting};
 use p2p_transport::error::{Fault, Reason};
 
-/// The settings in force. None of them is a secret: secrets are in files, which settings only name.
-pub(super) fn in_force(running: &Running) -> Result<GetConfigResponse, Fault> {
+/// The current settings. No setting is a secret: secrets are in files, which settings only name.
+pub(super) fn current(running: &Running) -> Result<GetConfigResponse, Fault> {
     let config = running.in_force();
     let setting = |(key, value): (&'static p2p_config::Key, _)| -> Result<Setting, Fault> {
         Ok(Setting {
@@ -25,13 +25,13 @@ pub(super) fn in_force(running: &Running) -> Result<GetConfigResponse, Fault> {
 
 /// Reloads the configuration, or reports what that would do.
 pub(super) async fn reload(running: &Running, dry_run: bool) -> Result<ReloadResponse, Fault> {
-    let response = running.reload(dry_run).await.map_err(|why| {
-        let reason = match why {
+    let response = running.reload(dry_run).await.map_err(|error| {
+        let reason = match error {
             NotReloaded::NoFile => Reason::Precondition,
             NotReloaded::Busy => Reason::Overloaded,
             NotReloaded::Stopping => Reason::ShuttingDown,
         };
-        Fault::new(reason, why.to_string())
+        Fault::new(reason, error.to_string())
     })?;
     let names = |keys: Vec<&str>| keys.into_iter().map(str::to_owned).collect();
     let file = file(running);
@@ -46,7 +46,7 @@ pub(super) async fn reload(running: &Running, dry_run: bool) -> Result<ReloadRes
             ignored: report.ignored,
             warnings: report.warnings,
         },
-        Err(mistakes) => ReloadResponse { file, mistakes, ..ReloadResponse::default() },
+        Err(errors) => ReloadResponse { file, mistakes: errors, ..ReloadResponse::default() },
     })
 }
 

@@ -1,6 +1,6 @@
 //! `p2p.v1.SystemService`: facts about this node, and its settings.
 
-use super::{note, settings};
+use super::{audit_target, settings};
 use crate::diagnose::node::{Connections, Examiner};
 use p2p_cluster::gossip::Gossip;
 use p2p_config::Running;
@@ -134,13 +134,13 @@ impl SystemService for System {
         &self,
         _request: Request<GetConfigRequest>,
     ) -> Result<Response<GetConfigResponse>, Status> {
-        settings::in_force(&self.running).map(Response::new).map_err(|fault| fault.to_status())
+        settings::current(&self.running).map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn reload(&self, request: Request<ReloadRequest>) -> Result<Response<ReloadResponse>, Status> {
         let dry_run = request.get_ref().dry_run;
         let response = settings::reload(&self.running, dry_run).await.map_err(|fault| fault.to_status())?;
-        note(request.extensions(), || settings::outcome(&response, dry_run));
+        audit_target(request.extensions(), || settings::outcome(&response, dry_run));
         Ok(Response::new(response))
     }
 }
@@ -149,14 +149,14 @@ impl SystemService for System {
 fn read(readings: &Mutex<Readings>, started: Instant) -> Result<GetMetricsResponse, sysinfo::Error> {
     let mut readings = lock(readings);
     let Readings { system, taken } = &mut *readings;
-    let first = system.is_none();
+    let is_first_reading = system.is_none();
     let system = match system {
         Some(system) => system,
         None => system.insert(sysinfo::System::new()?),
     };
     if taken.is_none_or(|taken| taken.elapsed() >= MIN_READING_AGE) {
         system.refresh_cpu_usage();
-        if first {
+        if is_first_reading {
             // The first CPU reading has nothing to compare with.
             std::thread::sleep(sysinfo::MINIMUM_CPU_UPDATE_INTERVAL);
             system.refresh_cpu_usage();
@@ -174,8 +174,8 @@ fn read(readings: &Mutex<Readings>, started: Instant) -> Result<GetMetricsRespon
         ..GetMetricsResponse::default()
     };
     let pid = sysinfo::Pid::from_u32(std::process::id());
-    let what = ProcessRefreshKind::nothing().with_memory().with_cpu().without_tasks();
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), true, what);
+    let refresh_kind = ProcessRefreshKind::nothing().with_memory().with_cpu().without_tasks();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), true, refresh_kind);
     if let Some(process) = system.process(pid) {
         response.process_cpu_seconds = Duration::from_millis(process.accumulated_cpu_time()).as_secs_f64();
         response.process_resident_memory_bytes = process.memory();

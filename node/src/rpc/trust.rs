@@ -1,9 +1,9 @@
 //! `p2p.v1.TrustService`: lost hosts, admins who have left, and superseded keys.
 
 use super::{
-    caller, coordinator_only,
-    evict::{dependants, meant, names, node_id},
-    members, note,
+    audit_target, caller, coordinator_only,
+    evict::{dependants, name_hint, names, node_id},
+    members,
 };
 use crate::local_node::LocalNode;
 use futures_util::future::try_join_all;
@@ -29,8 +29,8 @@ use std::{
 };
 use tonic::{Request, Response, Status};
 
-/// How long members have to say what they know of one that is to be forgotten.
-const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long members have to report what they know of a node that is to be forgotten.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug)]
 pub(crate) struct Trust {
@@ -46,7 +46,7 @@ impl TrustService for Trust {
         request: Request<ForgetNodeRequest>,
     ) -> Result<Response<ForgetNodeResponse>, Status> {
         let node = &request.get_ref().node_id;
-        note(request.extensions(), || format!("node {node}"));
+        audit_target(request.extensions(), || format!("node {node}"));
         respond(forget(&self.local, &self.enrolment, node, &caller(request.extensions())?.principal).await)
     }
 
@@ -55,7 +55,9 @@ impl TrustService for Trust {
         request: Request<KeepBansRequest>,
     ) -> Result<Response<KeepBansResponse>, Status> {
         let KeepBansRequest { node_id, dry_run, .. } = request.get_ref();
-        note(request.extensions(), || format!("node {node_id}{}", if *dry_run { ", dry run" } else { "" }));
+        audit_target(request.extensions(), || {
+            format!("node {node_id}{}", if *dry_run { ", dry run" } else { "" })
+        });
         respond(keep_bans(&self.local, node_id, *dry_run).await)
     }
 
@@ -64,7 +66,7 @@ impl TrustService for Trust {
         request: Request<RevokeAdminRequest>,
     ) -> Result<Response<RevokeAdminResponse>, Status> {
         let name = &request.get_ref().name;
-        note(request.extensions(), || format!("admin {name}"));
+        audit_target(request.extensions(), || format!("admin {name}"));
         respond(revoke_admin(&self.local, name, &caller(request.extensions())?.principal).await)
     }
 
@@ -86,7 +88,7 @@ async fn forget(
     local: &LocalNode,
     enrolment: &Enrolment,
     node: &str,
-    by: &Principal,
+    actor: &Principal,
 ) -> Result<ForgetNodeResponse, Fault> {
     coordinator_only(local)?;
     let node = node_id(node)?;
@@ -107,20 +109,23 @@ async fn forget(
         return Err(Fault::new(Reason::Precondition, message));
     }
     let listed = local.gossip.expected_members().with(|expected, view| expected.last_epoch(view, &node));
-    let Elsewhere { last_epoch: elsewhere, silent } = last_epoch_elsewhere(local, &node).await;
+    let EpochLookup { last_epoch: elsewhere, silent } = last_epoch_elsewhere(local, &node).await;
     let known = member.map(|member| member.epoch).or(listed).or_else(|| enrolment.last_epoch(&node));
     let Some(epoch) = known.or(elsewhere) else {
         let absent = local.gossip.expected_members().absent();
-        let hint = meant(&node, view.members.keys().chain(absent.keys()));
-        let gap =
+        let hint = name_hint(&node, view.members.keys().chain(absent.keys()));
+        let silence_hint =
             if silent > 0 { format!(" ({silent} of the members did not respond)") } else { String::new() };
-        return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{gap}{hint}")));
+        return Err(Fault::new(
+            Reason::NotFound,
+            format!("no node {node} is known here{silence_hint}{hint}"),
+        ));
     };
     // The retirement covers every start that any member knows of.
     let last_epoch = epoch.max(listed.unwrap_or(epoch)).max(elsewhere.unwrap_or(epoch));
     let notices = [Notice::Forget(node.clone(), epoch), Notice::Retire(node.clone(), last_epoch)];
     let receipt = announce(&local.gossip, &notices).await?;
-    tracing::info!(member = %node, %by, "node forgotten");
+    tracing::info!(member = %node, by = %actor, "node forgotten");
     Ok(ForgetNodeResponse {
         nodes: receipt.nodes,
         enforced: receipt.enforced,
@@ -129,28 +134,33 @@ async fn forget(
 }
 
 /// What the other live members know of a node.
-struct Elsewhere {
+struct EpochLookup {
     last_epoch: Option<Epoch>,
     /// The number of members that did not respond.
     silent: usize,
 }
 
 /// Asks the live members for the highest epoch of `node`. This coordinator may have missed its last start, or all of them.
-async fn last_epoch_elsewhere(local: &LocalNode, node: &NodeId) -> Elsewhere {
+async fn last_epoch_elsewhere(local: &LocalNode, node: &NodeId) -> EpochLookup {
     let view = local.view();
     let live = view.members.iter().filter(|(other, member)| member.serves() && **other != local.id);
-    let ask = |_: &NodeId, connection| async {
+    let send = |_: &NodeId, connection| async {
         let request = FindUnexpectedRequest { node_ids: vec![node.to_string()] };
         InsightServiceClient::new(connection).find_unexpected(request).await
     };
-    let responses =
-        members::ask(&local.gossip, live.map(|(other, _)| other.clone()).collect(), ASK_TIMEOUT, ask).await;
+    let responses = members::request_all(
+        &local.gossip,
+        live.map(|(other, _)| other.clone()).collect(),
+        LOOKUP_TIMEOUT,
+        send,
+    )
+    .await;
     let silent = members::count_silent(&responses);
     let epochs =
         responses.into_iter().filter_map(|(_, response)| response.ok()?.epochs.remove(node.as_str()));
     // A running member could not refute a retirement that is too far ahead.
     let credible = epochs.map(Epoch).filter(|epoch| !epoch.is_too_far_ahead(p2p_types::unix::unix_ms()));
-    Elsewhere { last_epoch: credible.max(), silent }
+    EpochLookup { last_epoch: credible.max(), silent }
 }
 
 /// Signs the evictions and handovers of `coordinator` again in this node's name, so that they outlast its eviction. A `dry_run`
@@ -191,12 +201,16 @@ async fn keep_bans(local: &LocalNode, coordinator: &str, dry_run: bool) -> Resul
 }
 
 /// Voids all certificates that were issued to the admin `name` so far, and tells every live member.
-async fn revoke_admin(local: &LocalNode, name: &str, by: &Principal) -> Result<RevokeAdminResponse, Fault> {
+async fn revoke_admin(
+    local: &LocalNode,
+    name: &str,
+    actor: &Principal,
+) -> Result<RevokeAdminResponse, Fault> {
     check_acts_for_admins(local.gossip.pool().identity().current().spiffe(), &local.gossip.view().borrow())?;
     coordinator_only(local)?;
     let name: NodeId =
         name.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("name: {error}")))?;
-    if matches!(by, Principal::Certificate(id) if by.is_admin() && id.name == name) {
+    if matches!(actor, Principal::Certificate(id) if actor.is_admin() && id.name == name) {
         let message = format!(
             "{name} is your own name; ask another admin, or run this as root on the coordinator's socket"
         );
@@ -204,10 +218,10 @@ async fn revoke_admin(local: &LocalNode, name: &str, by: &Principal) -> Result<R
     }
     let before = UnixTime::now().as_secs() + 1;
     let receipt = announce(&local.gossip, &[Notice::RevokeAdmin(name.clone(), before)]).await?;
-    tracing::info!(admin = %name, %by, enforced = receipt.enforced, nodes = receipt.nodes, "admin revoked");
+    tracing::info!(admin = %name, by = %actor, enforced = receipt.enforced, nodes = receipt.nodes, "admin revoked");
     // Certificates are dated in seconds, and one that is issued after the response must be valid.
-    let rest = (UNIX_EPOCH + Duration::from_secs(before)).duration_since(SystemTime::now());
-    tokio::time::sleep(rest.unwrap_or_default().min(Duration::from_secs(1))).await;
+    let rest_of_second = (UNIX_EPOCH + Duration::from_secs(before)).duration_since(SystemTime::now());
+    tokio::time::sleep(rest_of_second.unwrap_or_default().min(Duration::from_secs(1))).await;
     Ok(RevokeAdminResponse {
         nodes: receipt.nodes,
         enforced: receipt.enforced,

@@ -14,7 +14,7 @@ use std::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
-/// The maximum number of concurrent waits, each of which polls all calls. A node has few relays, and one that is refused only
+/// The maximum number of concurrent waits, each of which polls all calls. A node has few relays, and a relay that is refused only
 /// takes longer to stop.
 const WAITS_MAX: usize = 8;
 
@@ -62,7 +62,8 @@ impl TunnelEndService for TunnelEnd {
         &self,
         request: Request<ReleaseTunnelsRequest>,
     ) -> Result<Response<ReleaseTunnelsResponse>, Status> {
-        self.pool.release_tunnels(&super::calling_node(request.extensions())?.0);
+        let (relay, _) = super::calling_node(request.extensions())?;
+        self.pool.release_tunnels(&relay);
         Ok(Response::new(ReleaseTunnelsResponse {}))
     }
 }

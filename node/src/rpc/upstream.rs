@@ -12,7 +12,9 @@ use tonic::{Request, Response, Status};
 pub(crate) const REQUEST_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
-pub(crate) struct ServerConnections(pub Arc<Upstreams>);
+pub(crate) struct ServerConnections {
+    pub upstreams: Arc<Upstreams>,
+}
 
 #[tonic::async_trait]
 #[p2p_macros::without_self_bound]
@@ -22,7 +24,7 @@ impl UpstreamService for ServerConnections {
         request: Request<CloseConnectionsRequest>,
     ) -> Result<Response<CloseConnectionsResponse>, Status> {
         let (entry_node, _) = calling_node(request.extensions())?;
-        self.0.close_connections(&entry_node, &request.get_ref().client_connections);
+        self.upstreams.close_connections(&entry_node, &request.get_ref().client_connections);
         Ok(Response::new(CloseConnectionsResponse {}))
     }
 }

@@ -23,8 +23,8 @@ pub struct Durations(Arc<Counts>);
 #[derive(Debug)]
 struct Counts {
     bounds: &'static [Duration],
-    /// Values per bucket: those above the previous bound, up to and including the bound at the same index. The last bucket
-    /// holds all longer ones.
+    /// The number of values in each bucket. A bucket has the values above the previous bound, up to and including the bound at
+    /// its own index. The last bucket has all longer values.
     values: [AtomicU64; BOUNDS_MAX + 1],
     nanoseconds: AtomicU64,
 }
@@ -40,8 +40,8 @@ impl Durations {
     /// Counts a value.
     pub fn observe(&self, value: Duration) {
         let Counts { bounds, values, nanoseconds } = &*self.0;
-        let place = bounds.iter().position(|bound| value <= *bound).unwrap_or(bounds.len());
-        values[place.min(BOUNDS_MAX)].fetch_add(1, Ordering::Relaxed);
+        let bucket = bounds.iter().position(|bound| value <= *bound).unwrap_or(bounds.len());
+        values[bucket.min(BOUNDS_MAX)].fetch_add(1, Ordering::Relaxed);
         let value = u64::try_from(value.as_nanos()).unwrap_or(u64::MAX);
         nanoseconds.fetch_add(value, Ordering::Relaxed);
     }
@@ -92,7 +92,7 @@ mod tests {
             "took_count 5",
             "took_sum 31.300201",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} in {text}");
+            assert!(text.lines().any(|output_line| output_line == line), "{line} in {text}");
         }
     }
 }

@@ -48,7 +48,7 @@ impl Default for Metrics {
     fn default() -> Self {
         let mut process = Registry::default();
         let runtimes = Arc::<OnceLock<_>>::default();
-        process.register_collector(Box::new(process::Process(runtimes.clone())));
+        process.register_collector(Box::new(process::ProcessCollector { runtimes: runtimes.clone() }));
         let metrics = Self { components: Mutex::new(Registry::with_prefix("p2p")), process, runtimes };
         let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION")), ("protocol", "1")]);
         metrics.register("build", "Version of this node and of its protocol", build);
@@ -85,6 +85,7 @@ impl Metrics {
     {
         let family: Family<L, Counter> = self.create(name, help);
         for labels in series {
+            // Looking a series up creates it.
             drop(family.get_or_create(&labels));
         }
         family
@@ -110,7 +111,7 @@ impl Metrics {
         lock(&self.components).register_collector(Box::new(collector));
     }
 
-    /// Reports the sum over `runtimes`, in place of the one that serves the scrape. Only the first call has an effect.
+    /// Reports the sum over `runtimes`, instead of only the runtime that serves the scrape. Only the first call has an effect.
     pub fn observe_runtimes(&self, runtimes: Vec<RuntimeMetrics>) {
         self.runtimes.get_or_init(|| runtimes);
     }

@@ -1,4 +1,5 @@
-//! A log with a thread of its own, so that a slow disk or a stalled reader delays nobody. What it cannot take is counted.
+//! A log with a thread of its own, so that a slow disk or a stalled reader delays nobody. Lines that do not fit its queue are
+//! dropped, and counted.
 
 use crate::Metrics;
 use p2p_types::{lock, log::Throttle};
@@ -19,6 +20,7 @@ use std::{
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 /// How long a flush waits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long [`LineWriter::write_promptly`] waits.
 const PROMPT_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// How many lines of a log were written, and how many are missing.
@@ -38,83 +40,95 @@ impl Default for LineCounts {
 }
 
 impl LineCounts {
-    /// Registers them as `name`, for the log `what`.
-    pub fn register(&self, metrics: &Metrics, name: &str, what: &str) {
-        let help = format!("Lines of {what}, by whether they were written or are missing");
+    /// Registers the counters as the metric `name`. Its help calls the log `log_name`.
+    pub fn register(&self, metrics: &Metrics, name: &str, log_name: &str) {
+        let help = format!("Lines of {log_name}, by whether they were written or are missing");
         metrics.register(name, &help, self.family.clone());
     }
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct LineQueue {
     text: String,
     lines: u64,
     writing: bool,
     closed: bool,
 }
 
-impl Queue {
+impl LineQueue {
     fn is_busy(&self) -> bool {
         self.writing || self.lines > 0
     }
 }
 
+/// The state that a [`LineWriter`] shares with its thread.
 #[derive(Debug)]
 struct Shared {
-    what: &'static str,
-    queue: Mutex<Queue>,
+    log_name: &'static str,
+    queue: Mutex<LineQueue>,
+    /// Signalled when the queue gets its first line, or is closed.
     filled: Condvar,
+    /// Signalled when the thread has finished a write.
     written: Condvar,
     counts: LineCounts,
     /// Whether lines were lost since the last write that succeeded.
     has_lost: AtomicBool,
-    errors: Throttle,
+    error_throttle: Throttle,
 }
 
-/// The end that takes lines. Its thread ends after it, once they are written.
+/// Accepts the lines of a log. After it is dropped, its thread writes the remaining lines, and ends.
 #[derive(Debug)]
-pub struct LineWriter(Arc<Shared>);
+pub struct LineWriter {
+    shared: Arc<Shared>,
+}
 
 impl LineWriter {
-    /// Opens the log `what`: the file at `path`, or else standard error.
-    pub fn open(what: &'static str, path: Option<&Path>, counts: LineCounts) -> io::Result<Self> {
+    /// Opens the log `log_name`: the file at `path`, or else standard error.
+    pub fn open(log_name: &'static str, path: Option<&Path>, counts: LineCounts) -> io::Result<Self> {
         let mut file = path.map(LogFile::open).transpose()?;
-        Self::start(what, counts, move |text| match &mut file {
+        Self::start(log_name, counts, move |text| match &mut file {
             Some(file) => file.write(text),
             None => io::stderr().lock().write_all(text.as_bytes()),
         })
     }
 
     fn start(
-        what: &'static str,
+        log_name: &'static str,
         counts: LineCounts,
         write: impl FnMut(&str) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
-        let (queue, filled, written, has_lost) = Default::default();
-        let shared =
-            Arc::new(Shared { what, queue, filled, written, counts, has_lost, errors: Throttle::new() });
-        let writer = Self(shared.clone());
+        let shared = Arc::new(Shared {
+            log_name,
+            queue: Mutex::default(),
+            filled: Condvar::new(),
+            written: Condvar::new(),
+            counts,
+            has_lost: AtomicBool::new(false),
+            error_throttle: Throttle::new(),
+        });
+        let writer = Self { shared: shared.clone() };
         std::thread::Builder::new().name("log".to_owned()).spawn(move || shared.run(write))?;
         Ok(writer)
     }
 
     /// Queues `line`, which ends with a newline.
     pub fn write(&self, line: &str) {
-        let mut queue = self.0.lock();
+        let mut queue = self.shared.lock();
         if queue.text.len() + line.len() > PENDING_MAX {
             drop(queue);
-            return self.0.lose(1, &"it cannot keep up");
+            return self.shared.record_loss(1, &"it cannot keep up");
         }
         queue.text.push_str(line);
         queue.lines += 1;
         if queue.lines == 1 && !queue.writing {
-            self.0.filled.notify_one();
+            self.shared.filled.notify_one();
         }
     }
 
-    /// Like [`Self::write`], but gives a log that keeps up a moment, so that a crash right afterwards does not take the line.
+    /// Like [`Self::write`], but waits briefly for the write unless the log is behind, so that a crash right afterwards does not
+    /// lose the line.
     pub(super) fn write_promptly(&self, line: &str) {
-        let keeps_up = !self.0.lock().is_busy();
+        let keeps_up = !self.shared.lock().is_busy();
         self.write(line);
         if keeps_up {
             self.wait(PROMPT_TIMEOUT);
@@ -127,23 +141,26 @@ impl LineWriter {
     }
 
     fn wait(&self, timeout: Duration) -> bool {
-        let waited = self.0.written.wait_timeout_while(self.0.lock(), timeout, |queue| queue.is_busy());
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let waited =
+            self.shared.written.wait_timeout_while(self.shared.lock(), timeout, |queue| queue.is_busy());
+        let (_queue, result) = waited.unwrap_or_else(PoisonError::into_inner);
+        !result.timed_out()
     }
 }
 
 impl Drop for LineWriter {
     fn drop(&mut self) {
-        self.0.lock().closed = true;
-        self.0.filled.notify_one();
+        self.shared.lock().closed = true;
+        self.shared.filled.notify_one();
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, LineQueue> {
         lock(&self.queue)
     }
 
+    /// The log's thread: writes all queued lines at once, until the queue is closed and empty.
     fn run(&self, mut write: impl FnMut(&str) -> io::Result<()>) {
         loop {
             let mut queue = self.lock();
@@ -151,29 +168,31 @@ impl Shared {
             self.written.notify_all();
             let waited = self.filled.wait_while(queue, |queue| queue.lines == 0 && !queue.closed);
             let mut queue = waited.unwrap_or_else(PoisonError::into_inner);
-            let (text, lines) = (std::mem::take(&mut queue.text), std::mem::take(&mut queue.lines));
+            let text = std::mem::take(&mut queue.text);
+            let lines = std::mem::take(&mut queue.lines);
             if lines == 0 {
                 return;
             }
             queue.writing = true;
             drop(queue);
             if let Err(error) = write(&text) {
-                self.lose(lines, &error);
+                self.record_loss(lines, &error);
                 continue;
             }
             self.counts.written.inc_by(lines);
             if self.has_lost.swap(false, Ordering::Relaxed) {
-                p2p_types::warn!(missing = self.counts.missing.get(), "{} is written again", self.what);
+                p2p_types::warn!(missing = self.counts.missing.get(), "{} is written again", self.log_name);
             }
         }
     }
 
-    /// The error may go into this very log, so the lock is not held meanwhile, and it is not repeated at once.
-    fn lose(&self, lines: u64, error: &dyn std::fmt::Display) {
+    /// Counts lost lines, and logs the `error`. That message may go into this very log, so the caller must not hold the lock, and
+    /// the message is throttled.
+    fn record_loss(&self, lines: u64, error: &dyn std::fmt::Display) {
         self.counts.missing.inc_by(lines);
         self.has_lost.store(true, Ordering::Relaxed);
-        if self.errors.admit(error.to_string()).is_some() {
-            p2p_types::error!(%error, "{} cannot be written; lines are lost until it can be again", self.what);
+        if self.error_throttle.admit(error.to_string()).is_some() {
+            p2p_types::error!(%error, "{} cannot be written; lines are lost until it can be again", self.log_name);
         }
     }
 }
@@ -182,15 +201,15 @@ impl Shared {
 struct LogFile {
     path: PathBuf,
     file: File,
-    /// Whether the file ends within a line, to which the next one must not be appended.
-    torn: bool,
+    /// Whether the file ends within a line, to which the next line must not be appended.
+    is_torn: bool,
 }
 
 impl LogFile {
     fn open(path: &Path) -> io::Result<Self> {
         let file = p2p_persist::owner::open_or_create(OpenOptions::new().append(true).mode(0o600), path)?;
         // A file that is writable but not readable is assumed to end with a whole line.
-        Ok(Self { path: path.to_owned(), file, torn: is_torn(path).unwrap_or(false) })
+        Ok(Self { path: path.to_owned(), file, is_torn: is_torn(path).unwrap_or(false) })
     }
 
     fn write(&mut self, line: &str) -> io::Result<()> {
@@ -198,16 +217,17 @@ impl LogFile {
         if !is_at(&self.file, &self.path) {
             *self = Self::open(&self.path)?;
         }
-        if self.torn {
+        if self.is_torn {
             self.file.write_all(b"\n")?;
-            self.torn = false;
+            self.is_torn = false;
         }
         let written = self.file.write_all(line.as_bytes());
         // A disk that becomes full may take part of a line.
-        written.inspect_err(|_| self.torn = is_torn(&self.path).unwrap_or(true))
+        written.inspect_err(|_| self.is_torn = is_torn(&self.path).unwrap_or(true))
     }
 }
 
+/// Whether the open `file` is still the file at `path`.
 fn is_at(file: &File, path: &Path) -> bool {
     let id = |metadata: io::Result<std::fs::Metadata>| {
         metadata.ok().map(|metadata| (metadata.dev(), metadata.ino()))

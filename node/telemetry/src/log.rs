@@ -26,11 +26,14 @@ pub(super) static LINES: LazyLock<LineCounts> = LazyLock::new(LineCounts::defaul
 
 /// The filter of the log, which can be changed while the process runs. Dropping it flushes the log.
 #[derive(Debug)]
-pub struct LogFilter(reload::Handle<EnvFilter, tracing_subscriber::Registry>, Arc<LineWriter>);
+pub struct LogFilter {
+    handle: reload::Handle<EnvFilter, tracing_subscriber::Registry>,
+    lines: Arc<LineWriter>,
+}
 
 impl Drop for LogFilter {
     fn drop(&mut self) {
-        self.1.flush();
+        self.lines.flush();
     }
 }
 
@@ -89,10 +92,10 @@ impl LogFilter {
     ///
     /// # Errors
     ///
-    /// The new filter does not parse; the old one stays in force.
+    /// The new filter does not parse; the old filter stays.
     pub fn set(&self, filter: &str) -> Result<(), String> {
-        self.0.reload(parse(filter)?).map_err(|error| error.to_string())?;
-        warn_of_unknown_word(filter);
+        self.handle.reload(parse(filter)?).map_err(|error| error.to_string())?;
+        warn_of_unknown_directive(filter);
         Ok(())
     }
 }
@@ -100,37 +103,40 @@ impl LogFilter {
 /// The crates that log in a node.
 const CRATES: [&str; 9] = ["p2p", "h2", "hyper", "rustls", "tonic", "tower", "tokio", "foca", "reqwest"];
 
-/// A verbose level is meant for the node's events, not for every frame. A later directive for one of these overrides this.
+/// A verbose level is meant for the node's events, not for every frame. A later directive for one of these libraries overrides
+/// this default.
 const QUIET_LIBRARIES: &str = "h2=info,hyper=info,tonic=info,tower=info,reqwest=info,";
 
 /// rustls warns of what any client can send, such as the IP address that grpc-js gives as the server name. Handshakes that fail
 /// have our own metric and log line. A filter that names rustls overrides this.
 const QUIET_RUSTLS: &str = "rustls=off,";
 
-/// A word in `filter` that is neither a level nor a known target.
-fn unknown_word(filter: &str) -> Option<String> {
-    let is_target =
-        |word: &str| word.contains(['=', ':', '[']) || CRATES.iter().any(|name| word.starts_with(name));
-    let is_unknown = |word: &&str| word.parse::<LevelFilter>().is_err() && !is_target(word);
+/// The first directive in `filter` that is neither a level nor a known target.
+fn unknown_directive(filter: &str) -> Option<String> {
+    let is_target = |directive: &str| {
+        directive.contains(['=', ':', '[']) || CRATES.iter().any(|name| directive.starts_with(name))
+    };
+    let is_unknown = |directive: &&str| directive.parse::<LevelFilter>().is_err() && !is_target(directive);
     standard_levels(filter).split(',').find(is_unknown).map(str::to_owned)
 }
 
 fn parse(filter: &str) -> Result<EnvFilter, String> {
-    // An unknown word must not silence warnings, least of all the one about itself. A later level overrides this one.
-    let least = if unknown_word(filter).is_some() { "warn," } else { "" };
+    // An unknown directive must not silence warnings, least of all the warning about itself. A later level overrides this
+    // minimum.
+    let minimum = if unknown_directive(filter).is_some() { "warn," } else { "" };
     let standard = standard_levels(filter);
     let is_verbose = standard
         .split(',')
-        .any(|word| word.parse().is_ok_and(|level: LevelFilter| level > LevelFilter::INFO));
+        .any(|directive| directive.parse().is_ok_and(|level: LevelFilter| level > LevelFilter::INFO));
     let quiet = if is_verbose { QUIET_LIBRARIES } else { "" };
-    EnvFilter::try_new(format!("{least}{QUIET_RUSTLS}{quiet}{standard}"))
+    EnvFilter::try_new(format!("{minimum}{QUIET_RUSTLS}{quiet}{standard}"))
         .map_err(|error| format!("log_level {filter:?}: {error}"))
 }
 
-fn warn_of_unknown_word(filter: &str) {
-    if let Some(word) = unknown_word(filter) {
+fn warn_of_unknown_directive(filter: &str) {
+    if let Some(directive) = unknown_directive(filter) {
         p2p_types::warn!(
-            word,
+            word = directive,
             "log_level: taken for the name of a crate, because it is none of error, warn, info, debug and trace"
         );
     }
@@ -156,11 +162,11 @@ pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
         registry.with(layer.with_ansi(colour)).try_init()
     };
     started.map_err(|error| error.to_string())?;
-    warn_of_unknown_word(filter);
-    Ok(LogFilter(handle, lines))
+    warn_of_unknown_directive(filter);
+    Ok(LogFilter { handle, lines })
 }
 
-/// One JSON object per line, with the fields of spans beside those of the event, so that `trace_id` is at the top level, as
+/// One JSON object per line, with the fields of spans beside the fields of the event, so that `trace_id` is at the top level, as
 /// it is in text.
 struct JsonLines(Format<Json>);
 
@@ -184,6 +190,7 @@ where
     ) -> std::fmt::Result {
         let mut line = String::new();
         self.0.format_event(context, Writer::new(&mut line), event)?;
+        // The closing brace is removed, so that the fields of the spans can be appended.
         let object = line.trim_end().strip_suffix('}').ok_or(std::fmt::Error)?;
         writer.write_str(object)?;
         for span in context.event_scope().into_iter().flatten() {

@@ -17,14 +17,16 @@ use tokio::runtime::{Handle, RuntimeMetrics};
 
 /// The collector, with the node's runtimes once they are known.
 #[derive(Debug)]
-pub(super) struct Process(pub(super) Arc<OnceLock<Vec<RuntimeMetrics>>>);
+pub(super) struct ProcessCollector {
+    pub(super) runtimes: Arc<OnceLock<Vec<RuntimeMetrics>>>,
+}
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        if let Some(facts) = Facts::read() {
-            facts.encode(&mut encoder)?;
+        if let Some(usage) = ProcessUsage::read() {
+            usage.encode(&mut encoder)?;
         }
-        match (self.0.get(), Handle::try_current()) {
+        match (self.runtimes.get(), Handle::try_current()) {
             (Some(runtimes), _) => encode_runtimes(runtimes, &mut encoder),
             (None, Ok(runtime)) => encode_runtimes(&[runtime.metrics()], &mut encoder),
             // Outside of a runtime there is nothing to report.
@@ -43,7 +45,7 @@ pub fn resident_bytes() -> usize {
 
 /// Figures from `/proc`, see proc_pid_stat(5).
 #[derive(Debug, PartialEq)]
-struct Facts {
+struct ProcessUsage {
     cpu_seconds: f64,
     resident_bytes: u64,
     virtual_bytes: u64,
@@ -55,13 +57,13 @@ struct Facts {
     files_limit: Option<u64>,
 }
 
-impl Facts {
+impl ProcessUsage {
     fn read() -> Option<Self> {
         let stat = fs::read_to_string("/proc/self/stat").ok()?;
         let stat = Stat::parse(&stat)?;
         let system = fs::read_to_string("/proc/stat").ok()?;
         let booted: f64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-        // One of them is the directory itself, open while it is read.
+        // One of the entries is the directory itself, open while it is read.
         let open_files = fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as u64;
         let ticks = rustix::param::clock_ticks_per_second() as f64;
         Some(Self {
@@ -77,20 +79,30 @@ impl Facts {
 
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let counter = ConstCounter::new(self.cpu_seconds);
-        put(encoder, "process_cpu_seconds", "CPU time of this process, user and system.", &counter)?;
+        encode_metric(
+            encoder,
+            "process_cpu_seconds",
+            "CPU time of this process, user and system.",
+            &counter,
+        )?;
         for (name, help, value) in [
             ("process_resident_memory_bytes", "Memory of this process in RAM.", self.resident_bytes),
             ("process_virtual_memory_bytes", "Address space of this process.", self.virtual_bytes),
             ("process_threads", "Threads of this process.", self.threads),
             ("process_open_fds", "Open file descriptors, including connections.", self.open_files),
         ] {
-            put(encoder, name, help, &gauge(value))?;
+            encode_metric(encoder, name, help, &gauge(value))?;
         }
         if let Some(limit) = self.files_limit {
-            put(encoder, "process_max_fds", "Limit of open file descriptors (LimitNOFILE).", &gauge(limit))?;
+            encode_metric(
+                encoder,
+                "process_max_fds",
+                "Limit of open file descriptors (LimitNOFILE).",
+                &gauge(limit),
+            )?;
         }
         let help = "Start time of this process, as Unix time.";
-        put(encoder, "process_start_time_seconds", help, &ConstGauge::new(self.started))
+        encode_metric(encoder, "process_start_time_seconds", help, &ConstGauge::new(self.started))
     }
 }
 
@@ -139,21 +151,21 @@ fn encode_runtimes(runtimes: &[RuntimeMetrics], encoder: &mut DescriptorEncoder<
             sum(RuntimeMetrics::global_queue_depth),
         ),
     ] {
-        put(encoder, name, help, &gauge(value as u64))?;
+        encode_metric(encoder, name, help, &gauge(value as u64))?;
     }
     let parks: u64 = workers().map(|(runtime, worker)| runtime.worker_park_count(worker)).sum();
     let help = "Times that a worker thread went to sleep; in an idle node, the number of its wake-ups.";
-    put(encoder, "p2p_runtime_parks", help, &ConstCounter::<u64>::new(parks))?;
+    encode_metric(encoder, "p2p_runtime_parks", help, &ConstCounter::<u64>::new(parks))?;
     let busy =
         workers().map(|(runtime, worker)| runtime.worker_total_busy_duration(worker).as_secs_f64()).sum();
     let help = "Total time that the worker threads were busy.";
-    put(encoder, "p2p_runtime_busy_seconds", help, &ConstCounter::<f64>::new(busy))?;
+    encode_metric(encoder, "p2p_runtime_busy_seconds", help, &ConstCounter::<f64>::new(busy))?;
     // Each call thread has a runtime; the main one comes last.
     let call_threads = runtimes.split_last().map_or(&[][..], |(_, others)| others);
     let help = "Those of the worker threads that serve only calls.";
-    put(encoder, "p2p_call_threads", help, &gauge(call_threads.len() as u64))?;
+    encode_metric(encoder, "p2p_call_threads", help, &gauge(call_threads.len() as u64))?;
     let busy = call_threads.iter().map(|runtime| runtime.worker_total_busy_duration(0).as_secs_f64()).sum();
-    put(
+    encode_metric(
         encoder,
         "p2p_call_threads_busy_seconds",
         "Total time that the call threads were busy.",
@@ -165,7 +177,7 @@ fn gauge(value: u64) -> ConstGauge<i64> {
     ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-fn put(
+fn encode_metric(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -195,16 +207,16 @@ mod tests {
 
     #[test]
     fn this_process_is_measured() {
-        let before = Facts::read().expect("Linux");
+        let before = ProcessUsage::read().expect("Linux");
         let files: Vec<_> = (0..10).map(|_| fs::File::open("/proc/self/stat").expect("opened")).collect();
-        let facts = Facts::read().expect("Linux");
+        let usage = ProcessUsage::read().expect("Linux");
         // Other tests of this binary open and close files at the same time.
-        assert!(facts.open_files >= files.len() as u64, "{facts:?}");
-        assert!(facts.files_limit.is_none_or(|limit| limit >= facts.open_files), "{facts:?}");
-        assert!(facts.resident_bytes > 1 << 20 && facts.virtual_bytes >= facts.resident_bytes, "{facts:?}");
-        assert!(facts.threads >= 1 && facts.cpu_seconds >= before.cpu_seconds, "{facts:?}");
+        assert!(usage.open_files >= files.len() as u64, "{usage:?}");
+        assert!(usage.files_limit.is_none_or(|limit| limit >= usage.open_files), "{usage:?}");
+        assert!(usage.resident_bytes > 1 << 20 && usage.virtual_bytes >= usage.resident_bytes, "{usage:?}");
+        assert!(usage.threads >= 1 && usage.cpu_seconds >= before.cpu_seconds, "{usage:?}");
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a time");
-        let age = now.as_secs_f64() - facts.started;
-        assert!((-2.0..86_400.0).contains(&age), "started {age} s ago: {facts:?}");
+        let age = now.as_secs_f64() - usage.started;
+        assert!((-2.0..86_400.0).contains(&age), "started {age} s ago: {usage:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Text formats of metrics.
 
-/// The format that a scraper asked for.
+/// The format that a scraper has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// Prometheus text format 0.0.4.
@@ -23,6 +23,7 @@ impl Format {
 /// of the sample, infos are gauges, and `# UNIT` and `# EOF` do not exist.
 pub(super) fn to_prometheus(open_metrics: &str) -> String {
     let mut out = String::with_capacity(open_metrics.len());
+    // `# HELP` comes before `# TYPE`, which determines the suffix of the name. So the help waits for the type.
     let mut pending_help: Option<(&str, &str)> = None;
     for line in open_metrics.lines() {
         if line.starts_with("# UNIT ") || line.starts_with("# EOF") {
@@ -38,7 +39,7 @@ pub(super) fn to_prometheus(open_metrics: &str) -> String {
                 "unknown" => ("", "untyped"),
                 other => ("", other),
             };
-            if let Some((_, help)) = pending_help.take().filter(|(of, _)| *of == name) {
+            if let Some((_, help)) = pending_help.take().filter(|(help_name, _)| *help_name == name) {
                 out.push_str(&format!("# HELP {name}{suffix} {help}\n"));
             }
             out.push_str(&format!("# TYPE {name}{suffix} {kind}\n"));

@@ -1,13 +1,13 @@
 //! Whether a configuration will work: loads and probes what it names, and changes nothing.
 //!
-//! | caller | what it makes of an issue |
+//! | caller | how it handles an issue |
 //! |---|---|
 //! | a start | runs without that listener, access log or service, and retries it |
 //! | a reload | refuses, unless the node already runs without that part |
-//! | [`check`] | an error, or a warning if it depends on a host that this may not be |
+//! | [`check`] | an error, or a warning if the issue depends on the host and the node may run on another |
 //!
-//! A start and a reload compare with the configuration in force, which at a start is the new one itself. So a start probes
-//! nothing that it is about to open anyway.
+//! A start and a reload compare with the current configuration, which at a start is the new configuration itself. So a start
+//! probes nothing that it is about to open anyway.
 //!
 //! The systemd unit is *hardened*: it denies the node most paths and low ports. [`hardening`] has the advice for each.
 
@@ -27,20 +27,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Values of a log's key that were hardly meant as the name of a file.
+/// Values of a log's key that were probably not meant as the name of a file.
 const NOT_FILE_NAMES: [&str; 9] = ["off", "on", "no", "yes", "none", "false", "true", "stdout", "-"];
 
 /// How an error names the node's file, whose path a [`Config`] does not have.
 const MAIN_FILE: &str = "the configuration";
 
-/// Room for the other files of a start, and for what the stopping process adds, in bytes.
+/// Disk space for the other files of a start, and for what the stopping process adds, in bytes.
 const STATE_MARGIN: u64 = 64 * 1024;
 
 /// How the process that checks a configuration relates to the node that will use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Context {
-    /// It has the node's host and user.
+    /// The process has the node's host and user.
     Node,
     /// The node is this host's systemd unit.
     Unit,
@@ -68,7 +68,7 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Pr
     let has_files_here = existing.ssl_key_file.exists() && existing.state_directory.exists();
     let is_on_nodes_host = context != Context::Unknown || has_files_here;
     let prepared = Preflight::new(config, previous, context).run(&[]);
-    let mut verdict = PreflightResult {
+    let mut result = PreflightResult {
         warnings: prepared.warnings,
         unbound_listeners: prepared.unbound_listeners,
         ..PreflightResult::default()
@@ -76,43 +76,47 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Pr
     for issue in prepared.issues {
         // An issue is an error only if the node is sure to meet it, too.
         let is_certain = match issue.cause {
-            Cause::Content => true,
-            Cause::Host => is_on_nodes_host,
+            IssueCause::Content => true,
+            IssueCause::Host => is_on_nodes_host,
             // Any other user than the node's may lack rights that the node has.
-            Cause::User => context == Context::Node,
+            IssueCause::User => context == Context::Node,
             // An edit may name certificates that are issued afterwards.
-            Cause::Identity => previous.is_none(),
+            IssueCause::Identity => previous.is_none(),
         };
         // An edit is not refused for a part that was broken before.
         let was_there_before = previous.is_some_and(|previous| issue.concerns_part_of(previous));
         if is_certain && !was_there_before {
-            verdict.errors.push(issue.message());
+            result.errors.push(issue.message());
         } else {
-            verdict.warnings.push(issue.message());
+            result.warnings.push(issue.message());
         }
-        if matches!(issue.cause, Cause::Identity) {
-            verdict.prevents_start = true;
+        if matches!(issue.cause, IssueCause::Identity) {
+            result.prevents_start = true;
         }
-        if matches!(issue.part, Some(Part::Listener(_))) {
-            verdict.unbound_listeners.push(issue.message());
+        if matches!(issue.part, Some(OptionalPart::Listener(_))) {
+            result.unbound_listeners.push(issue.message());
         }
     }
-    verdict
+    result
 }
 
-/// Prepares `config` for a node that runs with `in_force`. Services among `loaded` are not read again. Blocks.
-pub(super) fn prepare(config: &Config, in_force: &Config, loaded: &[Service]) -> Prepared {
-    Preflight::new(config, Some(in_force), Context::Node).run(loaded)
+/// Prepares `config` for a node whose configuration is `current`. Services among `loaded` are not read again. Blocks.
+pub(super) fn prepare(config: &Config, current: &Config, loaded: &[LoadedService]) -> Prepared {
+    Preflight::new(config, Some(current), Context::Node).run(loaded)
 }
 
 /// An entry of `services`, with the contents of its files.
-pub(super) type Service = (UpstreamConfig, Definition);
+#[derive(Clone, Debug)]
+pub(super) struct LoadedService {
+    entry: UpstreamConfig,
+    definition: Definition,
+}
 
 /// A configuration that is ready to be applied, except for its issues.
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) config: Config,
-    pub(super) services: Vec<Service>,
+    pub(super) services: Vec<LoadedService>,
     pub(super) issues: Vec<Issue>,
     pub(super) warnings: Vec<String>,
     unbound_listeners: Vec<String>,
@@ -120,7 +124,7 @@ pub(super) struct Prepared {
 
 impl Prepared {
     pub(super) fn definitions(&self) -> Vec<Definition> {
-        self.services.iter().map(|(_, definition)| definition.clone()).collect()
+        self.services.iter().map(|service| service.definition.clone()).collect()
     }
 
     pub(super) fn log_warnings(&self) {
@@ -130,13 +134,13 @@ impl Prepared {
 
 /// A part of the configuration that a node can run without.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Part {
+pub(super) enum OptionalPart {
     Listener(SocketAddr),
     AccessLog(Option<AuditTarget>),
     Service(Box<UpstreamConfig>),
 }
 
-impl Part {
+impl OptionalPart {
     fn is_in(&self, config: &Config) -> bool {
         match self {
             Self::Listener(address) => config.listeners.iter().any(|listener| listener.listen == *address),
@@ -148,7 +152,7 @@ impl Part {
 
 /// What an issue depends on.
 #[derive(Clone, Copy, Debug)]
-enum Cause {
+enum IssueCause {
     /// The configuration or a file that it names, on any host.
     Content,
     /// The files and ports of this host.
@@ -159,7 +163,7 @@ enum Cause {
     Identity,
 }
 
-impl From<&io::Error> for Cause {
+impl From<&io::Error> for IssueCause {
     fn from(error: &io::Error) -> Self {
         if error.kind() == ErrorKind::PermissionDenied { Self::User } else { Self::Host }
     }
@@ -168,22 +172,22 @@ impl From<&io::Error> for Cause {
 /// Something that does not work as configured.
 #[derive(Debug)]
 pub(super) struct Issue {
-    pub(super) part: Option<Part>,
+    pub(super) part: Option<OptionalPart>,
     pub(super) error: ReloadError,
-    cause: Cause,
+    cause: IssueCause,
 }
 
 impl Issue {
-    fn new(key: &str, why: String, cause: Cause) -> Self {
+    fn new(key: &str, message: String, cause: IssueCause) -> Self {
         let origin = Origin::File { name: MAIN_FILE.into(), line: 0 };
-        let errors = vec![ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(why) }];
+        let errors = vec![ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(message) }];
         Self { part: None, error: ConfigErrors { errors }.into(), cause }
     }
 
     pub(super) fn listener(config: &Config, address: SocketAddr, error: &io::Error) -> Self {
         let issue = Self::new("listeners", listen_error(&address, error), error.into());
         let index = config.listeners.iter().position(|listener| listener.listen == address);
-        Self { part: Some(Part::Listener(address)), ..issue }.in_item(config, "listeners", index)
+        Self { part: Some(OptionalPart::Listener(address)), ..issue }.in_item(config, "listeners", index)
     }
 
     /// Names the drop-in, if item `index` of `key` comes from one.
@@ -194,11 +198,12 @@ impl Issue {
         Self { error: ConfigErrors { errors }.into(), ..self }
     }
 
-    pub(super) fn access_log(config: &Config, why: String) -> Self {
-        let why = with_hint(why, &config.access_log.as_ref().map(AuditTarget::path).unwrap_or_default());
+    pub(super) fn access_log(config: &Config, message: String) -> Self {
+        let message =
+            with_hint(message, &config.access_log.as_ref().map(AuditTarget::path).unwrap_or_default());
         Self {
-            part: Some(Part::AccessLog(config.access_log.clone())),
-            ..Self::new("access_log", why, Cause::Host)
+            part: Some(OptionalPart::AccessLog(config.access_log.clone())),
+            ..Self::new("access_log", message, IssueCause::Host)
         }
     }
 
@@ -215,17 +220,30 @@ impl Issue {
 
 /// What a TCP port is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Port {
+enum PortUse {
     Node,
     Listener,
 }
 
-impl Port {
+impl PortUse {
     fn key(self) -> &'static str {
         match self {
             Self::Node => "port",
             Self::Listener => "listeners",
         }
+    }
+}
+
+/// Whether the probe of a path has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProbeOutcome {
+    Failed,
+    PassedOrUntested,
+}
+
+impl ProbeOutcome {
+    fn of<T, E>(result: &Result<T, E>) -> Self {
+        if result.is_err() { Self::Failed } else { Self::PassedOrUntested }
     }
 }
 
@@ -253,7 +271,7 @@ impl<'a> Preflight<'a> {
     }
 
     /// Runs all probes, and loads the services that are not among `loaded`.
-    fn run(mut self, loaded: &[Service]) -> Prepared {
+    fn run(mut self, loaded: &[LoadedService]) -> Prepared {
         let config = self.config;
         self.check_identity();
         self.check_owner_of_state();
@@ -262,7 +280,7 @@ impl<'a> Preflight<'a> {
         self.check_log("audit_log", "the audit log", config.audit_log.as_ref());
         self.check_log("access_log", "the access log", config.access_log.as_ref());
         self.check_writable("state_directory", "the directory", &config.state_directory, probe::directory);
-        self.check_room_for_state();
+        self.check_space_for_state();
         self.check_issuer_cas();
         self.warnings.extend_from_slice(config.ignored());
         if let Some(path) = &config.listen_socket {
@@ -270,7 +288,7 @@ impl<'a> Preflight<'a> {
         }
         let mut services = Vec::new();
         for entry in config.services.entries() {
-            match loaded.iter().find(|(known, _)| known == entry) {
+            match loaded.iter().find(|service| service.entry == *entry) {
                 Some(service) => services.push(service.clone()),
                 None => services.extend(self.load_service(entry)),
             }
@@ -284,7 +302,8 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    /// Whether a key that starts with one of `prefixes` differs from the previous configuration. Without one, all keys do.
+    /// Whether a key that starts with one of `prefixes` differs from the previous configuration. Without a previous
+    /// configuration, every key differs.
     fn changed(&self, prefixes: &[&str]) -> bool {
         self.previous.is_none_or(|previous| {
             let keys = previous.differences(self.config);
@@ -292,16 +311,17 @@ impl<'a> Preflight<'a> {
         })
     }
 
-    /// Warns if the unit's hardening denies `path`, which `key` names; `advice_for` says so. The warning is due after a probe has
-    /// `failed` inside the unit, or for a new path when this process is outside the unit, where a probe proves nothing.
+    /// Warns if the unit's hardening denies `path`, which `key` names; `advice_for` returns advice for a denied path. The warning
+    /// is due after a probe has failed inside the unit, or for a new path when this process is outside the unit, where a probe
+    /// proves nothing.
     fn warn_of_hardening(
         &mut self,
         key: &str,
         path: &Path,
-        failed: bool,
+        outcome: ProbeOutcome,
         advice_for: fn(&Path) -> Option<String>,
     ) {
-        let may_be_cause = failed && hardening::under_systemd();
+        let may_be_cause = outcome == ProbeOutcome::Failed && hardening::under_systemd();
         let is_untested = self.context == Context::Unit && self.changed(&[key]);
         if !may_be_cause && !is_untested {
             return;
@@ -327,7 +347,7 @@ impl<'a> Preflight<'a> {
             ("join_token_file", join_token),
         ] {
             let Some(path) = path else { continue };
-            self.warn_of_hardening(key, path, probe::readable(path).is_err(), hardening::read_hint);
+            self.warn_of_hardening(key, path, ProbeOutcome::of(&probe::readable(path)), hardening::read_hint);
         }
         if self.changed(&["public_"])
             && let Some(Err(error)) = PublicFiles::of(config).map(|files| files.load())
@@ -339,7 +359,7 @@ impl<'a> Preflight<'a> {
             return;
         }
         match configured::usable(config, &IdentityFiles::of(config), UnixTime::now()) {
-            Ok(notes) => self.warnings.extend(notes),
+            Ok(warnings) => self.warnings.extend(warnings),
             // Hosts are configured before they join.
             Err(error @ IdentityError::NoCertificate { .. }) if self.previous.is_none() => {
                 self.warnings.push(error.to_string());
@@ -352,7 +372,9 @@ impl<'a> Preflight<'a> {
                     path.display()
                 ));
             }
-            Err(error) => self.issues.push(Issue { part: None, error: error.into(), cause: Cause::Identity }),
+            Err(error) => {
+                self.issues.push(Issue { part: None, error: error.into(), cause: IssueCause::Identity })
+            }
         }
     }
 
@@ -362,14 +384,14 @@ impl<'a> Preflight<'a> {
             && let Err(error) = super::state::check_owner(self.config)
         {
             // After an edit, the operator may still move the state away, as with certificates. Otherwise the node meets it now.
-            let cause = if self.previous.is_some() { Cause::Identity } else { Cause::Host };
+            let cause = if self.previous.is_some() { IssueCause::Identity } else { IssueCause::Host };
             self.issues.push(Issue::new("state_directory", error.to_string(), cause));
         }
     }
 
     /// Reports a disk that is too full for a start, which stores its epoch beside the old gossip state. A running node goes on
     /// with a full disk, so a reload checks only a new directory.
-    fn check_room_for_state(&mut self) {
+    fn check_space_for_state(&mut self) {
         if !self.changed(&["state_directory"]) {
             return;
         }
@@ -380,19 +402,19 @@ impl<'a> Preflight<'a> {
             .map_or(0, |metadata| metadata.len());
         let needed = stored.min(MAX_FILE_LEN) + STATE_MARGIN;
         // Other errors are those of the directory, which has a probe of its own.
-        if let Err(error) = probe::room(directory, needed)
+        if let Err(error) = probe::free_space(directory, needed)
             && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         {
-            let why = format!(
+            let message = format!(
                 "the disk of {} is full: a start may need {} KiB and a few inodes ({error}); free some space",
                 directory.display(),
                 needed.div_ceil(1024)
             );
-            self.issues.push(Issue::new("state_directory", why, Cause::Host));
+            self.issues.push(Issue::new("state_directory", message, IssueCause::Host));
         }
     }
 
-    /// Reads each `ca_file` of `token_exchange`. A failure is an issue if the rules have changed. At a start they count as
+    /// Reads each `ca_file` of `token_exchange`. A failure is an issue if the rules have changed. A start treats the rules as
     /// unchanged, so the node only warns, and runs without that issuer.
     fn check_issuer_cas(&mut self) {
         const KEY: &str = "token_exchange";
@@ -400,13 +422,13 @@ impl<'a> Preflight<'a> {
         for (index, rule) in config.token_exchange.iter().enumerate() {
             let Some(path) = &rule.ca_file else { continue };
             let result = p2p_auth::exchange::read_cas(path);
-            self.warn_of_hardening(KEY, path, result.is_err(), hardening::read_hint);
-            let Err(why) = result else { continue };
+            self.warn_of_hardening(KEY, path, ProbeOutcome::of(&result), hardening::read_hint);
+            let Err(message) = result else { continue };
             if self.changed(&[KEY]) {
-                let issue = Issue::new(KEY, why, cause_in(std::iter::once(path)));
+                let issue = Issue::new(KEY, message, cause_in(std::iter::once(path)));
                 self.issues.push(issue.in_item(config, KEY, Some(index)));
             } else {
-                self.warnings.push(format!("{KEY}: {why}"));
+                self.warnings.push(format!("{KEY}: {message}"));
             }
         }
     }
@@ -414,28 +436,30 @@ impl<'a> Preflight<'a> {
     fn check_port(&mut self) {
         let address = SocketAddr::new(self.config.bind_address, self.config.port);
         if self.changed(&["port", "bind_address"])
-            && let Err(error) = self.try_bind(Port::Node, address)
+            && let Err(error) = self.try_bind(PortUse::Node, address)
         {
             let key = if error.kind() == ErrorKind::AddrNotAvailable { "bind_address" } else { "port" };
             self.issues.push(Issue::new(key, listen_error(&address, &error), (&error).into()));
         }
     }
 
-    /// Reports listeners on the node's own port, and new ones that cannot be bound.
+    /// Reports listeners on the node's own port, and new listeners that cannot be bound.
     fn check_listeners(&mut self) {
         let config = self.config;
         let own = config.bind_address.to_canonical();
         for (index, listener) in config.listeners.iter().enumerate() {
             let address = listener.listen;
             let ip = address.ip().to_canonical();
-            let is_new = self.previous.is_none_or(|previous| !Part::Listener(address).is_in(previous));
+            let is_new =
+                self.previous.is_none_or(|previous| !OptionalPart::Listener(address).is_in(previous));
             let shares_address = ip == own || listener.overlaps(SocketAddr::new(own, config.port));
             let is_own_port = shares_address && address.port() == config.port;
             if is_own_port && (is_new || self.changed(&["port", "bind_address"])) {
-                let why = format!("cannot listen on {address}: it is the node's own port; choose another");
-                let issue = Issue::new("listeners", why, Cause::Content);
+                let message =
+                    format!("cannot listen on {address}: it is the node's own port; choose another");
+                let issue = Issue::new("listeners", message, IssueCause::Content);
                 self.issues.push(issue.in_item(config, "listeners", Some(index)));
-            } else if is_new && let Err(error) = self.try_bind(Port::Listener, address) {
+            } else if is_new && let Err(error) = self.try_bind(PortUse::Listener, address) {
                 // The node binds an address that the host does not have yet with `IP_FREEBIND`.
                 let may_wait_for_address = error.kind() == ErrorKind::AddrNotAvailable && !ip.is_loopback();
                 if !may_wait_for_address {
@@ -447,7 +471,7 @@ impl<'a> Preflight<'a> {
 
     /// Probes `address`, and fails only if the node would: the node may hold the port itself, or start with a capability that
     /// this process lacks.
-    fn try_bind(&mut self, port: Port, address: SocketAddr) -> io::Result<()> {
+    fn try_bind(&mut self, port: PortUse, address: SocketAddr) -> io::Result<()> {
         let key = port.key();
         // The directory in /proc of the node's process, if that runs.
         let process = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
@@ -469,11 +493,11 @@ impl<'a> Preflight<'a> {
         }
         // This process may not bind the port, but the node may have CAP_NET_BIND_SERVICE. The kernel hides the sockets of a node
         // that has it. And a new `port` takes a restart, at which the operator can grant it.
-        let needs_restart = port == Port::Node && self.previous.is_some();
+        let needs_restart = port == PortUse::Node && self.previous.is_some();
         let may_be_privileged = process.is_some() && (is_holder_unknown || needs_restart);
         if is_denied && may_be_privileged {
             let warning = format!("{key}: {}", listen_error(&address, &error));
-            if port == Port::Listener {
+            if port == PortUse::Listener {
                 self.unbound_listeners.push(warning.clone());
             }
             self.warnings.push(warning);
@@ -490,57 +514,65 @@ impl<'a> Preflight<'a> {
         }
     }
 
-    /// Probes the file of a log, and objects to a name such as `off`. `what` names the log in messages.
-    fn check_log(&mut self, key: &str, what: &str, target: Option<&AuditTarget>) {
+    /// Probes the file of a log, and objects to a name such as `off`. `description` names the log in messages.
+    fn check_log(&mut self, key: &str, description: &str, target: Option<&AuditTarget>) {
         let Some(path) = target.and_then(AuditTarget::file) else { return };
-        if NOT_FILE_NAMES.iter().any(|word| path.as_os_str().eq_ignore_ascii_case(word)) {
+        if NOT_FILE_NAMES.iter().any(|value| path.as_os_str().eq_ignore_ascii_case(value)) {
             let name = path.display();
-            let why = format!(
+            let message = format!(
                 "{name} is taken for the name of a file; remove the key for no log, or set stderr or ./{name}"
             );
             // A file that has worked keeps working.
             if self.previous.is_some() && self.changed(&[key]) {
-                return self.issues.push(Issue::new(key, why, Cause::Content));
+                return self.issues.push(Issue::new(key, message, IssueCause::Content));
             }
-            self.warnings.push(format!("{key}: {why}"));
+            self.warnings.push(format!("{key}: {message}"));
         }
-        self.check_writable(key, what, path, probe::log);
+        self.check_writable(key, description, path, probe::log);
     }
 
     /// Probes a path that the node writes to. A failure is an issue only if `key` is new.
-    fn check_writable(&mut self, key: &str, what: &str, path: &Path, probe: fn(&Path) -> io::Result<()>) {
+    fn check_writable(
+        &mut self,
+        key: &str,
+        description: &str,
+        path: &Path,
+        probe: fn(&Path) -> io::Result<()>,
+    ) {
         let Err(error) = probe(path) else {
-            return self.warn_of_hardening(key, path, false, hardening::write_hint);
+            return self.warn_of_hardening(key, path, ProbeOutcome::PassedOrUntested, hardening::write_hint);
         };
         if !self.changed(&[key]) {
-            return self.warn_of_hardening(key, path, true, hardening::write_hint);
+            return self.warn_of_hardening(key, path, ProbeOutcome::Failed, hardening::write_hint);
         }
-        let why = format!("{what} {} cannot be opened: {error}", path.display());
+        let message = format!("{description} {} cannot be opened: {error}", path.display());
+        // The path, or its parent, is a directory that systemd has yet to create.
         if path.ancestors().take(2).any(|directory| hardening::is_managed(directory) && !directory.exists()) {
-            return self.warnings.push(format!("{key}: {why}; the systemd unit creates the directory"));
+            return self.warnings.push(format!("{key}: {message}; the systemd unit creates the directory"));
         }
-        let why =
-            with_hint(format!("{why}; choose a path in a directory that the node's user may write to"), path);
-        self.issues.push(Issue::new(key, why, (&error).into()));
+        let message = with_hint(
+            format!("{message}; choose a path in a directory that the node's user may write to"),
+            path,
+        );
+        self.issues.push(Issue::new(key, message, (&error).into()));
     }
 
     /// Reads the files of one entry of `services`; a failure becomes an issue.
-    fn load_service(&mut self, entry: &UpstreamConfig) -> Option<Service> {
+    fn load_service(&mut self, entry: &UpstreamConfig) -> Option<LoadedService> {
         let files =
             [&entry.descriptors, &entry.tls_ca, &entry.tls_cert, &entry.tls_key].into_iter().flatten();
         let files = files.chain(&entry.proto).chain(&entry.import_paths);
         // A real failure to load or to dial carries the advice in its own error, so only untested paths get a warning.
-        let failed = false;
         for path in files.clone() {
-            self.warn_of_hardening("services", path, failed, hardening::read_hint);
+            self.warn_of_hardening("services", path, ProbeOutcome::PassedOrUntested, hardening::read_hint);
         }
         if let UpstreamAddress::Unix(path) = &entry.upstream {
-            self.warn_of_hardening("services", path, failed, hardening::read_hint);
+            self.warn_of_hardening("services", path, ProbeOutcome::PassedOrUntested, hardening::read_hint);
         }
         match Definition::load(entry) {
-            Ok(definition) => Some((entry.clone(), definition)),
+            Ok(definition) => Some(LoadedService { entry: entry.clone(), definition }),
             Err(error) => {
-                let part = Some(Part::Service(Box::new(entry.clone())));
+                let part = Some(OptionalPart::Service(Box::new(entry.clone())));
                 let issue = Issue { part, error: error.into(), cause: cause_in(files) };
                 let index = self.config.services.entries().iter().position(|other| other == entry);
                 self.issues.push(issue.in_item(self.config, "services", index));
@@ -550,23 +582,23 @@ impl<'a> Preflight<'a> {
     }
 }
 
-/// The cause of a failure to load `files`: the first one that cannot be read, or else their content.
-fn cause_in<'a>(files: impl Iterator<Item = &'a PathBuf>) -> Cause {
+/// The cause of a failure to load `files`: the first file that cannot be read, or else their content.
+fn cause_in<'a>(files: impl Iterator<Item = &'a PathBuf>) -> IssueCause {
     for path in files {
         if let Err(error) = probe::readable(path) {
-            return Cause::from(&error);
+            return IssueCause::from(&error);
         }
     }
-    Cause::Content
+    IssueCause::Content
 }
 
 /// Adds the advice on the unit's hardening to the reason why `path` cannot be written.
-fn with_hint(why: String, path: &Path) -> String {
+fn with_hint(message: String, path: &Path) -> String {
     if hardening::under_systemd()
         && let Ok(path) = std::path::absolute(path)
         && let Some(hint) = hardening::write_hint(&path)
     {
-        return format!("{why}; {hint}");
+        return format!("{message}; {hint}");
     }
-    why
+    message
 }

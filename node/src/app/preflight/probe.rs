@@ -1,4 +1,4 @@
-//! Tests whether ports and files could be opened, without leaving any or disturbing a node that runs.
+//! Tests whether ports and files could be opened. A probe leaves nothing behind, and does not disturb a running node.
 
 use p2p_persist::owner;
 use rustix::fs::{Access, access};
@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::net::TcpSocket;
 
-/// Binds without listening, which keeps no other process from the port.
+/// Whether `address` can be bound. The probe does not listen, so it keeps no other process from the port.
 pub(super) fn port(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -40,13 +40,14 @@ pub(super) fn holds_port(process: &Path, port: u16) -> Option<bool> {
     let tables =
         ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(process.join(name)).unwrap_or_default());
     let suffix = format!(":{port:04X}");
-    let holds = tables.iter().flat_map(|table| table.lines()).any(|line| {
+    let has_socket = tables.iter().flat_map(|table| table.lines()).any(|line| {
         let column = |index| line.split_whitespace().nth(index).unwrap_or_default();
         let local_address = column(1);
         let inode = column(9);
         local_address.ends_with(&suffix) && files.contains(Path::new(&format!("socket:[{inode}]")))
     });
-    (!files.is_empty()).then_some(holds)
+    // A running process has open files, so an empty set means that their links could not be read.
+    if files.is_empty() { None } else { Some(has_socket) }
 }
 
 pub(super) fn readable(path: &Path) -> io::Result<()> {
@@ -57,7 +58,7 @@ pub(super) fn readable(path: &Path) -> io::Result<()> {
 pub(super) fn log(path: &Path) -> io::Result<()> {
     owner::check_links(path)?;
     match fs::metadata(path) {
-        Ok(found) if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+        Ok(metadata) if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
         Ok(_) => Ok(access(path, Access::WRITE_OK)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound && !path.to_string_lossy().ends_with('/') => {
             writable_directory(parent(path))
@@ -70,7 +71,7 @@ pub(super) fn log(path: &Path) -> io::Result<()> {
 pub(super) fn socket(path: &Path) -> io::Result<()> {
     // The socket is bound in a private directory, whose path must fit into an address.
     UnixAddress::from_pathname(path.with_file_name(".01234567/s"))?;
-    if fs::symlink_metadata(path).is_ok_and(|found| !found.file_type().is_socket()) {
+    if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.file_type().is_socket()) {
         return Err(io::Error::other("there is a file that is not a socket"));
     }
     owner::Pinned::new(path)?;
@@ -81,7 +82,7 @@ pub(super) fn socket(path: &Path) -> io::Result<()> {
 pub(super) fn directory(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     owner::check_links(&path.join("lock"))?;
-    // Journals are written in place, too. A start moves one aside that is a symbolic link.
+    // Journals are written in place, too. A start moves a journal aside if it is a symbolic link.
     let files = fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut journals = files.filter(|path| {
         path.extension().is_some_and(|extension| extension == "journal") && !path.is_symlink()
@@ -91,7 +92,7 @@ pub(super) fn directory(path: &Path) -> io::Result<()> {
 }
 
 /// Whether the disk of `directory` takes a new file of `length` bytes. Only a write also meets quotas and reserved blocks.
-pub(super) fn room(directory: &Path, length: u64) -> io::Result<()> {
+pub(super) fn free_space(directory: &Path, length: u64) -> io::Result<()> {
     let directory = std::path::absolute(directory)?;
     let mut file = tempfile::tempfile_in(
         directory.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&directory),

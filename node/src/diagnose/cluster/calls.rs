@@ -1,4 +1,4 @@
-//! What the statistics of calls show.
+//! Findings from the statistics of calls.
 
 use super::{
     Kind, first_few,
@@ -21,7 +21,7 @@ pub(super) fn by_service(rows: &[StatsRow]) -> BTreeMap<&str, Vec<&StatsRow>> {
     services
 }
 
-/// The failing services and troubled instances in judged `rows`.
+/// The findings about failing services and troubled instances. Each of `rows` already has its verdict in `problem`.
 pub(crate) fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
     let gone: BTreeSet<_> =
         members.iter().filter(|member| !is_running(member)).map(|member| member.node_id.as_str()).collect();
@@ -31,10 +31,12 @@ pub(crate) fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> 
         // An instance that no node publishes has no state.
         let instances: Vec<_> =
             rows.iter().copied().filter(|row| is_present(row) && !row.state.is_empty()).collect();
-        findings.extend(hung(&instances));
+        findings.extend(hung_service(&instances));
         for row in rows {
             if is_failing_service(row, rows) {
-                findings.push(drained(row, &instances).unwrap_or_else(|| finding(Kind::ServiceFailing, row)));
+                findings.push(
+                    drained_service(row, &instances).unwrap_or_else(|| finding(Kind::ServiceFailing, row)),
+                );
             } else if is_present(row)
                 && !is_withdrawn(&row.state)
                 && let Some(kind) = kind_of_instance(row)
@@ -54,8 +56,8 @@ fn node_of(instance: &StatsRow) -> &str {
     }
 }
 
-/// Whether `row` is the total of a service whose own calls fail. The problem of a total may also be only that of an instance
-/// which callers no longer reach.
+/// Whether `row` is the total of a service whose own calls fail. The `problem` of a total is not enough: it may stem from an
+/// instance that callers no longer reach.
 fn is_failing_service(row: &StatsRow, rows: &[&StatsRow]) -> bool {
     Dimension::Service.includes(row) && row.problem == FAILING && Context::of(rows).is_failing(row)
 }
@@ -75,7 +77,7 @@ fn is_serving(row: &StatsRow) -> bool {
 }
 
 /// The finding if all of a service's `instances` that get calls hang.
-fn hung(instances: &[&StatsRow]) -> Option<Finding> {
+fn hung_service(instances: &[&StatsRow]) -> Option<Finding> {
     // Once its backlog is full, a hung server also fails the check of its port.
     let hanging = instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?;
     if instances.iter().any(|row| is_serving(row) && !row.hangs) {
@@ -86,7 +88,7 @@ fn hung(instances: &[&StatsRow]) -> Option<Finding> {
 }
 
 /// The finding about a failing `service`, if an operator has left none of its `instances` serving.
-fn drained(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
+fn drained_service(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
     let withdrawn = instances.iter().filter(|row| is_withdrawn(&row.state));
     let states: Vec<_> = withdrawn.map(|row| format!("{} is {}", row.name, row.state)).collect();
     if states.is_empty() || instances.iter().any(|row| is_serving(row)) {
@@ -103,14 +105,14 @@ fn drained(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
     ))
 }
 
-/// Puts the problem of a judged `row` into words.
+/// The finding for the problem of `row`.
 fn finding(kind: Kind, row: &StatsRow) -> Finding {
     let StatsRow { by, name, problem, why, .. } = row;
     let service = quoted(&row.service);
     let subject = if kind == Kind::ServiceFailing { "it".to_owned() } else { format!("the {by} {name}") };
     let dimension = if kind == Kind::ServiceFailing { "method" } else { by };
     let filter = if problem == SLOW { "--slower-than 400ms" } else { "--errors" };
-    let matters = match problem.as_str() {
+    let impact = match problem.as_str() {
         SLOW => "these calls take far longer than the same ones beside them",
         EJECTED | OVERLOADED => "its calls go to other instances, and may fail if there are none",
         _ => "callers get errors, or will once no other instance is left",
@@ -124,5 +126,5 @@ fn finding(kind: Kind, row: &StatsRow) -> Finding {
             "`p2pctl services stats {service} --by {dimension}` compares; `p2pctl rpc tap {service} {filter}` shows the calls to an admin"
         )
     };
-    kind.of_service(&row.service, format!("{subject} is {problem}: {why}"), matters, fix)
+    kind.of_service(&row.service, format!("{subject} is {problem}: {why}"), impact, fix)
 }

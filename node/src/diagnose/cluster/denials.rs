@@ -10,8 +10,9 @@ use std::{collections::BTreeSet, net::SocketAddr};
 const DENIED: &str = "PERMISSION_DENIED";
 const RATE_LIMITED: &str = "RESOURCE_EXHAUSTED";
 
-/// The provided services whose callers are all denied; of the others, the workloads of `policy` that are. `admitted` has the
-/// services to which the rules in force have admitted a call. Any other denied caller is the rules at work.
+/// The findings about denied callers of provided services: one finding if a service denies all its callers, and otherwise one for
+/// each workload of `policy` that it denies. `admitted` has the services to which the current rules have admitted a call. Other
+/// denials are intended, and are not reported.
 pub(super) fn of_services(rows: &[StatsRow], admitted: &BTreeSet<String>, policy: &Policy) -> Vec<Finding> {
     let names = rows.iter().filter(|row| is_instance(row)).map(|row| row.service.as_str());
     let provided: BTreeSet<_> = names.filter_map(|name| ServiceName::or_pattern(name).ok()).collect();
@@ -20,14 +21,14 @@ pub(super) fn of_services(rows: &[StatsRow], admitted: &BTreeSet<String>, policy
         let denied = denied_calls(&rows);
         let is_used =
             admitted.contains(service) || rows.iter().any(|row| is_instance(row) && row.in_flight > 0);
-        let found = if denied >= CALLS_MIN && !is_used {
+        let of_service = if denied >= CALLS_MIN && !is_used {
             vec![all_denied(service, denied)]
         } else {
             rows.iter().filter_map(|row| denied_workload(row, policy)).collect()
         };
         // Callers can make up names.
-        if !found.is_empty() && provided.iter().any(|name| name.includes(service)) {
-            findings.extend(found);
+        if !of_service.is_empty() && provided.iter().any(|name| name.includes(service)) {
+            findings.extend(of_service);
         }
     }
     findings
@@ -52,7 +53,7 @@ fn all_denied(service: &str, denied: u64) -> Finding {
     )
 }
 
-/// The finding if `row` is that of a workload of `policy`, none of whose calls was admitted.
+/// The finding if `row` is the row of a workload of `policy`, none of whose calls was admitted.
 fn denied_workload(row: &StatsRow, policy: &Policy) -> Option<Finding> {
     if !Dimension::Caller.includes(row) || row.denied < CALLS_MIN {
         return None;
@@ -83,14 +84,14 @@ pub fn of_refusing_listener(
     last_reason: &str,
 ) -> Finding {
     let target = service.map(|service| format!(" for {service}")).unwrap_or_default();
-    let found = Kind::ListenerRefuses.finding(
+    let finding = Kind::ListenerRefuses.finding(
         node,
         format!("its listener {listen}{target} refuses every request: {last_reason}"),
         "none of its clients was served in the last minute",
         "remove that cause, or stop the clients; on its host, `p2pctl listeners list` shows the last refusal"
             .to_owned(),
     );
-    Finding { service: service.unwrap_or_default().to_owned(), ..found }
+    Finding { service: service.unwrap_or_default().to_owned(), ..finding }
 }
 
 /// Removes each finding about a refusing listener if another finding says why its service's clients are refused.

@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, time::Duration};
 /// A drain that lasts this long is no longer part of a deploy.
 const FORGOTTEN_AFTER: Duration = Duration::from_mins(30);
 
-/// The instances in `rows` that have been drained for [`FORGOTTEN_AFTER`] while another serves. Without another, failing calls
-/// are the finding.
+/// The findings about instances that have been drained for [`FORGOTTEN_AFTER`] while another instance serves. If no instance
+/// serves, the failing calls are reported instead.
 pub(super) fn forgotten(rows: &[StatsRow]) -> Vec<Finding> {
     let serving = rows.iter().filter(|row| row.state == ServiceState::Serving.as_str());
     let served: BTreeSet<&str> = serving.map(|row| row.service.as_str()).collect();
@@ -31,7 +31,7 @@ fn finding(row: &StatsRow, seconds: u64) -> Finding {
         format!("{} --node {} --instance {}", quoted(&row.service), quoted(node), quoted(instance));
     Kind::InstanceDrained.of_service(
         &row.service,
-        format!("the instance {} has been drained for {}", row.name, roughly(seconds)),
+        format!("the instance {} has been drained for {}", row.name, rough_duration(seconds)),
         "the other instances take all calls, and it would not stand in for them",
         format!(
             "`p2pctl services enable {selector}`; for maintenance, an admin can `disable` it instead; to park a release, \
@@ -40,7 +40,7 @@ fn finding(row: &StatsRow, seconds: u64) -> Finding {
     )
 }
 
-fn roughly(seconds: u64) -> String {
+fn rough_duration(seconds: u64) -> String {
     let minutes = seconds / 60;
     let hours = minutes / 60;
     match hours {
@@ -68,15 +68,19 @@ mod tests {
     #[test]
     fn a_drain_is_forgotten_after_half_an_hour_while_another_instance_serves() {
         use ServiceState::{Disabled, Draining, NotServing, Serving};
-        for (state, minutes, other, is_found) in [
+        for (state, minutes, other, is_reported) in [
             (Draining, Some(30), Serving, true),
             (Draining, Some(29), Serving, false),
             (Draining, None, Serving, false),
             (Draining, Some(30), NotServing, false),
             (Disabled, Some(30), Serving, false),
         ] {
-            let found = forgotten(&[instance("a", state, minutes), instance("b", other, None)]);
-            assert_eq!(found.len(), usize::from(is_found), "{state:?} for {minutes:?} beside {other:?}");
+            let findings = forgotten(&[instance("a", state, minutes), instance("b", other, None)]);
+            assert_eq!(
+                findings.len(),
+                usize::from(is_reported),
+                "{state:?} for {minutes:?} beside {other:?}"
+            );
         }
     }
 
@@ -86,9 +90,9 @@ mod tests {
             instance("a/blue", ServiceState::Draining, Some(200)),
             instance("b", ServiceState::Serving, None),
         ];
-        let [found] = &forgotten(&rows)[..] else { panic!("one finding") };
-        assert_eq!(found.what, "the instance a/blue has been drained for 3 hours");
-        assert!(found.fix.starts_with("`p2pctl services enable shop-api --node a --instance blue`"));
-        assert_eq!(found.severity, "warning");
+        let [finding] = &forgotten(&rows)[..] else { panic!("one finding") };
+        assert_eq!(finding.what, "the instance a/blue has been drained for 3 hours");
+        assert!(finding.fix.starts_with("`p2pctl services enable shop-api --node a --instance blue`"));
+        assert_eq!(finding.severity, "warning");
     }
 }

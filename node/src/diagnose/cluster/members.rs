@@ -22,9 +22,9 @@ pub(super) fn is_withdrawn(state: &str) -> bool {
     [ServiceState::Draining, ServiceState::Disabled].iter().any(|candidate| candidate.as_str() == state)
 }
 
-/// The finding about a member in `state`, if that is one.
+/// The finding about a member, if its `state` is suspect or down.
 pub(crate) fn of_member(node: &str, state: MemberState) -> Option<Finding> {
-    let (kind, what, remedy) = match state {
+    let (kind, description, remedy) = match state {
         MemberState::Suspect => {
             (Kind::NodeSuspect, "it is suspect: it does not answer probes", "check its host and its network")
         }
@@ -38,13 +38,13 @@ pub(crate) fn of_member(node: &str, state: MemberState) -> Option<Finding> {
     );
     Some(kind.finding(
         node,
-        what.to_owned(),
+        description.to_owned(),
         "its services get no calls, and its clients may reach none",
         fix,
     ))
 }
 
-/// The findings about those of `members` that are suspect, down or absent.
+/// The findings about the `members` that are suspect, down or absent.
 pub fn of_members(members: &[NodeInfo], unix_seconds: i64) -> impl Iterator<Item = Finding> {
     members.iter().filter(|member| !member.evicted).filter_map(move |member| {
         let is_absent = member.absent_at.is_some_and(|at| at.seconds <= unix_seconds);
@@ -52,17 +52,18 @@ pub fn of_members(members: &[NodeInfo], unix_seconds: i64) -> impl Iterator<Item
     })
 }
 
-/// The finding if all `others` of `node` are `silent`, each for its reason. With only one, that is as likely the other's fault.
+/// The finding if no other member responds to `node`. `others` is their number, and `silent` has the name and the reason for each
+/// member that has not responded. A single silent member is no finding, since the fault is as likely to be that member's.
 pub fn cut_off(node: &str, others: usize, silent: &[(&str, &str)]) -> Option<Finding> {
     let [(first, reason), _, ..] = silent else { return None };
     if silent.len() != others {
         return None;
     }
-    let what = format!("it reaches none of the {others} other members ({first}: {reason})");
-    let why = "it can call only its own services, and cannot tell which members are really down";
+    let description = format!("it reaches none of the {others} other members ({first}: {reason})");
+    let impact = "it can call only its own services, and cannot tell which members are really down";
     let fix = "run `p2pctl doctor` on another host; if the other nodes are down, start them; if they see each other, repair the \
                network or the firewall of this one";
-    Some(Kind::CutOff.finding(node, what, why, fix.to_owned()))
+    Some(Kind::CutOff.finding(node, description, impact, fix.to_owned()))
 }
 
 /// The finding about a `node` that is alive, while the dials of `coordinator` keep failing with `error`.
@@ -89,13 +90,13 @@ fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
     )
 }
 
-/// What a member that publishes a service does for it.
+/// Whether a member that publishes a service also serves it, and if not, why.
 #[derive(Clone, Copy, PartialEq)]
 enum Provision {
-    /// It serves, or will after its restart.
+    /// The member serves, or will after its restart.
     Serving,
     /// An operator has drained or disabled the service there.
-    CancellationFuture,
+    Withdrawn,
     /// The member has left, and may not be expected back.
     Left,
     /// The member runs, but the service fails its health check.
@@ -108,11 +109,12 @@ fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
     let has_just_changed =
         member.last_change.is_some_and(|at| unix_seconds.saturating_sub(at.seconds) < RESTART_SECONDS);
     match (member.state(), member.service_states.get(service)) {
-        (_, Some(state)) if is_withdrawn(state) => Provision::CancellationFuture,
+        (_, Some(state)) if is_withdrawn(state) => Provision::Withdrawn,
         (MemberState::Left, _) if has_just_changed => Provision::Serving,
         (MemberState::Left, _) if member.absent_at.is_some() => Provision::Lost("has stopped"),
         (MemberState::Left, _) => Provision::Left,
         (MemberState::Down | MemberState::Unspecified, _) => Provision::Lost("is down"),
+        // `service_states` lists only the services that are not serving.
         (MemberState::Alive | MemberState::Suspect, Some(_)) => Provision::Unhealthy,
         (MemberState::Alive | MemberState::Suspect, None) => Provision::Serving,
     }
@@ -142,11 +144,12 @@ fn hosts_by_service(members: &[NodeInfo], unix_seconds: i64) -> BTreeMap<&str, V
     services
 }
 
-fn any_is(hosts: &[Host<'_>], provision: Provision) -> bool {
+fn any_host_is(hosts: &[Host<'_>], provision: Provision) -> bool {
     hosts.iter().any(|host| host.provision == provision)
 }
 
-/// The services that no member serves, unless that is planned. The findings `of_calls` go on to say why their instances fail.
+/// The findings about services that no member serves, unless that is planned. If `of_calls` already says why the instances of a
+/// service fail, only the summary repeats the reasons.
 pub(super) fn without_provider(
     members: &[NodeInfo],
     of_calls: &[Finding],
@@ -154,7 +157,7 @@ pub(super) fn without_provider(
 ) -> Vec<Finding> {
     let services = hosts_by_service(members, unix_seconds);
     let (served, unserved): (Vec<_>, Vec<_>) =
-        services.into_iter().partition(|(_, hosts)| any_is(hosts, Provision::Serving));
+        services.into_iter().partition(|(_, hosts)| any_host_is(hosts, Provision::Serving));
     let served = served.iter().filter_map(|(name, _)| ServiceName::or_pattern(name).ok());
     let served_patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
     let failing = of_calls.iter().filter(|call| Kind::named(&call.check) == Some(Kind::InstanceFailing));
@@ -167,35 +170,35 @@ pub(super) fn without_provider(
             continue;
         }
         let fix = fix_for_no_provider(service, &hosts);
-        let mut found =
+        let mut finding =
             Kind::NoProvider.of_service(service, "it has no provider".to_owned(), "its calls fail", fix);
         let reasons = format!(": {}", first_few(reasons));
-        found.summary += &reasons;
+        finding.summary += &reasons;
         let is_explained = with_failing_instance.contains(service)
             && hosts.iter().all(|host| host.provision == Provision::Unhealthy);
         if !is_explained {
-            found.what += &reasons;
+            finding.what += &reasons;
         }
-        findings.push(found);
+        findings.push(finding);
     }
     findings
 }
 
-/// Why `hosts` do not serve, apart from those for which that is planned. A host that has left counts as
-/// planned if an operator has withdrawn the service at another.
+/// Why `hosts` do not serve, without the hosts for which that is planned. A host's departure is planned if an operator has
+/// withdrawn the service at another host.
 fn unplanned_reasons(hosts: &[Host<'_>]) -> Vec<String> {
-    let is_withdrawn = any_is(hosts, Provision::CancellationFuture);
+    let is_withdrawn = any_host_is(hosts, Provision::Withdrawn);
     let reasons = hosts.iter().filter_map(|Host { node, provision }| match provision {
         Provision::Unhealthy => Some(format!("{node} fails the health check")),
-        Provision::Lost(why) => Some(format!("{node} {why}")),
+        Provision::Lost(reason) => Some(format!("{node} {reason}")),
         Provision::Left if !is_withdrawn => Some(format!("{node} has left")),
-        Provision::Left | Provision::CancellationFuture | Provision::Serving => None,
+        Provision::Left | Provision::Withdrawn | Provision::Serving => None,
     });
     reasons.collect()
 }
 
 fn fix_for_no_provider(service: &str, hosts: &[Host<'_>]) -> String {
-    if any_is(hosts, Provision::Unhealthy) {
+    if any_host_is(hosts, Provision::Unhealthy) {
         return format!(
             "{START_SERVER}; if it is off on purpose, `p2pctl services drain {0}` on its host; if it is retired, \
              `p2pctl services deregister {0}` there",
@@ -217,13 +220,13 @@ pub fn of_listener<'a>(
         return None;
     }
     let hint = nearest(service, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
-    let found = Kind::ListenerWithoutService.finding(
+    let finding = Kind::ListenerWithoutService.finding(
         node,
         format!("its listener {listen} names {service}, which does not exist{hint}"),
         "none of its clients is served",
         "register the service; or correct `listeners` in the policy, or on its host and then `p2pctl config reload`".to_owned(),
     );
-    Some(Finding { service: service.to_owned(), ..found })
+    Some(Finding { service: service.to_owned(), ..finding })
 }
 
 /// The finding that `node` has not opened the policy's listener at `listen` for `target`, because of `problem`.
@@ -249,11 +252,11 @@ pub fn of_refused_connections(node: &str, count: u64) -> Finding {
     )
 }
 
-/// The finding that the names of the listeners of `node` are not in its `/etc/hosts`, and `why`.
-pub fn of_unresolved_names(node: &str, why: &str) -> Finding {
+/// The finding that the names of the listeners of `node` are not in its `/etc/hosts`, for `reason`.
+pub fn of_unresolved_names(node: &str, reason: &str) -> Finding {
     Kind::NodeImpaired.finding(
         node,
-        format!("it cannot keep the names of its listeners in /etc/hosts: {why}"),
+        format!("it cannot keep the names of its listeners in /etc/hosts: {reason}"),
         "clients on its host cannot connect by name",
         "on its host, fix that cause (names.md); without systemd, use the addresses that `p2pctl listeners list` shows"
             .to_owned(),
@@ -270,19 +273,19 @@ pub fn of_dropped_data(
     table_problem: Option<&str>,
 ) -> Finding {
     let fix = match table_problem {
-        Some(why) => format!(
-            "its host needs p2p-host.socket and the package nftables (names.md), but {why}; or, in the node's own \
+        Some(reason) => format!(
+            "its host needs p2p-host.socket and the package nftables (names.md), but {reason}; or, in the node's own \
              file, give that listener a `workload`"
         ),
         None => "the nftables table that identifies such clients is loaded; if losses go on, stop what flushes the rules on its \
                  host, or look for SYN floods in the kernel's log"
             .to_owned(),
     };
-    let found = Kind::ListenerDropsData.finding(
+    let finding = Kind::ListenerDropsData.finding(
         node,
         format!("its listener {listen} for {service} has dropped the data of clients that wrote and closed at once ({count} so far)"),
         "a closed socket has no Unix user that the policy could admit, and its client sees no error",
         fix,
     );
-    Finding { service: service.to_owned(), ..found }
+    Finding { service: service.to_owned(), ..finding }
 }

@@ -1,9 +1,9 @@
-//! What is wrong with the cluster. Nodes make this one list; commands, the web page and alerts only show it.
+//! What is wrong with the cluster. Nodes make this one list of findings; commands, the web page and alerts only display it.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | the kinds, their severity, and the list |
-//! | `calls` | what the statistics of calls show |
+//! | `calls` | findings from the statistics of calls |
 //! | `denials` | callers whom the rules deny, and listeners that admit nobody |
 //! | `drains` | instances that somebody has forgotten to enable |
 //! | `members` | members that are down or absent, and services and listeners without a provider |
@@ -30,11 +30,11 @@ use p2p_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The longest list of findings. The most urgent ones are kept.
+/// The maximum length of the list of findings. The least urgent findings are dropped.
 pub const FINDINGS_MAX: usize = 256;
 /// The limit of findings that one node reports about itself.
 const REPORTED_MAX: usize = 16;
-/// The maximum length of a text in them, in bytes.
+/// The maximum length of a text in a finding that a node reports, in bytes.
 const TEXT_MAX: usize = 600;
 const CRITICAL: &str = "critical";
 
@@ -143,8 +143,9 @@ impl Kind {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
-    /// A finding of this kind about a node. In the summary, `subject` replaces the "it" with which `what` may begin.
-    pub fn finding(self, subject: &str, what: String, why: &str, fix: String) -> Finding {
+    /// A finding of this kind about a node. `what` describes the problem. In the summary, `subject` replaces the "it" with which
+    /// `what` may begin.
+    pub fn finding(self, subject: &str, what: String, impact: &str, fix: String) -> Finding {
         let summary = match what.strip_prefix("it ") {
             Some(predicate) => format!("{subject} {predicate}"),
             None => format!("{subject}: {what}"),
@@ -156,12 +157,12 @@ impl Kind {
             service: String::new(),
             summary,
             what,
-            why: why.to_owned(),
+            why: impact.to_owned(),
             fix,
         }
     }
 
-    /// Whether a node is believed if it reports this kind about itself.
+    /// Whether a node is trusted when it reports this kind of finding about itself.
     fn is_self_reported(self) -> bool {
         matches!(
             self,
@@ -175,8 +176,8 @@ impl Kind {
     }
 
     /// A finding of this kind whose subject is a service.
-    fn of_service(self, service: &str, what: String, why: &str, fix: String) -> Finding {
-        Finding { service: service.to_owned(), ..self.finding(service, what, why, fix) }
+    fn of_service(self, service: &str, what: String, impact: &str, fix: String) -> Finding {
+        Finding { service: service.to_owned(), ..self.finding(service, what, impact, fix) }
     }
 }
 
@@ -201,43 +202,49 @@ fn sanitized(node: &str, finding: &Finding) -> Option<Finding> {
     if finding.subject != node || !kind.is_self_reported() {
         return None;
     }
-    let cut = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].replace(char::is_control, " ");
+    let truncate = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].replace(char::is_control, " ");
     let service = ServiceName::or_pattern(&finding.service).map(|name| name.to_string()).unwrap_or_default();
-    Some(Finding { service, ..kind.finding(node, cut(&finding.what), &cut(&finding.why), cut(&finding.fix)) })
+    Some(Finding {
+        service,
+        ..kind.finding(node, truncate(&finding.what), &truncate(&finding.why), truncate(&finding.fix))
+    })
 }
 
-/// Lets the finding that a service fails absorb those that say the same of its calls and instances, and name the first few.
+/// Merges the findings about a service's calls and instances into the finding that the service fails, which then mentions the
+/// first few.
 fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
+    // By service, and the most urgent first, so that a cause directly precedes the findings that it absorbs.
     findings.sort_by_cached_key(|finding| (finding.service.clone(), Kind::named(&finding.check)));
-    let mut kept: Vec<Finding> = Vec::new();
+    let mut merged: Vec<Finding> = Vec::new();
     for finding in findings {
-        match kept.last_mut() {
+        match merged.last_mut() {
             Some(cause) if absorbs(cause, &finding) => mention(cause, &finding),
-            Some(_) | None => kept.push(finding),
+            Some(_) | None => merged.push(finding),
         }
     }
-    kept
+    merged
 }
 
-/// A critical finding absorbs the less urgent ones of its service, except those about slowness and hangs.
+/// A critical finding absorbs the less urgent findings of its service, except findings about slowness and hangs.
 fn absorbs(cause: &Finding, other: &Finding) -> bool {
-    let stands_alone = matches!(Kind::named(&other.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
-    cause.service == other.service && cause.severity == CRITICAL && !stands_alone
+    let is_separate_problem =
+        matches!(Kind::named(&other.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
+    cause.service == other.service && cause.severity == CRITICAL && !is_separate_problem
 }
 
-/// Appends the text of an `absorbed` warning to that of its `cause`, while there is room.
+/// Appends the text of an `absorbed` warning to the text of its `cause`, up to [`TEXT_MAX`].
 fn mention(cause: &mut Finding, absorbed: &Finding) {
     if absorbed.severity == CRITICAL || cause.what.len() + absorbed.what.len() >= TEXT_MAX {
         return;
     }
     // A sole instance has the same figures as its service.
-    let news = match figures(&cause.what) {
+    let addition = match figures(&cause.what) {
         Some(figures) => absorbed.what.replace(figures, ""),
         None => absorbed.what.clone(),
     };
-    cause.what = format!("{}; {news}", cause.what);
+    cause.what = format!("{}; {addition}", cause.what);
     if Kind::named(&cause.check) == Some(Kind::ServiceFailing) {
-        cause.summary = format!("{}; {news}", cause.summary);
+        cause.summary = format!("{}; {addition}", cause.summary);
     }
 }
 
@@ -248,8 +255,8 @@ fn figures(what: &str) -> Option<&str> {
     Some(&clause[colon..])
 }
 
-/// The list, the most urgent first. `rows` are the cluster's judged statistics, `admitted` the services to which the access rules
-/// in force have admitted a call, and `reported` is what [`reported_by`] returned for each node.
+/// The list of findings, the most urgent first. `rows` are the cluster's statistics with their verdicts, `admitted` the services
+/// to which the current access rules have admitted a call, and `reported` is what [`reported_by`] returned for each node.
 pub fn of_cluster(
     members: &[NodeInfo],
     rows: &[StatsRow],
@@ -266,8 +273,8 @@ pub fn of_cluster(
     completed(findings, members, reported, unix_seconds)
 }
 
-/// The list of `node` if it is cut off; `silent` has the members that did not respond, with the reasons. The list has nothing
-/// about services, which the other members may still reach.
+/// The list of findings if `node` is cut off; `silent` has the members that did not respond, with the reasons. The list has
+/// nothing about services, which the other members may still reach.
 pub fn of_cut_off_node(
     node: &str,
     members: &[NodeInfo],
@@ -282,9 +289,9 @@ pub fn of_cut_off_node(
     if !others.clone().any(|member| member.state() == MemberState::Down) {
         return None;
     }
-    let silent: Vec<_> = silent.iter().map(|(member, why)| (member.as_str(), why.as_str())).collect();
-    let found = cut_off(node, others.count(), &silent)?;
-    Some(completed(vec![found], members, reported.to_vec(), unix_seconds))
+    let silent: Vec<_> = silent.iter().map(|(member, reason)| (member.as_str(), reason.as_str())).collect();
+    let finding = cut_off(node, others.count(), &silent)?;
+    Some(completed(vec![finding], members, reported.to_vec(), unix_seconds))
 }
 
 /// Adds the findings about nodes, and puts the most urgent first.

@@ -78,8 +78,8 @@ proptest! {
         status in select(&["INTERNAL", "UNIMPLEMENTED", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"][..]),
     ) {
         let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[["Get", "w1", "web", status]]), (20, &[SERVED])];
-        let found = kinds(&[], &rows(&phases[..2]), 0);
-        prop_assert!(found == ["service_failing"], "{found:?}");
+        let reported = kinds(&[], &rows(&phases[..2]), 0);
+        prop_assert!(reported == ["service_failing"], "{reported:?}");
         let what = of_cluster(&[], &rows(&phases[..2]), &BTreeSet::new(), Policy::empty(), Vec::new(), 0).remove(0).what;
         prop_assert!(what.contains("the instance w1 is"), "{what}");
         let facts: Vec<_> = what.split([':', ';']).collect();
@@ -129,16 +129,16 @@ fn a_service_lacks_a_provider_unless_that_is_planned() {
     let down = host(MemberState::Down, None);
     let standby = host(MemberState::Alive, Some("not_serving"));
     let serving = host(MemberState::Alive, None);
-    let found =
+    let findings_of =
         |members: &[&NodeInfo], now| kinds(&Vec::from_iter(members.iter().copied().cloned()), &[], now);
-    assert_eq!(found(&[&left], 19), NONE);
-    assert_eq!(found(&[&left], 20), ["no_provider"]);
-    assert_eq!(found(&[&standby], 0), ["no_provider"]);
-    assert_eq!(found(&[&down], 0), ["no_provider", "node_down"]);
-    assert_eq!(found(&[&left, &standby, &serving], 99), NONE);
-    assert_eq!(found(&[&left, &host(MemberState::Alive, Some("draining"))], 99), NONE);
-    assert_eq!(found(&[&left, &NodeInfo { services: vec!["shop.*".to_owned()], ..serving }], 99), NONE);
-    assert_eq!(found(&[&NodeInfo { evicted: true, ..down }], 99), NONE);
+    assert_eq!(findings_of(&[&left], 19), NONE);
+    assert_eq!(findings_of(&[&left], 20), ["no_provider"]);
+    assert_eq!(findings_of(&[&standby], 0), ["no_provider"]);
+    assert_eq!(findings_of(&[&down], 0), ["no_provider", "node_down"]);
+    assert_eq!(findings_of(&[&left, &standby, &serving], 99), NONE);
+    assert_eq!(findings_of(&[&left, &host(MemberState::Alive, Some("draining"))], 99), NONE);
+    assert_eq!(findings_of(&[&left, &NodeInfo { services: vec!["shop.*".to_owned()], ..serving }], 99), NONE);
+    assert_eq!(findings_of(&[&NodeInfo { evicted: true, ..down }], 99), NONE);
 }
 
 #[test]
@@ -160,9 +160,9 @@ fn a_member_reports_only_a_few_warnings_about_itself() {
         ..kind.finding(subject, "€".repeat(999), "", String::new())
     };
     assert_eq!(reported_by("w1", &[claim(Kind::Policy, "w2"), claim(Kind::NoProvider, "w1")]), []);
-    let kept = reported_by("w1", &vec![claim(Kind::Policy, "w1"); 99]);
-    assert_eq!((kept.len(), kept[0].what.len()), (REPORTED_MAX, TEXT_MAX));
-    assert_eq!([&kept[0].service, &kept[0].severity], ["", "warning"]);
+    let accepted = reported_by("w1", &vec![claim(Kind::Policy, "w1"); 99]);
+    assert_eq!((accepted.len(), accepted[0].what.len()), (REPORTED_MAX, TEXT_MAX));
+    assert_eq!([&accepted[0].service, &accepted[0].severity], ["", "warning"]);
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn calls_that_fail_because_of_a_drain_name_it() {
 #[test]
 fn a_node_is_cut_off_if_none_of_several_members_responds() {
     use MemberState::{Alive, Down, Left};
-    let found = |others: &[MemberState], silent: usize| {
+    let findings_of = |others: &[MemberState], silent: usize| {
         let named = |(number, state): (usize, &MemberState)| NodeInfo {
             node_id: format!("n{number}"),
             ..host(*state, None)
@@ -249,21 +249,21 @@ fn a_node_is_cut_off_if_none_of_several_members_responds() {
                 .map(|finding| finding.check),
         )
     };
-    assert_eq!(found(&[Down, Down, Left], 2), ["cut_off", "node_down", "node_down"]);
-    assert_eq!(found(&[Down, Alive], 2), ["cut_off", "node_down"]);
-    assert_eq!(found(&[Down, Down, Alive], 2), NONE);
-    assert_eq!(found(&[Alive, Alive], 2), NONE);
-    assert_eq!(found(&[Down, Left], 1), NONE);
+    assert_eq!(findings_of(&[Down, Down, Left], 2), ["cut_off", "node_down", "node_down"]);
+    assert_eq!(findings_of(&[Down, Alive], 2), ["cut_off", "node_down"]);
+    assert_eq!(findings_of(&[Down, Down, Alive], 2), NONE);
+    assert_eq!(findings_of(&[Alive, Alive], 2), NONE);
+    assert_eq!(findings_of(&[Down, Left], 1), NONE);
 }
 
 #[test]
 fn a_failing_service_names_its_sole_instance_without_repeating_the_figures() {
     let rows = rows(&[(5, &[["Get", "w1", "web", "INTERNAL"]])]);
-    let found = of_cluster(&[], &rows, &BTreeSet::new(), Policy::empty(), Vec::new(), 0);
+    let reported = of_cluster(&[], &rows, &BTreeSet::new(), Policy::empty(), Vec::new(), 0);
     let predicate = "is failing: 100% of 5 calls failed, most with INTERNAL; the instance w1 is failing";
-    assert_eq!(found.len(), 1);
-    assert_eq!(found[0].what, format!("it {predicate}"));
-    assert_eq!(found[0].summary, format!("{SERVICE} {predicate}"));
+    assert_eq!(reported.len(), 1);
+    assert_eq!(reported[0].what, format!("it {predicate}"));
+    assert_eq!(reported[0].summary, format!("{SERVICE} {predicate}"));
 }
 
 #[test]
@@ -280,12 +280,12 @@ fn denied_callers_are_a_finding_only_for_a_provided_service_that_nobody_uses() {
 #[test]
 fn a_missing_provider_leaves_a_failed_check_to_the_finding_about_its_instance() {
     let members = [host(MemberState::Alive, Some("not_serving"))];
-    let alone = members::without_provider(&members, &[], 0).remove(0);
-    assert_eq!(alone.what, "it has no provider: w1 fails the health check");
+    let unexplained = members::without_provider(&members, &[], 0).remove(0);
+    assert_eq!(unexplained.what, "it has no provider: w1 fails the health check");
     let failing = Kind::InstanceFailing.of_service(SERVICE, String::new(), "", String::new());
     let explained = members::without_provider(&members, &[failing], 0).remove(0);
     assert_eq!(explained.what, "it has no provider");
-    assert_eq!(explained.summary, alone.summary);
+    assert_eq!(explained.summary, unexplained.summary);
 }
 
 #[test]
@@ -305,13 +305,13 @@ fn a_defined_workload_is_a_finding_while_none_of_its_calls_is_admitted() {
         denied: 3,
         ..StatsRow::default()
     };
-    let found = |caller: StatsRow| {
+    let findings_of = |caller: StatsRow| {
         let rows = [instance("w1", "serving", false), caller];
         denials::of_services(&rows, &[SERVICE.to_owned()].into(), &policy)
     };
-    assert!(found(denied.clone())[0].fix.ends_with("`p2pctl policy allow shop.Stock --workload shop`"));
+    assert!(findings_of(denied.clone())[0].fix.ends_with("`p2pctl policy allow shop.Stock --workload shop`"));
     let limited = [("RESOURCE_EXHAUSTED".to_owned(), 6)].into();
-    assert_eq!(found(StatsRow { calls: 9, errors: limited, ..denied.clone() }).len(), 1);
+    assert_eq!(findings_of(StatsRow { calls: 9, errors: limited, ..denied.clone() }).len(), 1);
     let partly_by_the_server = [("PERMISSION_DENIED".to_owned(), 6)].into();
     for quiet in [
         StatsRow { calls: 6, errors: partly_by_the_server, ..denied.clone() },
@@ -321,7 +321,7 @@ fn a_defined_workload_is_a_finding_while_none_of_its_calls_is_admitted() {
         StatsRow { name: "workload:undefined".to_owned(), ..denied.clone() },
         StatsRow { name: "shop".to_owned(), ..denied.clone() },
     ] {
-        assert_eq!(found(quiet), []);
+        assert_eq!(findings_of(quiet), []);
     }
 }
 
@@ -339,8 +339,8 @@ fn a_refusing_listener_is_left_out_if_its_service_has_no_provider() {
     let kinds = |state| {
         let listener = of_refusing_listener("w2", ([127, 0, 0, 1], 1).into(), Some(SERVICE), "no");
         let members = [host(MemberState::Alive, state)];
-        let found = of_cluster(&members, &[], &BTreeSet::new(), Policy::empty(), vec![listener], 0);
-        Vec::from_iter(found.into_iter().map(|finding| finding.check))
+        let reported = of_cluster(&members, &[], &BTreeSet::new(), Policy::empty(), vec![listener], 0);
+        Vec::from_iter(reported.into_iter().map(|finding| finding.check))
     };
     assert_eq!(kinds(None), ["listener_refuses"]);
     assert_eq!(kinds(Some("not_serving")), ["no_provider"]);

@@ -21,14 +21,15 @@ use std::{
 };
 
 /// Permission bits of everybody but the owner.
-const OTHERS: u32 = 0o077;
+const OTHERS_ANY: u32 = 0o077;
 /// Write permission bits of everybody but the owner.
 const OTHERS_WRITE: u32 = 0o022;
 /// Minimum free disk space, in bytes: revocations alone may take as much.
 const FREE_MIN: u64 = 64 * 1024 * 1024;
 /// How long a coordinator's own CA must still be valid. It is reissued when four months are left.
 const OWN_CA_LEFT_MIN: Duration = Duration::from_secs(30 * 86_400);
-/// The file that tests whether the directory is writable. Its name begins with a dot, like those of the node's temporary files.
+/// The file that tests whether the directory is writable. Its name begins with a dot, like the names of the node's temporary
+/// files.
 const PROBE: &str = ".examined.tmp";
 
 /// All checks of what is on disk. Blocks.
@@ -36,16 +37,16 @@ pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Findi
     let is_coordinator = role == Role::Coordinator;
     let ca_key = absolute(&config.ssl_ca_key_file);
     let mut findings = Vec::new();
-    findings.extend(secret(&absolute(&config.ssl_key_file)));
+    findings.extend(exposed_secret(&absolute(&config.ssl_key_file)));
     if is_coordinator {
-        findings.extend(secret(&ca_key));
+        findings.extend(exposed_secret(&ca_key));
     }
     if let Some(token) = &config.join_token_file {
-        findings.extend(secret(&absolute(token)));
+        findings.extend(exposed_secret(&absolute(token)));
     }
-    // A node without a file is part of another program.
+    // A node without a configuration file is part of another program.
     if let Some(file) = file {
-        findings.extend(configuration(file));
+        findings.extend(writable_configuration(file));
         findings.extend(super::hidden_package().or_else(super::package::old_unit));
     }
     findings.extend(state_directory(&absolute(&config.state_directory)));
@@ -53,7 +54,7 @@ pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Findi
         let ca_cert = absolute(&config.ssl_ca_cert_file);
         findings.extend(ca_backup(&ca_cert, &ca_key));
         findings.extend(lost_ca_key(&ca_cert, &ca_key));
-        findings.extend(own_ca(&config.ssl_ca_key_file, UnixTime::now()));
+        findings.extend(late_own_ca(&config.ssl_ca_key_file, UnixTime::now()));
     }
     findings
 }
@@ -64,13 +65,13 @@ fn absolute(path: &Path) -> PathBuf {
 }
 
 /// The mode of `path`, if any of `bits` is set in it; `None` also if there is no such file.
-fn open_bits(path: &Path, bits: u32) -> Option<u32> {
+fn mode_if_any_set(path: &Path, bits: u32) -> Option<u32> {
     let mode = fs::metadata(path).ok()?.permissions().mode() & 0o7777;
     (mode & bits != 0).then_some(mode)
 }
 
 /// `path` as an argument of a shell command.
-pub(super) fn argument(path: &Path) -> String {
+pub(super) fn shell_argument(path: &Path) -> String {
     p2p_types::advice::quoted(&path.to_string_lossy())
 }
 
@@ -78,7 +79,7 @@ pub(super) fn argument(path: &Path) -> String {
 fn chmod(mode: &str, path: &Path) -> String {
     let is_read_only =
         rustix::fs::statvfs(path).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY));
-    // The unit's hardening makes files read-only for the node alone.
+    // The unit's hardening makes files read-only only for the node.
     if is_read_only && !p2p_config::hardening::under_systemd() {
         return format!(
             "it is mounted read-only; at its source, make the node's user its owner, and set the mode {mode}"
@@ -89,14 +90,14 @@ fn chmod(mode: &str, path: &Path) -> String {
     let chown = if is_own || mode == "go-w" {
         String::new()
     } else {
-        format!("chown {} {} && ", geteuid().as_raw(), argument(path))
+        format!("chown {} {} && ", geteuid().as_raw(), shell_argument(path))
     };
-    format!("on its host, `{chown}chmod {mode} {}`", argument(path))
+    format!("on its host, `{chown}chmod {mode} {}`", shell_argument(path))
 }
 
 /// The finding if other users have any access to the secret at `path`.
-fn secret(path: &Path) -> Option<Finding> {
-    let mode = open_bits(path, OTHERS)?;
+fn exposed_secret(path: &Path) -> Option<Finding> {
+    let mode = mode_if_any_set(path, OTHERS_ANY)?;
     Some(finding(
         "file_permissions",
         format!("other users of its host may read {} (mode {mode:04o})", path.display()),
@@ -106,8 +107,8 @@ fn secret(path: &Path) -> Option<Finding> {
 }
 
 /// The finding if other users may change the configuration file at `path`.
-fn configuration(path: &Path) -> Option<Finding> {
-    let mode = open_bits(path, OTHERS_WRITE)?;
+fn writable_configuration(path: &Path) -> Option<Finding> {
+    let mode = mode_if_any_set(path, OTHERS_WRITE)?;
     Some(finding(
         "file_permissions",
         format!("other users of its host may change {} (mode {mode:04o})", path.display()),
@@ -126,14 +127,14 @@ pub(super) fn ignored_rules(warning: &str) -> Finding {
     )
 }
 
-/// Checks that the state directory is private and writable, has room, and holds no damaged files.
+/// Checks that the state directory is private and writable, has free space, and contains no damaged files.
 fn state_directory(path: &Path) -> Vec<Finding> {
-    let shown = path.display();
+    let directory = path.display();
     let mut findings = Vec::new();
-    if let Some(mode) = open_bits(path, OTHERS) {
+    if let Some(mode) = mode_if_any_set(path, OTHERS_ANY) {
         findings.push(finding(
             "file_permissions",
-            format!("other users of its host have access to {shown} (mode {mode:04o})"),
+            format!("other users of its host have access to {directory} (mode {mode:04o})"),
             "it contains the keys that sign access tokens, and the revocations",
             chmod("700", path),
         ));
@@ -141,25 +142,25 @@ fn state_directory(path: &Path) -> Vec<Finding> {
     if let Err(error) = probe(path) {
         findings.push(finding(
             "state_directory",
-            format!("nothing can be written to {shown}: {error}"),
+            format!("nothing can be written to {directory}: {error}"),
             "revocations, registrations and joins are refused, and changes are lost when it restarts",
-            format!("on its host, `df -h {shown}` and `ls -ld {shown}`: free some space, or make the node's user its owner"),
+            format!("on its host, `df -h {directory}` and `ls -ld {directory}`: free some space, or make the node's user its owner"),
         ));
-    } else if let Some(free) = free(path).filter(|free| *free < FREE_MIN) {
+    } else if let Some(free) = free_bytes(path).filter(|free| *free < FREE_MIN) {
         findings.push(finding(
             "state_directory",
-            format!("the disk of {shown} has {} MiB left", free / (1024 * 1024)),
+            format!("the disk of {directory} has {} MiB left", free / (1024 * 1024)),
             "once it is full, revocations, registrations and joins are refused",
-            format!("on its host, `df -h {shown}`: free some space, or move state_directory"),
+            format!("on its host, `df -h {directory}`: free some space, or move state_directory"),
         ));
     }
-    let damaged = set_aside(path);
+    let damaged = damaged_files(path);
     if !damaged.is_empty() {
         findings.push(finding(
             "state_directory",
-            format!("damaged state was moved aside in {shown}: {}", p2p_types::advice::first_few(&damaged)),
+            format!("damaged state was moved aside in {directory}: {}", p2p_types::advice::first_few(&damaged)),
             "its contents are lost, unless other nodes have restored them; a disk that damages one file may damage more",
-            format!("check the host's disk, then `rm {}/*.corrupt-*` there", argument(path)),
+            format!("check the host's disk, then `rm {}/*.corrupt-*` there", shell_argument(path)),
         ));
     }
     findings
@@ -173,14 +174,14 @@ fn probe(directory: &Path) -> io::Result<()> {
     owner::remove_file(&path).and(written)
 }
 
-/// Disk space available to this user, in bytes; `None` if the system does not tell.
-fn free(path: &Path) -> Option<u64> {
+/// Disk space available to this user, in bytes; `None` if the system does not report it.
+fn free_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     disk.f_bavail.checked_mul(disk.f_frsize)
 }
 
 /// The names of damaged files, sorted.
-fn set_aside(directory: &Path) -> Vec<String> {
+fn damaged_files(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     let mut damaged: Vec<String> = names.filter(|name| name.contains(".corrupt-")).collect();
@@ -210,8 +211,8 @@ fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
     ))
 }
 
-/// The finding if the CA's key is missing. A coordinator need not have a CA; the files that belong beside the key show that it
-/// had one.
+/// The finding if the CA's key is missing. A coordinator need not have a CA, but the files that belong beside the key prove that
+/// it had a CA.
 fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
     if key.try_exists().unwrap_or(true) {
         return None;
@@ -219,7 +220,8 @@ fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
     let fix = if issuer_cert_path(key).exists() {
         "put the file back, or let this host leave and join again as a coordinator".to_owned()
     } else {
-        // `last` reads the missing key, and fails, only if a backup has left its marker. Without one, nothing shows a lost CA.
+        // `last` reads the missing key, and fails, only if a backup has left its marker. Without the marker, nothing indicates a
+        // lost CA.
         if backup::last(key).is_ok() {
             return None;
         }
@@ -233,8 +235,8 @@ fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
     ))
 }
 
-/// A coordinator's own CA that was not reissued in time.
-fn own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
+/// The finding if a coordinator's own CA was not reissued in time.
+fn late_own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
     let end = issuer_not_after(key)?;
     // A short-lived CA is always in its last month. It is late once a tenth of the time for its renewal has passed.
     let renewal_period = left(end, issuer_renewal_time(key)?);
@@ -255,9 +257,9 @@ fn own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
 fn ca_options(cert: &Path, key: &Path) -> String {
     let usual_names = key.ends_with("ca_key.pem") && cert == key.with_file_name("ca_cert.pem");
     if usual_names && let Some(directory) = key.parent() {
-        return format!("--ca-dir {}", argument(directory));
+        return format!("--ca-dir {}", shell_argument(directory));
     }
-    format!("--ca-cert-file {} --ca-key-file {}", argument(cert), argument(key))
+    format!("--ca-cert-file {} --ca-key-file {}", shell_argument(cert), shell_argument(key))
 }
 
 #[cfg(test)]
@@ -284,18 +286,18 @@ mod tests {
         {
             write(&path, mode);
             assert_eq!(
-                (secret(&path).is_some(), configuration(&path).is_some()),
+                (exposed_secret(&path).is_some(), writable_configuration(&path).is_some()),
                 (read, changed),
                 "{mode:o}"
             );
         }
-        let found = secret(&path).expect("open to all");
-        assert!(found.what.ends_with("(mode 0666)") && found.fix.contains("`chmod 600 /"), "{found:?}");
-        assert!(secret(&directory.path().join("none")).is_none());
+        let finding = exposed_secret(&path).expect("open to all");
+        assert!(finding.what.ends_with("(mode 0666)") && finding.fix.contains("`chmod 600 /"), "{finding:?}");
+        assert!(exposed_secret(&directory.path().join("none")).is_none());
     }
 
     #[test]
-    fn state_that_cannot_be_kept_or_was_damaged_is_found() {
+    fn state_that_cannot_be_written_or_was_damaged_is_found() {
         let directory = tempfile::tempdir().expect("a directory");
         let state = directory.path().join("state");
         fs::create_dir(&state).expect("made");
@@ -305,12 +307,12 @@ mod tests {
 
         write(&state.join("gossip_state.json.corrupt-5"), 0o600);
         fs::set_permissions(&state, Permissions::from_mode(0o755)).expect("ours");
-        let found = state_directory(&state);
+        let findings = state_directory(&state);
         assert_eq!(
-            found.iter().map(|finding| finding.check.as_str()).collect::<Vec<_>>(),
+            findings.iter().map(|finding| finding.check.as_str()).collect::<Vec<_>>(),
             ["file_permissions", "state_directory"]
         );
-        assert!(found[1].what.ends_with("gossip_state.json.corrupt-5"), "{}", found[1].what);
+        assert!(findings[1].what.ends_with("gossip_state.json.corrupt-5"), "{}", findings[1].what);
         let gone = state_directory(&directory.path().join("none"));
         assert!(gone.len() == 1 && gone[0].what.starts_with("nothing can be written"), "{gone:?}");
     }
@@ -319,14 +321,14 @@ mod tests {
     fn a_coordinators_own_ca_is_found_in_its_last_month() {
         let directory = tempfile::tempdir().expect("a directory");
         let (key, now) = (directory.path().join("ca_key.pem"), UnixTime::now());
-        assert!(own_ca(&key, now).is_none(), "the holder of the root's key has none");
+        assert!(late_own_ca(&key, now).is_none(), "the holder of the root's key has none");
         let long = [(100, 0, false), (100, 69, false), (100, 71, true), (100, 101, true)];
-        for (life, day, found) in long.into_iter().chain([(9, 0, false), (9, 6, false), (9, 7, true)]) {
+        for (life, day, is_reported) in long.into_iter().chain([(9, 0, false), (9, 6, false), (9, 7, true)]) {
             let validity = Validity::days(now, life).expect("valid");
             let ca = Ca::generate(&"shop".parse().expect("a cluster id"), validity).expect("a CA");
             fs::write(issuer_cert_path(&key), ca.cert_pem()).expect("written");
             let then = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + day * 86_400));
-            assert_eq!(own_ca(&key, then).is_some(), found, "after {day} days");
+            assert_eq!(late_own_ca(&key, then).is_some(), is_reported, "after {day} days");
         }
     }
 
@@ -362,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_tells_how_much_is_left() {
-        assert!(free(Path::new("/")).is_some());
+    fn the_free_space_of_a_disk_is_known() {
+        assert!(free_bytes(Path::new("/")).is_some());
     }
 }

@@ -10,8 +10,8 @@ use p2p_proxy::{
 use p2p_types::{NodeId, ServiceName, unix::unix_now};
 use std::sync::Arc;
 
-/// The members, with their services as routing sees them. An unresponsive service counts as serving, since it gets calls as a
-/// last resort. A member that has left keeps only the services that miss it.
+/// The members, with their services as routing sees them. An unresponsive service is listed as serving, since it gets calls as a
+/// last resort. A member that has left is listed only with the services that miss it.
 pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
     gossip.expected_members().with(|expected, view| {
         let mut members = cluster::listed(gossip, expected, view, |_| true);
@@ -20,7 +20,8 @@ pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
             if member.state() == MemberState::Left {
                 member.services.retain(|service| expected.misses(&node, service));
             }
-            let records = view.members.get(&node).into_iter().flat_map(|known| &known.records.services);
+            let records =
+                view.members.get(&node).into_iter().flat_map(|published| &published.records.services);
             for (name, _) in records.filter(|(_, record)| record.unresponsive) {
                 member.service_states.remove(name.as_str());
             }
@@ -31,10 +32,10 @@ pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
 
 /// What is wrong with an instance.
 #[derive(Default)]
-pub(crate) struct Problem {
+pub(crate) struct InstanceProblem {
     /// [`FAILING`], [`EJECTED`] or [`OVERLOADED`].
     pub kind: &'static str,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The checks of instances.
@@ -66,8 +67,8 @@ impl InstanceChecks {
         self.upstream_of(service, provider).filter(|upstream| upstream.state() == ServiceState::Serving)
     }
 
-    /// For how long `provider` has been drained, disabled or failing, if it is at this node. Of the services of a pattern, only
-    /// the pattern itself says so, since only that can be enabled.
+    /// For how long `provider` has been drained, disabled or failing, if it is at this node. A service that is registered through
+    /// a pattern has no such time, since only the pattern itself can be enabled.
     pub(crate) fn state_seconds(&self, service: &ServiceInfo, provider: &ServiceProvider) -> Option<u64> {
         let upstream = self.upstream_of(service, provider)?;
         if upstream.name != service.name {
@@ -77,23 +78,27 @@ impl InstanceChecks {
         Some(u64::try_from(seconds).unwrap_or_default())
     }
 
-    /// What this node finds wrong with an instance, apart from the results of calls. The first problem that applies counts.
-    pub(crate) fn problem(&self, service: &ServiceInfo, provider: &ServiceProvider) -> Option<Problem> {
+    /// What this node finds wrong with an instance, apart from the results of calls. The first problem that applies is returned.
+    pub(crate) fn problem(
+        &self,
+        service: &ServiceInfo,
+        provider: &ServiceProvider,
+    ) -> Option<InstanceProblem> {
         let own = self.own_upstream(service, provider);
         if let Some(upstream) = own {
             if self.is_not_needed_yet(service, upstream) {
                 return None;
             }
-            if let Some(why) = why_failing(upstream) {
-                return Some(Problem { kind: FAILING, why });
+            if let Some(reason) = failure_reason(upstream) {
+                return Some(InstanceProblem { kind: FAILING, reason });
             }
         }
-        // This node ejects another as a whole, which proves nothing against each of its instances.
+        // This node ejects another node as a whole, which proves nothing against any single instance there.
         if !provider.ejection.is_empty() && (own.is_some() || is_sole_instance(service, provider)) {
-            return Some(Problem { kind: EJECTED, why: provider.ejection.clone() });
+            return Some(InstanceProblem { kind: EJECTED, reason: provider.ejection.clone() });
         }
-        let why = self.why_overloaded(service, provider, own)?;
-        Some(Problem { kind: OVERLOADED, why })
+        let reason = self.overload_reason(service, provider, own)?;
+        Some(InstanceProblem { kind: OVERLOADED, reason })
     }
 
     /// An upstream that is on standby or starting is no problem while its service has a provider.
@@ -107,7 +112,7 @@ impl InstanceChecks {
 
     /// An instance is overloaded if its upstream at this node, `own`, does not respond or sheds calls, or if calls wait too long
     /// for it.
-    fn why_overloaded(
+    fn overload_reason(
         &self,
         service: &ServiceInfo,
         provider: &ServiceProvider,
@@ -121,15 +126,15 @@ impl InstanceChecks {
                 return Some(format!("it is at its limit of {} concurrent calls", upstream.max_concurrent));
             }
         }
-        if self.has_lasting_line(service, provider) {
+        if self.has_lasting_queue(service, provider) {
             let here = &self.local.id;
             return Some(format!("for over a minute, calls have been waiting at {here} for its free places"));
         }
         None
     }
 
-    /// Whether `upstream` sheds calls for its `max_concurrent`. If they wait instead, every place may be taken by design, and their
-    /// entry nodes say when that has lasted too long.
+    /// Whether `upstream` sheds calls at its `max_concurrent`. If calls wait instead, every slot may be taken by design, and
+    /// their entry nodes report when the wait has lasted too long.
     fn sheds_calls(&self, service: &ServiceInfo, upstream: &UpstreamInfo) -> bool {
         if upstream.max_concurrent == 0 || upstream.in_flight < upstream.max_concurrent {
             return false;
@@ -137,8 +142,8 @@ impl InstanceChecks {
         !ServiceName::or_pattern(&service.name).is_ok_and(|name| self.router.lets_calls_wait(&name))
     }
 
-    /// Whether calls that have entered here have waited too long for a free place at `provider`.
-    fn has_lasting_line(&self, service: &ServiceInfo, provider: &ServiceProvider) -> bool {
+    /// Whether calls that have entered here have waited too long for a free slot at `provider`.
+    fn has_lasting_queue(&self, service: &ServiceInfo, provider: &ServiceProvider) -> bool {
         let Ok(name) = ServiceName::or_pattern(&service.name) else { return false };
         let Ok(node) = provider.node_id.parse::<NodeId>() else { return false };
         provider.state() == ServiceState::Serving && self.router.is_overloaded(&name, &node)
@@ -151,7 +156,7 @@ fn is_sole_instance(service: &ServiceInfo, provider: &ServiceProvider) -> bool {
 }
 
 /// An upstream is failing if it is unhealthy or hangs.
-fn why_failing(upstream: &UpstreamInfo) -> Option<String> {
+fn failure_reason(upstream: &UpstreamInfo) -> Option<String> {
     if !upstream.healthy {
         if upstream.advice.is_empty() {
             return Some(upstream.problem.clone());

@@ -3,7 +3,7 @@
 //! | file | what it checks |
 //! |---|---|
 //! | `files` | file permissions, the state directory, the backup and expiry of the CA |
-//! | `legs` | which members answer this node |
+//! | `legs` | which members respond to this node |
 //! | `package` | files that take precedence over the package; an outdated unit |
 //! | `root` | a lost holder of the root's key, and a stalled rotation |
 //! | `seeds` | `coordinator_addresses` that lead to no coordinator |
@@ -58,12 +58,12 @@ pub(crate) struct Examiner {
 }
 
 impl Examiner {
-    /// Runs all checks. Takes as long as the slower of a disk and a member that does not answer, within their limits.
+    /// Runs all checks. Takes as long as the slower of a disk and a member that does not respond, within their limits.
     /// Calls the members over these `connections`.
     pub(crate) async fn examine(&self, connections: Connections) -> ExamineResponse {
         let mut response = examine_host(&self.local, &self.running, connections).await;
         response.findings.extend(self.policy.findings());
-        response.findings.extend(self.policy.odd_callers());
+        response.findings.extend(self.policy.doubtful_callers());
         response.findings.extend(root::findings(&self.local, &self.rotation));
         response.findings.extend(self.enrolment.refused_renewals().into_iter().map(refused_renewal));
         response
@@ -82,10 +82,10 @@ async fn examine_host(local: &LocalNode, running: &Running, connections: Connect
     };
     let views = gossip.view();
     let dry_run = true;
-    let (on_disk, drift, mut legs, seeds) = tokio::join!(
+    let (on_disk, drift, mut reachability, seeds) = tokio::join!(
         on_disk,
         running.reload(dry_run),
-        legs::walk(gossip.pool(), connections, node, &views),
+        legs::call_all(gossip.pool(), connections, node, &views),
         seeds::check(role, gossip)
     );
 
@@ -93,34 +93,39 @@ async fn examine_host(local: &LocalNode, running: &Running, connections: Connect
     // The dry run has seen the files as they are now.
     let ignored = if let Ok(Ok(report)) = &drift { report.ignored.as_slice() } else { config.ignored() };
     findings.extend(ignored.iter().map(|warning| files::ignored_rules(warning)));
-    findings.extend(drift.ok().and_then(|response| drifted(&response, running)));
+    findings.extend(drift.ok().and_then(|response| config_drift(&response, running)));
     findings.extend(running.unavailable().into_iter().map(unavailable));
     findings.extend(config.listeners.iter().filter(|listener| lacks_address(listener)).map(without_address));
     findings.extend(seeds);
     findings.extend(open_files(&config, running.file(), OpenFiles::now()));
-    findings.extend(twin(gossip.duplicate_id_noticed(), SystemTime::now()));
-    let present = gossip.pool().identity().current();
-    findings.extend(late_renewal(present.renewal_time(), present.not_after(), UnixTime::now()));
+    findings.extend(duplicate_id(gossip.duplicate_id_noticed(), SystemTime::now()));
+    let identity = gossip.pool().identity().current();
+    findings.extend(late_renewal(identity.renewal_time(), identity.not_after(), UnixTime::now()));
     if revocations.is_incomplete() {
         findings.push(lost_revocations());
     }
-    let silent = legs.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
-    let is_alone = silent == legs.called as usize;
-    if revocations.is_evicted(node) || (is_alone && gossip.is_refused_as_evicted().await) {
-        // Other nodes refuse an evicted one, so this finding replaces its broken legs.
-        legs.broken.clear();
+    let silent = reachability.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
+    let reaches_nobody = silent == reachability.called as usize;
+    if revocations.is_evicted(node) || (reaches_nobody && gossip.is_refused_as_evicted().await) {
+        // Other nodes refuse an evicted node, so this finding replaces the list of broken paths.
+        reachability.broken.clear();
         findings.push(evicted(node, role));
     }
     for finding in &mut findings {
         finding.subject = node.to_string();
     }
     findings.extend(gossip.refused_as_too_old().into_iter().map(too_old));
-    ExamineResponse { node_id: node.to_string(), findings, called: legs.called, legs: legs.broken }
+    ExamineResponse {
+        node_id: node.to_string(),
+        findings,
+        called: reachability.called,
+        legs: reachability.broken,
+    }
 }
 
-/// A finding about this node.
-fn finding(check: &str, what: String, why: &str, fix: String) -> Finding {
-    Finding { check: check.to_owned(), what, why: why.to_owned(), fix, ..Finding::default() }
+/// A finding about this node. `what` describes the problem.
+fn finding(check: &str, what: String, impact: &str, fix: String) -> Finding {
+    Finding { check: check.to_owned(), what, why: impact.to_owned(), fix, ..Finding::default() }
 }
 
 fn lost_revocations() -> Finding {
@@ -179,22 +184,22 @@ fn without_address(listener: &Listener) -> Finding {
     )
 }
 
-/// The settings in the file that are not in force, according to a dry run of a reload.
-fn drifted(response: &ReloadResult, running: &Running) -> Option<Finding> {
-    let argument = files::argument(running.file()?);
+/// The finding about settings in the file that the node has not applied, according to a dry run of a reload.
+fn config_drift(response: &ReloadResult, running: &Running) -> Option<Finding> {
+    let shell_argument = files::shell_argument(running.file()?);
     let file = running.file()?.display();
     let report = match response {
         Ok(report) => report,
-        Err(mistakes) => {
-            let first = mistakes.first().map(String::as_str).unwrap_or_default();
-            let more = mistakes.len().saturating_sub(1);
+        Err(errors) => {
+            let first = errors.first().map(String::as_str).unwrap_or_default();
+            let more = errors.len().saturating_sub(1);
             let others = if more == 0 { String::new() } else { format!(" (and {more} more)") };
             return Some(finding(
                 "config_drift",
                 format!("its configuration is not valid: {first}{others}"),
                 "it still runs with its previous configuration, but would not start again, or only in part",
                 format!(
-                    "on its host, `p2pctl config validate --file {argument}` lists the mistakes; fix them, then `p2pctl config reload`"
+                    "on its host, `p2pctl config validate --file {shell_argument}` lists the mistakes; fix them, then `p2pctl config reload`"
                 ),
             ));
         }
@@ -210,13 +215,13 @@ fn drifted(response: &ReloadResult, running: &Running) -> Option<Finding> {
                 .to_owned()
         }
     };
-    let mut differ: Vec<&str> = report.applied.iter().chain(&report.needs_restart).copied().collect();
+    let mut changed_keys: Vec<&str> = report.applied.iter().chain(&report.needs_restart).copied().collect();
     if report.certificates {
-        differ.push("certificates");
+        changed_keys.push("certificates");
     }
     Some(finding(
         "config_drift",
-        format!("part of {file} is not in force: {}", differ.join(", ")),
+        format!("part of {file} is not in force: {}", changed_keys.join(", ")),
         "the file does not show what the node does now, but what it will do after a restart",
         fix,
     ))
@@ -242,19 +247,19 @@ impl OpenFiles {
 /// The finding if the node is close to its limit of open files, or the limit is less than twice `connections_max`.
 fn open_files(config: &Config, file: Option<&Path>, files: OpenFiles) -> Option<Finding> {
     let limit = files.limit?;
-    let wanted = u64::from(config.connections_max.get()).saturating_mul(2);
+    let needed = u64::from(config.connections_max.get()).saturating_mul(2);
     let used = files.used.filter(|used| used.saturating_mul(100) > limit.saturating_mul(FILES_USED_MAX));
     let what = match used {
         Some(used) => format!("it has {used} of at most {limit} files open"),
-        None if limit < wanted => {
+        None if limit < needed => {
             format!(
-                "it may have {limit} files open, but connections_max ({}) needs {wanted}",
+                "it may have {limit} files open, but connections_max ({}) needs {needed}",
                 config.connections_max
             )
         }
         None => return None,
     };
-    let option = file.map(|file| format!(" --file {}", files::argument(file))).unwrap_or_default();
+    let option = file.map(|file| format!(" --file {}", files::shell_argument(file))).unwrap_or_default();
     Some(finding(
         "open_files",
         what,
@@ -262,7 +267,7 @@ fn open_files(config: &Config, file: Option<&Path>, files: OpenFiles) -> Option<
         format!(
             "raise LimitNOFILE= of its unit (or `ulimit -n`) to {} and restart it; or, on its host, `p2pctl config set \
              connections_max {} --reload{option}`",
-            wanted.max(limit.saturating_mul(2)),
+            needed.max(limit.saturating_mul(2)),
             (limit / 2).max(1)
         ),
     ))
@@ -270,8 +275,8 @@ fn open_files(config: &Config, file: Option<&Path>, files: OpenFiles) -> Option<
 
 /// A certificate whose renewal is overdue: by a day or, if that is less, by half of the time that was left until it expires.
 fn late_renewal(due: UnixTime, ends: UnixTime, now: UnixTime) -> Option<Finding> {
-    let patience = RENEWAL_TIMEOUT.min(left(ends, due) / 2);
-    if left(now, due) <= patience {
+    let tolerance = RENEWAL_TIMEOUT.min(left(ends, due) / 2);
+    if left(now, due) <= tolerance {
         return None;
     }
     Some(finding(
@@ -284,9 +289,9 @@ fn late_renewal(due: UnixTime, ends: UnixTime, now: UnixTime) -> Option<Finding>
     ))
 }
 
-/// A node, this or another, that gets no new certificate.
+/// The finding about a node, this or another, that cannot renew its certificate.
 fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
-    let found = finding(
+    let general = finding(
         "certificate_renewal",
         format!("it cannot renew its certificate: {reason}"),
         "once it has expired, no other node accepts this one: it can neither serve nor call",
@@ -295,22 +300,22 @@ fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
              certificate and key away, and join with a token of `p2pctl cluster join-token create --node {node} --replace`"
         ),
     );
-    Finding { subject: node.to_string(), ..found }
+    Finding { subject: node.to_string(), ..general }
 }
 
-/// Another member, which this node refuses for its release.
+/// The finding about another member, which this node refuses for its release.
 fn too_old((node, release): (NodeId, String)) -> Finding {
-    let found = finding(
+    let general = finding(
         "version_too_old",
         format!("it runs release {release:?}, and nodes of releases after {OLDEST_MEMBER} refuse it"),
         "it hears of no revocations, so it still admits revoked admins and tokens",
         format!("upgrade it to {OLDEST_MEMBER} first; see docs/upgrading.md#upgrade-from-an-older-release"),
     );
-    Finding { subject: node.to_string(), ..found }
+    Finding { subject: node.to_string(), ..general }
 }
 
 /// The finding if another process was recently noticed to hold this node's id.
-fn twin(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding> {
+fn duplicate_id(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding> {
     let ago = now.duration_since(noticed?).unwrap_or_default();
     if ago >= DUPLICATE_ID_REMEMBERED {
         return None;
@@ -338,16 +343,19 @@ mod tests {
     #[test]
     fn the_limit_of_open_files_is_measured_by_the_connections() {
         let config = config("connections_max: 100\n");
-        let found =
+        let description =
             |used, limit| open_files(&config, None, OpenFiles { used, limit }).map(|finding| finding.what);
-        assert_eq!(found(Some(10), Some(200)), None);
-        assert_eq!(found(Some(10), None), None);
+        assert_eq!(description(Some(10), Some(200)), None);
+        assert_eq!(description(Some(10), None), None);
         assert_eq!(
-            found(None, Some(199)).expect("too few"),
+            description(None, Some(199)).expect("too few"),
             "it may have 199 files open, but connections_max (100) needs 200"
         );
-        assert_eq!(found(Some(321), Some(400)).expect("nearly all"), "it has 321 of at most 400 files open");
-        assert_eq!(found(Some(320), Some(400)), None);
+        assert_eq!(
+            description(Some(321), Some(400)).expect("nearly all"),
+            "it has 321 of at most 400 files open"
+        );
+        assert_eq!(description(Some(320), Some(400)), None);
         let (file, files) = (Path::new("/etc/p2p/node.yaml"), OpenFiles { used: None, limit: Some(150) });
         let fix = open_files(&config, Some(file), files).expect("too few").fix;
         assert!(fix.contains("to 300 and restart"), "{fix}");
@@ -360,9 +368,9 @@ mod tests {
         let day = |day: u64| hour(24 * day);
         assert_eq!(late_renewal(day(20), day(30), day(19)), None);
         assert_eq!(late_renewal(day(20), day(30), day(21)), None);
-        let found = late_renewal(day(20), day(30), day(23)).expect("late");
+        let reported = late_renewal(day(20), day(30), day(23)).expect("late");
         assert_eq!(
-            found.what,
+            reported.what,
             "its certificate was due for renewal on 1970-01-21T00:00:00Z, and expires on 1970-01-31T00:00:00Z"
         );
         // A certificate that lives for a day would expire before it is a day late.
@@ -373,13 +381,13 @@ mod tests {
     #[test]
     fn a_twin_is_told_of_for_a_while() {
         let now = SystemTime::now();
-        let ago = |seconds| twin(Some(now - Duration::from_secs(seconds)), now);
-        assert!(twin(None, now).is_none() && ago(600).is_none());
+        let ago = |seconds| duplicate_id(Some(now - Duration::from_secs(seconds)), now);
+        assert!(duplicate_id(None, now).is_none() && ago(600).is_none());
         assert!(ago(12).expect("just now").what.ends_with("noticed 12 s ago"));
     }
 
     #[test]
-    fn what_of_a_file_is_not_in_force_names_what_puts_it_there() {
+    fn config_drift_names_the_command_that_applies_the_file() {
         let (source, _requests) = ReloadSource::new(Path::new("/etc/p2p/node.yaml"));
         let running = Running::new(watch::channel(config("")).1, Some(source));
         let report = |applied: &[&'static str], needs_restart: &[&'static str], certificates| {
@@ -390,15 +398,16 @@ mod tests {
                 ignored: Vec::new(),
                 warnings: Vec::new(),
             });
-            drifted(&response, &running)
+            config_drift(&response, &running)
         };
         assert_eq!(report(&[], &[], false), None);
-        let found = report(&["zone"], &[], true).expect("drift");
-        assert_eq!(found.what, "part of /etc/p2p/node.yaml is not in force: zone, certificates");
-        assert!(found.fix.starts_with("`p2pctl config reload`"));
+        let reported = report(&["zone"], &[], true).expect("drift");
+        assert_eq!(reported.what, "part of /etc/p2p/node.yaml is not in force: zone, certificates");
+        assert!(reported.fix.starts_with("`p2pctl config reload`"));
         assert!(report(&[], &["port"], false).expect("drift").fix.starts_with("`systemctl restart"));
         assert!(report(&["zone"], &["port"], false).expect("drift").fix.contains("applies what it can"));
-        let wrong = drifted(&Err(vec!["node.yaml:1: a".into(), "b".into()]), &running).expect("a finding");
+        let wrong =
+            config_drift(&Err(vec!["node.yaml:1: a".into(), "b".into()]), &running).expect("a finding");
         assert_eq!(wrong.what, "its configuration is not valid: node.yaml:1: a (and 1 more)");
     }
 }

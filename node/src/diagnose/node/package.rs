@@ -4,23 +4,24 @@ use super::finding;
 use p2p_proto::v1::Finding;
 use std::{fs, path::Path};
 
-/// Each file of the package, and the one that the README or `p2pctl init` puts before it. `postinst` has the same list.
+/// Each file of the package, and the file of the README or `p2pctl init` that takes precedence over it. `postinst` has the same
+/// list.
 const HIDDEN_BY: [(&str, &str); 3] = [
     ("/usr/bin/p2p-node", "/usr/local/bin/p2p-node"),
     ("/usr/bin/p2pctl", "/usr/local/bin/p2pctl"),
-    (UNIT, OWN_UNIT),
+    (PACKAGED_UNIT, LOCAL_UNIT),
 ];
-const OWN_UNIT: &str = "/etc/systemd/system/p2p-node.service";
+const LOCAL_UNIT: &str = "/etc/systemd/system/p2p-node.service";
 /// The unit's settings without which a restart is a stop and a start.
 const RESTART_SETTINGS: [&str; 2] = ["RestartKillSignal", "FileDescriptorStoreMax"];
-const UNIT: &str = "/lib/systemd/system/p2p-node.service";
+const PACKAGED_UNIT: &str = "/lib/systemd/system/p2p-node.service";
 
-/// The finding if this host has the package, but uses other files. Symbolic links do not count: they are made on purpose.
+/// The finding if this host has the package, but uses other files. Symbolic links are ignored: they are made on purpose.
 pub fn hidden_package() -> Option<Finding> {
     let is_file = |path: &str| fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file());
-    let hiding = HIDDEN_BY.iter().filter(|(packaged, other)| is_file(packaged) && is_file(other));
-    let files = hiding.map(|(_, other)| *other).collect::<Vec<&str>>().join(" ");
-    if !Path::new(UNIT).exists() || files.is_empty() {
+    let hiding = HIDDEN_BY.iter().filter(|(packaged, local)| is_file(packaged) && is_file(local));
+    let files = hiding.map(|(_, local)| *local).collect::<Vec<&str>>().join(" ");
+    if !Path::new(PACKAGED_UNIT).exists() || files.is_empty() {
         return None;
     }
     Some(finding(
@@ -36,8 +37,8 @@ pub fn hidden_package() -> Option<Finding> {
 
 /// The finding if the unit that `init` or `join` has written is too old to keep connections. No upgrade replaces it.
 pub(super) fn old_unit() -> Option<Finding> {
-    let unit = fs::read_to_string(OWN_UNIT).ok().filter(|unit| !unit.is_empty())?;
-    let drop_ins = fs::read_dir(format!("{OWN_UNIT}.d")).into_iter().flatten().flatten();
+    let unit = fs::read_to_string(LOCAL_UNIT).ok().filter(|unit| !unit.is_empty())?;
+    let drop_ins = fs::read_dir(format!("{LOCAL_UNIT}.d")).into_iter().flatten().flatten();
     let texts: Vec<String> =
         drop_ins.filter_map(|entry| fs::read_to_string(entry.path()).ok()).chain([unit]).collect();
     let is_set =
@@ -45,7 +46,7 @@ pub(super) fn old_unit() -> Option<Finding> {
     let missing = RESTART_SETTINGS.into_iter().find(|key| !is_set(key))?;
     Some(finding(
         "installation",
-        format!("{OWN_UNIT} is of an older release, and lacks {missing}"),
+        format!("{LOCAL_UNIT} is of an older release, and lacks {missing}"),
         "each restart of the node resets its TCP connections",
         "on its host, in this release's archive, `cp deploy/systemd/*.service deploy/systemd/*.socket /etc/systemd/system && \
          systemctl daemon-reload && systemctl restart p2p-node`; your own changes of the unit belong in `systemctl edit p2p-node`"

@@ -27,10 +27,10 @@ pub(crate) struct PolicyChecks {
 impl PolicyChecks {
     /// Providers that lose against a narrower name, or against the policy. A worker reports only itself.
     fn overruled(&self) -> Vec<Finding> {
-        let mut all = self.registry.overruled(None);
-        all.retain(|provider| self.local.is_coordinator() || provider.node == self.local.id);
+        let mut providers = self.registry.overruled(None);
+        providers.retain(|provider| self.local.is_coordinator() || provider.node == self.local.id);
         let report = |Overruled { service, node, cause }| {
-            let (why, fix) = match cause {
+            let (impact, fix) = match cause {
                 // The policy says who may provide the service, which is the remedy below.
                 Cause::Outranked { permitted: true, .. } => return None,
                 Cause::Outranked { .. } => (
@@ -45,12 +45,13 @@ impl PolicyChecks {
                 ),
             };
             let what = format!("as a provider of {service} it is {cause}");
-            Some(Finding { subject: node.to_string(), ..finding("provider", what, why, fix) })
+            Some(Finding { subject: node.to_string(), ..finding("provider", what, impact, fix) })
         };
-        all.into_iter().filter_map(report).take(PROVIDERS_MAX).collect()
+        providers.into_iter().filter_map(report).take(PROVIDERS_MAX).collect()
     }
 
-    /// Services in a namespace that clash with one in none. A worker reports only the clashes that it is part of.
+    /// The findings about services in a namespace that clash with a service outside any namespace. A worker reports only the
+    /// clashes that it is part of.
     fn namespace_clashes(&self) -> impl Iterator<Item = Finding> {
         let mut all = self.registry.namespace_clashes();
         all.retain(|(_, inside, outside)| {
@@ -69,11 +70,11 @@ impl PolicyChecks {
 
     /// This node's services that are refused. Other nodes may not know of them, since they are not published.
     fn conflicts(&self) -> impl Iterator<Item = Finding> {
-        self.upstreams.conflicts().into_iter().take(PROVIDERS_MAX).map(|(name, why)| Finding {
+        self.upstreams.conflicts().into_iter().take(PROVIDERS_MAX).map(|(name, reason)| Finding {
             subject: self.local.id.to_string(),
             ..finding(
                 "provider",
-                format!("its {name} is refused: {why}"),
+                format!("its {name} is refused: {reason}"),
                 "it gets no calls",
                 "change or remove one of the two services".to_owned(),
             )
@@ -81,7 +82,7 @@ impl PolicyChecks {
     }
 
     /// The callers in this node's configuration that the policy would warn of.
-    pub(super) fn odd_callers(&self) -> Vec<Finding> {
+    pub(super) fn doubtful_callers(&self) -> Vec<Finding> {
         let policy = self.auth.cluster_policy().policy().cloned().unwrap_or_default();
         let report = |warning: String| Finding {
             subject: self.local.id.to_string(),
@@ -95,16 +96,16 @@ impl PolicyChecks {
         self.running.in_force().warnings_of_callers(&policy).into_iter().map(report).collect()
     }
 
-    /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
+    /// What is wrong with the policy at this node. Only coordinators report what concerns the whole cluster.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let held = self.local.gossip.policy().borrow().held.clone();
+        let stored = self.local.gossip.policy().borrow().held.clone();
         let mut findings = self.overruled();
         findings.extend(self.namespace_clashes());
         findings.extend(self.conflicts());
         let state = self.auth.cluster_policy();
-        if let Some(why) = state.awaited() {
+        if let Some(reason) = state.awaited() {
             findings.push(self.policy_finding(
-                format!("it lacks the cluster's policy: {why}"),
+                format!("it lacks the cluster's policy: {reason}"),
                 "it refuses all calls of user services, because any of them may be denied",
                 "make sure that it reaches a coordinator; if no node has the policy any more, `p2pctl policy apply FILE`",
             ));
@@ -112,8 +113,8 @@ impl PolicyChecks {
         if !self.local.is_coordinator() {
             return findings;
         }
-        let Some(current) = held.current else { return findings };
-        if let Some(discarded) = held.discarded {
+        let Some(current) = stored.current else { return findings };
+        if let Some(discarded) = stored.discarded {
             let lost = &discarded.content;
             let won = &current.content;
             findings.push(self.policy_finding(
@@ -128,7 +129,7 @@ impl PolicyChecks {
         findings
     }
 
-    fn policy_finding(&self, what: String, why: &str, fix: &str) -> Finding {
-        Finding { subject: self.local.id.to_string(), ..finding("policy", what, why, fix.to_owned()) }
+    fn policy_finding(&self, what: String, impact: &str, fix: &str) -> Finding {
+        Finding { subject: self.local.id.to_string(), ..finding("policy", what, impact, fix.to_owned()) }
     }
 }

@@ -1,4 +1,4 @@
-//! What only this node knows to be wrong with it. It reports that with its statistics.
+//! The findings about this node that only it can make. The node reports them with its statistics.
 
 use super::policy::PolicyChecks;
 use crate::{
@@ -29,44 +29,52 @@ impl OwnReport {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let here = self.local.id.as_str();
         let view = self.local.view();
-        let impaired = |(what, fix): (String, &str)| {
-            Kind::NodeImpaired.finding(here, what, "calls that enter or end there may fail", fix.to_owned())
+        let impaired = |problem: cluster::OwnProblem| {
+            let impact = "calls that enter or end there may fail";
+            Kind::NodeImpaired.finding(here, problem.description, impact, problem.fix.to_owned())
         };
-        let mut found: Vec<_> =
+        let mut own_findings: Vec<_> =
             cluster::own_problems(&self.local, &self.auth, &view).into_iter().map(impaired).collect();
         if let Some(refused) = self.insight.refused_connections().get() {
-            found.push(findings::of_refused_connections(here, refused));
+            own_findings.push(findings::of_refused_connections(here, refused));
         }
-        found.extend(self.policy.findings());
-        found.extend(self.listener_findings(&view));
-        findings::reported_by(here, &found)
+        own_findings.extend(self.policy.findings());
+        own_findings.extend(self.listener_findings(&view));
+        findings::reported_by(here, &own_findings)
     }
 
     /// What is wrong with this node's listeners, the most urgent first.
     fn listener_findings(&self, view: &View) -> Vec<Finding> {
         let here = self.local.id.as_str();
         let members = view.members.values().filter(|member| !member.evicted);
-        let known = members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
+        let known_services =
+            members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
         let absent = self.local.gossip.expected_members().absent();
-        let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
+        let known_services =
+            known_services.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
         let listeners = self.running.listeners();
 
-        let mut found = Vec::new();
+        let mut own_findings = Vec::new();
         for declared in self.running.declared() {
             let Some(problem) = &declared.problem else { continue };
             let listener = &declared.listener;
-            found.push(findings::of_unopened_listener(here, listener.listen, &listener.target(), problem));
+            own_findings.push(findings::of_unopened_listener(
+                here,
+                listener.listen,
+                &listener.target(),
+                problem,
+            ));
         }
         let host = self.running.host_problems();
-        if let Some(why) = &host.names {
-            found.push(findings::of_unresolved_names(here, why));
+        if let Some(reason) = &host.names {
+            own_findings.push(findings::of_unresolved_names(here, reason));
         }
         for listener in listeners.iter() {
             let listen = listener.listen;
             let service = listener.service.as_ref().map(|_| listener.target());
             if let Some(activity) = self.insight.listener(listen) {
                 if let Some(dropped) = activity.recently_dropped() {
-                    found.push(findings::of_dropped_data(
+                    own_findings.push(findings::of_dropped_data(
                         here,
                         listen,
                         &listener.target(),
@@ -75,14 +83,19 @@ impl OwnReport {
                     ));
                 }
                 if let Some(reason) = activity.why_refusing_all() {
-                    found.push(findings::of_refusing_listener(here, listen, service.as_deref(), &reason));
+                    own_findings.push(findings::of_refusing_listener(
+                        here,
+                        listen,
+                        service.as_deref(),
+                        &reason,
+                    ));
                 }
             }
             if let Some(service) = &service {
-                found.extend(findings::of_listener(here, listen, service, known.clone()));
+                own_findings.extend(findings::of_listener(here, listen, service, known_services.clone()));
             }
         }
-        found.sort_by_key(|finding| Kind::named(&finding.check));
-        found
+        own_findings.sort_by_key(|finding| Kind::named(&finding.check));
+        own_findings
     }
 }

@@ -9,7 +9,7 @@ use p2p_identity::PeerCertificate;
 use p2p_proto::v1::Finding;
 use p2p_types::Role;
 
-/// A lost holder, as a coordinator that has joined sees it, and a stalled rotation at the holder.
+/// The findings that no coordinator with the root's key runs, and that this node's rotation of the root has stalled.
 pub(super) fn findings(local: &LocalNode, rotation: &Rotation) -> impl Iterator<Item = Finding> {
     let mut findings = Vec::new();
     if is_holder_lost(local) {
@@ -36,8 +36,8 @@ pub(super) fn findings(local: &LocalNode, rotation: &Rotation) -> impl Iterator<
     findings.into_iter()
 }
 
-/// Whether no coordinator with the root's key is running. Only a coordinator that has joined knows that there was one: other
-/// clusters may keep the key offline.
+/// Whether no coordinator with the root's key is running. Only a coordinator that has joined knows that there was such a
+/// coordinator: other clusters may keep the key offline.
 fn is_holder_lost(local: &LocalNode) -> bool {
     let own = local.gossip.pool().identity().current();
     if !local.is_coordinator() || !has_joined(own.certificate()) {
@@ -57,6 +57,6 @@ fn may_hold_root_key(member: &MemberView) -> bool {
 }
 
 fn is_running_or_restarting(member: &MemberView) -> bool {
-    // A member that has crashed is still `current`, and counts as having left once it is forgotten.
+    // A member that has crashed is still `current`, and is listed as having left once it is forgotten.
     member.may_serve() || (!member.current && member.may_be_restarting(p2p_types::unix::unix_ms()))
 }

@@ -13,10 +13,10 @@ use p2p_types::Role;
 use std::net::SocketAddr;
 use tokio::time::timeout;
 
-/// The most coordinators that are dialled for the advice.
+/// The maximum number of coordinators that are dialled to find addresses for the advice.
 const ADVISED_MAX: usize = 8;
 
-/// The finding if the list leads to no coordinator, although one can be dialled.
+/// The finding if the list leads to no coordinator, although a coordinator can be dialled.
 pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     if role != Role::Worker {
         return None;
@@ -49,13 +49,14 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     if coordinators().any(|member| member.state != MemberState::Alive) {
         return None;
     }
-    // No listed address is advertised, but one may still lead to a coordinator. Only a handshake tells.
+    // No listed address is advertised, but a listed address may still lead to a coordinator. Only a handshake can prove that.
     let alive = coordinators().filter_map(|member| member.address);
     let alive =
         alive.filter(|address| *address != p2p_types::address::OUTBOUND_ONLY).take(ADVISED_MAX).collect();
-    let (found, advised) = tokio::join!(with_coordinator(listed, gossip), with_coordinator(alive, gossip));
+    let (working_seeds, advised) =
+        tokio::join!(coordinators_among(listed, gossip), coordinators_among(alive, gossip));
     let seeds: Vec<_> = seeds.iter().map(ToString::to_string).collect();
-    if !found.is_empty() || advised.is_empty() {
+    if !working_seeds.is_empty() || advised.is_empty() {
         return None;
     }
     Some(finding(
@@ -81,13 +82,14 @@ async fn stalled(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
     ))
 }
 
-/// Those of `addresses` at which a coordinator of this cluster completes a handshake.
-async fn with_coordinator(addresses: Vec<SocketAddr>, gossip: &Gossip) -> Vec<String> {
+/// The `addresses` at which a coordinator of this cluster completes a handshake.
+async fn coordinators_among(addresses: Vec<SocketAddr>, gossip: &Gossip) -> Vec<String> {
     let config = &gossip.pool().identity().current().peer_client_config();
     let probes = addresses.into_iter().map(|address| async move {
         let connection =
             timeout(DIAL_TIMEOUT, dial(address, config.clone(), &Live::default())).await.ok()?.ok()?;
-        (connection.peer_certificate()?.spiffe.role == Role::Coordinator).then(|| address.to_string())
+        let is_coordinator = connection.peer_certificate()?.spiffe.role == Role::Coordinator;
+        if is_coordinator { Some(address.to_string()) } else { None }
     });
     join_all(probes).await.into_iter().flatten().collect()
 }

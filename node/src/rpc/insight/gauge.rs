@@ -18,7 +18,8 @@ use tokio::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Each refresh asks all members, so a large cluster gets fewer, and each is spread over its interval.
+/// Each refresh sends a request to every member. So a large cluster refreshes less often, and spreads the requests over the
+/// interval.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -48,7 +49,7 @@ impl Collector for FindingsGauge {
 }
 
 /// Whether this node reports the findings. Every coordinator does. While none is alive, the first live worker does, preferably
-/// one that is not outbound-only. If all nodes reported, each would ask every other.
+/// a worker that is not outbound-only. If all nodes reported, each would ask every other.
 fn is_reporter(local: &LocalNode) -> bool {
     if local.is_coordinator() {
         return true;
@@ -62,26 +63,27 @@ fn is_reporter(local: &LocalNode) -> bool {
     first.is_some_and(|(node, _)| *node == local.id)
 }
 
-/// One round: sends the findings to the gauge, and lasts at least [`REFRESH_INTERVAL`]. A large cluster's members are asked in
-/// turn.
+/// One round: sends the findings to the gauge, and lasts at least [`REFRESH_INTERVAL`]. In a large cluster, the requests to the
+/// members are spaced out.
 async fn refresh_once(statistics: &Statistics, sender: &watch::Sender<Vec<Finding>>) {
     let members = u32::try_from(statistics.local.view().members.len()).unwrap_or(u32::MAX);
     let interval = INTERVAL_PER_MEMBER * members;
     // Members that have left or are down make a round shorter than its interval.
-    let rest = sleep(interval);
-    let pause = if interval > REFRESH_INTERVAL {
+    let end_of_round = sleep(interval);
+    let spacing = if interval > REFRESH_INTERVAL {
         Some(INTERVAL_PER_MEMBER)
     } else {
         sleep(REFRESH_INTERVAL).await;
         None
     };
-    let found =
-        if is_reporter(&statistics.local) { statistics.gather(pause).await.findings } else { Vec::new() };
-    sender.send_replace(found);
-    rest.await;
+    let findings =
+        if is_reporter(&statistics.local) { statistics.gather(spacing).await.findings } else { Vec::new() };
+    sender.send_replace(findings);
+    end_of_round.await;
 }
 
-/// Registers the gauge. The result refreshes it from the first scrape until the node stops, so no scrape waits for a member.
+/// Registers the gauge. The returned future refreshes it from the first scrape until the node stops, so no scrape waits for a
+/// member.
 pub(crate) fn export_findings(
     statistics: Statistics,
     mut shutdown: ShutdownWatch,

@@ -7,7 +7,7 @@ use p2p_proxy::insight::Insight;
 use p2p_types::{Protocol, ServiceName};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The most providers that are named for one listener.
+/// The maximum number of providers that are named for one listener.
 const PROVIDERS_MAX: usize = 16;
 
 /// Describes this node's listeners.
@@ -22,32 +22,8 @@ impl LocalListeners {
     pub(super) fn list(&self) -> Vec<ListenerInfo> {
         let services = self.services.list();
         let names_problem = self.running.host_problems().names;
-        let info = |listener: &Listener, problem: Option<String>| {
-            let providers: BTreeSet<_> = (services.iter().filter(|service| reaches(listener, service)))
-                .flat_map(|service| &service.providers)
-                .filter(|provider| provider.state() == ServiceState::Serving)
-                .map(super::stats::instance_name)
-                .collect();
-            // The address of a listener with a problem may be that of another, which is open.
-            let activity = if problem.is_none() { self.insight.listener(listener.listen) } else { None };
-            ListenerInfo {
-                listen: listener.listen.to_string(),
-                service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
-                namespace: listener.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
-                protocol: listener.protocol.as_str().to_owned(),
-                workload: listener.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
-                lacks_address: crate::server::listener::lacks_address(listener),
-                provider_count: providers.len() as u64,
-                providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
-                problem: problem.unwrap_or_default(),
-                name: listener.name.as_ref().map(ToString::to_string).unwrap_or_default(),
-                name_problem: if listener.name.is_some() {
-                    names_problem.clone().unwrap_or_default()
-                } else {
-                    String::new()
-                },
-                ..activity.map(|activity| activity.info()).unwrap_or_default()
-            }
+        let info = |listener: &Listener, problem| {
+            self.describe(listener, problem, &services, names_problem.as_deref())
         };
         let mut all: Vec<_> = self.running.in_force().listeners.iter().map(|own| info(own, None)).collect();
         for Declared { listener, problem } in self.running.declared() {
@@ -56,7 +32,40 @@ impl LocalListeners {
         all
     }
 
-    /// The listeners, once this node has tried to open those of `version` of the policy.
+    /// Describes `listener`. `problem` says why it is not open, and `names_problem` why no listener's name resolves.
+    fn describe(
+        &self,
+        listener: &Listener,
+        problem: Option<String>,
+        services: &[ServiceInfo],
+        names_problem: Option<&str>,
+    ) -> ListenerInfo {
+        let reached = services.iter().filter(|service| reaches(listener, service));
+        let providers: BTreeSet<_> = reached
+            .flat_map(|service| &service.providers)
+            .filter(|provider| provider.state() == ServiceState::Serving)
+            .map(super::stats::instance_name)
+            .collect();
+        // A listener with a problem may share its address with another listener, which is open.
+        let activity = if problem.is_none() { self.insight.listener(listener.listen) } else { None };
+        let name_problem = if listener.name.is_some() { names_problem } else { None };
+        ListenerInfo {
+            listen: listener.listen.to_string(),
+            service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
+            namespace: listener.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
+            protocol: listener.protocol.as_str().to_owned(),
+            workload: listener.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
+            lacks_address: crate::server::listener::lacks_address(listener),
+            provider_count: providers.len() as u64,
+            providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
+            problem: problem.unwrap_or_default(),
+            name: listener.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+            name_problem: name_problem.unwrap_or_default().to_owned(),
+            ..activity.map(|activity| activity.info()).unwrap_or_default()
+        }
+    }
+
+    /// The listeners, once this node has tried to open the listeners in `version` of the policy.
     pub(in crate::rpc) async fn list_after_policy(&self, version: u64) -> Vec<ListenerInfo> {
         self.running.await_declared(version).await;
         self.list()

@@ -39,10 +39,10 @@ type Responses = BoxStream<'static, Result<TapResponse, Status>>;
 impl InsightService for Insights {
     async fn get_stats(&self, request: Request<GetStatsRequest>) -> Result<Response<Stats>, Status> {
         let mut stats = self.statistics.of_cluster().await;
-        let wanted = request.into_inner().service;
-        stats.rows.retain(|row| match wanted.strip_suffix('*') {
+        let filter = request.into_inner().service;
+        stats.rows.retain(|row| match filter.strip_suffix('*') {
             Some(package) => row.service.starts_with(package),
-            None => wanted.is_empty() || row.service == wanted,
+            None => filter.is_empty() || row.service == filter,
         });
         Ok(Response::new(stats))
     }
@@ -107,7 +107,7 @@ impl InsightService for Insights {
     }
 }
 
-/// Why a member's calls are missing.
-fn why(status: &Status) -> String {
+/// Why a member's calls are missing. The text is truncated, since it comes from that member.
+fn failure_reason(status: &Status) -> String {
     status.message().chars().take(200).collect()
 }

@@ -1,11 +1,11 @@
 //! Gathers the statistics and findings of all members.
 
-use super::{LocalListeners, why};
+use super::{LocalListeners, failure_reason};
 use crate::{
     diagnose::{
         cluster as findings,
         node::{
-            instances::{InstanceChecks, Problem, members_as_routed},
+            instances::{InstanceChecks, InstanceProblem, members_as_routed},
             ports,
             report::OwnReport,
         },
@@ -28,7 +28,7 @@ use std::{
 
 /// How long members have to respond.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// The limit of rows in the cluster's statistics, beyond those of the published instances.
+/// The limit of rows in the cluster's statistics, beyond the rows of the published instances.
 const ROWS_MAX: usize = 8192;
 /// The limit of services that one member reports as admitting calls.
 const ADMITTED_MAX: usize = 1024;
@@ -58,7 +58,7 @@ pub(crate) struct Statistics {
 }
 
 impl Statistics {
-    /// The calls that have entered here, this node's instances, and those that it avoids.
+    /// The statistics of the calls that have entered here, of this node's instances, and of the instances that it avoids.
     pub(super) fn of_node(&self) -> Stats {
         let mut table = self.insight.stats();
         for service in &self.services.list() {
@@ -68,12 +68,12 @@ impl Statistics {
                 if problem.is_none() && state_seconds.is_none() {
                     continue;
                 }
-                let Problem { kind, why } = problem.unwrap_or_default();
+                let InstanceProblem { kind, reason } = problem.unwrap_or_default();
                 let hangs =
                     self.instances.own_upstream(service, provider).is_some_and(|upstream| upstream.hangs);
                 table.add(&StatsRow {
                     problem: kind.to_owned(),
-                    why,
+                    why: reason,
                     hangs,
                     state_seconds,
                     ..row_of(service, provider)
@@ -91,26 +91,26 @@ impl Statistics {
         }
     }
 
-    /// The statistics of all members, judged.
+    /// The statistics of all members, with verdicts and findings.
     pub(crate) async fn of_cluster(&self) -> Stats {
         self.gather(None).await
     }
 
-    /// [`Self::of_cluster`], which asks the members in turn if a `pause` between them is given.
-    pub(super) async fn gather(&self, pause: Option<Duration>) -> Stats {
-        let asked = running(&self.local);
+    /// Like [`Self::of_cluster`]. With a `spacing`, the requests to the members start that far apart.
+    pub(super) async fn gather(&self, spacing: Option<Duration>) -> Stats {
+        let others = running_members(&self.local);
         let published = self.services.list();
         let table =
             Table::new(published.iter().map(|service| service.providers.len()).sum::<usize>() + ROWS_MAX);
         let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
         // The published instances come first, so that no member's rows can crowd them out.
-        instances(published).for_each(|row| gathered.add_row(row));
+        instance_rows(published).for_each(|row| gathered.add_row(row));
         let mut own = self.of_node();
         let listeners = std::mem::take(&mut own.listeners);
         gathered.add(&self.local.id, own);
-        // Each response is added as it arrives, so that they are not all held at once.
+        // Each response is added as it arrives, so that they are not all in memory at once.
         let gathered = std::sync::Mutex::new(gathered);
-        let ask = |node: &NodeId, connection| {
+        let request = |node: &NodeId, connection| {
             let node = node.clone();
             let gathered = &gathered;
             async move {
@@ -120,21 +120,28 @@ impl Statistics {
                 Ok(response.map(|stats| p2p_types::lock(gathered).add(&node, stats)))
             }
         };
-        let responses = match pause {
-            Some(pause) => members::ask_in_turn(&self.local.gossip, asked, pause, TIMEOUT, ask).await,
-            None => members::ask(&self.local.gossip, asked, TIMEOUT, ask).await,
+        let responses = match spacing {
+            Some(spacing) => {
+                members::request_spaced(&self.local.gossip, others, spacing, TIMEOUT, request).await
+            }
+            None => members::request_all(&self.local.gossip, others, TIMEOUT, request).await,
         };
-        let failed =
-            responses.into_iter().filter_map(|(node, result)| Some((node.to_string(), why(&result.err()?))));
+        let mut failed = BTreeMap::new();
+        for (node, result) in responses {
+            if let Err(status) = result {
+                failed.insert(node.to_string(), failure_reason(&status));
+            }
+        }
         let gathered = gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
-        Stats { listeners, ..self.judge(gathered, failed.collect()) }
+        Stats { listeners, ..self.evaluate(gathered, failed) }
     }
 
-    /// Judges a round by the present membership. `failed` has the members that gave no statistics, with the reasons.
-    fn judge(&self, gathered: Gathered, mut failed: BTreeMap<String, String>) -> Stats {
+    /// Derives the findings of a round from the current membership. `failed` has the members that gave no statistics, with the
+    /// reasons.
+    fn evaluate(&self, gathered: Gathered, mut failed: BTreeMap<String, String>) -> Stats {
         let Gathered { mut table, admitted, mut reported } = gathered;
-        instances(self.services.list()).for_each(|row| table.add(&row));
-        // The table goes before the members are listed, since each takes megabytes in a large cluster.
+        instance_rows(self.services.list()).for_each(|row| table.add(&row));
+        // The table is dropped before the members are listed, since each takes megabytes in a large cluster.
         let rows = table.into_report();
         let nodes = members_as_routed(&self.local.gossip);
         let mut missing = BTreeMap::new();
@@ -197,7 +204,7 @@ impl Gathered {
 }
 
 /// A row with the state of each published instance.
-fn instances(published: Vec<ServiceInfo>) -> impl Iterator<Item = StatsRow> {
+fn instance_rows(published: Vec<ServiceInfo>) -> impl Iterator<Item = StatsRow> {
     published.into_iter().flat_map(|service| {
         let row = |provider: &ServiceProvider| StatsRow {
             state: provider.state().as_str().to_owned(),
@@ -208,7 +215,7 @@ fn instances(published: Vec<ServiceInfo>) -> impl Iterator<Item = StatsRow> {
 }
 
 /// The other members that are running.
-pub(super) fn running(local: &LocalNode) -> Vec<NodeId> {
+pub(super) fn running_members(local: &LocalNode) -> Vec<NodeId> {
     let view = local.view();
     let others = view.members.iter().filter(|(node, member)| **node != local.id && !member.evicted);
     others

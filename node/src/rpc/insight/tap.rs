@@ -1,6 +1,6 @@
 //! Joins the taps of all members into one stream. A slow reader backs them up, and each member then counts what it drops.
 
-use super::{Responses, why};
+use super::{Responses, failure_reason};
 use crate::{local_node::LocalNode, rpc::members};
 use futures_util::{StreamExt as _, stream};
 use p2p_cluster::gossip::Gossip;
@@ -20,8 +20,8 @@ use tonic::Status;
 
 /// How long a member has to accept a tap.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// Pause before a member is asked again, and between looks at who is one.
-const DELAY: Duration = Duration::from_secs(1);
+/// The delay before a member's tap is reopened, and between checks for new members.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum size of a member's response, in bytes.
 const RESPONSE_MAX: usize = 4096;
 
@@ -29,11 +29,14 @@ type Sender = mpsc::Sender<Result<TapResponse, Status>>;
 
 pub(super) fn of_node(insight: &Arc<Insight>, request: TapRequest) -> Result<Responses, Status> {
     let tap = insight.tap(request).map_err(|fault| fault.to_status())?;
-    Ok(stream::unfold(tap, async |mut tap| Some((Ok(TapResponse { event: Some(tap.next().await?) }), tap)))
-        .boxed())
+    let responses = stream::unfold(tap, async |mut tap| {
+        let event = tap.next().await?;
+        Some((Ok(TapResponse { event: Some(event) }), tap))
+    });
+    Ok(responses.boxed())
 }
 
-/// Returns once the present members are tapped, so that the caller misses no later call.
+/// Returns once the current members are tapped, so that the caller misses no later call.
 pub(super) async fn of_cluster(
     local: &LocalNode,
     insight: &Arc<Insight>,
@@ -43,6 +46,7 @@ pub(super) async fn of_cluster(
     let (sender, others) = mpsc::channel(64);
     let (opening, mut opened) = mpsc::channel(1);
     tokio::spawn(follow_members(local.clone(), request, sender, opening));
+    // Nothing is ever sent: this returns when the channel closes.
     opened.recv().await;
     Ok(stream::select(own, ReceiverStream::new(others)).boxed())
 }
@@ -69,7 +73,7 @@ async fn follow_members(local: LocalNode, request: TapRequest, sender: Sender, o
             });
         }
         opening = None;
-        if timeout(DELAY, sender.closed()).await.is_ok() {
+        if timeout(RETRY_DELAY, sender.closed()).await.is_ok() {
             return;
         }
     }
@@ -108,7 +112,7 @@ async fn forward_member(
             while let Some(response) = responses.message().await? {
                 match response.event {
                     Some(Event::Call(mut call)) => {
-                        // A member speaks for itself only.
+                        // A member may report only the calls that have entered there.
                         call.entry_node = node.to_string();
                         send(Event::Call(call)).await;
                     }
@@ -121,9 +125,12 @@ async fn forward_member(
         let status = forward.await.unwrap_or_else(|status: Status| status);
         if !is_missing {
             is_missing = true;
-            send(Event::Notice(format!("The calls that enter at {node} are missing: {}.", why(&status))))
-                .await;
+            send(Event::Notice(format!(
+                "The calls that enter at {node} are missing: {}.",
+                failure_reason(&status)
+            )))
+            .await;
         }
-        sleep(DELAY).await;
+        sleep(RETRY_DELAY).await;
     }
 }

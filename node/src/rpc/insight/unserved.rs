@@ -1,6 +1,6 @@
 //! Counts the calls of a service that have found no instance, for the report of a deploy.
 
-use super::stats::running;
+use super::stats::running_members;
 use crate::{
     local_node::LocalNode,
     rpc::{
@@ -46,18 +46,18 @@ pub(super) async fn of_cluster(
     request: &Permitted<CountUnservedRequest>,
 ) -> Result<CountUnservedResponse, Fault> {
     let request = request.message();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut sum = of_node(insight, request)?;
-    let ask = |_: &NodeId, connection| {
+    let send = |_: &NodeId, connection| {
         // A member that is asked later must look further back. Unlike a time of day, this needs no common clock.
-        let delay_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let delay_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let request = CountUnservedRequest {
             name: request.name.clone(),
             within_ms: request.within_ms.saturating_add(delay_ms),
         };
         async move { InsightServiceClient::new(connection).count_node_unserved(request).await }
     };
-    for (_, response) in members::ask(&local.gossip, running(local), TIMEOUT, ask).await {
+    for (_, response) in members::request_all(&local.gossip, running_members(local), TIMEOUT, send).await {
         match response {
             Ok(part) => {
                 sum.calls = sum.calls.saturating_add(part.calls);

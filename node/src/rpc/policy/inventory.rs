@@ -21,7 +21,7 @@ const NAMED_MAX: usize = 5;
 /// What the cluster has, as far as one policy names it.
 pub(super) struct Survey {
     pub(super) inventory: Inventory,
-    /// The workloads that give their user as a number, each with a workload that gives the same user by name.
+    /// Maps each workload that gives its user as a number to a workload that gives the same user by name.
     pub(super) same_user: BTreeMap<String, String>,
     /// The number of members that did not look up their users.
     pub(super) silent: usize,
@@ -39,23 +39,23 @@ pub(super) async fn of(local: &LocalNode, policy: &Policy) -> Survey {
     let inventory = published(&view);
     let lookups = look_up_users(local, policy, &view).await;
     let mut survey = Survey { inventory, same_user: BTreeMap::new(), silent: lookups.silent };
-    for (node, found) in &lookups.by_node {
-        survey.add_users(policy, node, found);
+    for (node, lookup) in &lookups.by_node {
+        survey.add_users(policy, node, lookup);
     }
     survey
 }
 
 impl Survey {
     /// Records which users `node` lacks, and which of its users a second workload gives as a number.
-    fn add_users(&mut self, policy: &Policy, node: &NodeId, found: &FindUsersResponse) {
-        for named in with_user_name(policy, node) {
-            if let Some(uid) = found.uids.get(&named.user)
-                && let Some(numbered) = policy.workload_of(node, *uid, None)
+    fn add_users(&mut self, policy: &Policy, node: &NodeId, lookup: &FindUsersResponse) {
+        for by_name in with_user_name(policy, node) {
+            if let Some(uid) = lookup.uids.get(&by_name.user)
+                && let Some(by_number) = policy.workload_of(node, *uid, None)
             {
-                self.same_user.insert(numbered.to_string(), named.name.to_string());
+                self.same_user.insert(by_number.to_string(), by_name.name.to_string());
             }
-            if found.unknown.contains(&named.user) {
-                let nodes = self.inventory.missing_users.entry(named.user.clone()).or_default();
+            if lookup.unknown.contains(&by_name.user) {
+                let nodes = self.inventory.missing_users.entry(by_name.user.clone()).or_default();
                 if nodes.len() < NAMED_MAX {
                     nodes.push(node.clone());
                 }
@@ -84,17 +84,17 @@ fn published(view: &View) -> Inventory {
 fn add_provider(offered: &mut Offered, record: &ServiceRecord, node_labels: &Labels) {
     offered.methods.extend(record.methods.iter().map(|method| method.name.clone()));
     offered.schemaless |= record.coverage() == Coverage::All;
-    let over_node_labels = |own: &Labels| {
+    let merged_labels = |own: &Labels| {
         let mut labels = node_labels.clone();
         labels.extend(own.clone());
         labels
     };
     // A record that lists no instances describes a single one.
     if record.instances.is_empty() {
-        offered.labels.insert(over_node_labels(&record.labels));
+        offered.labels.insert(merged_labels(&record.labels));
     }
     for instance in &record.instances {
-        offered.labels.insert(over_node_labels(&instance.labels));
+        offered.labels.insert(merged_labels(&instance.labels));
     }
 }
 
@@ -108,7 +108,7 @@ fn user_names(policy: &Policy, node: &NodeId) -> Vec<String> {
     with_user_name(policy, node).iter().map(|workload| workload.user.clone()).collect()
 }
 
-/// Has each live member, and this node, look up the users of its workloads. A host that is down counts as silent.
+/// Has each live member, and this node, look up the users of its workloads. A host that is down is counted as silent.
 async fn look_up_users(local: &LocalNode, policy: &Policy, view: &View) -> Lookups {
     let here = &local.id;
     let mut hosts = Vec::new();
@@ -125,20 +125,20 @@ async fn look_up_users(local: &LocalNode, policy: &Policy, view: &View) -> Looku
         }
     }
 
-    let ask = |node: &NodeId, connection| {
+    let send = |node: &NodeId, connection| {
         let request = FindUsersRequest { names: user_names(policy, node) };
         async move { PolicyServiceClient::new(connection).find_users(request).await }
     };
     let (responses, own) = tokio::join!(
-        members::ask(&local.gossip, hosts, LOOKUP_TIMEOUT, ask),
+        members::request_all(&local.gossip, hosts, LOOKUP_TIMEOUT, send),
         tokio::time::timeout(LOOKUP_TIMEOUT, find_users(user_names(policy, here))),
     );
 
     let silent = members::count_silent(&responses) + down;
     let mut by_node = Vec::new();
     for (node, response) in responses {
-        if let Ok(found) = response {
-            by_node.push((node, found));
+        if let Ok(lookup) = response {
+            by_node.push((node, lookup));
         }
     }
     by_node.push((here.clone(), own.unwrap_or_default()));
@@ -147,12 +147,12 @@ async fn look_up_users(local: &LocalNode, policy: &Policy, view: &View) -> Looku
 
 /// Looks up `names` on this host.
 pub(super) async fn find_users(names: Vec<String>) -> FindUsersResponse {
-    let mut found = FindUsersResponse::default();
+    let mut lookup = FindUsersResponse::default();
     for name in names.into_iter().take(USERS_MAX) {
         match users::uid_of(name.clone()).await {
-            Some(uid) => drop(found.uids.insert(name, uid)),
-            None => found.unknown.push(name),
+            Some(uid) => drop(lookup.uids.insert(name, uid)),
+            None => lookup.unknown.push(name),
         }
     }
-    found
+    lookup
 }

@@ -16,7 +16,9 @@ mod unopened;
 
 pub(crate) use explain::Explainer;
 
-use super::{caller, calling_peer, coordinator_only, from_coordinator, insight::LocalListeners, note};
+use super::{
+    audit_target, caller, calling_peer, coordinator_only, from_coordinator, insight::LocalListeners,
+};
 use crate::local_node::LocalNode;
 use inventory::Survey;
 use p2p_auth::Auth;
@@ -41,7 +43,7 @@ use tonic::{Request, Response, Status};
 
 /// How long an apply waits for the members to enforce it.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a read waits for those that have not confirmed it yet.
+/// How long a read of the policy waits for the members that have not confirmed it yet.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -66,30 +68,30 @@ impl Policies {
     }
 
     /// Describes the newest `revision`, after the members have had `timeout` to enforce it.
-    async fn spread(&self, revision: &Revision, timeout: Duration) -> PolicyInfo {
+    async fn describe_after_spread(&self, revision: &Revision, timeout: Duration) -> PolicyInfo {
         let digest = &revision.stamp.digest;
         let counts = self.confirmations.count(&self.local, self.store.standing(), digest, timeout).await;
         info(revision, counts)
     }
 
     /// Has `change` signed, waits for the members, and reads it back.
-    async fn apply(&self, change: ApplyPolicyRequest, by: String) -> Result<PolicyInfo, Status> {
+    async fn apply(&self, change: ApplyPolicyRequest, actor: String) -> Result<PolicyInfo, Status> {
         let started = Instant::now();
         let before = self.auth.cluster_policy().policy().cloned();
-        let ForwardPolicyResponse { policy, digest } = self.sign(change, by).await?;
+        let ForwardPolicyResponse { policy, digest } = self.sign(change, actor).await?;
         let PolicyInfo { version, document, applied_by, applied_at, .. } = policy.unwrap_or_default();
         // Clients wait 5 s, of which a silent coordinator may have taken three.
         let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
         let mut counts = self.confirmations.count(&self.local, self.store.standing(), &digest, timeout).await;
-        let held = self.local.gossip.policy().borrow().held.current.clone();
-        // This change has lost if the version that is held now is at least as high, and does not descend from it.
-        if let Some(winner) = held
+        let stored = self.local.gossip.policy().borrow().held.current.clone();
+        // This change has lost if the stored version is at least as high, and does not descend from it.
+        if let Some(winner) = stored
             && winner.content.version >= version
             && !winner.lineage().any(|ancestor| ancestor == digest)
         {
-            let why = "a concurrent change at another coordinator has replaced this one; review it with `p2pctl policy diff`";
+            let message = "a concurrent change at another coordinator has replaced this one; review it with `p2pctl policy diff`";
             let metadata = Some(Box::new((POLICY_CONFLICT, winner.content.version.to_string())));
-            return Err(Fault { metadata, ..Fault::new(Reason::Precondition, why) }.to_status());
+            return Err(Fault { metadata, ..Fault::new(Reason::Precondition, message) }.to_status());
         }
         let text = document.clone();
         if let Ok(Ok(after)) = tokio::task::spawn_blocking(move || p2p_config::policy::parse(&text)).await {
@@ -108,9 +110,9 @@ impl Policies {
 
     /// Reviews a policy, and warns of names that the cluster lacks and of workloads that share a Unix user.
     async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
-        let held = self.local.gossip.policy().borrow().held.current.clone();
+        let stored = self.local.gossip.policy().borrow().held.current.clone();
         let Review { document, refusal, uncovered, warnings: of_providers } =
-            self.store.review(text, held).await?;
+            self.store.review(text, stored).await?;
         let Survey { inventory, same_user, silent } = inventory::of(&self.local, &document.policy).await;
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
@@ -134,15 +136,15 @@ impl Policies {
 #[p2p_macros::without_self_bound]
 impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
-        let held = self.local.gossip.policy().borrow().held.clone();
-        let revision = if request.get_ref().discarded { held.discarded } else { held.current };
+        let stored = self.local.gossip.policy().borrow().held.clone();
+        let revision = if request.get_ref().discarded { stored.discarded } else { stored.current };
         let closed = self.store.standing().borrow().closed.clone().unwrap_or_default();
         let info = match revision {
             Some(revision) if request.get_ref().discarded => {
                 let view = self.local.gossip.expected_members().view_without_retired();
                 info(&revision, spread::of_discarded(&view))
             }
-            Some(revision) => self.spread(&revision, CONFIRM_TIMEOUT).await,
+            Some(revision) => self.describe_after_spread(&revision, CONFIRM_TIMEOUT).await,
             None => PolicyInfo::default(),
         };
         let from_coordinator = self.local.is_coordinator();
@@ -178,16 +180,16 @@ impl PolicyService for Policies {
         &self,
         request: Request<ApplyPolicyRequest>,
     ) -> Result<Response<PolicyInfo>, Status> {
-        let by = caller(request.extensions())?.proven().to_string();
+        let actor = caller(request.extensions())?.proven().to_string();
         let (_, extensions, message) = request.into_parts();
         let ApplyPolicyRequest { base_version, rollback, .. } = message;
-        note(&extensions, || {
+        audit_target(&extensions, || {
             format!("{} on version {base_version}", if rollback { "rollback" } else { "document" })
         });
         coordinator_only(&self.local).map_err(|fault| fault.to_status())?;
         // The check runs beside the apply and only adds warnings, so its failure is ignored.
         let check = self.check(message.document.clone());
-        let (applied, check) = tokio::try_join!(self.apply(message, by), async { Ok(check.await.ok()) })?;
+        let (applied, check) = tokio::try_join!(self.apply(message, actor), async { Ok(check.await.ok()) })?;
         Ok(Response::new(PolicyInfo { check, ..applied }))
     }
 

@@ -1,5 +1,5 @@
 //! Which coordinator signs a change. Of two versions with one base, only one survives, so all changes go to the live coordinator
-//! with the lowest name. That is no election: whoever gets no help from it signs the change itself.
+//! with the lowest name. That is no election: a coordinator that gets no response from it signs the change itself.
 
 use super::{Policies, info};
 use crate::{local_node::LocalNode, rpc::members};
@@ -16,37 +16,38 @@ use tonic_types::StatusExt as _;
 
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The live coordinators whose names are lower than this one's, lowest first.
-fn preferred(local: &LocalNode) -> Vec<NodeId> {
+/// The live coordinators whose names are lower than this coordinator's, lowest first.
+fn preferred_signers(local: &LocalNode) -> Vec<NodeId> {
     let view = local.view();
     let lower = view.members.iter().filter(|(node, _)| **node < local.id);
     let live = lower.filter(|(_, member)| member.role() == Role::Coordinator && member.may_serve());
     live.map(|(node, _)| node.clone()).collect()
 }
 
-/// Offers the change to the [`preferred`] coordinators in turn. Returns the first success or conflict, or `None` if no other
+/// Offers the change to the [`preferred_signers`] in turn. Returns the first success or conflict, or `None` if no other
 /// coordinator takes the change.
 async fn forward(
     local: &LocalNode,
     request: &ForwardPolicyRequest,
 ) -> Option<Result<ForwardPolicyResponse, Status>> {
-    for node in preferred(local) {
+    for node in preferred_signers(local) {
         let Ok(connection) = members::connect(&local.gossip, &node).await else { continue };
         match PolicyServiceClient::new(connection).forward_policy(request.clone()).await {
             Ok(response) => return Some(Ok(response.into_inner())),
-            Err(status)
-                if status
-                    .get_details_error_info()
-                    .is_some_and(|info| info.metadata.contains_key(POLICY_CONFLICT)) =>
-            {
+            Err(status) if is_conflict(&status) => {
                 let details = status.details().to_vec();
                 return Some(Err(Status::with_details(status.code(), status.message(), details.into())));
             }
-            // That coordinator is in trouble, or this node will find the same mistake.
+            // That coordinator is in trouble, or this node will find the same error in the change.
             Err(_) => {}
         }
     }
     None
+}
+
+/// Whether the change was refused because the policy has changed since its base version.
+fn is_conflict(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.metadata.contains_key(POLICY_CONFLICT))
 }
 
 impl Policies {
@@ -54,9 +55,9 @@ impl Policies {
     pub(super) async fn sign(
         &self,
         change: ApplyPolicyRequest,
-        by: String,
+        actor: String,
     ) -> Result<ForwardPolicyResponse, Status> {
-        let request = ForwardPolicyRequest { change: Some(change), applied_by: by };
+        let request = ForwardPolicyRequest { change: Some(change), applied_by: actor };
         match tokio::time::timeout(FORWARD_TIMEOUT, forward(&self.local, &request)).await {
             Ok(Some(result)) => result,
             Ok(None) | Err(_) => self.sign_here(request).await,

@@ -1,4 +1,4 @@
-//! Which members enforce a version of the policy. They are asked, once each.
+//! Which members enforce a version of the policy. Each member is asked only until it has confirmed.
 
 use crate::{local_node::LocalNode, rpc::members};
 use bytes::Bytes;
@@ -33,36 +33,36 @@ fn is_version(stamp: Option<&PolicyStamp>, digest: &Bytes) -> bool {
     stamp.is_some_and(|stamp| stamp.digest == digest)
 }
 
-/// Waits until this node, which has this `standing`, enforces the version with `digest`, or one that follows it.
+/// Waits until this node enforces the version with `digest`, or a descendant of it. Returns `false` if the node stops first.
 pub(super) async fn await_here(
     gossip: &Gossip,
-    mut standing: watch::Receiver<Standing>,
+    mut policy_status: watch::Receiver<Standing>,
     digest: &Bytes,
 ) -> bool {
     let follows = |enforced: &PolicyStamp| {
-        let held = gossip.policy().borrow().held.current.clone();
-        let Some(held) = held else { return false };
+        let stored = gossip.policy().borrow().held.current.clone();
+        let Some(stored) = stored else { return false };
         // The lineage runs from the newest version to the oldest.
-        let mut from_enforced = held.lineage().skip_while(|version| *version != enforced.digest);
+        let mut from_enforced = stored.lineage().skip_while(|version| *version != enforced.digest);
         from_enforced.any(|version| version == digest)
     };
-    standing.wait_for(|standing| standing.enforced.as_ref().is_some_and(follows)).await.is_ok()
+    policy_status.wait_for(|policy_status| policy_status.enforced.as_ref().is_some_and(follows)).await.is_ok()
 }
 
-/// The members that fail `has_it`.
+/// The members that are not evicted, and lack the version.
 fn lacking(
     view: &View,
-    has_it: impl Fn(&NodeId, &MemberView) -> bool,
+    has_version: impl Fn(&NodeId, &MemberView) -> bool,
 ) -> impl Iterator<Item = (&NodeId, &MemberView)> {
     let members = view.members.iter().map(|(node, member)| (node, &**member));
-    members.filter(move |(node, member)| !member.evicted && !has_it(node, member))
+    members.filter(move |(node, member)| !member.evicted && !has_version(node, member))
 }
 
-/// How many live members have the version, and the names of those that lack it: `missing` if live, and else `absent`.
-fn counts(view: &View, has_it: impl Fn(&NodeId, &MemberView) -> bool) -> PolicyInfo {
+/// How many live members have the version, and the names of the members that lack it: `missing` if live, and else `absent`.
+fn counts(view: &View, has_version: impl Fn(&NodeId, &MemberView) -> bool) -> PolicyInfo {
     let mut missing = Vec::new();
     let mut absent = Vec::new();
-    for (node, member) in lacking(view, has_it) {
+    for (node, member) in lacking(view, has_version) {
         if member.may_serve() {
             missing.push(node);
         } else {
@@ -80,15 +80,16 @@ fn counts(view: &View, has_it: impl Fn(&NodeId, &MemberView) -> bool) -> PolicyI
     }
 }
 
-/// The counts of members for a version that has lost to another. None counts as having it, since records may be out of date.
+/// The counts of members for a version that has lost to another. No member is counted as having it, since records may be out of
+/// date.
 pub(super) fn of_discarded(view: &View) -> PolicyInfo {
     counts(view, |_, _| false)
 }
 
 impl Confirmations {
     /// Whether `node` says in its record that it enforces the version with `digest`, or has confirmed that since its start.
-    /// A member that is too old is not believed: it may ignore parts of the document.
-    fn has(&self, node: &NodeId, member: &MemberView, digest: &Bytes) -> bool {
+    /// A member that is too old is not trusted: it may ignore parts of the document.
+    fn has_confirmed(&self, node: &NodeId, member: &MemberView, digest: &Bytes) -> bool {
         if member.is_too_old() {
             return false;
         }
@@ -100,7 +101,7 @@ impl Confirmations {
     }
 
     /// Records that `nodes` enforce the version with `digest`, and forgets the nodes that `view` lacks.
-    fn note(&self, view: &View, nodes: &[NodeId], digest: &Bytes) {
+    fn record(&self, view: &View, nodes: &[NodeId], digest: &Bytes) {
         let mut by_node = lock(&self.by_node);
         by_node.retain(|node, _| view.members.contains_key(node));
         for node in nodes {
@@ -114,48 +115,48 @@ impl Confirmations {
     pub(super) async fn count(
         &self,
         local: &LocalNode,
-        standing: watch::Receiver<Standing>,
+        policy_status: watch::Receiver<Standing>,
         digest: &Bytes,
         timeout: Duration,
     ) -> PolicyInfo {
         let here = &local.id;
         let view = local.view();
         // A copy, since the count for a later version may replace the entries meanwhile.
-        let known = Self { by_node: Mutex::new(lock(&self.by_node).clone()) };
-        let has_it = |node: &NodeId, member: &MemberView| known.has(node, member, digest);
+        let snapshot = Self { by_node: Mutex::new(lock(&self.by_node).clone()) };
+        let has_version = |node: &NodeId, member: &MemberView| snapshot.has_confirmed(node, member, digest);
 
-        let mut asked = Vec::new();
-        for (node, member) in lacking(&view, has_it) {
+        let mut unconfirmed = Vec::new();
+        for (node, member) in lacking(&view, has_version) {
             if node != here && member.may_serve() && !member.is_too_old() {
-                asked.push(node.clone());
+                unconfirmed.push(node.clone());
             }
         }
-        let timeout = timeout + PER_MEMBER * u32::try_from(asked.len()).unwrap_or(u32::MAX);
+        let timeout = timeout + PER_MEMBER * u32::try_from(unconfirmed.len()).unwrap_or(u32::MAX);
         let (mut confirming, enforced_here) = tokio::join!(
-            await_members(&local.gossip, asked, digest, timeout),
-            tokio::time::timeout(timeout, await_here(&local.gossip, standing, digest)),
+            await_members(&local.gossip, unconfirmed, digest, timeout),
+            tokio::time::timeout(timeout, await_here(&local.gossip, policy_status, digest)),
         );
         if enforced_here == Ok(true) {
             confirming.push(here.clone());
         }
 
-        self.note(&view, &confirming, digest);
-        known.note(&view, &confirming, digest);
-        counts(&local.gossip.expected_members().view_without_retired(), has_it)
+        self.record(&view, &confirming, digest);
+        snapshot.record(&view, &confirming, digest);
+        counts(&local.gossip.expected_members().view_without_retired(), has_version)
     }
 }
 
-/// Asks `nodes` to respond once they enforce the version with `digest`. Returns those that do so within `timeout`.
+/// Asks `nodes` to respond once they enforce the version with `digest`. Returns the nodes that do so within `timeout`.
 async fn await_members(
     gossip: &Gossip,
     nodes: Vec<NodeId>,
     digest: &Bytes,
     timeout: Duration,
 ) -> Vec<NodeId> {
-    let ask = |_: &NodeId, connection| {
+    let send = |_: &NodeId, connection| {
         let request = AwaitPolicyRequest { digest: digest.clone() };
         async move { PolicyServiceClient::new(connection).await_policy(request).await }
     };
-    let responses = members::ask(gossip, nodes, timeout, ask).await;
+    let responses = members::request_all(gossip, nodes, timeout, send).await;
     responses.into_iter().filter(|(_, response)| response.is_ok()).map(|(node, _)| node).collect()
 }

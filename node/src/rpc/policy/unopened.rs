@@ -18,20 +18,21 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit of a member's reason, in characters.
 const REASON_MAX: usize = 200;
 
-/// An entry that a change opens on more nodes.
-struct Added<'a> {
+/// A listener of the policy that a change opens on more nodes.
+struct AddedListener<'a> {
     entry: &'a PolicyListener,
     /// The nodes that had the same listener before.
     earlier_nodes: Vec<NameGlob>,
 }
 
-impl Added<'_> {
+impl AddedListener<'_> {
     fn is_new_on(&self, node: &NodeId) -> bool {
         self.entry.opens_on(node) && !self.earlier_nodes.iter().any(|glob| glob.matches(node.as_str()))
     }
 }
 
-/// Adds to the `counts` of a change from `before` to `after`, which is `version`, the members that have not opened their new listeners.
+/// Adds to the `counts` of a change from `before` to `after`, which is `version`, the members that have not opened their new
+/// listeners.
 pub(super) async fn report(
     local: &LocalNode,
     listeners: &LocalListeners,
@@ -51,38 +52,39 @@ pub(super) async fn report(
     }
 
     let mut failed = BTreeMap::new();
-    for (node, response) in ask(local, listeners, pending, version, &added).await {
-        let why = match response {
+    for (node, response) in first_problems(local, listeners, pending, version, &added).await {
+        let reason = match response {
             Ok(None) => continue,
-            Ok(Some(why)) => why,
+            Ok(Some(reason)) => reason,
             Err(status) => {
-                format!("it has not said whether its listeners are open: {}", cut(status.message()))
+                format!("it has not said whether its listeners are open: {}", truncate(status.message()))
             }
         };
-        failed.insert(node.to_string(), why);
+        failed.insert(node.to_string(), reason);
     }
     counts.unopened_count = u32::try_from(failed.len()).unwrap_or(u32::MAX);
     counts.unopened = failed.into_iter().take(NAMED_MAX).collect();
 }
 
-fn added_entries<'a>(before: Option<&Policy>, after: &'a Policy) -> Vec<Added<'a>> {
+fn added_entries<'a>(before: Option<&Policy>, after: &'a Policy) -> Vec<AddedListener<'a>> {
     let mut added = Vec::new();
     for entry in after.listeners.iter() {
         let earlier_nodes = before.map(|policy| policy.nodes_with(entry)).unwrap_or_default();
         if NameGlob::remainder(&entry.nodes, &earlier_nodes).is_some() {
-            added.push(Added { entry, earlier_nodes });
+            added.push(AddedListener { entry, earlier_nodes });
         }
     }
     added
 }
 
-/// Asks `nodes`, which may include this one, for their listeners under `version` of the policy.
-async fn ask(
+/// Fetches the listeners of `nodes`, which may include this node, under `version` of the policy. Returns each node's
+/// [`first_problem`], which is `None` if its new listeners work, or the error of the request.
+async fn first_problems(
     local: &LocalNode,
     listeners: &LocalListeners,
     nodes: Vec<NodeId>,
     version: u64,
-    added: &[Added<'_>],
+    added: &[AddedListener<'_>],
 ) -> Vec<(NodeId, Result<Option<String>, Status>)> {
     let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| *node == local.id);
     let timeout = TIMEOUT + PER_MEMBER * u32::try_from(others.len()).unwrap_or(u32::MAX);
@@ -91,11 +93,11 @@ async fn ask(
         async move {
             let request = GetNodeStatsRequest { policy_version: version };
             let response = InsightServiceClient::new(connection).get_node_stats(request).await?;
-            // Judged at once, so that the statistics of all members are never held together.
+            // Evaluated at once, so that the statistics of all members are never in memory together.
             Ok(response.map(|stats| first_problem(&node, added, &stats.listeners)))
         }
     };
-    let mut responses = members::ask(&local.gossip, others, timeout, request).await;
+    let mut responses = members::request_all(&local.gossip, others, timeout, request).await;
     for node in own {
         let reply = match tokio::time::timeout(TIMEOUT, listeners.list_after_policy(version)).await {
             Ok(listed) => Ok(first_problem(&node, added, &listed)),
@@ -106,24 +108,24 @@ async fn ask(
     responses
 }
 
-/// Names a new listener of `node` that it has `listed` with a problem. A node that does not list one has opted out, or has a
-/// listener of its own in its place.
-fn first_problem(node: &NodeId, added: &[Added<'_>], listed: &[ListenerInfo]) -> Option<String> {
-    for Added { entry, .. } in added.iter().filter(|added| added.is_new_on(node)) {
+/// Describes the first new listener that `node` has `listed` with a problem. An unlisted listener is no problem: the node has
+/// opted out, or has a listener of its own instead.
+fn first_problem(node: &NodeId, added: &[AddedListener<'_>], listed: &[ListenerInfo]) -> Option<String> {
+    for AddedListener { entry, .. } in added.iter().filter(|added| added.is_new_on(node)) {
         let Some(info) = listed.iter().find(|info| describes(info, entry)) else { continue };
         if !info.name_problem.is_empty() && info.problem.is_empty() {
             return Some(format!(
                 "it cannot resolve {}, which is at {}: {}",
-                cut(&info.name),
+                truncate(&info.name),
                 entry.listen,
-                cut(&info.name_problem)
+                truncate(&info.name_problem)
             ));
         }
         if !info.problem.is_empty() {
             return Some(format!(
                 "it has not opened the listener {}: {}",
                 entry.described(),
-                cut(&info.problem)
+                truncate(&info.problem)
             ));
         }
     }
@@ -139,7 +141,7 @@ fn describes(info: &ListenerInfo, entry: &PolicyListener) -> bool {
         && info.namespace == namespace
 }
 
-fn cut(reason: &str) -> String {
+fn truncate(reason: &str) -> String {
     reason.chars().take(REASON_MAX).collect()
 }
 

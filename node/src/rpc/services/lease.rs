@@ -13,7 +13,7 @@ use p2p_types::{NodeId, ServiceName};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The maximum number of other deploys in a response.
-const RIVALS_MAX: usize = 16;
+const COMPETING_LEASES_MAX: usize = 16;
 
 /// The leases of deploys on this node's upstreams.
 #[derive(Debug)]
@@ -26,10 +26,10 @@ pub(crate) struct DeployLeases {
 
 impl DeployLeases {
     /// Takes the action that `request` names.
-    pub(in crate::rpc) async fn act(
+    pub(in crate::rpc) async fn perform(
         &self,
         request: &Permitted<LeaseRequest>,
-        by: String,
+        actor: String,
     ) -> Result<LeaseResponse, Fault> {
         let request = request.message();
         if request.names.is_empty() || request.names.len() > p2p_config::service::MAX_SERVICES {
@@ -39,16 +39,17 @@ impl DeployLeases {
             )));
         }
         let selectors = request.names.iter().map(|name| selector(name)).collect::<Result<_, _>>()?;
-        let deploy = Deploy { id: request.id, selectors, by };
+        let deploy = Deploy { id: request.id, selectors, by: actor };
 
         let leases = self.services.upstreams.leases();
         let covered = leases.covered(&deploy);
         let others = OtherHosts::find(&self.local, &self.auth, &covered);
-        let mut rivals: Vec<_> = covered.rivals.iter().map(|lease| (self.local.id.clone(), *lease)).collect();
-        rivals.extend(others.leases);
-        let contest =
-            Rivals { leases: rivals.iter().map(|(_, lease)| *lease).collect(), is_alone: !others.exist };
-        let state = leases.act(&deploy, request.action(), &contest).await?;
+        let mut competing: Vec<_> =
+            covered.rivals.iter().map(|lease| (self.local.id.clone(), *lease)).collect();
+        competing.extend(others.leases);
+        let competition =
+            Rivals { leases: competing.iter().map(|(_, lease)| *lease).collect(), is_alone: !others.exist };
+        let state = leases.act(&deploy, request.action(), &competition).await?;
 
         let mut services = self.services.list();
         services.retain(|service| covered.services.iter().any(|name| name.as_str() == service.name));
@@ -56,7 +57,7 @@ impl DeployLeases {
             phase: state.lease.map_or(LeasePhase::Unspecified, |lease| lease.phase()).into(),
             is_new: state.is_new,
             has_turn: state.has_turn,
-            rivals: relevant(rivals, &state),
+            rivals: relevant_leases(competing, &state),
             services,
             shared: covered.shared.iter().map(ToString::to_string).collect(),
             ended: u32::try_from(state.ended).unwrap_or(u32::MAX),
@@ -68,7 +69,8 @@ impl DeployLeases {
         Ok(response)
     }
 
-    /// Adds what would become of the calls of the `shared` upstreams. The deploy may have no right to ask that by their names.
+    /// Adds what would become of the calls of the `shared` upstreams. The deploy may have no right to request this forecast by
+    /// their names.
     fn add_forecast(&self, shared: &[Selector], response: &mut LeaseResponse) {
         let mut drained = BTreeMap::<&ServiceName, Vec<InstanceId>>::new();
         for Selector { name, instance } in shared {
@@ -92,7 +94,8 @@ struct OtherHosts {
 }
 
 impl OtherHosts {
-    /// A member that is gone cannot end its lease, and one that the policy excludes must not hold up deploys. Neither counts.
+    /// Skips members that are gone, since they cannot end their lease, and members that the policy excludes, since they must not
+    /// hold up deploys.
     fn find(local: &LocalNode, auth: &Auth, covered: &Covered) -> Self {
         let policy = auth.cluster_policy().policy().cloned().unwrap_or_default();
         let view = local.view();
@@ -116,12 +119,12 @@ impl OtherHosts {
     }
 }
 
-/// The `rivals` for which the deploy has to wait, and those that have failed. The furthest come first.
-fn relevant(mut rivals: Vec<(NodeId, DeployLease)>, state: &LeaseState) -> Vec<RivalLease> {
-    rivals.retain(|(_, lease)| lease.phase() == LeasePhase::Failed || state.waits_for(lease));
-    rivals.sort_by_key(|(_, lease)| (std::cmp::Reverse(lease.phase()), lease.ticket, lease.id));
-    rivals.truncate(RIVALS_MAX);
-    rivals
+/// The `competing` leases for which the deploy has to wait, and the failed leases. The leases in the latest phase come first.
+fn relevant_leases(mut competing: Vec<(NodeId, DeployLease)>, state: &LeaseState) -> Vec<RivalLease> {
+    competing.retain(|(_, lease)| lease.phase() == LeasePhase::Failed || state.waits_for(lease));
+    competing.sort_by_key(|(_, lease)| (std::cmp::Reverse(lease.phase()), lease.ticket, lease.id));
+    competing.truncate(COMPETING_LEASES_MAX);
+    competing
         .into_iter()
         .map(|(node, lease)| RivalLease { node_id: node.to_string(), lease: Some(lease) })
         .collect()

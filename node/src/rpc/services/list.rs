@@ -34,7 +34,7 @@ pub(super) fn list(registry: &Registry, gossip: &Gossip, upstreams: &Upstreams) 
             let service = describe(&mut services, record);
             let of_node = table.services.get(record.name.as_str()).and_then(|nodes| nodes.get(node));
             for instance in instances(record).iter() {
-                // Another node is one endpoint, which stands for those instances that share the state of its record.
+                // Another node is one endpoint, which stands for the instances that share the state of its record.
                 let endpoint = if instance.state == record.state { of_node.map(Arc::as_ref) } else { None };
                 service.providers.push(provider(node, instance, endpoint));
             }
@@ -73,7 +73,7 @@ fn describe<'a>(
     service
 }
 
-/// The instances of `record`. A record that lists none describes a single one.
+/// The instances of `record`. A record that lists no instances describes a single instance.
 fn instances(record: &ServiceRecord) -> Cow<'_, [ServiceInstance]> {
     if !record.instances.is_empty() {
         return Cow::Borrowed(&record.instances);
@@ -83,7 +83,7 @@ fn instances(record: &ServiceRecord) -> Cow<'_, [ServiceInstance]> {
     Cow::Owned(vec![sole])
 }
 
-/// Sorts the lists of `service`, and sets its state: serving if any provider is, and else that of the first provider.
+/// Sorts the lists of `service`, and sets its state: serving if any provider is, and else the state of the first provider.
 fn finish(mut service: ServiceInfo) -> ServiceInfo {
     service.methods.sort();
     service.providers.sort_by(|a, b| a.node_id.cmp(&b.node_id));
@@ -108,8 +108,8 @@ fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<&Endpoin
         ..ServiceProvider::default()
     };
     let Some(endpoint) = endpoint else { return row };
-    if let Some(why) = endpoint.ejection() {
-        row.ejection = why.to_string();
+    if let Some(reason) = endpoint.ejection() {
+        row.ejection = reason.to_string();
     }
     let Snapshot { circuit, in_flight, latency } = endpoint.snapshot();
     match circuit {

@@ -1,5 +1,5 @@
-//! What `RegistryService` does with user services. `list` shows those of the cluster, and `register` adds an upstream to this
-//! node. `lease` has the requests of deploys. This file drains, disables and removes upstreams.
+//! What `RegistryService` does with user services. `list` lists the services of the cluster, and `register` adds an upstream to
+//! this node. `lease` has the requests of deploys. This file drains, disables and removes upstreams.
 
 mod lease;
 mod list;
@@ -38,20 +38,20 @@ impl UserServices {
         list::list(&self.registry, &self.gossip, &self.upstreams)
     }
 
-    /// The service `name`, as `list` shows it.
-    fn one(&self, name: &ServiceName) -> Result<ServiceInfo, Fault> {
-        let found = self.list().into_iter().find(|service| service.name == name.as_str());
-        found.ok_or_else(|| Fault::new(Reason::NotFound, format!("{name} was deregistered in the meantime")))
+    /// The service `name`, as `list` returns it.
+    fn describe(&self, name: &ServiceName) -> Result<ServiceInfo, Fault> {
+        let listed = self.list().into_iter().find(|service| service.name == name.as_str());
+        listed.ok_or_else(|| Fault::new(Reason::NotFound, format!("{name} was deregistered in the meantime")))
     }
 
     /// Removes a registration.
     pub(super) async fn deregister(
         &self,
         service: &str,
-        by: String,
+        actor: String,
     ) -> Result<DeregisterServiceResponse, Fault> {
         let selector = selector(service)?;
-        let in_flight = self.upstreams.delete(selector.clone(), by).await?;
+        let in_flight = self.upstreams.delete(selector.clone(), actor).await?;
         let configured = self.upstreams.list().iter().any(|(_, upstream)| {
             let is_instance =
                 selector.instance.as_ref().is_none_or(|wanted| wanted.as_str() == upstream.instance);
@@ -69,25 +69,25 @@ impl UserServices {
     pub(super) async fn set_state(
         &self,
         request: &Permitted<SetServiceStateRequest>,
-        by: String,
+        actor: String,
     ) -> Result<ServiceInfo, Fault> {
         let request = request.message();
-        self.set_state_of(selector(&request.name)?, request.state(), by).await
+        self.set_state_of(selector(&request.name)?, request.state(), actor).await
     }
 
-    /// Does what a coordinator asks for on an admin's behalf.
+    /// Does what a coordinator requests on an admin's behalf.
     pub(super) async fn control(
         &self,
         request: &Permitted<ControlServiceRequest>,
-        by: String,
+        actor: String,
     ) -> Result<ControlServiceResponse, Fault> {
         let request = request.message();
         let selector = selector(&request.name)?;
         let ended = if request.end_streams { self.end_streams_of(&selector)? } else { 0 };
         let service = if request.state == i32::from(ServiceState::Unspecified) {
-            self.one(&selector.name)?
+            self.describe(&selector.name)?
         } else {
-            self.set_state_of(selector, request.state(), by).await?
+            self.set_state_of(selector, request.state(), actor).await?
         };
         Ok(ControlServiceResponse { service: Some(service), ended })
     }
@@ -101,7 +101,7 @@ impl UserServices {
         &self,
         selector: Selector,
         state: ServiceState,
-        by: String,
+        actor: String,
     ) -> Result<ServiceInfo, Fault> {
         match state {
             ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
@@ -109,13 +109,13 @@ impl UserServices {
                 return Err(invalid("a service can be set to SERVING, DRAINING or DISABLED"));
             }
         }
-        self.upstreams.change_state(selector.clone(), state, by).await?;
-        self.one(&selector.name)
+        self.upstreams.change_state(selector.clone(), state, actor).await?;
+        self.describe(&selector.name)
     }
 }
 
-fn invalid(what: impl std::fmt::Display) -> Fault {
-    Fault::new(Reason::InvalidArgument, what.to_string())
+fn invalid(message: impl std::fmt::Display) -> Fault {
+    Fault::new(Reason::InvalidArgument, message.to_string())
 }
 
 fn name(text: &str) -> Result<ServiceName, Fault> {
@@ -134,7 +134,7 @@ pub(super) fn selector(text: &str) -> Result<Selector, Fault> {
     Ok(Selector { name: name(text)?, instance })
 }
 
-/// Says what would become of calls if some instances were drained.
+/// Forecasts what would become of calls if some instances were drained.
 pub(super) fn check_drain(
     router: &Router,
     request: &Permitted<CheckDrainRequest>,

@@ -88,7 +88,7 @@ pub(in crate::rpc) async fn register(
     user_services: &UserServices,
     running: &Running,
     registration: Registration,
-    by: String,
+    actor: String,
 ) -> Result<RegisterServiceResponse, Fault> {
     let definition = registration.definition()?;
     if let Some(paths) = definition.settings.certificate_paths() {
@@ -100,7 +100,7 @@ pub(in crate::rpc) async fn register(
     check_is_not_this_node(running, &definition.settings)?;
 
     let lease = if registration.lease.is_zero() { None } else { Some(registration.lease) };
-    let terms = Terms { by, lease, keeps_health_url: registration.keeps_health_url };
+    let terms = Terms { by: actor, lease, keeps_health_url: registration.keeps_health_url };
     let registered = user_services.upstreams.add(definition, terms).await?;
     let services = served_by(user_services.list(), &registered.names);
     Ok(RegisterServiceResponse {

@@ -11,7 +11,7 @@ use std::{
 use tonic::{Status, body::Body};
 
 /// A body that is part of a trace.
-struct Traced {
+struct TracedBody {
     body: Body,
     /// Ends with the body.
     span: Option<Span>,
@@ -27,16 +27,16 @@ impl Span {
         if response.body().is_end_stream() {
             return response;
         }
-        response.map(|body| Body::new(Traced { body, span: Some(self), log: tracing::Span::none() }))
+        response.map(|body| Body::new(TracedBody { body, span: Some(self), log: tracing::Span::none() }))
     }
 }
 
 /// Attributes log lines written while `body` is polled to the span `log`.
 pub fn logged(body: Body, log: tracing::Span) -> Body {
-    if body.is_end_stream() { body } else { Body::new(Traced { body, span: None, log }) }
+    if body.is_end_stream() { body } else { Body::new(TracedBody { body, span: None, log }) }
 }
 
-impl HttpBody for Traced {
+impl HttpBody for TracedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -49,11 +49,12 @@ impl HttpBody for Traced {
         let polled = Pin::new(&mut this.body).poll_frame(context);
         if let (Poll::Ready(frame), Some(span)) = (&polled, &mut this.span) {
             match frame {
+                // A data frame leaves the span open. Trailers, an error and the end of the body close it.
                 Some(Ok(frame)) => match frame.trailers_ref() {
                     Some(trailers) => span.note(trailers),
                     None => return polled,
                 },
-                Some(Err(status)) => span.answered(status.code()),
+                Some(Err(status)) => span.record_status(status.code()),
                 None => {}
             }
             this.span = None;

@@ -5,7 +5,13 @@ use opentelemetry_otlp::{
     RetryPolicy, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
 };
 use opentelemetry_sdk::{Resource, trace::SpanExporter as _};
-use std::{error::Error, fmt, path::Path, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 /// How long a batch is retried at most: long enough for the longest `Retry-After` that the exporter honours, 30 s.
@@ -37,16 +43,19 @@ impl Collector {
         Ok(Self { otlp, settings, resource, credentials })
     }
 
-    /// Takes up certificate files that have changed. After an error, the last good ones stay in use.
+    /// Rebuilds the exporter if the certificate files have changed. After an error, the last good certificates stay in use.
     pub(super) async fn follow_files(&mut self) -> Result<(), BoxError> {
         if self.credentials == Credentials::default() {
             return Ok(());
         }
         let settings = self.settings.clone();
         let resource = self.resource.clone();
-        let known = self.credentials.clone();
+        let current = self.credentials.clone();
         let rebuild = move || -> Result<_, BoxError> {
-            (credentials(&settings)? != known).then(|| Self::new(settings, resource)).transpose()
+            if credentials(&settings)? == current {
+                return Ok(None);
+            }
+            Self::new(settings, resource).map(Some)
         };
         if let Some(renewed) = tokio::task::spawn_blocking(rebuild).await?? {
             *self = renewed;
@@ -64,9 +73,11 @@ struct Credentials {
 }
 
 fn credentials(settings: &Settings) -> Result<Credentials, BoxError> {
-    let tls = settings.endpoint.url.expose().starts_with("https:");
-    let read = |path: &Option<_>, variable| {
-        path.as_deref().filter(|_| tls).map(|path| pem(path, variable)).transpose()
+    let uses_tls = settings.endpoint.url.expose().starts_with("https:");
+    // Without TLS, the certificate files are ignored.
+    let read = |path: &Option<PathBuf>, variable| match path {
+        Some(path) if uses_tls => pem(path, variable).map(Some),
+        Some(_) | None => Ok(None),
     };
     let ca = read(&settings.ca, "CERTIFICATE")?;
     let identity =
@@ -91,7 +102,7 @@ fn exporter(
     settings: &Settings,
     Credentials { ca, identity }: Credentials,
 ) -> Result<SpanExporter, BoxError> {
-    let tls = settings.endpoint.url.expose().starts_with("https:");
+    let uses_tls = settings.endpoint.url.expose().starts_with("https:");
     let retries = RetryPolicy::recommended()
         .with_max_retries(4)
         .with_initial_delay(Duration::from_secs(1))
@@ -100,7 +111,7 @@ fn exporter(
     let exporter = match settings.endpoint.protocol {
         Protocol::Grpc => {
             let mut endpoint = Endpoint::from_shared(settings.endpoint.url.expose().to_owned())?;
-            if tls {
+            if uses_tls {
                 let mut config = match ca {
                     Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)),
                     None => ClientTlsConfig::new().with_native_roots(),
@@ -120,7 +131,8 @@ fn exporter(
         Protocol::Http => {
             let client = reqwest::Client::builder().timeout(settings.timeout).no_proxy();
             let mut client = client.redirect(reqwest::redirect::Policy::none());
-            if !tls || ca.is_some() {
+            // Without TLS no CA is needed, so the empty list keeps the client from loading the system's CAs.
+            if !uses_tls || ca.is_some() {
                 client =
                     client.tls_certs_only(reqwest::Certificate::from_pem_bundle(&ca.unwrap_or_default())?);
             }

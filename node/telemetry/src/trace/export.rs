@@ -3,7 +3,7 @@
 
 use super::{
     collector::Collector,
-    metrics::{Outcome, SpanMetrics},
+    metrics::{SpanMetrics, SpanOutcome},
     report::Reporter,
 };
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{Dispatch, instrument::WithSubscriber as _};
 
-/// Maximum number of queued spans; further ones are dropped, and counted. This and the next two are the defaults of
+/// Maximum number of queued spans; further spans are dropped, and counted. This and the next two are the defaults of
 /// OpenTelemetry's libraries.
 pub(super) const QUEUE: usize = 2048;
 /// Maximum number of spans in a batch.
 const BATCH: usize = 512;
 /// Maximum time to fill a batch.
-const GATHER: Duration = Duration::from_secs(5);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that stops waits for a batch to be accepted.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -31,12 +31,12 @@ pub(super) struct Exporter {
     /// Whether the certificate files were unusable at the last batch.
     pub(super) files_unusable: bool,
     pub(super) reporter: Reporter,
-    /// That of `reporter`.
+    /// The subscriber of `reporter`, under which the exporter runs.
     pub(super) subscriber: Dispatch,
     pub(super) metrics: SpanMetrics,
     /// Cancelled when the node stops: queued spans are then sent at once.
     pub(super) closing: CancellationToken,
-    /// Whether a warning is the last that the log says about the collector.
+    /// Whether the log's latest line about the collector is a warning.
     pub(super) warned: bool,
     pub(super) warnings: Throttle,
 }
@@ -56,9 +56,10 @@ impl Exporter {
             };
             tokio::select! {
                 () = gathered => {}
-                () = tokio::time::sleep(GATHER) => {}
+                () = tokio::time::sleep(BATCH_TIMEOUT) => {}
                 () = self.closing.cancelled() => {}
             }
+            // A timeout or a stop may have ended the wait while spans were still queued.
             while spans.len() < BATCH
                 && let Ok(span) = self.queue.try_recv()
             {
@@ -101,14 +102,15 @@ impl Exporter {
         };
         let report = self.reporter.take();
         if let Err(error) = result {
-            self.metrics.count(if report.refused { Outcome::Refused } else { Outcome::Undelivered }, count);
-            return self.complain(&report.cause.unwrap_or_else(|| error.to_string()));
+            self.metrics
+                .count(if report.refused { SpanOutcome::Refused } else { SpanOutcome::Undelivered }, count);
+            return self.warn_of_failure(&report.cause.unwrap_or_else(|| error.to_string()));
         }
         let rejected = report.rejected.min(count);
-        self.metrics.count(Outcome::Exported, count - rejected);
-        self.metrics.count(Outcome::Refused, rejected);
+        self.metrics.count(SpanOutcome::Exported, count - rejected);
+        self.metrics.count(SpanOutcome::Refused, rejected);
         if rejected > 0 {
-            self.complain(&report.cause.unwrap_or_default());
+            self.warn_of_failure(&report.cause.unwrap_or_default());
         } else if std::mem::take(&mut self.warned) {
             p2p_types::info!("the collector accepts spans again");
         }
@@ -119,15 +121,15 @@ impl Exporter {
         self.queue.close();
         let queued = std::iter::from_fn(|| self.queue.try_recv().ok()).count();
         self.metrics.waiting.set(0);
-        self.metrics.count(Outcome::Undelivered, count + queued as u64);
+        self.metrics.count(SpanOutcome::Undelivered, count + queued as u64);
     }
 
-    fn complain(&mut self, why: &str) {
+    fn warn_of_failure(&mut self, cause: &str) {
         // Exports that time out are too far apart for the throttle to see one outage.
-        if !self.warned && self.warnings.admit(why).is_some() {
+        if !self.warned && self.warnings.admit(cause).is_some() {
             self.warned = true;
             p2p_types::warn!(
-                error = p2p_types::redact::message(why),
+                error = p2p_types::redact::message(cause),
                 "the collector does not accept spans; calls continue, and p2p_trace_spans_total counts lost spans"
             );
         }

@@ -13,7 +13,7 @@ struct Labels {
 
 /// The outcome of a span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum SpanOutcome {
     /// The collector accepted it.
     Exported,
     /// The queue was full.
@@ -24,11 +24,11 @@ pub(super) enum Outcome {
     Undelivered,
 }
 
-const OUTCOMES: [(Outcome, &str); 4] = [
-    (Outcome::Exported, "exported"),
-    (Outcome::Dropped, "dropped"),
-    (Outcome::Refused, "refused"),
-    (Outcome::Undelivered, "undelivered"),
+const OUTCOMES: [(SpanOutcome, &str); 4] = [
+    (SpanOutcome::Exported, "exported"),
+    (SpanOutcome::Dropped, "dropped"),
+    (SpanOutcome::Refused, "refused"),
+    (SpanOutcome::Undelivered, "undelivered"),
 ];
 
 /// Counters of spans, looked up once.
@@ -53,9 +53,9 @@ impl SpanMetrics {
         }
     }
 
-    pub(super) fn count(&self, outcome: Outcome, spans: u64) {
-        let place = OUTCOMES.iter().position(|(known, _)| *known == outcome);
-        if let Some(counter) = place.and_then(|place| self.spans.get(place)) {
+    pub(super) fn count(&self, outcome: SpanOutcome, spans: u64) {
+        let index = OUTCOMES.iter().position(|(known, _)| *known == outcome);
+        if let Some(counter) = index.and_then(|index| self.spans.get(index)) {
             counter.inc_by(spans);
         }
     }

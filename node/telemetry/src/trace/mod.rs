@@ -77,7 +77,8 @@ impl Tracer {
         let metrics = SpanMetrics::register(metrics);
         let Some(settings) = settings else { return Self(None) };
         let resource = Resource::builder_empty().with_attributes(resource(&settings, node)).build();
-        let (sampler, reporter) = (settings.sampler, Reporter::default());
+        let sampler = settings.sampler;
+        let reporter = Reporter::default();
         let subscriber = reporter.subscriber();
         let scoped = subscriber.clone();
         // Certificates are read from the disk.
@@ -95,20 +96,20 @@ impl Tracer {
                 return Self(None);
             }
         };
-        if let Some(mistake) = reporter.take().cause {
-            p2p_types::warn!(mistake, "tracing: ignoring an invalid environment variable");
+        if let Some(error) = reporter.take().cause {
+            p2p_types::warn!(mistake = error, "tracing: ignoring an invalid environment variable");
         }
         let (sender, queue) = mpsc::channel(export::QUEUE);
-        let (closing, exporter) = (CancellationToken::new(), TaskTracker::new());
-        let (metrics_too, closing_too) = (metrics.clone(), closing.clone());
+        let closing = CancellationToken::new();
+        let exporter = TaskTracker::new();
         let task = Exporter {
             queue,
             collector,
             files_unusable: false,
             reporter,
             subscriber,
-            metrics: metrics_too,
-            closing: closing_too,
+            metrics: metrics.clone(),
+            closing: closing.clone(),
             warned: false,
             warnings: p2p_types::log::Throttle::new(),
         };
@@ -117,8 +118,8 @@ impl Tracer {
         Self(Some(Arc::new(Recorder { sampler, queue: sender, metrics, closing, exporter })))
     }
 
-    /// Decides whether an incoming request is traced, and writes the span that processes it to its headers. Those of a request
-    /// that is not traced change only if its caller has chosen it.
+    /// Decides whether an incoming request is traced, and writes the span that processes it to its headers. The headers of a
+    /// request that is not traced change only if its caller has sampled it: they then say that it is not sampled.
     pub fn arrive(&self, headers: &mut HeaderMap) -> Option<Traced> {
         let parent = TraceContext::of(headers);
         let Some(recorder) = &self.0 else {
@@ -131,12 +132,15 @@ impl Tracer {
             return None;
         }
         if parent.is_none() {
-            // Without a valid `traceparent` it has no meaning.
+            // `tracestate` has no meaning without a valid `traceparent`.
             headers.remove(TRACESTATE);
         }
         let context = TraceContext::new(trace, sampled);
         context.write(headers);
-        sampled.then(|| Traced { context, parent, recorder: Some(recorder.clone()) })
+        if !sampled {
+            return None;
+        }
+        Some(Traced { context, parent, recorder: Some(recorder.clone()) })
     }
 
     /// Starts the span of an outgoing call with `headers`, and writes it to them. `None` if the request that caused the call is
@@ -145,7 +149,7 @@ impl Tracer {
         let recorder = self.0.as_ref()?;
         let Some(parent) = TraceContext::of(headers) else {
             headers.remove(TRACESTATE);
-            TraceContext::new(recorder.sampler.passed_over(), false).write(headers);
+            TraceContext::new(recorder.sampler.unsampled_trace_id(), false).write(headers);
             return None;
         };
         if !parent.sampled {
@@ -184,7 +188,7 @@ impl Traced {
     }
 }
 
-/// The resource attributes from the environment, completed by those of the node.
+/// The resource attributes from the environment, completed by the attributes of the node.
 fn resource(settings: &Settings, node: &SpiffeId) -> Vec<KeyValue> {
     let of_node = [
         (SERVICE_NAME, "p2p-node"),
@@ -192,8 +196,8 @@ fn resource(settings: &Settings, node: &SpiffeId) -> Vec<KeyValue> {
         ("service.namespace", node.cluster.as_str()),
         ("service.instance.id", node.name.as_str()),
     ];
-    let said = settings.resource.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let unsaid =
+    let configured = settings.resource.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let defaults =
         of_node.into_iter().filter(|(key, _)| !settings.resource.iter().any(|(known, _)| known == key));
-    said.chain(unsaid).map(|(key, value)| KeyValue::new(key.to_owned(), value.to_owned())).collect()
+    configured.chain(defaults).map(|(key, value)| KeyValue::new(key.to_owned(), value.to_owned())).collect()
 }

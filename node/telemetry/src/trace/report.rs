@@ -1,4 +1,4 @@
-//! What became of a batch. OpenTelemetry's exporter tells rejected spans and the cause of a failure only in its own log, so
+//! What became of a batch. OpenTelemetry's exporter reports rejected spans and the cause of a failure only in its own log, so
 //! that log is read here instead of being printed: it would warn of every batch, and its debug lines contain headers.
 
 use p2p_types::lock;
@@ -21,7 +21,7 @@ use tracing_subscriber::{
 pub(super) struct Report {
     /// The collector will never accept the batch.
     pub(super) refused: bool,
-    /// The number of spans that it rejected in a batch that it accepted.
+    /// The number of spans that the collector rejected in a batch that it accepted.
     pub(super) rejected: u64,
     pub(super) cause: Option<String>,
 }

@@ -11,8 +11,8 @@ pub(super) struct Sampler {
     pub(super) ratio: f64,
 }
 
-/// The number of places into which the ids of traces fall.
-const PLACES: u64 = 1 << 63;
+/// The number of buckets into which the ids of traces fall.
+const BUCKETS: u64 = 1 << 63;
 
 /// The known samplers: name, whether the caller decides, and ratio. `None` takes the ratio from the argument.
 const NAMES: [(&str, bool, Option<f64>); 6] = [
@@ -37,44 +37,52 @@ impl Sampler {
             let known = NAMES.map(|(name, ..)| name).join(", ");
             return Err(format!("OTEL_TRACES_SAMPLER {name:?} is not supported; use one of {known}"));
         };
-        let argued = || match argument {
-            None => Ok(1.0),
-            Some(text) => {
-                let ratio = text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-                ratio.ok_or_else(|| format!("OTEL_TRACES_SAMPLER_ARG {text:?} is not a number from 0 to 1"))
-            }
+        let ratio = match ratio {
+            Some(fixed) => fixed,
+            None => parse_ratio(argument)?,
         };
-        Ok(Self { parent_based, ratio: ratio.map_or_else(argued, Ok)? })
+        Ok(Self { parent_based, ratio })
     }
 
     /// Whether to record a request of `trace` with the caller's context `parent`.
     pub(super) fn samples(self, trace: TraceId, parent: Option<TraceContext>) -> bool {
-        match parent.filter(|_| self.parent_based) {
-            Some(parent) => parent.sampled,
-            None => self.is_among(trace),
+        if self.parent_based
+            && let Some(parent) = parent
+        {
+            return parent.sampled;
         }
+        self.is_within_ratio(trace)
     }
 
     /// The id of a new trace that neither this sampler records nor any other with the same ratio.
-    pub(super) fn passed_over(self) -> TraceId {
+    pub(super) fn unsampled_trace_id(self) -> TraceId {
         // At a ratio of 1 there is no such id.
-        let first = self.chosen().min(PLACES - 1);
-        let place = rand::random_range(first..PLACES);
-        let id = (u128::from(rand::random::<u64>()) << 64) | (u128::from(place) << 1);
+        let first_unsampled = self.sampled_buckets().min(BUCKETS - 1);
+        let bucket = rand::random_range(first_unsampled..BUCKETS);
+        let id = (u128::from(rand::random::<u64>()) << 64) | (u128::from(bucket) << 1);
         TraceId(id.to_be_bytes())
     }
 
     /// Decides by the last 8 bytes of the id without their lowest bit, as OpenTelemetry's libraries do, so that all processes
     /// with the same ratio choose the same traces.
-    fn is_among(self, TraceId(id): TraceId) -> bool {
+    fn is_within_ratio(self, TraceId(id): TraceId) -> bool {
         let [.., a, b, c, d, e, f, g, h] = id;
-        let place = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
-        place < self.chosen()
+        let bucket = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
+        bucket < self.sampled_buckets()
     }
 
-    /// How many of the [`PLACES`] are recorded: those with the lowest numbers.
-    fn chosen(self) -> u64 {
-        (self.ratio * PLACES as f64) as u64
+    /// How many of the [`BUCKETS`] are recorded: the buckets with the lowest numbers.
+    fn sampled_buckets(self) -> u64 {
+        (self.ratio * BUCKETS as f64) as u64
+    }
+}
+
+/// The ratio in `OTEL_TRACES_SAMPLER_ARG`, which is 1 by default.
+fn parse_ratio(argument: Option<&str>) -> Result<f64, String> {
+    let Some(text) = argument else { return Ok(1.0) };
+    match text.parse::<f64>() {
+        Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(ratio),
+        Ok(_) | Err(_) => Err(format!("OTEL_TRACES_SAMPLER_ARG {text:?} is not a number from 0 to 1")),
     }
 }
 
@@ -109,16 +117,18 @@ mod tests {
             assert!((0.08..0.12).contains(&share), "{share}");
         }
         let half = Sampler::named("traceidratio", Some("0.5")).expect("known");
-        assert!(half.is_among(TraceId([255, 255, 255, 255, 255, 255, 255, 255, 127, 0, 0, 0, 0, 0, 0, 0])));
-        assert!(!half.is_among(TraceId([0, 0, 0, 0, 0, 0, 0, 0, 128, 0, 0, 0, 0, 0, 0, 0])));
+        assert!(
+            half.is_within_ratio(TraceId([255, 255, 255, 255, 255, 255, 255, 255, 127, 0, 0, 0, 0, 0, 0, 0]))
+        );
+        assert!(!half.is_within_ratio(TraceId([0, 0, 0, 0, 0, 0, 0, 0, 128, 0, 0, 0, 0, 0, 0, 0])));
     }
 
     #[test]
-    fn mistakes_say_what_would_be_right() {
-        let mistake = |name, argument| Sampler::named(name, argument).expect_err("a mistake");
-        assert!(mistake("sometimes", None).contains("parentbased_traceidratio"));
+    fn errors_name_the_valid_values() {
+        let error = |name, argument| Sampler::named(name, argument).expect_err("a mistake");
+        assert!(error("sometimes", None).contains("parentbased_traceidratio"));
         for bad in ["1 %", "-0.1", "1.1", "NaN"] {
-            assert!(mistake("traceidratio", Some(bad)).contains("from 0 to 1"), "{bad}");
+            assert!(error("traceidratio", Some(bad)).contains("from 0 to 1"), "{bad}");
         }
     }
 }

@@ -44,7 +44,7 @@ pub struct Settings {
     pub(super) key: Option<PathBuf>,
     pub(super) timeout: Duration,
     pub(super) sampler: Sampler,
-    /// Resource attributes, which take precedence over those that the node sets itself.
+    /// Resource attributes, which take precedence over the attributes that the node sets itself.
     pub(super) resource: Vec<(String, String)>,
 }
 
@@ -52,10 +52,10 @@ impl Settings {
     /// The settings in the environment of the process; `None` if tracing is off. Invalid variables are logged, but do not keep
     /// the node from starting.
     pub fn from_environment() -> Option<Self> {
-        let (settings, mistakes) = Self::read(|name| std::env::var(name).ok());
-        for mistake in mistakes {
-            let mistake = redact::message(&mistake);
-            p2p_types::warn!(mistake, "tracing: ignoring an invalid environment variable");
+        let (settings, errors) = Self::read(|name| std::env::var(name).ok());
+        for error in errors {
+            let error = redact::message(&error);
+            p2p_types::warn!(mistake = error, "tracing: ignoring an invalid environment variable");
         }
         settings
     }
@@ -68,7 +68,7 @@ impl Settings {
 
     /// The settings in `variables`, and the errors in them.
     fn read(variables: impl Fn(&str) -> Option<String>) -> (Option<Self>, Vec<String>) {
-        let mut variables = Variables { get: variables, mistakes: Vec::new() };
+        let mut variables = Variables { get: variables, errors: Vec::new() };
         let settings = variables.endpoint().map(|endpoint| Self {
             endpoint,
             ca: variables.of_traces("CERTIFICATE").map(PathBuf::from),
@@ -82,30 +82,31 @@ impl Settings {
             // The exporter would skip malformed headers silently.
             variables.pairs("OTEL_EXPORTER_OTLP_HEADERS", variables.of_traces("HEADERS"));
         }
-        (settings, variables.mistakes)
+        (settings, variables.errors)
     }
 }
 
 /// The environment, and the errors found in it.
 struct Variables<F> {
     get: F,
-    mistakes: Vec<String>,
+    errors: Vec<String>,
 }
 
 impl<F: Fn(&str) -> Option<String>> Variables<F> {
-    /// A variable; an empty one counts as unset.
+    /// The value of a variable. An empty variable is treated as unset.
     fn get(&self, name: &str) -> Option<String> {
         (self.get)(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
     }
 
-    /// The variable for traces alone, or else the one for all signals.
-    fn of_traces(&self, rest: &str) -> Option<String> {
-        let own = self.get(&format!("OTEL_EXPORTER_OTLP_TRACES_{rest}"));
-        own.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{rest}")))
+    /// The variable that applies only to traces, or else the variable for all signals.
+    fn of_traces(&self, suffix: &str) -> Option<String> {
+        let own = self.get(&format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"));
+        own.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{suffix}")))
     }
 
-    fn checked<T>(&mut self, value: Result<T, String>) -> Option<T> {
-        value.map_err(|mistake| self.mistakes.push(mistake)).ok()
+    /// The `value`, or `None` after recording its error.
+    fn value_or_record<T>(&mut self, value: Result<T, String>) -> Option<T> {
+        value.map_err(|error| self.errors.push(error)).ok()
     }
 
     /// The endpoint; `None` if tracing is off.
@@ -116,35 +117,41 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
             return None;
         }
         if let Some(other) = exporter.as_deref().filter(|name| *name != "otlp") {
-            self.mistakes.push(format!("OTEL_TRACES_EXPORTER {other:?}: only otlp and none are supported"));
+            self.errors.push(format!("OTEL_TRACES_EXPORTER {other:?}: only otlp and none are supported"));
         }
-        let protocol = self.of_traces("PROTOCOL").map(|name| match name.to_ascii_lowercase().as_str() {
+        let protocol = self.protocol();
+        if let Some(url) = self.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
+            return self.value_or_record(Endpoint::parse(&url, UrlKind::Complete, protocol));
+        }
+        let url = match self.get("OTEL_EXPORTER_OTLP_ENDPOINT") {
+            Some(url) => url,
+            None if exporter.as_deref() == Some("otlp") => default_endpoint(protocol),
+            None => return None,
+        };
+        self.value_or_record(Endpoint::parse(&url, UrlKind::Base, protocol))
+    }
+
+    fn protocol(&mut self) -> Option<Protocol> {
+        let name = self.of_traces("PROTOCOL")?;
+        let protocol = match name.to_ascii_lowercase().as_str() {
             "grpc" => Ok(Protocol::Grpc),
             "http/protobuf" => Ok(Protocol::Http),
             _ => Err(format!("OTEL_EXPORTER_OTLP_PROTOCOL {name:?}: use grpc or http/protobuf")),
-        });
-        let protocol = protocol.and_then(|protocol| self.checked(protocol));
-        let (url, whole) = match self.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
-            Some(url) => (url, true),
-            None => {
-                let wanted = exporter.is_some_and(|name| name == "otlp");
-                let usual = || wanted.then(|| default_endpoint(protocol));
-                (self.get("OTEL_EXPORTER_OTLP_ENDPOINT").or_else(usual)?, false)
-            }
         };
-        self.checked(Endpoint::parse(&url, whole, protocol))
+        self.value_or_record(protocol)
     }
 
     fn sampler(&mut self) -> Option<Sampler> {
-        let (name, argument) = (self.get("OTEL_TRACES_SAMPLER")?, self.get("OTEL_TRACES_SAMPLER_ARG"));
-        self.checked(Sampler::named(&name.to_ascii_lowercase(), argument.as_deref()))
+        let name = self.get("OTEL_TRACES_SAMPLER")?;
+        let argument = self.get("OTEL_TRACES_SAMPLER_ARG");
+        self.value_or_record(Sampler::named(&name.to_ascii_lowercase(), argument.as_deref()))
     }
 
     fn timeout(&mut self) -> Option<Duration> {
         let text = self.of_traces("TIMEOUT")?;
         let millis = text.parse().ok().filter(|millis| *millis > 0);
-        let mistake = || format!("OTEL_EXPORTER_OTLP_TIMEOUT {text:?} is not a number of milliseconds");
-        self.checked(millis.ok_or_else(mistake)).map(Duration::from_millis)
+        let error = || format!("OTEL_EXPORTER_OTLP_TIMEOUT {text:?} is not a number of milliseconds");
+        self.value_or_record(millis.ok_or_else(error)).map(Duration::from_millis)
     }
 
     fn resource(&mut self) -> Vec<(String, String)> {
@@ -164,11 +171,12 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
         let pair = |part: &str| {
             let (key, value) = part.split_once('=')?;
             let value = percent_decode_str(value.trim()).decode_utf8().ok()?;
-            Some((key.trim().to_owned(), value.into_owned())).filter(|(key, _)| !key.is_empty())
+            let key = key.trim();
+            if key.is_empty() { None } else { Some((key.to_owned(), value.into_owned())) }
         };
         let read: Option<Vec<_>> = parts.map(pair).collect();
-        let mistake = || format!("{variable} is not of the form key=value,key=value");
-        self.checked(read.ok_or_else(mistake)).unwrap_or_default()
+        let error = || format!("{variable} is not of the form key=value,key=value");
+        self.value_or_record(read.ok_or_else(error)).unwrap_or_default()
     }
 }
 
@@ -180,26 +188,32 @@ fn default_endpoint(protocol: Option<Protocol>) -> String {
     format!("http://localhost:{port}")
 }
 
+/// Whether the URL of a collector includes the path for traces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UrlKind {
+    Complete,
+    /// The URL for all signals, to which the path is appended.
+    Base,
+}
+
 impl Endpoint {
-    /// A `whole` URL includes the path; to others it is appended.
-    fn parse(url: &str, whole: bool, protocol: Option<Protocol>) -> Result<Self, String> {
-        let mistake = || {
+    fn parse(url: &str, kind: UrlKind, protocol: Option<Protocol>) -> Result<Self, String> {
+        let error = || {
             let url = Redacted::new(url);
             format!(
                 "OTEL_EXPORTER_OTLP_ENDPOINT {url:?} is not a URL such as http://localhost:{GRPC_PORT}; nothing is traced"
             )
         };
-        let uri: Uri = url.parse().map_err(|_| mistake())?;
+        let uri: Uri = url.parse().map_err(|_| error())?;
         let scheme =
-            uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https")).ok_or_else(mistake)?;
-        let authority =
-            uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(mistake)?;
+            uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https")).ok_or_else(error)?;
+        let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(error)?;
         // The default protocol is HTTP, but the port of gRPC implies gRPC.
         let guess = if uri.port_u16() == Some(GRPC_PORT) { Protocol::Grpc } else { Protocol::Http };
         let protocol = protocol.unwrap_or(guess);
         let path = match protocol {
             Protocol::Grpc => String::new(),
-            Protocol::Http if whole => uri.path().to_owned(),
+            Protocol::Http if kind == UrlKind::Complete => uri.path().to_owned(),
             Protocol::Http => format!("{}/v1/traces", uri.path().trim_end_matches('/')),
         };
         Ok(Self { protocol, url: Redacted::new(format!("{scheme}://{authority}{path}")) })
@@ -216,8 +230,8 @@ mod tests {
     }
 
     fn settings(variables: &[(&str, &str)]) -> Settings {
-        let (settings, mistakes) = read(variables);
-        assert_eq!(mistakes, Vec::<String>::new(), "{variables:?}");
+        let (settings, errors) = read(variables);
+        assert_eq!(errors, Vec::<String>::new(), "{variables:?}");
         settings.expect("somewhere to send spans")
     }
 
@@ -279,8 +293,8 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_and_keep_the_rest_in_force() {
-        let (settings, mistakes) = read(&[
+    fn invalid_variables_are_reported_and_the_others_apply() {
+        let (settings, errors) = read(&[
             ENDPOINT,
             ("OTEL_TRACES_SAMPLER", "often"),
             ("OTEL_EXPORTER_OTLP_TIMEOUT", "10s"),
@@ -290,11 +304,11 @@ mod tests {
         ]);
         let settings = settings.expect("the endpoint counts");
         assert_eq!((settings.sampler, settings.timeout), (Sampler::default(), TIMEOUT));
-        assert_eq!(mistakes.len(), 5, "{mistakes:?}");
-        assert!(!mistakes.concat().contains("secret"));
+        assert_eq!(errors.len(), 5, "{errors:?}");
+        assert!(!errors.concat().contains("secret"));
         for bad in ["localhost:4317", "tempo", "ftp://tempo", "http://"] {
-            let (settings, mistakes) = read(&[("OTEL_EXPORTER_OTLP_ENDPOINT", bad)]);
-            assert!(settings.is_none() && mistakes.len() == 1, "{bad}: {mistakes:?}");
+            let (settings, errors) = read(&[("OTEL_EXPORTER_OTLP_ENDPOINT", bad)]);
+            assert!(settings.is_none() && errors.len() == 1, "{bad}: {errors:?}");
         }
     }
 }

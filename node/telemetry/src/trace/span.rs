@@ -1,6 +1,6 @@
 //! A span: the record of one request in one process.
 
-use super::{Recorder, context::TraceContext, metrics::Outcome};
+use super::{Recorder, context::TraceContext, metrics::SpanOutcome};
 use crate::code_label;
 use http::{HeaderMap, Method};
 use opentelemetry::{
@@ -18,9 +18,9 @@ use std::{
 use tonic::{Code, Status};
 
 /// Maximum length of a recorded `tracestate`, in bytes: what everybody should at least propagate (W3C Trace Context § 3.3.1.5).
-/// Callers may send longer ones, and many spans may be waiting for the collector.
+/// Callers may send longer values, and many spans may be waiting for the collector.
 const STATE_MAX: usize = 512;
-/// The same for the path of an HTTP request.
+/// Maximum length of the recorded path of an HTTP request, in bytes.
 const PATH_MAX: usize = 512;
 
 /// A span that is being recorded. When it is dropped it ends, and is queued for the collector. Attributes follow
@@ -38,8 +38,8 @@ pub struct Span {
     attributes: Vec<KeyValue>,
     status: trace::Status,
     /// Whether the outcome has been recorded.
-    settled: bool,
-    /// Whether it is of a request to an HTTP service, whose gRPC status is internal.
+    has_outcome: bool,
+    /// Whether the span records a request to an HTTP service, whose gRPC status is internal.
     is_http: bool,
 }
 
@@ -64,23 +64,23 @@ impl Span {
             state: state.and_then(|state| state.parse().ok()).unwrap_or_default(),
             attributes: Vec::new(),
             status: trace::Status::Unset,
-            settled: false,
+            has_outcome: false,
             is_http: false,
         }
     }
 
-    /// Names it after the gRPC method `path`, `package.Service/Method`; `None` for an unknown method.
+    /// Names the span after the gRPC method `path`, `package.Service/Method`; `None` for an unknown method.
     pub fn of_method(mut self, path: Option<&str>) -> Self {
         self.name = path.unwrap_or("grpc").to_owned();
         self.with("rpc.system.name", "grpc").with("rpc.method", path.unwrap_or("_OTHER"))
     }
 
-    /// Names it after the method `path` of a service that speaks `protocol`, which is called with `headers`.
+    /// Names the span after the method `path` of a service that speaks `protocol`, which is called with `headers`.
     pub fn of_call(mut self, protocol: Protocol, path: &MethodPath, headers: &HeaderMap) -> Self {
         if protocol != Protocol::Http {
             return self.of_method(Some(path.as_str()));
         }
-        let verb = Some(path.method()).filter(|verb| verb.parse().is_ok_and(|verb| known(&verb)));
+        let verb = Some(path.method()).filter(|verb| verb.parse().is_ok_and(|verb| is_known_method(&verb)));
         let verb = verb.unwrap_or("_OTHER");
         let target = http_call::path(headers).unwrap_or_default();
         self.name = format!("{}/{verb}", path.service());
@@ -89,9 +89,9 @@ impl Span {
             .with("url.path", &target[..target.floor_char_boundary(PATH_MAX)])
     }
 
-    /// Names it after the HTTP endpoint at `route`.
+    /// Names the span after the HTTP endpoint at `route`.
     pub fn of_endpoint(mut self, method: &Method, route: &str) -> Self {
-        let method = known(method).then(|| method.as_str());
+        let method = is_known_method(method).then(|| method.as_str());
         self.name = format!("{} {route}", method.unwrap_or("HTTP"));
         self.with("http.request.method", method.unwrap_or("_OTHER")).with("http.route", route)
     }
@@ -110,30 +110,30 @@ impl Span {
     }
 
     /// Records the gRPC status of the response.
-    pub(crate) fn answered(&mut self, code: Code) {
+    pub(crate) fn record_status(&mut self, code: Code) {
         self.finish(code, CallOutcome::of_status(code));
     }
 
-    /// `Self::answered`, where more than the status is known.
+    /// Records the gRPC status of the response, with an `outcome` that may say more than the status.
     pub fn finish(&mut self, code: Code, outcome: CallOutcome) {
-        let word = code_label(code);
+        let label = code_label(code);
         if !self.is_http {
-            self.attributes.push(KeyValue::new("rpc.response.status_code", word));
+            self.attributes.push(KeyValue::new("rpc.response.status_code", label));
         } else if self.status != trace::Status::Unset {
             // The HTTP status was an error already.
             return;
         }
         let class = outcome.class();
-        // By OpenTelemetry's conventions, any error that a server returns is one of the client span.
+        // By OpenTelemetry's conventions, any error that a server returns is an error of the client span.
         let is_client_span_error = class.failed || outcome == CallOutcome::ClientError;
         let failed = class.span_error || (is_client_span_error && self.kind == SpanKind::Client);
-        self.settle(failed.then_some(word), "");
+        self.record_outcome(failed.then_some(label), "");
     }
 
     /// Records the HTTP status of the response.
     pub fn answered_http(&mut self, status: http::StatusCode) {
         self.attributes.push(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
-        self.settle(status.is_server_error().then_some(status.as_str()), "");
+        self.record_outcome(status.is_server_error().then_some(status.as_str()), "");
     }
 
     /// Records the status of an HTTP service, if the `headers` of a response have one. Its body may still fail.
@@ -142,18 +142,18 @@ impl Span {
         self.attributes.push(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
         let is_client_span_error = status.is_client_error() && self.kind == SpanKind::Client;
         if is_client_span_error || CallOutcome::of_http(status.as_u16()).class().span_error {
-            self.settle(Some(status.as_str()), "");
+            self.record_outcome(Some(status.as_str()), "");
         }
     }
 
     /// Records that there was no response. `error` is one of a small set of values, `message` a sentence.
     pub fn failed(&mut self, error: &str, message: &str) {
-        self.settle(Some(error), message);
+        self.record_outcome(Some(error), message);
     }
 
     /// Records the status, if these headers or trailers contain one.
     pub fn note(&mut self, headers: &HeaderMap) {
-        if let Some(status) = headers.get(Status::GRPC_STATUS).filter(|_| !self.settled)
+        if let Some(status) = headers.get(Status::GRPC_STATUS).filter(|_| !self.has_outcome)
             && let Some(outcome) = call_outcome(headers)
         {
             // An attempt does not know the caller's timeout. The server span above it does.
@@ -162,8 +162,8 @@ impl Span {
         }
     }
 
-    fn settle(&mut self, error: Option<&str>, message: &str) {
-        self.settled = true;
+    fn record_outcome(&mut self, error: Option<&str>, message: &str) {
+        self.has_outcome = true;
         if let Some(error) = error {
             self.attributes.push(KeyValue::new("error.type", error.to_owned()));
             self.status = trace::Status::error(message.to_owned());
@@ -179,12 +179,13 @@ impl Span {
 
 impl Drop for Span {
     fn drop(&mut self) {
-        if !self.settled {
+        if !self.has_outcome {
             // The caller has gone away.
-            self.answered(Code::Cancelled);
+            self.record_status(Code::Cancelled);
         }
         let id = |context: TraceContext| trace::SpanId::from_bytes(context.span.0);
-        let (trace, flags) = (trace::TraceId::from_bytes(self.context.trace.0), TraceFlags::SAMPLED);
+        let trace = trace::TraceId::from_bytes(self.context.trace.0);
+        let flags = TraceFlags::SAMPLED;
         let record = SpanData {
             span_context: SpanContext::new(trace, id(self.context), flags, false, take(&mut self.state)),
             parent_span_id: self.parent.map_or(trace::SpanId::INVALID, id),
@@ -206,13 +207,13 @@ impl Drop for Span {
         metrics.waiting.inc();
         if queue.try_send(record).is_err() {
             metrics.waiting.dec();
-            metrics.count(Outcome::Dropped, 1);
+            metrics.count(SpanOutcome::Dropped, 1);
         }
     }
 }
 
-/// Whether the semantic conventions list the method. Others may have any length.
-fn known(method: &Method) -> bool {
+/// Whether the semantic conventions list the method. Other methods are not recorded by name, because they may have any length.
+fn is_known_method(method: &Method) -> bool {
     let known = [
         Method::GET,
         Method::HEAD,

@@ -39,7 +39,7 @@ fn recording(sampler: Sampler) -> (Tracer, mpsc::Receiver<SpanData>) {
 fn a_span_takes_little_room_whatever_its_request_says() {
     let (tracer, mut spans) = recording(Sampler::default());
     let method = http::Method::from_bytes(&[b'X'; 60_000]).expect("a method");
-    for (length, kept) in [(512, 512), (513, 0), (60_000, 0)] {
+    for (length, recorded_length) in [(512, 512), (513, 0), (60_000, 0)] {
         let mut headers = request(Some(SAMPLED));
         let state = HeaderValue::from_str(&format!("a={},b={}", "x".repeat(256), "x".repeat(length - 261)))
             .expect("text");
@@ -47,7 +47,10 @@ fn a_span_takes_little_room_whatever_its_request_says() {
         let traced = tracer.arrive(&mut headers).expect("traced");
         drop(traced.record(&headers).expect("recorded").of_endpoint(&method, "other"));
         let span = spans.try_recv().expect("a span");
-        assert_eq!((span.span_context.trace_state().header().len(), &*span.name), (kept, "HTTP other"));
+        assert_eq!(
+            (span.span_context.trace_state().header().len(), &*span.name),
+            (recorded_length, "HTTP other")
+        );
         assert!(format!("{span:?}").len() < 2048, "{span:?}");
         assert_eq!(headers[TRACESTATE], state, "it is passed on as it came");
     }
@@ -100,8 +103,8 @@ async fn what_is_not_chosen_is_not_chosen_behind_this_node_either() {
     for parent in [None, Some(SAMPLED), Some("nonsense")] {
         let mut headers = request(parent);
         assert!(never.arrive(&mut headers).is_none() && never.call(&mut headers).is_none());
-        let told = TraceContext::of(&headers).expect("a context");
-        assert!(!told.sampled, "{parent:?}");
+        let forwarded = TraceContext::of(&headers).expect("a context");
+        assert!(!forwarded.sampled, "{parent:?}");
         // A `tracestate` without a valid `traceparent` is removed.
         assert_eq!(headers.contains_key(TRACESTATE), parent == Some(SAMPLED));
     }

@@ -13,34 +13,34 @@ use std::{collections::BTreeSet, time::Duration};
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A provider that would refuse a call.
-pub(super) struct Refusal {
+pub(super) struct ProviderRefusal {
     pub(super) node: NodeId,
     pub(super) reason: String,
 }
 
-/// Asks the `providers`, apart from this node, about the call of `forwarded`. Returns those that would refuse it.
-pub(super) async fn ask_providers(
+/// Asks the `providers`, apart from this node, about the call of `forwarded`. Returns the providers that would refuse it.
+pub(super) async fn collect_refusals(
     local: &LocalNode,
     state: &PolicyState,
     providers: &BTreeSet<NodeId>,
     forwarded: &Requester<'_>,
     path: &MethodPath,
-) -> Vec<Refusal> {
+) -> Vec<ProviderRefusal> {
     let request = request_for(forwarded, path);
-    let ask = |_: &NodeId, connection| {
+    let send = |_: &NodeId, connection| {
         let request = request.clone();
         async move { PolicyServiceClient::new(connection).explain_forwarded(request).await }
     };
     let others = providers.iter().filter(|node| **node != local.id).cloned().collect();
     let mut refusals = Vec::new();
-    for (node, asked) in members::ask(&local.gossip, others, PROVIDER_TIMEOUT, ask).await {
-        let verdict = match asked {
+    for (node, response) in members::request_all(&local.gossip, others, PROVIDER_TIMEOUT, send).await {
+        let verdict = match response {
             Ok(verdict) => verdict,
-            // Of a provider that is silent, only the policy is known.
+            // If a provider does not respond, only the policy's decision is known.
             Err(_) => response_for(&state.decide(&Rules::default(), forwarded, path.as_str()), forwarded),
         };
         if !verdict.allowed {
-            refusals.push(Refusal { node, reason: verdict.reason });
+            refusals.push(ProviderRefusal { node, reason: verdict.reason });
         }
     }
     refusals

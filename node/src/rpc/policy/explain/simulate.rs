@@ -2,7 +2,7 @@
 
 use super::{
     Explainer,
-    providers::{Refusal, ask_providers},
+    providers::{ProviderRefusal, collect_refusals},
     response_for,
 };
 use p2p_auth::Access;
@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// Where a call enters this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum EntryPoint {
     /// At a listener that turns each connection into a call of one service. Only a rule admits a caller there, never a default.
     RawListener,
     /// At the socket, the TLS port, or a listener for all services.
@@ -26,13 +26,13 @@ impl Explainer {
         &self,
         requester: Requester<'_>,
         path: &MethodPath,
-        entry: Entry,
+        entry: EntryPoint,
     ) -> ExplainResponse {
         let here = &self.local.id;
         let state = Arc::clone(&self.auth.cluster_policy());
         let route = state.route(Access::UserService, path.as_str());
         let mut decision = self.auth.decide(&requester, path.as_str());
-        if entry == Entry::RawListener {
+        if entry == EntryPoint::RawListener {
             decision = decision.map(Decision::without_defaults);
         }
         let mut explained = ExplainResponse {
@@ -60,7 +60,7 @@ impl Explainer {
         let own_id = self.local.spiffe_id();
         let forwarded = requester.presented(decision.identity).forwarded(&own_id);
         let providers = chosen_nodes(&explained);
-        let refusals = ask_providers(&self.local, &state, &providers, &forwarded, path).await;
+        let refusals = collect_refusals(&self.local, &state, &providers, &forwarded, path).await;
         if decision.is_left_to_provider {
             if refusals.len() == providers.len() {
                 return explained;
@@ -80,9 +80,9 @@ fn chosen_nodes(explained: &ExplainResponse) -> BTreeSet<NodeId> {
 }
 
 /// Marks the endpoints that refuse the call, and gives the first reason. The call stays allowed unless all `providers` refuse.
-fn add_refusals(explained: &mut ExplainResponse, refusals: &[Refusal], providers: usize) {
+fn add_refusals(explained: &mut ExplainResponse, refusals: &[ProviderRefusal], provider_count: usize) {
     let Some(first) = refusals.first() else { return };
-    explained.allowed = refusals.len() < providers;
+    explained.allowed = refusals.len() < provider_count;
     explained.reason = format!("{}; but {} refuses it: {}", explained.reason, first.node, first.reason);
     for endpoint in &mut explained.endpoints {
         if endpoint.chosen && refusals.iter().any(|refusal| refusal.node.as_str() == endpoint.node_id) {
