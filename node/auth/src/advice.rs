@@ -5,7 +5,8 @@ use p2p_config::Listener;
 use p2p_policy::{Decision, InterfaceGlob, Policy, Requester};
 use p2p_types::{NodeId, Principal};
 
-/// The advice in the error of a caller whom `decision` denies. A user of this host is told to become a workload, and not to be listed under the certificate of its node.
+/// The advice in the error of a caller whom `decision` denies. A user of this host is advised to become a workload, rather than
+/// to be listed under the certificate of its node.
 pub(super) fn for_denied_call(
     caller: &Caller,
     requester: &Requester<'_>,
@@ -15,18 +16,21 @@ pub(super) fn for_denied_call(
 ) -> Option<String> {
     if let Some(workload) = requester.workload {
         // The entry node has the advice in the log of its listener, unless it has left the decision to this node.
-        let entry = requester.forwarded_by.filter(|_| decision.is_unlisted())?;
+        let entry_node = requester.forwarded_by?;
+        if !decision.is_unlisted() {
+            return None;
+        }
         let target = target_to_allow(policy, path)?;
         return Some(format!(
             "an admin can allow it with `p2pctl policy allow {target} --workload {workload} --nodes {}`",
-            entry.name
+            entry_node.name
         ));
     }
     match requester.principal {
         Principal::Anonymous => {
             let uid = requester.uid?;
-            if let Some(accepted) = caller.connection.as_listener_connection()
-                && let Some(command) = command_to_allow_local(caller, accepted, policy, path)
+            if let Some(listener_connection) = caller.connection.as_listener_connection()
+                && let Some(command) = command_to_allow_local(caller, listener_connection, policy, path)
             {
                 return Some(format!("an admin can allow it with `{command}`"));
             }
@@ -52,7 +56,7 @@ pub(super) fn for_denied_call(
 /// a shell would interpret.
 pub(super) fn command_to_allow_local(
     caller: &Caller,
-    accepted: &ListenerConnection,
+    listener_connection: &ListenerConnection,
     policy: Option<&Policy>,
     path: &str,
 ) -> Option<String> {
@@ -61,7 +65,7 @@ pub(super) fn command_to_allow_local(
     }
     let target = target_to_allow(policy, path)?;
     let command = format!("p2pctl policy allow {target}");
-    let node = &accepted.node;
+    let node = &listener_connection.node;
     if let Some(workload) = caller.workload() {
         return Some(format!("{command} --workload {workload} --nodes {node}"));
     }
@@ -76,7 +80,7 @@ pub(super) fn command_to_allow_local(
 
 /// Whether a workload can have the name of its `user`: that is a valid name, and not that of another user's workload.
 fn can_name_workload_after(user: &str, policy: Option<&Policy>) -> bool {
-    if !is_shell_word(user) || user.parse::<NodeId>().is_err() {
+    if !is_shell_safe(user) || user.parse::<NodeId>().is_err() {
         return false;
     }
     let Some(policy) = policy else { return true };
@@ -87,7 +91,7 @@ fn can_name_workload_after(user: &str, policy: Option<&Policy>) -> bool {
 fn command_to_allow_credentials(caller: &Caller, policy: Option<&Policy>, path: &str) -> Option<String> {
     let name = caller.name();
     // Names may also have `:` and `@`, which need no quotes.
-    if !is_shell_word(&name.replace([':', '@'], "")) {
+    if !is_shell_safe(&name.replace([':', '@'], "")) {
         return None;
     }
     let target = target_to_allow(policy, path)?;
@@ -97,36 +101,31 @@ fn command_to_allow_credentials(caller: &Caller, policy: Option<&Policy>, path: 
 /// What a command should allow: the whole service of `path`, or only the method if a rule of its own would override the
 /// service's rule.
 fn target_to_allow<'a>(policy: Option<&Policy>, path: &'a str) -> Option<&'a str> {
-    if !is_shell_word(path) {
+    if !is_shell_safe(path) {
         return None;
     }
     let (service, _) = path.split_once('/')?;
     let Some(policy) = policy else { return Some(service) };
+    // The rules are compared by address, because two different rules may have equal contents.
     let rule_of_method = policy.access.find(path).map(std::ptr::from_ref);
     let rule_of_service = policy.access.find(&format!("{service}/*")).map(std::ptr::from_ref);
     Some(if rule_of_method == rule_of_service { service } else { path })
 }
 
-/// What admits the containers on `bridge`, which `policy` does not name, at a `listener` of `node`.
+/// Advice on how to admit the containers on `bridge`, which `policy` does not name, at a `listener` of `node`.
 pub(super) fn for_bridge(
     bridge: &str,
     listener: &Listener,
     node: &NodeId,
     policy: Option<&Policy>,
 ) -> String {
-    // A name that ends in a star would stand for others, too.
-    let interface = bridge.parse::<InterfaceGlob>().ok().filter(|_| is_shell_word(bridge));
+    // A name that ends in a star would match other bridges, too.
+    let interface = bridge.parse::<InterfaceGlob>().ok().filter(|_| is_shell_safe(bridge));
     match interface {
         None => "a policy cannot name it, so give the bridge a name such as br-shop".to_owned(),
-        Some(interface) if let Some(why) = interface.objection() => why.to_owned(),
+        Some(interface) if let Some(objection) = interface.objection() => objection.to_owned(),
         Some(_) => {
-            // An existing workload would give the containers all its rights.
-            let is_free = |name: &&str| {
-                name.parse::<NodeId>().is_ok()
-                    && policy.is_none_or(|policy| !policy.workloads.contains_key(*name))
-            };
-            let workload =
-                bridge.strip_prefix("br-").into_iter().chain([bridge]).find(is_free).unwrap_or("NAME");
+            let workload = workload_name_for(bridge, policy);
             let namespace =
                 listener.namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
             let service = listener.service.as_ref().map_or("SERVICE", |service| service.as_str());
@@ -138,7 +137,21 @@ pub(super) fn for_bridge(
     }
 }
 
-/// Whether `text` can stand in a suggested command as it is: no shell interprets it, and it is not taken for an option.
-fn is_shell_word(text: &str) -> bool {
+/// The name to suggest for a new workload on `bridge`: the bridge's name, preferably without `br-`, or else a placeholder.
+fn workload_name_for<'a>(bridge: &'a str, policy: Option<&Policy>) -> &'a str {
+    // An existing workload would give the containers all its rights.
+    let is_free = |name: &str| {
+        name.parse::<NodeId>().is_ok() && policy.is_none_or(|policy| !policy.workloads.contains_key(name))
+    };
+    if let Some(short_name) = bridge.strip_prefix("br-")
+        && is_free(short_name)
+    {
+        return short_name;
+    }
+    if is_free(bridge) { bridge } else { "NAME" }
+}
+
+/// Whether `text` can appear unquoted in a suggested command: no shell interprets it, and it is not taken for an option.
+fn is_shell_safe(text: &str) -> bool {
     !text.starts_with('-') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
 }

@@ -1,4 +1,4 @@
-//! How the audit log names callers and their acts.
+//! How the audit log names callers and their actions.
 
 use super::{
     Caller, Connection,
@@ -8,7 +8,8 @@ use crate::audit::Entry;
 use p2p_types::Principal;
 use std::net::IpAddr;
 
-/// Whether the audit log records calls of the method `path`: those that change who may do what, and those by which nodes join.
+/// Whether the audit log records calls of the method `path`: methods that change who may do what, and methods by which nodes
+/// join.
 pub fn is_audited(path: &str) -> bool {
     match access_of(path) {
         Access::Admin | Access::Minter => true,

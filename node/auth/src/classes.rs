@@ -6,9 +6,9 @@
 //! | [`Access::Proven`]: channels for calls that are checked one by one | | yes | yes | with any scope |
 //! | [`Access::UserService`] | | yes, also if asserted | yes, also if asserted | if in its scope |
 //! | [`Access::Member`]: facts about the cluster | | yes | yes | if its scope names the method |
-//! | [`Access::Minter`]: acts that can be delegated | | | yes | if its scope names the method |
+//! | [`Access::Minter`]: actions that can be delegated | | | yes | if its scope names the method |
 //! | [`Access::Node`]: gossip | | yes | | |
-//! | [`Access::Admin`]: acts that change who may do what | | | yes | |
+//! | [`Access::Admin`]: actions that change who may do what | | | yes | |
 //!
 //! HTTP endpoints have the access class of the equivalent method: `/cluster/nodes` that of `ClusterService/ListNodes`.
 
@@ -20,7 +20,7 @@ use std::sync::LazyLock;
 pub enum Access {
     /// Anybody.
     Public,
-    /// Anybody with valid credentials: it opens a channel, and each call through it is checked.
+    /// Anybody with valid credentials: the method opens a channel, and each call through that channel is checked.
     Proven,
     /// The methods of user services: members of the cluster, and tokens whose scope includes the method. The cluster's policy
     /// narrows that.
@@ -40,7 +40,7 @@ impl Access {
     pub(super) const ALL: [Self; 7] =
         [Self::Public, Self::Proven, Self::UserService, Self::Member, Self::Minter, Self::Node, Self::Admin];
 
-    /// Its name in metrics.
+    /// The label of the class in metrics.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Public => "public",
@@ -70,8 +70,8 @@ impl Access {
     }
 }
 
-/// Every method; the first match counts. Methods without a row are for admins: a system method that somebody forgot to
-/// list must not be open.
+/// The class of every method; the first matching row applies. Methods without a row are for admins: a system method that somebody
+/// forgot to list must not be open.
 const TABLE: &[(&str, Access)] = &[
     // It reveals the names of all services.
     ("grpc.health.v1.Health/List", Access::Member),
@@ -104,7 +104,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.InsightService/GetNodeStats", Access::Member),
     ("p2p.v1.InsightService/GetStats", Access::Member),
     ("p2p.v1.InsightService/Tap", Access::Admin),
-    // The handler takes coordinators only.
+    // The handler admits coordinators only.
     ("p2p.v1.InsightService/TapNode", Access::Node),
     ("p2p.v1.JoinTokenService/CheckJoinToken", Access::Public),
     ("p2p.v1.LinkService/PingConnections", Access::Node),
@@ -116,13 +116,13 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/ExplainForwarded", Access::Node),
     ("p2p.v1.PolicyService/AwaitPolicy", Access::Node),
     ("p2p.v1.PolicyService/FindUsers", Access::Node),
-    // The handler takes coordinators only.
+    // The handler admits coordinators only.
     ("p2p.v1.PolicyService/ForwardPolicy", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),
     ("p2p.v1.QueueService/AwaitSlot", Access::Node),
     ("p2p.v1.RegistryService/CheckDrain", Access::Admin),
-    // The handler takes coordinators only.
+    // The handler admits coordinators only.
     ("p2p.v1.RegistryService/ControlNodeService", Access::Node),
     ("p2p.v1.RegistryService/ControlService", Access::Admin),
     ("p2p.v1.RegistryService/DeregisterService", Access::Admin),
@@ -132,7 +132,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.RegistryService/Lease", Access::Admin),
     ("p2p.v1.RegistryService/ListMethods", Access::Member),
     ("p2p.v1.RegistryService/ListServices", Access::Member),
-    // The handler takes coordinators only.
+    // The handler admits coordinators only.
     ("p2p.v1.RegistryService/NodeLease", Access::Node),
     ("p2p.v1.RegistryService/RegisterService", Access::Admin),
     ("p2p.v1.RegistryService/RegisterUpstream", Access::Admin),
@@ -166,6 +166,7 @@ pub fn access_of(path: &str) -> Access {
     row_of(path).unwrap_or(Access::Admin)
 }
 
+/// The class in the first row of [`TABLE`] that matches `path`.
 fn row_of(path: &str) -> Option<Access> {
     static ROWS: LazyLock<Vec<(MethodGlob, Access)>> = LazyLock::new(|| {
         TABLE.iter().filter_map(|(glob, access)| Some((glob.parse().ok()?, *access))).collect()

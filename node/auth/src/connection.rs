@@ -36,7 +36,7 @@ pub struct Connection {
     pub(super) workload_names: OnceLock<Arc<WorkloadNames>>,
 }
 
-/// Where a client has connected, with what identifies it there.
+/// Where a client has connected, with the facts that identify the client there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ConnectionKind {
     /// Nothing identifies the client: it has no certificate, or the node runs without TLS.
@@ -58,7 +58,7 @@ enum ConnectionKind {
 pub struct LocalUser {
     /// The user id.
     pub uid: u32,
-    /// Whether it operates the node: root, or the user that the node runs as.
+    /// Whether the user operates the node: root, or the user that the node runs as.
     pub operator: bool,
 }
 
@@ -80,11 +80,11 @@ impl UnixUser {
 /// What this host knows about the client of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenerClient {
-    /// Nothing.
+    /// This host knows nothing about the client.
     Unknown,
-    /// It runs as this user.
+    /// The client runs as this user.
     User(UnixUser),
-    /// It runs in a container on this bridge.
+    /// The client runs in a container on this bridge.
     Container(Arc<str>),
 }
 
@@ -100,7 +100,7 @@ pub(super) struct ListenerConnection {
     /// Whether the connection carries calls of TCP or HTTP services, which admit only callers that a rule names.
     pub(super) is_tcp_or_http: bool,
     /// When the listener last admitted a request.
-    admitted: Arc<LastUse>,
+    last_admission: Arc<LastUse>,
 }
 
 /// The names of a workload, which are too costly to format for each call.
@@ -160,24 +160,24 @@ impl Connection {
         Self { kind: ConnectionKind::Socket(user), ..Self::new(address, principal) }
     }
 
-    /// A connection of `client` to a `listener` of `node`, which records its requests in `admitted`.
+    /// A connection of `client` to a `listener` of `node`, which records its requests in `last_admission`.
     pub fn at_listener(
         address: IpAddr,
         client: ListenerClient,
         listener: Arc<Listener>,
-        admitted: Arc<LastUse>,
+        last_admission: Arc<LastUse>,
         node: &SpiffeId,
     ) -> Self {
-        let accepted = ListenerConnection {
+        let listener_connection = ListenerConnection {
             node: node.name.clone(),
             client,
             workload_header: listener.workload.as_ref().and_then(|name| workload_header(&node.cluster, name)),
             is_tcp_or_http: listener.service.is_some(),
-            admitted,
+            last_admission,
             listener,
         };
         Self {
-            kind: ConnectionKind::Listener(Box::new(accepted)),
+            kind: ConnectionKind::Listener(Box::new(listener_connection)),
             ..Self::new(address, Principal::Anonymous)
         }
     }
@@ -196,13 +196,14 @@ impl Connection {
         self
     }
 
-    /// Its session, if the client has presented a certificate.
+    /// The TLS session, if the client has presented a certificate.
     pub fn session(&self) -> Option<&Session> {
         let ConnectionKind::Certified { session, .. } = &self.kind else { return None };
         session.as_deref()
     }
 
-    /// The connection with the certificate that its client has proved in the session since, if there is one.
+    /// The connection with the certificate that its client has since proved in the session; `None` if the certificate is
+    /// unchanged.
     pub fn renewed(&self) -> Option<Self> {
         let ConnectionKind::Certified { certificate, session: Some(session) } = &self.kind else {
             return None;
@@ -218,7 +219,9 @@ impl Connection {
     fn unix_user(&self) -> Option<&UnixUser> {
         match &self.kind {
             ConnectionKind::Socket(user) => Some(user),
-            ConnectionKind::Listener(accepted) if let ListenerClient::User(user) = &accepted.client => {
+            ConnectionKind::Listener(listener_connection)
+                if let ListenerClient::User(user) = &listener_connection.client =>
+            {
                 Some(user)
             }
             ConnectionKind::Listener(_) | ConnectionKind::Certified { .. } | ConnectionKind::Unidentified => {
@@ -227,23 +230,23 @@ impl Connection {
         }
     }
 
-    /// The user who has opened it, at the socket or at a listener.
+    /// The user who has opened the connection, at the socket or at a listener.
     pub fn user(&self) -> Option<LocalUser> {
         self.unix_user().map(|user| user.id)
     }
 
-    /// The name of its Unix user, if that is known.
+    /// The name of the client's Unix user, if that is known.
     pub fn user_name(&self) -> Option<&str> {
         self.unix_user()?.name.get().map(String::as_str)
     }
 
-    /// The id of its user, if the name is unknown.
+    /// The id of the client's Unix user, if the name is unknown.
     pub fn unnamed_user(&self) -> Option<u32> {
         let user = self.unix_user()?;
         if user.name.get().is_some() { None } else { Some(user.id.uid) }
     }
 
-    /// Sets the name of its user, which was unknown when the connection was opened.
+    /// Sets the name of the client's Unix user, which was unknown when the connection was opened.
     pub fn name_user(&self, name: String) {
         if let Some(user) = self.unix_user() {
             user.name.get_or_init(|| name);
@@ -251,16 +254,16 @@ impl Connection {
     }
 
     pub(super) fn as_listener_connection(&self) -> Option<&ListenerConnection> {
-        let ConnectionKind::Listener(accepted) = &self.kind else { return None };
-        Some(accepted)
+        let ConnectionKind::Listener(listener_connection) = &self.kind else { return None };
+        Some(listener_connection)
     }
 
-    /// The listener that has accepted it.
+    /// The listener that has accepted the connection.
     pub fn listener(&self) -> Option<&Listener> {
         Some(&self.as_listener_connection()?.listener)
     }
 
-    /// The bridge of the container that has opened it.
+    /// The bridge of the container that has opened the connection.
     pub fn bridge(&self) -> Option<&str> {
         let ListenerClient::Container(bridge) = &self.as_listener_connection()?.client else { return None };
         Some(bridge)
@@ -269,24 +272,24 @@ impl Connection {
     /// The same connection of a listener, for requests to HTTP services: only a rule admits its caller.
     pub fn for_http_services(&self) -> Self {
         let mut connection = self.clone();
-        if let ConnectionKind::Listener(accepted) = &mut connection.kind {
-            accepted.is_tcp_or_http = true;
+        if let ConnectionKind::Listener(listener_connection) = &mut connection.kind {
+            listener_connection.is_tcp_or_http = true;
         }
         connection
     }
 
-    /// Records at its listener, if it has one, that a request was admitted.
+    /// Records at the connection's listener, if there is one, that a request was admitted.
     pub fn record_admission(&self, now: tokio::time::Instant) {
-        if let Some(accepted) = self.as_listener_connection() {
-            accepted.admitted.record(now);
+        if let Some(listener_connection) = self.as_listener_connection() {
+            listener_connection.last_admission.record(now);
         }
     }
 
     /// The workload that the listener's configuration makes of every client, and its value for `p2p-principal`.
     pub(super) fn listener_workload(&self) -> Option<(&NodeId, &HeaderValue)> {
-        let accepted = self.as_listener_connection()?;
-        let name = accepted.listener.workload.as_ref()?;
-        let header = accepted.workload_header.as_ref()?;
+        let listener_connection = self.as_listener_connection()?;
+        let name = listener_connection.listener.workload.as_ref()?;
+        let header = listener_connection.workload_header.as_ref()?;
         Some((name, header))
     }
 
@@ -306,22 +309,27 @@ impl Connection {
     pub fn anonymous(&self) -> Self {
         let mut kind = ConnectionKind::Unidentified;
         // The listener still says which namespace and services a request is for.
-        if let Some(accepted) = self.as_listener_connection() {
-            let accepted = ListenerConnection {
+        if let Some(listener_connection) = self.as_listener_connection() {
+            let listener_connection = ListenerConnection {
                 client: ListenerClient::Unknown,
                 workload_header: None,
-                ..accepted.clone()
+                ..listener_connection.clone()
             };
-            kind = ConnectionKind::Listener(Box::new(accepted));
+            kind = ConnectionKind::Listener(Box::new(listener_connection));
         }
         Self { kind, live: self.live.clone(), ..Self::new(self.address, Principal::Anonymous) }
     }
 
     /// [`Self::anonymous`], for a request whose `header` shows that a web page may have sent it. Any site can make a browser
-    /// send requests to this host (cross-site request forgery), so such a request counts only by its token.
+    /// send requests to this host (cross-site request forgery), so only a token authenticates such a request.
     pub fn for_page(&self, header: &'static str) -> Self {
         let had_rights = self.principal != Principal::Anonymous || self.is_locally_trusted();
-        Self { page_header: self.page_header.or(had_rights.then_some(header)), ..self.anonymous() }
+        // A refusal names the first header that has cost the connection its rights.
+        let mut page_header = self.page_header;
+        if page_header.is_none() && had_rights {
+            page_header = Some(header);
+        }
+        Self { page_header, ..self.anonymous() }
     }
 
     /// Whether Docker's NAT has hidden the client's Unix user, which a refusal then explains. On a bridge's address, a listener
@@ -332,7 +340,7 @@ impl Connection {
             && !self.is_locally_trusted()
     }
 
-    /// Whether this host tells who the client is: a Unix user, a container on a bridge, or the workload of a listener.
+    /// Whether this host knows who the client is: a Unix user, a container on a bridge, or the workload of a listener.
     pub fn has_local_identity(&self) -> bool {
         self.user().is_some() || self.listener_workload().is_some() || self.bridge().is_some()
     }
@@ -356,21 +364,25 @@ impl Connection {
         self.live.as_ref().map(LiveConnection::pace)
     }
 
-    /// Closes it, with all calls in progress on it. Returns whether it was open.
+    /// Closes the connection, with all its calls in progress. Returns whether the connection was open.
     pub fn close(&self) -> bool {
         self.live.as_ref().is_some_and(LiveConnection::close)
     }
 
-    /// Whether it has been told to close, as by a revocation.
+    /// Whether the connection was ordered to close, for example by a revocation.
     pub(super) fn is_closed(&self) -> bool {
         self.live.as_ref().is_some_and(LiveConnection::is_closed)
     }
 
-    /// Has the connection closed when `token` is revoked, or a token with which `token` was issued.
+    /// Arranges that the connection closes when `token` is revoked, or a token with which `token` was issued.
     pub(super) fn bind_token(&self, token: &AccessToken) {
         if let Some(live) = &self.live {
             for (holder, issued_at, signer) in token.lineage() {
-                live.note(holder, || UsedToken { holder: holder.clone(), issued_at, signer: signer.clone() });
+                live.record_token(holder, || UsedToken {
+                    holder: holder.clone(),
+                    issued_at,
+                    signer: signer.clone(),
+                });
             }
         }
     }

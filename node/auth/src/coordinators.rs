@@ -1,4 +1,4 @@
-//! The response of a node that is asked for what only coordinators do.
+//! The response of a node that gets a request which only coordinators serve.
 
 use p2p_gossip::engine::{MemberView, View};
 use p2p_identity::PeerCertificate;
@@ -7,40 +7,45 @@ use p2p_transport::error::{Fault, Reason};
 use p2p_types::{NodeId, Role, SpiffeId};
 use std::fmt::Display;
 
-/// Says why the node `own` does not do it, and who does: `FAILED_PRECONDITION` with reason `NOT_COORDINATOR` and the
+/// Says why the node `own` does not serve the request, and who does: `FAILED_PRECONDITION` with reason `NOT_COORDINATOR` and the
 /// addresses of coordinators that are alive, which p2pctl follows.
-pub fn not_coordinator(own: &SpiffeId, why: impl Display, view: &View) -> Fault {
-    let here = match own.role {
-        Role::Coordinator => format!("coordinator {} cannot issue certificates: {why}", own.name),
+pub fn not_coordinator(own: &SpiffeId, reason: impl Display, view: &View) -> Fault {
+    let problem = match own.role {
+        Role::Coordinator => format!("coordinator {} cannot issue certificates: {reason}", own.name),
         Role::Worker | Role::Admin | Role::TokenSigner => format!("{} is not a coordinator", own.name),
     };
-    refer(own, &here, view, |_| true)
+    refuse_with_referrals(own, &problem, view, |_| true)
 }
 
-/// Refuses to act on other members for an admin if `own` is a worker or has joined: they would refuse it.
+/// Refuses to act on other members for an admin if `own` is a worker or has joined: those members would refuse `own`.
 ///
 /// # Errors
 ///
 /// As [`not_coordinator`], with the coordinators that may.
 pub fn check_acts_for_admins(own: &SpiffeId, view: &View) -> Result<(), Fault> {
     if own.role != Role::Coordinator {
-        return Err(refer(own, &format!("{} is not a coordinator", own.name), view, is_certified_by_root));
+        return Err(refuse_with_referrals(
+            own,
+            &format!("{} is not a coordinator", own.name),
+            view,
+            is_certified_by_root,
+        ));
     }
     if view.members.get(&own.name).is_none_or(|member| is_certified_by_root(member)) {
         return Ok(());
     }
-    let here = format!(
+    let problem = format!(
         "{} has joined the cluster, and only a coordinator certified by the root acts on other members",
         own.name
     );
-    Err(refer(own, &here, view, is_certified_by_root))
+    Err(refuse_with_referrals(own, &problem, view, is_certified_by_root))
 }
 
-/// Whether the root itself has issued the certificate of `coordinator`. One that cannot be read counts as such.
+/// Whether the root itself has issued the certificate of `coordinator`. An unreadable certificate is assumed to be from the root.
 fn is_certified_by_root(coordinator: &MemberView) -> bool {
     match PeerCertificate::parse_chain(&coordinator.records.node.certificate_chain) {
         Ok(certificate) => !has_joined(&certificate),
-        // This only chooses whom to name. The member that is asked checks the certificate itself.
+        // This only chooses whom to name. The member that gets the request checks the certificate itself.
         Err(_) => true,
     }
 }
@@ -57,12 +62,17 @@ const REFERRED_MAX: usize = 16;
 struct Referral<'a> {
     node: &'a NodeId,
     address: &'a str,
-    /// The place of the address among those of its node.
+    /// The index of the address among those of its node.
     rank: usize,
 }
 
-/// The refusal `here`, followed by the other live coordinators that are able to act.
-fn refer(own: &SpiffeId, here: &str, view: &View, is_able: impl Fn(&MemberView) -> bool) -> Fault {
+/// A refusal that states `problem`, followed by the other live coordinators that are able to act.
+fn refuse_with_referrals(
+    own: &SpiffeId,
+    problem: &str,
+    view: &View,
+    is_able: impl Fn(&MemberView) -> bool,
+) -> Fault {
     let mut referrals = Vec::new();
     for (node, member) in view.members.iter() {
         if *node == own.name || member.role() != Role::Coordinator {
@@ -82,12 +92,12 @@ fn refer(own: &SpiffeId, here: &str, view: &View, is_able: impl Fn(&MemberView) 
     let names: Vec<String> =
         referrals.iter().map(|referral| format!("{} at {}", referral.node, referral.address)).collect();
     let addresses: Vec<&str> = referrals.iter().map(|referral| referral.address).collect();
-    let ask = if names.is_empty() {
+    let advice = if names.is_empty() {
         "no other coordinator is alive".to_owned()
     } else {
         format!("ask a coordinator: {}", names.join(", "))
     };
-    let mut fault = Fault::new(Reason::NotCoordinator, format!("{here}; {ask}"));
+    let mut fault = Fault::new(Reason::NotCoordinator, format!("{problem}; {advice}"));
     fault.metadata = Some(Box::new(("coordinators", addresses.join(","))));
     fault
 }

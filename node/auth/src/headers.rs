@@ -9,7 +9,8 @@ pub const HOP: HeaderName = HeaderName::from_static("p2p-hop");
 pub const PRINCIPAL: HeaderName = HeaderName::from_static("p2p-principal");
 /// The node where the call entered the cluster. Passed to services; removed unless a node sets it.
 pub const ENTRY_NODE: HeaderName = HeaderName::from_static("p2p-entry-node");
-/// The node whose service answered. Responses without it come from a node itself, and say why the call did not reach its service.
+/// The node whose service responded. Responses without this header come from a node itself, and say why the call did not reach
+/// its service.
 pub const SERVED_BY: HeaderName = HeaderName::from_static("p2p-served-by");
 /// Identifies a call at each node that it passes, and in every response. Assigned where the call enters.
 pub const CALL_ID: HeaderName = HeaderName::from_static("p2p-call-id");
@@ -19,5 +20,6 @@ pub const TARGET_NODE: HeaderName = HeaderName::from_static("p2p-target-node");
 /// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
 pub const NAMESPACE: HeaderName = HeaderName::from_static("p2p-namespace");
 
-/// Set by callers that use a full name: the namespace that it begins with. Unlike [`NAMESPACE`], any release may ignore it.
+/// Set by callers that use a full name: the namespace that the name begins with. Unlike [`NAMESPACE`], any release may ignore
+/// this header.
 pub const EXPECTED_NAMESPACE: HeaderName = HeaderName::from_static("p2p-expected-namespace");

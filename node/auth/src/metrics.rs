@@ -20,11 +20,11 @@ struct DenialLabels {
 }
 
 /// The kinds of credentials.
-const EVIDENCE: [&str; 3] = ["none", "certificate", "token"];
+const CREDENTIAL_KINDS: [&str; 3] = ["none", "certificate", "token"];
 
-/// The reason of an assertion that a node may not make.
+/// The failure label for an assertion that a node may not make.
 pub(super) const ASSERTION: &str = "assertion";
-/// The reason of an ID token that was not exchanged.
+/// The failure label for an ID token that was not exchanged.
 pub(super) const ID_TOKEN: &str = "id_token";
 
 #[derive(Clone, Debug)]
@@ -35,9 +35,10 @@ pub(super) struct AuthMetrics {
 
 impl AuthMetrics {
     pub(super) fn register(metrics: &Metrics) -> Self {
-        let reasons = TokenRefusal::WORDS.into_iter().chain([ASSERTION, ID_TOKEN]);
-        let denials_of =
-            |access: Access| EVIDENCE.map(|evidence| DenialLabels { access: access.as_str(), evidence });
+        let reasons = TokenRefusal::LABELS.into_iter().chain([ASSERTION, ID_TOKEN]);
+        let denials_of = |access: Access| {
+            CREDENTIAL_KINDS.map(|evidence| DenialLabels { access: access.as_str(), evidence })
+        };
         Self {
             failures: metrics.counters(
                 "authentication_failures",

@@ -1,7 +1,7 @@
 //! How a connection is read: at once, or a few calls at a time while its client is refused again and again.
 //!
-//! Refusing a call costs a node as much as serving a small one. So it reads no more from such a client than it is willing to
-//! refuse. The rest waits on the client's host, as with any receiver that reads slowly.
+//! Refusing a call costs a node as much as serving a small one. So the node reads no more from such a client than it is willing
+//! to refuse. The other calls wait on the client's host, as with any receiver that reads slowly.
 
 use p2p_transport::tap::Reading;
 use prometheus_client::metrics::counter::Counter;
@@ -22,39 +22,43 @@ use tokio::{
 };
 
 /// Maximum number of bytes that are read at a time: several small calls.
-const PIECE: usize = 2048;
-/// How long a connection is read in pieces after it has rested.
-const SLOW: Duration = Duration::from_secs(1);
+const CHUNK_BYTES: usize = 2048;
+/// How long a connection is read in small chunks after a pause.
+const CHUNKED_PERIOD: Duration = Duration::from_secs(1);
 
 /// When a connection may be read.
 #[derive(Debug)]
 pub struct Pace {
-    began: Instant,
-    /// It rests until then, in nanoseconds since it began.
-    rests_until: AtomicU64,
+    created_at: Instant,
+    /// The end of the latest pause in reading, in nanoseconds since `created_at`; 0 if there was none.
+    paused_until_nanos: AtomicU64,
 }
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { began: Instant::now(), rests_until: AtomicU64::new(0) }
+        Self { created_at: Instant::now(), paused_until_nanos: AtomicU64::new(0) }
     }
 }
 
 impl Pace {
-    /// Nothing more is read of the connection for this long.
-    pub fn rest(&self, pause: Duration) {
-        let until = (self.began.elapsed() + pause).as_nanos();
-        self.rests_until.fetch_max(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
+    /// Pauses the reading of the connection for `delay`.
+    pub fn rest(&self, delay: Duration) {
+        let until = (self.created_at.elapsed() + delay).as_nanos();
+        self.paused_until_nanos.fetch_max(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// How long the connection still rests. `None` if it is read as usual.
-    fn rests(&self) -> Option<Duration> {
-        let until = match self.rests_until.load(Ordering::Relaxed) {
+    /// How much of the pause is left. Zero while the connection is read in chunks after the pause, and `None` if it is read as
+    /// usual.
+    fn remaining_pause(&self) -> Option<Duration> {
+        let until = match self.paused_until_nanos.load(Ordering::Relaxed) {
             0 => return None,
             until => Duration::from_nanos(until),
         };
-        let now = self.began.elapsed();
-        (now < until + SLOW).then(|| until.saturating_sub(now))
+        let now = self.created_at.elapsed();
+        if now >= until + CHUNKED_PERIOD {
+            return None;
+        }
+        Some(until.saturating_sub(now))
     }
 }
 
@@ -62,18 +66,18 @@ impl Pace {
 #[derive(Debug)]
 pub struct Paced {
     pace: Arc<Pace>,
-    /// Counts the rests.
-    rested: Counter,
-    rest: Option<Pin<Box<Sleep>>>,
-    /// An empty task that was started after a piece was read. When it has run, so have the calls of that piece, up to the point
-    /// where they may be refused.
-    begun: Option<JoinHandle<()>>,
+    /// Counts the pauses.
+    pause_count: Counter,
+    pause_timer: Option<Pin<Box<Sleep>>>,
+    /// An empty task that was started after a chunk was read. When the task has run, so have the calls of that chunk, up to the
+    /// point where they may be refused.
+    chunk_barrier: Option<JoinHandle<()>>,
 }
 
 impl Paced {
-    /// Reads at this pace.
-    pub fn new(pace: Arc<Pace>, rested: Counter) -> Self {
-        Self { pace, rested, rest: None, begun: None }
+    /// Reads at `pace`, and counts each pause in `pause_count`.
+    pub fn new(pace: Arc<Pace>, pause_count: Counter) -> Self {
+        Self { pace, pause_count, pause_timer: None, chunk_barrier: None }
     }
 }
 
@@ -84,29 +88,31 @@ impl Reading for Paced {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(begun) = &mut self.begun {
-            let _ended = ready!(Pin::new(begun).poll(context));
-            self.begun = None;
+        // Let the calls of the last chunk run first: their refusals may start another pause.
+        if let Some(chunk_barrier) = &mut self.chunk_barrier {
+            let _ended = ready!(Pin::new(chunk_barrier).poll(context));
+            self.chunk_barrier = None;
         }
         loop {
-            if let Some(rest) = &mut self.rest {
-                ready!(rest.as_mut().poll(context));
-                self.rest = None;
+            if let Some(timer) = &mut self.pause_timer {
+                ready!(timer.as_mut().poll(context));
+                self.pause_timer = None;
             }
-            match self.pace.rests() {
+            match self.pace.remaining_pause() {
                 None => return stream.poll_read(context, buffer),
                 Some(Duration::ZERO) => break,
-                Some(rests) => {
-                    self.rested.inc();
-                    self.rest = Some(Box::pin(tokio::time::sleep(rests)));
+                Some(remaining) => {
+                    self.pause_count.inc();
+                    self.pause_timer = Some(Box::pin(tokio::time::sleep(remaining)));
                 }
             }
         }
-        let mut bytes = [0; PIECE];
-        let mut piece = ReadBuf::new(&mut bytes[..PIECE.min(buffer.remaining())]);
-        ready!(stream.poll_read(context, &mut piece))?;
-        buffer.put_slice(piece.filled());
-        self.begun = Some(tokio::spawn(async {}));
+        // The pause has just ended, so read only one chunk.
+        let mut bytes = [0; CHUNK_BYTES];
+        let mut chunk = ReadBuf::new(&mut bytes[..CHUNK_BYTES.min(buffer.remaining())]);
+        ready!(stream.poll_read(context, &mut chunk))?;
+        buffer.put_slice(chunk.filled());
+        self.chunk_barrier = Some(tokio::spawn(async {}));
         Poll::Ready(Ok(()))
     }
 }
@@ -120,25 +126,25 @@ mod tests {
     const REST: Duration = Duration::from_millis(20);
 
     #[tokio::test(start_paused = true)]
-    async fn who_was_refused_is_read_after_a_rest_then_in_pieces_and_then_as_usual() {
+    async fn a_refused_client_is_read_after_a_pause_then_in_chunks_and_then_as_usual() {
         let (mut client, server) = tokio::io::duplex(1 << 20);
-        let (pace, rested) = (Arc::new(Pace::default()), Counter::default());
-        let began = Instant::now();
-        let mut stream = Tap::through(server, Paced::new(pace.clone(), rested.clone()));
+        let (pace, pause_count) = (Arc::new(Pace::default()), Counter::default());
+        let created_at = Instant::now();
+        let mut stream = Tap::through(server, Paced::new(pace.clone(), pause_count.clone()));
         let mut read = async || {
-            let length = stream.read(&mut [0; 4 * PIECE]).await.expect("the bytes");
-            (length, began.elapsed())
+            let length = stream.read(&mut [0; 4 * CHUNK_BYTES]).await.expect("the bytes");
+            (length, created_at.elapsed())
         };
-        client.write_all(&[7; 2 * PIECE]).await.expect("written");
-        assert_eq!(read().await, (2 * PIECE, Duration::ZERO));
+        client.write_all(&[7; 2 * CHUNK_BYTES]).await.expect("written");
+        assert_eq!(read().await, (2 * CHUNK_BYTES, Duration::ZERO));
         pace.rest(REST);
-        client.write_all(&[7; 102 * PIECE]).await.expect("written");
-        // Calls that are not refused again are read without further rests: the client gets its share.
+        client.write_all(&[7; 102 * CHUNK_BYTES]).await.expect("written");
+        // Calls that are not refused again are read without further pauses: the client gets its share.
         for _ in 0..100 {
-            assert_eq!(read().await, (PIECE, REST));
+            assert_eq!(read().await, (CHUNK_BYTES, REST));
         }
-        assert_eq!(rested.get(), 1);
-        tokio::time::advance(SLOW).await;
-        assert_eq!(read().await.0, 2 * PIECE);
+        assert_eq!(pause_count.get(), 1);
+        tokio::time::advance(CHUNKED_PERIOD).await;
+        assert_eq!(read().await.0, 2 * CHUNK_BYTES);
     }
 }

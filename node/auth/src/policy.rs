@@ -1,17 +1,17 @@
 //! Decides who may call a built-in method. `enforce.rs` does that for user services.
 //!
-//! If a rule of the node's `access:` matches the method, that rule alone decides. The four methods that register a service share
+//! If a rule of the node's `access:` matches the method, only that rule decides. The four methods that register a service share
 //! their rules, and `Lease` also follows the rules of `SetServiceState`. Without a rule, any of these grants admits:
 //!
 //! | grant | who | which methods |
 //! |---|---|---|
 //! | the access class | as [`Access`] says | all of that class; `classes.rs` has the table |
-//! | a right | a token with `--view`, `--deploy` or `--policy` | those of the right, whatever their class; see `rights.rs` |
-//! | operating the node | root, or the user that the node runs as | those that affect only this node |
-//! | being a workload | a workload on this host | those that only carry other calls, each of which is checked |
-//! | finishing a drain | a user whom a rule lets begin one | the others that `services drain` calls |
+//! | a right | a token with `--view`, `--deploy` or `--policy` | the right's methods, of any class; see `rights.rs` |
+//! | operating the node | root, or the user that the node runs as | methods that affect only this node |
+//! | being a workload | a workload on this host | methods that only carry other calls, each of which is checked |
+//! | finishing a drain | a user whom a rule lets start a drain | the other methods that `services drain` calls |
 //!
-//! A refusal is worded in `refusal.rs`, which admits nobody.
+//! `refusal.rs` writes the message of a refusal, and decides nothing.
 
 #[cfg(feature = "testing")]
 pub use super::classes::is_listed;
@@ -29,8 +29,8 @@ const REGISTER_SERVICE: &str = "p2p.v1.RegistryService/RegisterService";
 const REGISTER_UPSTREAM: &str = "p2p.v1.RegistryService/RegisterUpstream";
 const GENERIC_CALL: &str = "p2p.v1.RpcService/Call";
 
-/// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
-pub(super) const OPERATOR_ACTS: [&str; 4] = [
+/// The methods that the operator of a node may call there, besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
+pub(super) const OPERATOR_METHODS: [&str; 4] = [
     REGISTER_UPSTREAM,
     "p2p.v1.InsightService/CountUnserved",
     "p2p.v1.RegistryService/CheckDrain",
@@ -45,16 +45,16 @@ const REGISTER_METHODS: [&str; 4] = [
     "p2p.v1.RegistryService/RegisterWithOptions",
 ];
 
-/// The methods whose rules apply to `Lease`. It drains an instance for a while, which `SetServiceState` does for good.
+/// The methods whose rules apply to `Lease`. `Lease` drains an instance temporarily, and `SetServiceState` does so permanently.
 const LEASE_METHODS: [&str; 2] = [rights::SET_SERVICE_STATE, rights::LEASE];
 
-/// Checks whether `caller` may use the method `path` of the class `access`. A refusal calls it `what`.
+/// Checks whether `caller` may use the method `path` of the class `access`. A refusal calls the method `display_name`.
 pub(super) fn authorize(
     rules: &AccessRules,
     caller: &Caller,
     access: Access,
     path: &str,
-    what: &str,
+    display_name: &str,
 ) -> Result<(), Fault> {
     if REGISTER_METHODS.contains(&path) {
         let method = first_with_rule(rules, &REGISTER_METHODS).unwrap_or(REGISTER_SERVICE);
@@ -63,9 +63,9 @@ pub(super) fn authorize(
     }
     if path == rights::LEASE {
         let method = first_with_rule(rules, &LEASE_METHODS).unwrap_or(rights::SET_SERVICE_STATE);
-        return authorize_method(rules, caller, access, method, what);
+        return authorize_method(rules, caller, access, method, display_name);
     }
-    authorize_method(rules, caller, access, path, what)
+    authorize_method(rules, caller, access, path, display_name)
 }
 
 /// Which of `methods` is matched by the earliest rule that matches any of them.
@@ -92,16 +92,17 @@ pub(super) fn authorize_remote_deploy(rules: &AccessRules, caller: &Caller) -> R
     authorize_method(rules, caller, Access::Admin, rights::CONTROL_SERVICE, "a deploy at another node")
 }
 
-/// Decides about the one method `path`: by the rule that matches it, or else by the grants in the table above.
+/// Decides about the one method `path`: by the rule that matches it, or else by the grants in this module's table.
 fn authorize_method(
     rules: &AccessRules,
     caller: &Caller,
     access: Access,
     path: &str,
-    what: &str,
+    display_name: &str,
 ) -> Result<(), Fault> {
-    let call = Call::new(caller, access, path);
+    let call = BuiltInCall::new(caller, access, path);
     let rule = rules.find(path);
+    // A matching rule replaces all grants, so it can narrow access as well as widen it.
     let is_admitted = match rule {
         Some(rule) => call.is_listed_in(rule),
         None => {
@@ -115,11 +116,11 @@ fn authorize_method(
     if is_admitted {
         return Ok(());
     }
-    Err(refusal::explain(&call, rule, what))
+    Err(refusal::explain(&call, rule, display_name))
 }
 
-/// A call, with those facts about its caller that count for its method.
-pub(super) struct Call<'a> {
+/// A call of a built-in method, with the facts about its caller that the decision may use.
+pub(super) struct BuiltInCall<'a> {
     pub(super) caller: &'a Caller,
     pub(super) access: Access,
     pub(super) path: &'a str,
@@ -134,27 +135,28 @@ pub(super) struct Call<'a> {
     workload: Option<&'a NodeId>,
 }
 
-impl<'a> Call<'a> {
+impl<'a> BuiltInCall<'a> {
     fn new(caller: &'a Caller, access: Access, path: &'a str) -> Self {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
-        // A stolen node could assert anybody, so built-in services go by credentials that this node has verified.
+        // A stolen node could assert anybody, so built-in services trust only credentials that this node has verified.
         let principal = if is_reserved(service) { caller.proven() } else { &caller.principal };
-        // For the same reason, a workload that another node claims does not count here.
+        // For the same reason, a workload that another node claims is ignored here.
         let workload = if caller.forwarded_by.is_none() { caller.workload() } else { None };
-        // Port forwarders run as a user, too, so on a listener nobody gets rights over the node for being one.
+        // Port forwarders run as a user, too, so on a listener the Unix user gives no rights over the node.
         let user = if caller.connection.listener().is_none() { caller.user() } else { None };
-        let has_right = rights::grant(caller, path);
+        let has_right = rights::is_granted(caller, path);
         let in_scope = has_right || caller.token().is_some_and(|token| token.scope.matches(path));
         Self { caller, access, path, principal, has_right, in_scope, user, workload }
     }
 
+    /// Whether `rule` lists the caller, by its credentials, its Unix user or its workload.
     fn is_listed_in(&self, rule: &AccessRule) -> bool {
-        for who in &rule.allow {
-            if admits(who, self.principal, self.in_scope, self.user) {
+        for entry in &rule.allow {
+            if admits(entry, self.principal, self.in_scope, self.user) {
                 return true;
             }
             if let Some(workload) = self.workload
-                && who.workload() == Some(workload.as_str())
+                && entry.workload() == Some(workload.as_str())
             {
                 return true;
             }
@@ -162,9 +164,10 @@ impl<'a> Call<'a> {
         false
     }
 
+    /// Whether the access class of the method admits the caller.
     fn is_in_access_class(&self) -> bool {
-        // At the local socket, the node's operator has the node's own principal, which would pass this class. Its methods, such as
-        // gossip, are only for other nodes.
+        // At the local socket, the node's operator has the node's own principal, which would pass this class. Its methods, such
+        // as gossip, are only for other nodes.
         if self.access == Access::Node && self.user.is_some() {
             return false;
         }
@@ -174,7 +177,7 @@ impl<'a> Call<'a> {
     /// The operator of a node may do what affects only that node.
     fn operates_this_node(&self) -> bool {
         let Some(user) = self.user else { return false };
-        user.operator && (LOCAL_ACTS.contains(&self.path) || OPERATOR_ACTS.contains(&self.path))
+        user.operator && (LOCAL_ACTS.contains(&self.path) || OPERATOR_METHODS.contains(&self.path))
     }
 
     /// A workload may open channels (the class `Proven`) and make generic calls, because each call that they carry is checked.
@@ -194,6 +197,6 @@ impl<'a> Call<'a> {
 }
 
 /// Whether an entry of a rule admits the principal. A token never reaches beyond its scope, whoever is admitted.
-pub(crate) fn admits(who: &Allow, principal: &Principal, in_scope: bool, user: Option<LocalUser>) -> bool {
-    who.admits(principal, in_scope, user.map(|user| user.uid))
+pub(crate) fn admits(entry: &Allow, principal: &Principal, in_scope: bool, user: Option<LocalUser>) -> bool {
+    entry.admits(principal, in_scope, user.map(|user| user.uid))
 }

@@ -1,4 +1,4 @@
-//! The cluster's policy as this node holds it: absent, awaited or in force, and the questions that are asked of it.
+//! The cluster's policy at this node (absent, awaited or active), and the decisions that depend on it.
 
 use super::{Access, Caller};
 use p2p_policy::{ActsAs, Allow, Decision, Gate, Policy, Requester, Route, Rule, Rules};
@@ -14,7 +14,7 @@ pub enum PolicyState {
     Absent,
     /// The cluster may have a policy that this node lacks, for this reason. User services are closed meanwhile.
     Awaited(String),
-    /// A policy is in force.
+    /// This node has the cluster's policy, and applies it.
     Active {
         /// The policy.
         policy: Arc<Policy>,
@@ -24,7 +24,7 @@ pub enum PolicyState {
 }
 
 impl PolicyState {
-    /// The policy, if one is in force.
+    /// The active policy, if there is one.
     pub fn policy(&self) -> Option<&Arc<Policy>> {
         match self {
             Self::Active { policy, .. } => Some(policy),
@@ -34,7 +34,7 @@ impl PolicyState {
 
     /// Why user services are closed, if they are.
     pub fn awaited(&self) -> Option<&str> {
-        if let Self::Awaited(why) = self { Some(why) } else { None }
+        if let Self::Awaited(reason) = self { Some(reason) } else { None }
     }
 
     /// The route of `path`, a method of the class `access`. Only the methods of user services have routes.
@@ -45,15 +45,17 @@ impl PolicyState {
         self.policy()?.routes.find_in_any_case(path)
     }
 
-    /// Whether the name of the Unix user `uid` must be looked up: no workload at this node has that id, but one names its user
-    /// by name.
+    /// Whether the name of the Unix user `uid` must be looked up: no workload at this node has that id, but a workload here names
+    /// its user by name.
     pub fn needs_name_of(&self, uid: u32) -> bool {
         let Self::Active { policy, node } = self else { return false };
-        policy.workload_of(&node.name, uid, None).is_none()
-            && policy
-                .workloads
-                .values()
-                .any(|workload| workload.user_name().is_some() && workload.runs_on(&node.name))
+        if policy.workload_of(&node.name, uid, None).is_some() {
+            return false;
+        }
+        policy
+            .workloads
+            .values()
+            .any(|workload| workload.user_name().is_some() && workload.runs_on(&node.name))
     }
 
     /// Whether a rule opens `path` to anonymous callers.
@@ -68,7 +70,7 @@ impl PolicyState {
     }
 
     /// Gives a local user or container the workload that the policy declares for it. For a call of a user service's `method`,
-    /// also sets who that service is told is calling; see [`p2p_policy::ActsAs`].
+    /// also sets the identity that the service sees; see [`p2p_policy::ActsAs`].
     pub(super) fn assign_identity(&self, caller: &mut Caller, method: Option<&str>) {
         if let Self::Active { policy, node } = self
             && let Some(workload) = workload_of(caller, policy, &node.name)
@@ -83,7 +85,7 @@ impl PolicyState {
         }
     }
 
-    /// The identity with which a call of `path`, a method of a user service, goes on.
+    /// The identity with which a call of `path`, a method of a user service, is passed on.
     pub(super) fn identity(&self, caller: &Caller, path: &str) -> ActsAs {
         let policy = self.policy().map_or(Policy::empty(), Arc::as_ref);
         policy.identity(&caller.requester(path), path)
@@ -103,9 +105,10 @@ impl PolicyState {
         let policy = match self {
             Self::Absent => None,
             Self::Active { policy, node } => Some((&**policy, &node.name)),
-            Self::Awaited(why) => {
-                let text = format!("this node serves no calls until it has the cluster's policy: {why}");
-                return Err(Fault::new(Reason::NotProvided, text));
+            Self::Awaited(reason) => {
+                let message =
+                    format!("this node serves no calls until it has the cluster's policy: {reason}");
+                return Err(Fault::new(Reason::NotProvided, message));
             }
         };
         Ok(Gate { policy, access }.decide(requester, path))

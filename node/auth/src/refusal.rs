@@ -1,8 +1,8 @@
-//! Words the refusals that `policy.rs` has decided on. Each says what would admit the caller.
+//! Writes the messages of the refusals that `policy.rs` has decided on. Each message says what would admit the caller.
 
 use super::{
     Access, Caller,
-    policy::{Call, OPERATOR_ACTS},
+    policy::{BuiltInCall, OPERATOR_METHODS},
     rights,
 };
 use p2p_config::access::{AccessRule, may_list_users};
@@ -10,35 +10,35 @@ use p2p_policy::Requester;
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::Principal;
 
-/// The refusal of `call`, which it names as `what`. `rule` is the rule of `access` that has decided, if any has.
-pub(super) fn explain(call: &Call<'_>, rule: Option<&AccessRule>, what: &str) -> Fault {
+/// The refusal of `call`, whose method it names as `display_name`. `rule` is the rule of `access` that has decided, if any has.
+pub(super) fn explain(call: &BuiltInCall<'_>, rule: Option<&AccessRule>, display_name: &str) -> Fault {
     match call.principal {
         Principal::Anonymous => match call.user {
-            Some(user) => of_user(call, rule, user.uid, what),
-            None => needs_credentials(call.caller, what),
+            Some(user) => refuse_user(call, rule, user.uid, display_name),
+            None => needs_credentials(call.caller, display_name),
         },
-        Principal::Token(_) => of_token(call, rule, what),
-        Principal::Certificate(_) => of_principal(call, rule, what),
+        Principal::Token(_) => refuse_token(call, rule, display_name),
+        Principal::Certificate(_) => refuse_principal(call, rule, display_name),
     }
 }
 
 /// The refusal of a user of this host who has no credentials.
-fn of_user(call: &Call<'_>, rule: Option<&AccessRule>, uid: u32, what: &str) -> Fault {
+fn refuse_user(call: &BuiltInCall<'_>, rule: Option<&AccessRule>, uid: u32, display_name: &str) -> Fault {
     let advice = if may_list_users(call.path) {
         format!("root may, or list uid:{uid} in `access`")
     } else if rights::is_part_of_local_deploy(call.path) && rule.is_none() {
         format!("root may, or list uid:{uid} for {} in `access`", rights::SET_SERVICE_STATE)
-    } else if OPERATOR_ACTS.contains(&call.path) {
+    } else if OPERATOR_METHODS.contains(&call.path) {
         "only root and admins may".to_owned()
     } else {
         format!("it requires {}", requirement(call.access, rule))
     };
-    denied(format!("user {uid} of this host may not use {what}; {advice}"))
+    denied(format!("user {uid} of this host may not use {display_name}; {advice}"))
 }
 
 /// The refusal of a token, with the first cause that applies: a rule overrides its rights, it lacks a right, or its scope lacks
 /// the method.
-fn of_token(call: &Call<'_>, rule: Option<&AccessRule>, what: &str) -> Fault {
+fn refuse_token(call: &BuiltInCall<'_>, rule: Option<&AccessRule>, display_name: &str) -> Fault {
     let path = call.path;
     if rule.is_some() && call.has_right {
         return denied(format!(
@@ -48,51 +48,55 @@ fn of_token(call: &Call<'_>, rule: Option<&AccessRule>, what: &str) -> Fault {
     if rule.is_none()
         && let Some(flag) = rights::flag_for(path)
     {
-        let lack =
+        let problem =
             if call.in_scope { "this token may not use" } else { "this token's scope does not include" };
-        return denied(format!("{lack} {path}; that takes one from `p2pctl token issue {flag}`"));
+        return denied(format!("{problem} {path}; that takes one from `p2pctl token issue {flag}`"));
     }
     let class_takes_tokens = !matches!(call.access, Access::Node | Access::Admin);
     if class_takes_tokens && !call.in_scope {
         return denied(format!("this token's scope does not include {path}"));
     }
-    of_principal(call, rule, what)
+    refuse_principal(call, rule, display_name)
 }
 
-/// The refusal of a caller for who it is.
-fn of_principal(call: &Call<'_>, rule: Option<&AccessRule>, what: &str) -> Fault {
-    let who = Requester::of(call.principal);
-    let mut fault =
-        denied(format!("{who} may not use {what}; it requires {}", requirement(call.access, rule)));
-    // Tells this refusal, which another principal might not get, from those that concern the request itself.
+/// The refusal of a caller whose principal may not use the method.
+fn refuse_principal(call: &BuiltInCall<'_>, rule: Option<&AccessRule>, display_name: &str) -> Fault {
+    let requester = Requester::of(call.principal);
+    let mut fault = denied(format!(
+        "{requester} may not use {display_name}; it requires {}",
+        requirement(call.access, rule)
+    ));
+    // Distinguishes this refusal, which another principal might not get, from refusals that concern the request itself.
     fault.metadata = Some(Box::new(("principal", call.principal.to_string())));
     fault
 }
 
 /// The refusal of a caller without credentials.
-pub(super) fn needs_credentials(caller: &Caller, what: &str) -> Fault {
-    let text = if let Some(header) = caller.connection.page_header {
+pub(super) fn needs_credentials(caller: &Caller, display_name: &str) -> Fault {
+    let message = if let Some(header) = caller.connection.page_header {
         let remedy = if header == "host" {
             "names this host as localhost"
         } else {
             "does not pass on that header from a browser"
         };
         format!(
-            "{what} is refused, because the header `{header}` shows that a web page may have sent this request, which then \
+            "{display_name} is refused, because the header `{header}` shows that a web page may have sent this request, which then \
              counts only by its access token; a program keeps the rights of its connection if it {remedy}"
         )
     } else if caller.connection.has_hidden_user() {
         format!(
-            "{what} needs an access token, because the caller's Unix user is not known; Docker hides a user of this host who \
+            "{display_name} needs an access token, because the caller's Unix user is not known; Docker hides a user of this host who \
              connects to a bridge's address, so connect to 127.0.0.1"
         )
     } else {
-        format!("{what} needs a client certificate of this cluster or an access token; none was presented")
+        format!(
+            "{display_name} needs a client certificate of this cluster or an access token; none was presented"
+        )
     };
-    Fault::new(Reason::Unauthenticated, text)
+    Fault::new(Reason::Unauthenticated, message)
 }
 
-/// What a caller would need, in the words of a refusal.
+/// The credentials that a caller would need, as text for a refusal.
 fn requirement(access: Access, rule: Option<&AccessRule>) -> &'static str {
     if rule.is_some() {
         return "a caller that this node's `access` rules list for it";
@@ -109,6 +113,6 @@ fn requirement(access: Access, rule: Option<&AccessRule>) -> &'static str {
     }
 }
 
-fn denied(text: String) -> Fault {
-    Fault::new(Reason::Denied, text)
+fn denied(message: String) -> Fault {
+    Fault::new(Reason::Denied, message)
 }

@@ -1,4 +1,4 @@
-//! The methods that each [`Right`] grants. They keep their access class, so no other scope comes to include them.
+//! The methods that each [`Right`] grants. The methods keep their access class, so a right widens no other scope.
 
 use super::Caller;
 use p2p_proto::v1::ServiceState;
@@ -19,7 +19,7 @@ const VIEW: &[&str] = &[
     "p2p.v1.RegistryService/GetDescriptors",
     "p2p.v1.RegistryService/ListMethods",
     "p2p.v1.RegistryService/ListServices",
-    // `check_generic` limits these two to the others.
+    // `check_generic` lets these two carry only the other methods of this list.
     "p2p.v1.RpcService/Broadcast",
     "p2p.v1.RpcService/Call",
     "p2p.v1.SystemService/Examine",
@@ -71,6 +71,7 @@ pub(crate) fn includes(right: Right<'_>, path: &str) -> bool {
     }
 }
 
+/// Whether `--deploy` includes the method `path`.
 fn is_part_of_deploy(path: &str) -> bool {
     DEPLOY.iter().any(|(method, _)| *method == path)
 }
@@ -81,7 +82,7 @@ pub(super) fn is_part_of_local_deploy(path: &str) -> bool {
 }
 
 /// Whether a right of the caller's token includes `path`.
-pub(super) fn grant(caller: &Caller, path: &str) -> bool {
+pub(super) fn is_granted(caller: &Caller, path: &str) -> bool {
     let Some(token) = caller.token() else { return false };
     for right in token.scope.rights() {
         // Like an admin, a writer must come directly to the node that acts.
@@ -106,36 +107,37 @@ pub fn flag_for(path: &str) -> Option<&'static str> {
     Some(flag)
 }
 
-/// Checks a call of `path` through the method `generic`, for a token that has the latter only by its right to view.
+/// Checks a call of `path` that the method `generic` carries. A token that may use `generic` only by its right to view reaches
+/// only the methods of that right.
 pub fn check_generic(caller: &Caller, generic: &str, path: &str) -> Result<(), Fault> {
     let Some(token) = caller.token() else { return Ok(()) };
     if token.scope.matches(generic) || VIEW.contains(&path) {
         return Ok(());
     }
-    let text = format!(
+    let message = format!(
         "--view does not include {path}; for a generic call, add `--scope {generic}` as well as that method"
     );
-    Err(Fault::new(Reason::Denied, text))
+    Err(Fault::new(Reason::Denied, message))
 }
 
 /// Checks that the caller's token, if it has one, may set `service` to `state`.
 pub fn check_deploy(caller: &Caller, service: &ServiceName, state: ServiceState) -> Result<(), Fault> {
     let Some(token) = caller.token() else { return Ok(()) };
     if state == ServiceState::Disabled {
-        let text = "no token may disable a service; use `p2pctl services drain`, or ask an admin";
-        return Err(Fault::new(Reason::Denied, text));
+        let message = "no token may disable a service; use `p2pctl services drain`, or ask an admin";
+        return Err(Fault::new(Reason::Denied, message));
     }
     if service.package_pattern().is_some() {
-        let text = format!(
+        let message = format!(
             "no token may deploy the pattern {service}; ask an admin, or register its services by name"
         );
-        return Err(Fault::new(Reason::Denied, text));
+        return Err(Fault::new(Reason::Denied, message));
     }
     if !token.scope.may_deploy(service) {
-        let text = format!(
+        let message = format!(
             "this token may not deploy {service}; that takes one from `p2pctl token issue --deploy {service}`"
         );
-        return Err(Fault::new(Reason::Denied, text));
+        return Err(Fault::new(Reason::Denied, message));
     }
     Ok(())
 }

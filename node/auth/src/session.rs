@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How long a peer has to prove another certificate after the root of its last one was dropped.
+/// How long a peer has to prove another certificate after the root of its last certificate was dropped.
 const ROOT_GRACE: Duration = Duration::from_secs(10);
 
 /// A value that both ends derive from a TLS session, and that no other session has (RFC 9266).
@@ -22,9 +22,9 @@ pub(crate) type ChannelBinding = [u8; 32];
 /// An end of a TLS session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// It has dialled.
+    /// The end that has dialled.
     Client,
-    /// It has accepted.
+    /// The end that has accepted.
     Server,
 }
 
@@ -35,18 +35,20 @@ pub enum ProofError {
     /// The certificate or the signature is invalid.
     #[error(transparent)]
     Untrusted(#[from] TrustError),
-    /// It is somebody else's.
+    /// The certificate names another holder than the handshake did.
     #[error("this connection was not opened with a certificate of {0}")]
     OtherHolder(SpiffeId),
 }
 
+/// The certificate that the peer has last proved, and its chain.
 #[derive(Debug)]
 struct Credentials {
     certificate: Arc<PeerCertificate>,
     chain: Vec<CertificateDer<'static>>,
 }
 
-/// What the other end of a connection has proved. An admin proves no further certificate, so its session ends with the first.
+/// What the other end of a connection has proved. An admin proves no further certificate, so its session ends with the
+/// certificate of the handshake.
 #[derive(Debug)]
 pub struct Session {
     side: Side,
@@ -103,7 +105,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// The proof is refused, and the earlier certificate still counts.
+    /// The proof is refused, and the earlier certificate stays valid.
     pub fn accept(
         &self,
         proof: &CertificateProof,
@@ -137,17 +139,17 @@ impl Session {
     /// for good. The owner of the connection must run it.
     pub async fn monitor(&self, own: &IdentityStore) {
         let mut proofs = self.peer.subscribe();
-        let outdated = async {
+        let certificate_expired = async {
             loop {
                 tokio::select! {
                     biased;
                     Ok(()) = proofs.changed() => {}
-                    () = passed(self.certificate().not_after) => return,
+                    () = wait_until_after(self.certificate().not_after) => return,
                 }
             }
         };
         let mut identities = own.subscribe();
-        let distrusted = async {
+        let certificate_distrusted = async {
             while identities.changed().await.is_ok() {
                 if self.is_trusted_by(&own.current()) {
                     continue;
@@ -159,19 +161,20 @@ impl Session {
             }
         };
         tokio::select! {
-            () = outdated => {}
-            () = distrusted => {}
+            () = certificate_expired => {}
+            () = certificate_distrusted => {}
         }
         self.expired.cancel();
     }
 
+    /// Whether the trust bundle of `own` still accepts the peer's chain.
     fn is_trusted_by(&self, own: &NodeIdentity) -> bool {
         own.trust().verify(&self.peer.borrow().chain, Usage::Client, UnixTime::now()).is_ok()
     }
 }
 
 impl Connection {
-    /// Whether the certificate last proved on it no longer allows new calls.
+    /// Whether the certificate last proved on the connection no longer allows new calls.
     pub fn is_expired(&self) -> bool {
         let is_over = |certificate: &PeerCertificate| certificate.not_after < UnixTime::now();
         match self.session() {
@@ -180,18 +183,18 @@ impl Connection {
         }
     }
 
-    /// Waits until it [is expired](Self::is_expired); for ever if it has no certificate.
+    /// Waits until the connection [is expired](Self::is_expired); for ever if the client has no certificate.
     pub async fn expired(&self) {
         match (self.session(), self.certificate()) {
             (Some(session), _) => session.expired.cancelled().await,
-            (None, Some(certificate)) => passed(certificate.not_after).await,
+            (None, Some(certificate)) => wait_until_after(certificate.not_after).await,
             (None, None) => std::future::pending().await,
         }
     }
 }
 
 /// Waits until the second `not_after`, in which a certificate is still valid, is over.
-async fn passed(not_after: UnixTime) {
+async fn wait_until_after(not_after: UnixTime) {
     schedule::reached(UnixTime::since_unix_epoch(Duration::from_secs(not_after.as_secs().saturating_add(1))))
         .await;
 }

@@ -1,9 +1,9 @@
-//! The audit log: who did which act that changes who may do what, from where, and with what result. One JSON object per
+//! The audit log: who took which action that changes who may do what, from where, and with what result. One JSON object per
 //! line, in a file or on standard error; off unless `audit_log` is set.
 //!
 //! A line never contains a token, key or join secret: only the caller's name, the method, and a note by the service on what
-//! it acted on. A separate thread writes the lines, so that a slow disk delays no call. Lines that it cannot take or write
-//! are counted as missing, and an error is logged.
+//! it acted on. A separate thread writes the lines, so that a slow disk delays no call. Lines that the thread cannot queue or
+//! write are counted as missing, and an error is logged.
 
 use p2p_config::AuditTarget;
 use p2p_telemetry::{
@@ -24,23 +24,23 @@ const NOTE_MAX: usize = 1024;
 
 /// The file cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("{what} {} cannot be opened: {error}; set {key} to a file in a directory that this user may write to", path.display())]
+#[error("{log_name} {} cannot be opened: {error}; set {key} to a file in a directory that this user may write to", path.display())]
 pub struct AuditError {
-    what: &'static str,
+    log_name: &'static str,
     key: &'static str,
     path: PathBuf,
     error: io::Error,
 }
 
-/// Opens the log `what`, whose `target` is the value of `key`.
+/// Opens the log `log_name`, whose `target` is the value of `key`.
 pub fn open(
-    what: &'static str,
+    log_name: &'static str,
     key: &'static str,
     target: &AuditTarget,
     counts: LineCounts,
 ) -> Result<LineWriter, AuditError> {
-    LineWriter::open(what, target.file(), counts).map_err(|error| AuditError {
-        what,
+    LineWriter::open(log_name, target.file(), counts).map_err(|error| AuditError {
+        log_name,
         key,
         path: target.path(),
         error,
@@ -54,7 +54,7 @@ pub struct Entry {
     pub act: String,
     /// The caller: a SPIFFE id, the subject of a token, or `anonymous`.
     pub by: String,
-    /// What proves it: `certificate`, `token`, `local` or `none`.
+    /// What proves the caller: `certificate`, `token`, `local` or `none`.
     pub evidence: &'static str,
     /// The id of the token, not the token itself.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,22 +64,22 @@ pub struct Entry {
     pub uid: Option<u32>,
     /// Where the call came from.
     pub address: String,
-    /// The node that forwarded it.
+    /// The node that forwarded the call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarded_by: Option<String>,
 }
 
-/// A service's note on whom or what the act concerned, found in the extensions of audited requests.
+/// A service's note on whom or what the action concerned, found in the extensions of audited requests.
 #[derive(Clone, Debug, Default)]
 pub struct AuditNote(Arc<NoteParts>);
 
 #[derive(Debug, Default)]
 struct NoteParts {
-    /// Whom or what the act concerned.
+    /// Whom or what the action concerned.
     subject: OnceLock<String>,
-    /// What the act has made.
+    /// What the action has created.
     made: OnceLock<String>,
-    /// The verified claims of the ID token that the caller has shown.
+    /// The verified claims of the ID token that the caller has presented.
     claims: OnceLock<BTreeMap<&'static str, String>>,
 }
 
@@ -91,12 +91,12 @@ fn printable(text: &str) -> String {
 }
 
 impl AuditNote {
-    /// Sets the note. Only the first call counts.
+    /// Sets the note. Only the first call has an effect.
     pub fn set(&self, text: String) {
         self.0.subject.get_or_init(|| printable(&text));
     }
 
-    /// Names what the act has made; never a secret.
+    /// Names what the action has created; never a secret.
     pub fn set_made(&self, text: &str) {
         self.0.made.get_or_init(|| printable(text));
     }
@@ -111,6 +111,7 @@ impl AuditNote {
     }
 }
 
+/// One line of the log, as JSON.
 #[derive(Serialize)]
 struct Line<'a> {
     time: String,
@@ -144,7 +145,7 @@ impl Audit {
         Ok(Arc::new(Self { writer: target.map(open).transpose()?.map(Arc::new) }))
     }
 
-    /// Whether acts are recorded.
+    /// Whether actions are recorded.
     pub fn is_on(&self) -> bool {
         self.writer.is_some()
     }
@@ -174,8 +175,8 @@ impl Audit {
     }
 }
 
-/// An act in progress. Dropping it writes it to the log: with its result, or as CANCELLED if it has none, since it may have
-/// been carried out although its caller did not wait.
+/// An audited action in progress. Dropping the event writes it to the log: with its result, or else as CANCELLED, since the
+/// action may have been carried out although its caller did not wait.
 #[derive(Debug)]
 pub struct AuditEvent {
     audit: Arc<Audit>,
@@ -185,7 +186,7 @@ pub struct AuditEvent {
 }
 
 impl AuditEvent {
-    /// Begins the act that `entry` describes.
+    /// Starts the action that `entry` describes.
     pub fn begin(audit: &Arc<Audit>, entry: Entry) -> Self {
         Self { audit: audit.clone(), entry, note: AuditNote::default(), result: "CANCELLED" }
     }
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_opened_is_told_at_start() {
+    fn a_file_that_cannot_be_opened_is_reported_at_start() {
         let target: AuditTarget = "/no/such/directory/audit.jsonl".parse().expect("a target");
         let error = Audit::open(Some(&target), &Metrics::default()).expect_err("refused").to_string();
         assert!(

@@ -21,19 +21,19 @@ const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
 /// An issuer, and the CAs that vouch for its server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Provider {
+pub(super) struct OidcProvider {
     issuer: String,
     ca_file: Option<PathBuf>,
 }
 
 #[derive(Deserialize)]
-struct Discovery {
+struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
 }
 
-impl Issuer for Provider {
-    /// Fetches the keys, and logs a failure: while cached keys serve, no caller learns of it.
+impl Issuer for OidcProvider {
+    /// Fetches the keys, and logs a failure: while cached keys are used, no caller learns of the failure.
     async fn fetch_keys(&self) -> Result<KeySet, String> {
         let result = self.discover_keys().await;
         if let Err(error) = &result {
@@ -43,30 +43,31 @@ impl Issuer for Provider {
     }
 }
 
-impl Provider {
+impl OidcProvider {
     pub(super) fn of(rule: &ExchangeRule) -> Self {
         Self { issuer: rule.issuer.clone(), ca_file: rule.ca_file.clone() }
     }
 
+    /// Fetches the discovery document, and then the key set that it names.
     async fn discover_keys(&self) -> Result<KeySet, String> {
         let provider = self.clone();
         let client = tokio::task::spawn_blocking(move || provider.client()).await;
         let client = client.map_err(|error| error.to_string())??;
 
         let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
-        let document = get(&client, &url).await.map_err(|why| format!("{url}: {why}"))?;
-        let Ok(Discovery { issuer, jwks_uri }) = serde_json::from_slice(&document) else {
+        let document = get(&client, &url).await.map_err(|reason| format!("{url}: {reason}"))?;
+        let Ok(DiscoveryDocument { issuer, jwks_uri }) = serde_json::from_slice(&document) else {
             return Err(format!("{url}: the response is not a JSON object with issuer and jwks_uri"));
         };
         if issuer != self.issuer {
             return Err(format!("{url} names another issuer: {:?}", shortened(&issuer)));
         }
-        let shown = format!("jwks_uri {:?}", shortened(&jwks_uri));
+        let source_name = format!("jwks_uri {:?}", shortened(&jwks_uri));
         if !jwks_uri.starts_with("https://") {
-            return Err(format!("{shown} is not an https:// URL"));
+            return Err(format!("{source_name} is not an https:// URL"));
         }
-        let key_set = get(&client, &jwks_uri).await.map_err(|why| format!("{shown}: {why}"))?;
-        KeySet::parse(&key_set).map_err(|why| format!("{shown}: {why}"))
+        let key_set = get(&client, &jwks_uri).await.map_err(|reason| format!("{source_name}: {reason}"))?;
+        KeySet::parse(&key_set).map_err(|reason| format!("{source_name}: {reason}"))
     }
 
     /// Each fetch has a new client, which reads the CAs again. Blocks.
@@ -93,7 +94,7 @@ impl Provider {
         let server = match env.server() {
             Ok(server) => server,
             Err(_) if self.issuer.parse().is_ok_and(|issuer| is_exempt(&env, &issuer)) => return Ok(None),
-            Err(why) => return Err(why),
+            Err(reason) => return Err(reason),
         };
         let address = format!("http://{}", server.authority);
         let mut proxy =
@@ -106,6 +107,7 @@ impl Provider {
     }
 }
 
+/// Whether the environment exempts the host of `url` from the proxy.
 fn is_exempt(env: &ProxyEnv, url: &Url) -> bool {
     url.host_str().is_some_and(|host| env.exempts(host.trim_matches(['[', ']'])))
 }
@@ -119,6 +121,7 @@ pub fn read_cas(path: &Path) -> Result<Vec<Certificate>, String> {
     }
 }
 
+/// The body of a successful GET of `url`, up to [`MAX_RESPONSE_BYTES`].
 async fn get(client: &Client, url: &str) -> Result<Vec<u8>, String> {
     let mut response = client.get(url).send().await.map_err(cause_of)?;
     if !response.status().is_success() {
@@ -145,6 +148,7 @@ fn cause_of(error: reqwest::Error) -> String {
     p2p_types::error_chain(&error.without_url())
 }
 
+/// The TLS certificate error among the sources of `error`, if there is one.
 fn certificate_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a CertificateError> {
     if let Some(rustls::Error::InvalidCertificate(refusal)) = error.downcast_ref() {
         return Some(refusal);

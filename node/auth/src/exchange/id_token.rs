@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, fmt};
 /// The maximum length of an ID token, in bytes. Those of GitHub and GitLab have about 2 KiB.
 const MAX_BYTES: usize = 16 * 1024;
 /// The maximum length of a claim in messages and logs, in bytes.
-const MAX_SHOWN: usize = 512;
+const MAX_DISPLAYED_BYTES: usize = 512;
 /// The claims that the audit log records: who the job is, and which run it belongs to.
 const AUDITED: [&str; 7] = ["iss", "sub", "aud", "jti", "run_id", "job_id", "sha"];
 
@@ -63,23 +63,23 @@ impl<'a> IdToken<'a> {
             return Err(InvalidToken::TooLarge);
         }
         let parts = Parts::split(compact).map_err(|_| InvalidToken::NotJwt)?;
-        let header: Object =
+        let header: JsonObject =
             serde_json::from_slice(&parts.header).map_err(|_| InvalidToken::Json("header"))?;
-        let claims: Object =
+        let claims: JsonObject =
             serde_json::from_slice(&parts.claims).map_err(|_| InvalidToken::Json("payload"))?;
         let algorithm: Algorithm = header.text("alg")?.parse().map_err(|_| InvalidToken::Algorithm)?;
         // With HMAC, anybody could sign with the issuer's public key as the secret.
         if algorithm.family() == AlgorithmFamily::Hmac {
             return Err(InvalidToken::Algorithm);
         }
-        if header.0.contains_key("crit") {
+        if header.fields.contains_key("crit") {
             return Err(InvalidToken::CriticalExtension);
         }
         if claims.text("iss")?.starts_with("spiffe://") {
             return Err(InvalidToken::AccessToken);
         }
         let key_id = header.text("kid").ok().map(str::to_owned);
-        Ok(Self { parts, algorithm, key_id, claims: Claims(claims) })
+        Ok(Self { parts, algorithm, key_id, claims: Claims { object: claims } })
     }
 
     /// The issuer that the token claims.
@@ -106,22 +106,24 @@ impl<'a> IdToken<'a> {
 
 /// The claims of an ID token. Other modules get them only once the token is verified.
 #[derive(Debug)]
-pub struct Claims(Object);
+pub struct Claims {
+    object: JsonObject,
+}
 
 impl Claims {
     /// Checks that the required claims are present, and that the token is valid at `now`.
     pub(super) fn check(&self, now: UnixTime) -> Result<(), InvalidToken> {
-        self.0.text("sub")?;
+        self.object.text("sub")?;
         if self.audiences().is_empty() {
             return Err(InvalidToken::Field("aud"));
         }
         let now = now.as_secs();
-        let expired_for = now.saturating_sub(self.0.seconds("exp")?);
+        let expired_for = now.saturating_sub(self.object.seconds("exp")?);
         if expired_for > LEEWAY {
             return Err(InvalidToken::Expired(expired_for));
         }
-        if self.0.0.contains_key("nbf") {
-            let valid_in = self.0.seconds("nbf")?.saturating_sub(now);
+        if self.object.fields.contains_key("nbf") {
+            let valid_in = self.object.seconds("nbf")?.saturating_sub(now);
             if valid_in > LEEWAY {
                 return Err(InvalidToken::NotYetValid(valid_in));
             }
@@ -130,12 +132,12 @@ impl Claims {
     }
 
     pub(super) fn issuer(&self) -> &str {
-        self.0.text("iss").unwrap_or_default()
+        self.object.text("iss").unwrap_or_default()
     }
 
     /// The `aud` claim, which is a text or a list of texts.
     pub(super) fn audiences(&self) -> Vec<&str> {
-        match self.0.0.get("aud") {
+        match self.object.fields.get("aud") {
             Some(Value::String(audience)) => vec![audience],
             Some(Value::Array(audiences)) => audiences.iter().filter_map(Value::as_str).collect(),
             Some(_) | None => Vec::new(),
@@ -144,7 +146,7 @@ impl Claims {
 
     /// The claim `name` as text. A list or an object has no text, so it matches no rule.
     pub(super) fn text(&self, name: &str) -> Option<String> {
-        match self.0.0.get(name)? {
+        match self.object.fields.get(name)? {
             Value::String(text) => Some(text.clone()),
             Value::Number(number) => Some(number.to_string()),
             Value::Bool(flag) => Some(flag.to_string()),
@@ -175,34 +177,37 @@ impl fmt::Display for Claims {
     }
 }
 
+/// Cuts `claim` to [`MAX_DISPLAYED_BYTES`], for a message or a log.
 pub(super) fn shortened(claim: &str) -> String {
-    claim[..claim.floor_char_boundary(MAX_SHOWN)].to_owned()
+    claim[..claim.floor_char_boundary(MAX_DISPLAYED_BYTES)].to_owned()
 }
 
-/// A JSON object without duplicate fields. Readers disagree on which duplicate counts, so the issuer could have
+/// A JSON object without duplicate fields. Readers disagree on which duplicate is valid, so the issuer could have
 /// checked another value than we would.
 #[derive(Debug, Default)]
-struct Object(BTreeMap<String, Value>);
+struct JsonObject {
+    fields: BTreeMap<String, Value>,
+}
 
-impl Object {
+impl JsonObject {
     fn text(&self, name: &'static str) -> Result<&str, InvalidToken> {
-        self.0.get(name).and_then(Value::as_str).ok_or(InvalidToken::Field(name))
+        self.fields.get(name).and_then(Value::as_str).ok_or(InvalidToken::Field(name))
     }
 
     /// A time in Unix seconds, without the fraction that RFC 7519 allows.
     fn seconds(&self, name: &'static str) -> Result<u64, InvalidToken> {
-        let time = self.0.get(name).and_then(Value::as_f64).ok_or(InvalidToken::Field(name))?;
+        let time = self.fields.get(name).and_then(Value::as_f64).ok_or(InvalidToken::Field(name))?;
         Ok(time as u64)
     }
 }
 
-impl<'de> Deserialize<'de> for Object {
+impl<'de> Deserialize<'de> for JsonObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for Object {
+impl<'de> Visitor<'de> for JsonObject {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -211,7 +216,7 @@ impl<'de> Visitor<'de> for Object {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
         while let Some((name, value)) = fields.next_entry()? {
-            if self.0.insert(name, value).is_some() {
+            if self.fields.insert(name, value).is_some() {
                 return Err(A::Error::custom("duplicate field"));
             }
         }

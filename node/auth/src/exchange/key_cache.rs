@@ -1,4 +1,4 @@
-//! The cached keys of one issuer: when they are fetched, and for how long they serve.
+//! The cached keys of one issuer: when they are fetched, and for how long they are used.
 //!
 //! Anybody can send a token that names the issuer, so no token may cause more requests than these intervals allow. A token
 //! whose key is cached never waits for the issuer: a task keeps the keys fresh while tokens use them.
@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep};
 
 /// How often the keys are fetched again, so that a key that the issuer has withdrawn stops working.
 const REFRESH_INTERVAL: Duration = Duration::from_hours(1);
-/// How long keys serve while the issuer cannot be reached, and how long they are kept without a token.
+/// How long keys are used while the issuer cannot be reached, and how long they are kept without a token.
 const MAX_AGE: Duration = Duration::from_hours(24);
 /// The shortest interval between fetches for an unknown key id.
 const LOOKUP_INTERVAL: Duration = Duration::from_mins(1);
-/// The pause after a failed fetch, while there are no keys.
+/// The delay after a failed fetch, while there are no keys.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where the keys come from.
@@ -28,30 +28,31 @@ pub(super) trait Issuer: Clone + Send + Sync + 'static {
 /// A handle to the cache.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyCache {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<CacheState>>,
     /// Held during a fetch. Tokens whose key is not cached wait for it.
     fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// The cached keys, and the times that limit fetches.
 #[derive(Debug, Default)]
-struct State {
-    fetched: Option<Fetched>,
+struct CacheState {
+    fetched: Option<FetchedKeys>,
     /// The latest fetch, if it has failed.
-    failure: Option<Failure>,
+    failure: Option<FetchFailure>,
     /// When cached keys were last fetched again for an unknown key id.
     looked_up_at: Option<Instant>,
-    /// When a token last asked for the keys. Set while the task that refreshes them runs.
+    /// When a token last needed the keys. Set while the task that refreshes them runs.
     used_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Fetched {
+struct FetchedKeys {
     keys: Arc<KeySet>,
     at: Instant,
 }
 
 #[derive(Debug)]
-struct Failure {
+struct FetchFailure {
     cause: String,
     at: Instant,
 }
@@ -71,9 +72,9 @@ impl KeyCache {
             return Ok(keys);
         }
         let fetching = self.fetching.clone().lock_owned().await;
-        if lock(&self.state).begin_fetch(key_id) {
+        if lock(&self.state).try_start_fetch(key_id) {
             let state = self.state.clone();
-            // A task of its own, or callers that hang up could begin one fetch after the other.
+            // A task of its own, or callers that hang up could start one fetch after the other.
             let task = tokio::spawn(async move {
                 let result = issuer.fetch_keys().await;
                 lock(&state).record(result);
@@ -98,19 +99,20 @@ impl KeyCache {
     }
 }
 
-impl State {
-    /// The keys, if they still serve.
+impl CacheState {
+    /// The keys, unless they are older than [`MAX_AGE`].
     fn keys(&self) -> Option<&Arc<KeySet>> {
         let fetched = self.fetched.as_ref()?;
         if fetched.at.elapsed() < MAX_AGE { Some(&fetched.keys) } else { None }
     }
 
+    /// The keys, if they are not too old and include `key_id`.
     fn keys_with(&self, key_id: Option<&str>) -> Option<Arc<KeySet>> {
         self.keys().filter(|keys| keys.has(key_id)).cloned()
     }
 
     /// Returns whether a token with `key_id` may cause a fetch now, and counts that fetch.
-    fn begin_fetch(&mut self, key_id: Option<&str>) -> bool {
+    fn try_start_fetch(&mut self, key_id: Option<&str>) -> bool {
         let Some(keys) = self.keys() else {
             return self.failure.as_ref().is_none_or(|failure| failure.at.elapsed() >= RETRY_INTERVAL);
         };
@@ -125,13 +127,14 @@ impl State {
         let now = Instant::now();
         match result {
             Ok(keys) => {
-                self.fetched = Some(Fetched { keys: Arc::new(keys), at: now });
+                self.fetched = Some(FetchedKeys { keys: Arc::new(keys), at: now });
                 self.failure = None;
             }
-            Err(cause) => self.failure = Some(Failure { cause, at: now }),
+            Err(cause) => self.failure = Some(FetchFailure { cause, at: now }),
         }
     }
 
+    /// Clears the cache if no token has needed it for [`MAX_AGE`]. Returns whether it was cleared.
     fn forget_if_unused(&mut self) -> bool {
         let is_unused = self.used_at.is_none_or(|at| at.elapsed() >= MAX_AGE);
         if is_unused {
@@ -140,7 +143,7 @@ impl State {
         is_unused
     }
 
-    /// The keys that still serve. While the issuer fails, a key id that they lack may well be a new key, so the
+    /// The keys that are not too old. While the issuer fails, a key id that they lack may well be a new key, so the
     /// failure is reported instead of an invalid token.
     fn keys_for(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, String> {
         match (self.keys(), &self.failure) {

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `id_token` | parsing, and the claims that every ID token needs |
 //! | `key_set` | an issuer's public keys, and the check of a signature |
-//! | `key_cache` | when keys are fetched, and for how long they serve |
+//! | `key_cache` | when keys are fetched, and for how long they are used |
 //! | `discovery` | the requests to an issuer |
 //! | `rules` | matching verified claims against the rules |
 //!
@@ -26,7 +26,7 @@ pub use id_token::Claims;
 pub(crate) use id_token::InvalidToken;
 pub use rules::find_rule;
 
-use discovery::Provider;
+use discovery::OidcProvider;
 use id_token::IdToken;
 use key_cache::KeyCache;
 use p2p_config::exchange::ExchangeRule;
@@ -45,7 +45,7 @@ pub enum VerifyError {
     /// No rule names the issuer that the token claims. Nothing vouches for that text.
     #[error("no token_exchange rule of this coordinator names the issuer of the ID token")]
     UnknownIssuer(String),
-    /// The issuer cannot be asked, and no cached key helps.
+    /// The issuer cannot be reached, and no cached key helps.
     #[error("the keys of the ID token's issuer cannot be fetched: {0}")]
     KeysUnavailable(String),
 }
@@ -53,7 +53,7 @@ pub enum VerifyError {
 /// Verifies ID tokens, and caches the keys of their issuers. Requests nothing until a token needs it.
 #[derive(Debug, Default)]
 pub struct IdTokenVerifier {
-    caches: Mutex<BTreeMap<Provider, KeyCache>>,
+    caches: Mutex<BTreeMap<OidcProvider, KeyCache>>,
 }
 
 impl IdTokenVerifier {
@@ -63,7 +63,7 @@ impl IdTokenVerifier {
         let Some(rule) = rules.iter().find(|rule| rule.issuer == token.issuer()) else {
             return Err(VerifyError::UnknownIssuer(id_token::shortened(token.issuer())));
         };
-        let provider = Provider::of(rule);
+        let provider = OidcProvider::of(rule);
         let cache = self.cache_of(&provider, rules);
         let keys = cache.keys_for(token.key_id(), provider).await;
         let keys = keys.map_err(VerifyError::KeysUnavailable)?;
@@ -71,9 +71,9 @@ impl IdTokenVerifier {
     }
 
     /// The cache of `provider`. Drops the caches of providers that a reload has removed from `rules`.
-    fn cache_of(&self, provider: &Provider, rules: &[ExchangeRule]) -> KeyCache {
+    fn cache_of(&self, provider: &OidcProvider, rules: &[ExchangeRule]) -> KeyCache {
         let mut caches = p2p_types::lock(&self.caches);
-        caches.retain(|known, _| rules.iter().any(|rule| Provider::of(rule) == *known));
+        caches.retain(|known, _| rules.iter().any(|rule| OidcProvider::of(rule) == *known));
         caches.entry(provider.clone()).or_default().clone()
     }
 }

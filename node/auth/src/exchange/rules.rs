@@ -4,14 +4,14 @@ use super::id_token::{Claims, shortened};
 use p2p_config::exchange::ExchangeRule;
 use std::fmt;
 
-/// Why no rule matches. It reveals a rule, so it is for the coordinator's log, and never for the caller.
+/// Why no rule matches. A mismatch reveals a rule, so it is for the coordinator's log, and never for the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Mismatch {
     /// No rule of the token's issuer has its audience.
     Audience,
     /// The caller chose an audience that the token does not have.
     ChosenAudience,
-    /// Rules have its issuer and audience, but other claims differ.
+    /// Rules have the token's issuer and audience, but other claims differ.
     Claims {
         /// The number of the rule with the fewest differences, from 1.
         rule: usize,
@@ -30,7 +30,7 @@ impl fmt::Display for Mismatch {
     }
 }
 
-/// The first of `rules` that `claims` satisfy. With an `audience`, only the rules for it count.
+/// The first of `rules` that `claims` satisfy. With an `audience`, only the rules for that audience are considered.
 pub fn find_rule<'a>(
     rules: &'a [ExchangeRule],
     claims: &Claims,
@@ -44,7 +44,7 @@ pub fn find_rule<'a>(
         }
     }
     let mut closest = Mismatch::Audience;
-    let mut fewest = usize::MAX;
+    let mut fewest_differences = usize::MAX;
     for (index, rule) in rules.iter().enumerate() {
         if rule.issuer != claims.issuer() || !audiences.contains(&rule.audience.as_str()) {
             continue;
@@ -53,8 +53,8 @@ pub fn find_rule<'a>(
         if differences.is_empty() {
             return Ok(rule);
         }
-        if differences.len() < fewest {
-            fewest = differences.len();
+        if differences.len() < fewest_differences {
+            fewest_differences = differences.len();
             closest = Mismatch::Claims { rule: index + 1, differences };
         }
     }
@@ -66,9 +66,9 @@ fn differences(rule: &ExchangeRule, claims: &Claims) -> Vec<String> {
     let mut differences = Vec::new();
     for (name, expected) in &rule.claims {
         match claims.text(name) {
-            Some(found) if found == *expected => {}
-            Some(found) => {
-                differences.push(format!("claim {name} is {:?}, not {expected:?}", shortened(&found)))
+            Some(actual) if actual == *expected => {}
+            Some(actual) => {
+                differences.push(format!("claim {name} is {:?}, not {expected:?}", shortened(&actual)))
             }
             None => differences.push(format!("claim {name} is missing, or is a list or an object")),
         }

@@ -112,7 +112,7 @@ fn the_first_matching_rule_decides() {
 
 #[test]
 fn a_mismatch_names_the_claim() {
-    for (changes, why) in [
+    for (changes, reason) in [
         (json!({"aud": "production"}), "claim aud"),
         (json!({"iss": "https://ci.example/"}), "claim aud"),
         (json!({"sub": "fork"}), r#"rule 2: claim sub is "fork", not "main""#),
@@ -121,11 +121,11 @@ fn a_mismatch_names_the_claim() {
         (json!({"project": null}), "claim project is missing"),
         (json!({"project": ["20"]}), "claim project is missing, or is a list"),
     ] {
-        let found = outcome(changes, None).unwrap_err();
-        assert!(found.contains(why), "{found}");
+        let message = outcome(changes, None).unwrap_err();
+        assert!(message.contains(reason), "{message}");
     }
-    let found = outcome(json!({}), Some("smoke")).expect_err("the token lacks that audience");
-    assert!(found.contains("lacks the audience of --audience"), "{found}");
+    let message = outcome(json!({}), Some("smoke")).expect_err("the token lacks that audience");
+    assert!(message.contains("lacks the audience of --audience"), "{message}");
 }
 
 #[test]
@@ -317,8 +317,8 @@ async fn a_cached_key_waits_for_no_fetch() {
     assert_eq!(cached.has("k", Some("k")).await, Ok(true));
     // First during the lookup of another key, then during the refresh.
     timeout(Duration::from_millis(500), cached.has("other", Some("k"))).await.unwrap_err();
-    for (pause, fetches) in [(Duration::ZERO, 2), (Duration::from_secs(3599), 3)] {
-        sleep(pause).await;
+    for (delay, fetches) in [(Duration::ZERO, 2), (Duration::from_secs(3599), 3)] {
+        sleep(delay).await;
         assert_eq!(cached.fetches(), fetches);
         assert_eq!(timeout(Duration::ZERO, cached.has("k", Some("k"))).await, Ok(Ok(true)));
     }

@@ -24,8 +24,9 @@ pub(crate) struct UsedToken {
     pub signer: NodeId,
 }
 
+/// What one open connection depends on, and the signal that closes it.
 #[derive(Debug)]
-struct Entry {
+struct ConnectionEntry {
     principal: Principal,
     /// The coordinators behind its certificate. The eviction of any of them closes the connection.
     vouchers: Mutex<Vec<NodeId>>,
@@ -35,20 +36,20 @@ struct Entry {
     closed: CancellationToken,
 }
 
-type Entries = Mutex<HashMap<u64, Arc<Entry>>>;
+type ConnectionTable = Mutex<HashMap<u64, Arc<ConnectionEntry>>>;
 
 /// All open connections of this node, accepted and dialled.
 #[derive(Clone, Debug, Default)]
 pub struct Live {
-    entries: Arc<Entries>,
-    next: Arc<std::sync::atomic::AtomicU64>,
+    entries: Arc<ConnectionTable>,
+    next_number: Arc<std::sync::atomic::AtomicU64>,
 }
 
 impl Live {
-    /// Registers a connection that depends on the certificate of `principal` and on the coordinators `vouchers`. It
-    /// counts as open until the handle is dropped.
+    /// Registers a connection that depends on the certificate of `principal` and on the coordinators `vouchers`. The connection
+    /// stays registered until the handle is dropped.
     pub fn register(&self, principal: Principal, vouchers: Vec<NodeId>) -> LiveConnection {
-        // Without a certificate to date it, the connection never counts as that of a former holder.
+        // Without a certificate to date it, the connection is never closed as that of a former holder of the id.
         self.add(principal, vouchers, u64::MAX)
     }
 
@@ -59,8 +60,8 @@ impl Live {
     }
 
     fn add(&self, principal: Principal, vouchers: Vec<NodeId>, held_since: u64) -> LiveConnection {
-        let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let entry = Arc::new(Entry {
+        let number = self.next_number.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let entry = Arc::new(ConnectionEntry {
             principal,
             vouchers: Mutex::new(vouchers),
             held_since,
@@ -68,7 +69,7 @@ impl Live {
             closed: CancellationToken::new(),
         });
         lock(&self.entries).insert(number, entry.clone());
-        LiveConnection(Arc::new(Handle {
+        LiveConnection(Arc::new(Registration {
             entries: self.entries.clone(),
             number,
             entry,
@@ -109,23 +110,23 @@ impl Live {
         closed
     }
 
-    /// Closes connections that depend on a `banned` node, as the holder of the certificate or as a voucher, or on a
-    /// `revoked` token. Returns the number of connections closed.
-    pub(super) fn close_if(
+    /// Closes connections that depend on a node that `is_banned`, as the holder of the certificate or as a voucher, or on a token
+    /// that `is_revoked`. Returns the number of connections closed.
+    pub(super) fn close_dependent(
         &self,
-        banned: impl Fn(&NodeId) -> bool,
-        revoked: impl Fn(&UsedToken) -> bool,
+        is_banned: impl Fn(&NodeId) -> bool,
+        is_revoked: impl Fn(&UsedToken) -> bool,
     ) -> usize {
         // Evaluated without holding the lock that every new connection takes.
-        let open: Vec<Arc<Entry>> = lock(&self.entries).values().cloned().collect();
+        let open: Vec<Arc<ConnectionEntry>> = lock(&self.entries).values().cloned().collect();
         let mut closed = 0;
         for entry in &open {
             if entry.closed.is_cancelled() {
                 continue;
             }
-            let rests_on_banned_node =
-                entry.principal.node().into_iter().chain(lock(&entry.vouchers).iter()).any(&banned);
-            if rests_on_banned_node || lock(&entry.tokens).iter().any(&revoked) {
+            let depends_on_banned_node =
+                entry.principal.node().into_iter().chain(lock(&entry.vouchers).iter()).any(&is_banned);
+            if depends_on_banned_node || lock(&entry.tokens).iter().any(&is_revoked) {
                 entry.closed.cancel();
                 closed += 1;
             }
@@ -134,15 +135,16 @@ impl Live {
     }
 }
 
+/// Keeps a connection in the table until it is dropped.
 #[derive(Debug)]
-struct Handle {
-    entries: Arc<Entries>,
+struct Registration {
+    entries: Arc<ConnectionTable>,
     number: u64,
-    entry: Arc<Entry>,
+    entry: Arc<ConnectionEntry>,
     pace: Arc<Pace>,
 }
 
-impl Drop for Handle {
+impl Drop for Registration {
     fn drop(&mut self) {
         lock(&self.entries).remove(&self.number);
     }
@@ -158,7 +160,7 @@ impl Eq for LiveConnection {}
 
 /// A handle to an open connection. The connection is unregistered when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct LiveConnection(Arc<Handle>);
+pub struct LiveConnection(Arc<Registration>);
 
 impl LiveConnection {
     /// The pace at which the connection is read.
@@ -171,11 +173,11 @@ impl LiveConnection {
         *lock(&self.0.entry.vouchers) = vouchers;
     }
 
-    /// Remembers that a call on this connection used the token of `holder`. `used` is only called if the token is new.
-    pub(crate) fn note(&self, holder: &TokenHolder, used: impl FnOnce() -> UsedToken) {
+    /// Remembers that a call on this connection used the token of `holder`. `describe_token` is only called if the token is new.
+    pub(crate) fn record_token(&self, holder: &TokenHolder, describe_token: impl FnOnce() -> UsedToken) {
         let mut tokens = lock(&self.0.entry.tokens);
         if tokens.len() < TOKENS_MAX && !tokens.iter().any(|known| known.holder.jti == holder.jti) {
-            tokens.push(used());
+            tokens.push(describe_token());
         }
     }
 

@@ -9,7 +9,7 @@
 //! ```text
 //! gossip task ── Effect::Revoked ─▶ Revocations (at once) ─▶ closes connections
 //!      │                                  ▲
-//!      └── segments ─▶ Keeper thread      └── asked by auth for each token, by server and peer for each connection
+//!      └── segments ─▶ writer thread      └── read by auth for each token, by server and peer for each connection
 //!                      journal, fsync ─▶ acknowledged
 //! ```
 //!

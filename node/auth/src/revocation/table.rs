@@ -15,16 +15,18 @@ use std::{
 };
 use tokio::sync::{Notify, futures::Notified};
 
-/// Marks a token entry as one about a join token. It is stored and spread as a `jti`, and a real one never has a space.
+/// The prefix of the id in an entry about a join token. That id is stored and spread as a `jti`, and a real `jti` never has a
+/// space.
 pub const JOIN_TOKEN_PREFIX: &str = "join ";
 
 /// Revokes all tokens of a subject that were issued before a certain time.
 #[derive(Clone, Copy, Debug)]
-struct Subject {
+struct RevokedSubject {
     before: u64,
     expires_at: u64,
 }
 
+/// The revocations, indexed by what they revoke.
 #[derive(Debug, Default)]
 struct Tables {
     /// Revoked tokens by `jti`, with the Unix time after which the entry is no longer needed.
@@ -35,8 +37,9 @@ struct Tables {
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
     /// The highest epoch up to which each member is retired.
     retired: BTreeMap<NodeId, Epoch>,
-    subjects: HashMap<Box<str>, Subject>,
+    subjects: HashMap<Box<str>, RevokedSubject>,
     banned: BTreeSet<NodeId>,
+    /// Rises with each change.
     version: u64,
 }
 
@@ -45,8 +48,8 @@ impl Tables {
     fn add(&mut self, entry: &Revocation) {
         match &entry.what {
             Some(What::Token(id)) => {
-                // Notices and join tokens travel as entries about tokens, and differ from those by their id.
-                let until = match Notice::of(entry) {
+                // Notices and join tokens travel as entries about tokens, and differ from real tokens by their id.
+                let expiry = match Notice::of(entry) {
                     Some(Notice::Forget(node, epoch)) => {
                         self.forgotten.entry((node, epoch)).or_insert(entry.expires_at)
                     }
@@ -55,20 +58,20 @@ impl Tables {
                         *highest = epoch.max(*highest);
                         return;
                     }
-                    // Whether an admin is revoked depends on the signer.
+                    // The other notices are applied elsewhere: whether an admin is revoked depends on the signer.
                     Some(_) => return,
                     None if id.starts_with(JOIN_TOKEN_PREFIX) => {
                         self.join_tokens.entry(id.clone()).or_insert(entry.expires_at)
                     }
                     None => self.tokens.entry(id.as_str().into()).or_insert(entry.expires_at),
                 };
-                *until = later(*until, entry.expires_at);
+                *expiry = later_expiry(*expiry, entry.expires_at);
             }
             Some(What::Subject(subject)) => {
-                let new = Subject { before: subject.before, expires_at: entry.expires_at };
+                let new = RevokedSubject { before: subject.before, expires_at: entry.expires_at };
                 let known = self.subjects.entry(subject.subject.as_str().into()).or_insert(new);
                 known.before = known.before.max(new.before);
-                known.expires_at = later(known.expires_at, new.expires_at);
+                known.expires_at = later_expiry(known.expires_at, new.expires_at);
             }
             // Bans are derived from all evictions together, and set as a whole.
             Some(What::Node(_)) | None => {}
@@ -84,7 +87,7 @@ impl Tables {
 }
 
 /// The later of two expiry times, where 0 means never.
-fn later(one: u64, other: u64) -> u64 {
+fn later_expiry(one: u64, other: u64) -> u64 {
     if one == 0 || other == 0 { 0 } else { one.max(other) }
 }
 
@@ -101,7 +104,7 @@ pub struct Listed {
     pub truncated: bool,
 }
 
-/// The revocations in force, shared by everything that accepts certificates or tokens.
+/// The current revocations, shared by everything that accepts certificates or tokens.
 #[derive(Debug)]
 pub struct Revocations {
     tables: RwLock<Tables>,
@@ -162,7 +165,7 @@ impl Revocations {
         self.incomplete_gauge.set(incomplete.into());
     }
 
-    /// The open connections, where each must be registered.
+    /// The open connections, where each new connection must be registered.
     pub fn live(&self) -> &Live {
         &self.live
     }
@@ -177,7 +180,7 @@ impl Revocations {
         self.read().is_revoked(holder, issued_at, signer)
     }
 
-    /// The Unix time before which tokens of the subject are revoked. None may be issued with an earlier time.
+    /// The Unix time before which tokens of the subject are revoked. No token may be issued with an earlier time.
     pub fn subject_before(&self, subject: &str) -> Option<u64> {
         self.read().subjects.get(subject).map(|subject| subject.before)
     }
@@ -279,11 +282,11 @@ impl Revocations {
         self.banned.set(count(tables.banned.len()));
     }
 
-    /// Closes the connections that depend on anything revoked, and wakes those who wait for a change. Returns the number of
+    /// Closes the connections that depend on anything revoked, and wakes the tasks that wait for a change. Returns the number of
     /// connections closed.
     fn enforce(&self) -> usize {
         let tables = self.read();
-        let closed = self.live.close_if(
+        let closed = self.live.close_dependent(
             |node| tables.banned.contains(node),
             |used| tables.is_revoked(&used.holder, used.issued_at, &used.signer),
         );
@@ -341,7 +344,7 @@ mod tests {
         assert!(is_revoked(&revocations, &token_used) && !is_revoked(&revocations, &used("u", "alice", 101)));
         assert_eq!(revocations.subject_before("alice"), Some(101));
         revocations.apply(&[subject("alice", 50, 0)]);
-        assert_eq!(revocations.subject_before("alice"), Some(101), "an older word takes nothing back");
+        assert_eq!(revocations.subject_before("alice"), Some(101), "an older revocation takes nothing back");
         revocations.apply(&[token("u", 0)]);
         assert!(is_revoked(&revocations, &used("u", "alice", 101)));
         assert!(!is_revoked(&revocations, &used("v", "carol", 101)));
@@ -389,7 +392,7 @@ mod tests {
         let open = |principal| revocations.live().register(principal, Vec::new());
         let (w1, w2, client) = (open(worker("w1")), open(worker("w2")), open(Principal::Anonymous));
         let token_used = used("t", "alice", 1);
-        client.note(&token_used.holder.clone(), || token_used);
+        client.record_token(&token_used.holder.clone(), || token_used);
         assert_eq!(revocations.set_banned([node("w1")].into()), 1);
         assert!(w1.is_closed() && !w2.is_closed() && !client.is_closed());
         assert_eq!(revocations.set_banned([node("w1")].into()), 0, "each is counted once");

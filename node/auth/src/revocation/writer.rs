@@ -12,15 +12,15 @@ use std::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// The maximum number of orders that wait for the disk. When the queue is full, revocations signed by others are not
-/// stored until the next save. Those signed here wait for their result, so there are never that many.
-const QUEUE: usize = 256;
+/// The maximum number of write requests that wait for the disk. When the queue is full, revocations signed by others are not
+/// stored until the next save. Revocations signed here wait for their result, so there are never that many.
+const QUEUE_CAPACITY: usize = 256;
 
 /// `jwt_blacklist.json`: encoded segments, base64.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Blacklist {
+struct RevocationFile {
     segments: Vec<String>,
-    /// The numbers seen of each coordinator's log: an encoded `RevocationPositions`, base64.
+    /// How far this node has received each coordinator's log: an encoded `RevocationPositions`, base64.
     #[serde(default)]
     positions: String,
     /// Revocations were lost, and no other node has sent them again yet.
@@ -33,7 +33,7 @@ struct Blacklist {
 pub struct StoredRevocations {
     /// Segments, which this node has already verified.
     pub segments: Vec<RevocationSegment>,
-    /// The numbers seen of each log.
+    /// How far this node has received each coordinator's log.
     pub positions: RevocationPositions,
     /// Whether a file was damaged, now or earlier, so that revocations may be missing.
     pub incomplete: bool,
@@ -44,14 +44,14 @@ pub struct StoredRevocations {
 pub struct Everything {
     /// All segments.
     pub segments: Vec<Arc<RevocationSegment>>,
-    /// The numbers seen of each log.
+    /// How far this node has received each coordinator's log.
     pub positions: RevocationPositions,
     /// Whether revocations may be missing.
     pub incomplete: bool,
 }
 
 /// Work for the thread that owns the files. The sender, if there is one, gets the result.
-enum Order {
+enum WriteRequest {
     Append(Vec<Arc<RevocationSegment>>, Option<oneshot::Sender<Result<(), PersistError>>>),
     Save(Everything, Option<oneshot::Sender<Result<(), PersistError>>>),
 }
@@ -59,7 +59,7 @@ enum Order {
 /// A handle to the thread that owns the two files. The thread ends when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct RevocationWriter {
-    orders: mpsc::SyncSender<Order>,
+    requests: mpsc::SyncSender<WriteRequest>,
     end: WriterEnd,
 }
 
@@ -76,7 +76,7 @@ impl WriterEnd {
 }
 
 impl RevocationWriter {
-    /// Opens and reads the files in `directory`. If `must_exist`, a missing file counts as a damaged one. Blocks on the disk.
+    /// Opens and reads the files in `directory`. If `must_exist`, a missing file is treated as damaged. Blocks on the disk.
     ///
     /// # Errors
     ///
@@ -86,8 +86,8 @@ impl RevocationWriter {
         name: &FileName,
         must_exist: bool,
     ) -> Result<(Self, StoredRevocations), PersistError> {
-        let (files, kept) = Self::files(directory, name, must_exist)?;
-        let (orders, queue) = mpsc::sync_channel(QUEUE);
+        let (files, stored) = Self::open_files(directory, name, must_exist)?;
+        let (requests, queue) = mpsc::sync_channel(QUEUE_CAPACITY);
         let thread = std::thread::Builder::new().name("revocations".to_owned());
         let path = directory.path().join(name);
         let (alive, end) = watch::channel(());
@@ -96,7 +96,7 @@ impl RevocationWriter {
             drop(alive);
         };
         thread.spawn(work).map_err(|source| PersistError::Write { path, source })?;
-        Ok((Self { orders, end: WriterEnd(end) }, kept))
+        Ok((Self { requests, end: WriterEnd(end) }, stored))
     }
 
     /// Notifies when the thread has ended.
@@ -104,69 +104,70 @@ impl RevocationWriter {
         self.end.clone()
     }
 
-    /// Opens both files, and reads their revocations. Any damage marks those as incomplete, on disk as well.
-    fn files(
+    /// Opens both files, and reads their revocations. Any damage marks the revocations as incomplete, on disk as well.
+    fn open_files(
         directory: &StateDirectory,
         name: &FileName,
         must_exist: bool,
-    ) -> Result<(Files, StoredRevocations), PersistError> {
-        let (file, loaded) = StateFile::<Blacklist>::load(directory, name.as_str())?;
+    ) -> Result<(RevocationFiles, StoredRevocations), PersistError> {
+        let (file, loaded) = StateFile::<RevocationFile>::load(directory, name.as_str())?;
         let journal_name = PathBuf::from(format!("{}.journal", name.as_str()));
         let is_new = matches!(loaded, Loaded::Missing);
         let is_missing = is_new || !directory.path().join(&journal_name).exists();
         let damaged = matches!(loaded, Loaded::Corrupt { .. }) || (must_exist && is_missing);
-        let blacklist = loaded.ok().unwrap_or_default();
-        let mut kept =
-            StoredRevocations { incomplete: damaged || blacklist.incomplete, ..StoredRevocations::default() };
-        let positions = BASE64_STANDARD.decode(&blacklist.positions).ok();
+        let contents = loaded.ok().unwrap_or_default();
+        let mut stored =
+            StoredRevocations { incomplete: damaged || contents.incomplete, ..StoredRevocations::default() };
+        let positions = BASE64_STANDARD.decode(&contents.positions).ok();
         match positions.and_then(|bytes| RevocationPositions::decode(bytes.as_slice()).ok()) {
-            Some(positions) => kept.positions = positions,
-            None => kept.incomplete = true,
+            Some(positions) => stored.positions = positions,
+            None => stored.incomplete = true,
         }
-        for text in blacklist.segments {
-            kept.add(BASE64_STANDARD.decode(text).ok());
+        for text in contents.segments {
+            stored.add(BASE64_STANDARD.decode(text).ok());
         }
         let (journal, replay) = Journal::open(directory, &journal_name)?;
-        kept.incomplete |= replay.moved_to.is_some();
+        stored.incomplete |= replay.moved_to.is_some();
         for record in replay.records {
-            kept.add(Some(record));
+            stored.add(Some(record));
         }
-        let mut files = Files { file, journal };
-        if kept.incomplete {
-            // Not everything that was seen is still here, so others must send it again. The flag is saved, since the
-            // next start has to know as well.
-            kept.positions = RevocationPositions::default();
-            let segments = kept.segments.iter().cloned().map(Arc::new).collect();
+        let mut files = RevocationFiles { file, journal };
+        if stored.incomplete {
+            // Received segments are lost, so the positions are reset, and other nodes send everything again. The flag is saved,
+            // since the next start has to know as well.
+            stored.positions = RevocationPositions::default();
+            let segments = stored.segments.iter().cloned().map(Arc::new).collect();
             files.save(&Everything { segments, incomplete: true, ..Everything::default() })?;
         } else if is_new {
             // An empty file is saved, so that the next start can tell if the file was lost.
-            files.file.save(&Blacklist::default())?;
+            files.file.save(&RevocationFile::default())?;
         }
-        Ok((files, kept))
+        Ok((files, stored))
     }
 
     /// Stores segments. The result arrives when they are on disk.
     pub fn keep(&self, segments: Vec<Arc<RevocationSegment>>) -> oneshot::Receiver<Result<(), PersistError>> {
-        let (done, response) = oneshot::channel();
-        self.order(Order::Append(segments, Some(done)));
+        let (result_sender, response) = oneshot::channel();
+        self.submit(WriteRequest::Append(segments, Some(result_sender)));
         response
     }
 
     /// Stores segments signed by others, without reporting the result.
     pub fn keep_later(&self, segments: Vec<Arc<RevocationSegment>>) {
-        self.order(Order::Append(segments, None));
+        self.submit(WriteRequest::Append(segments, None));
     }
 
     /// Replaces everything stored with `all`, which must include all segments passed earlier.
     pub fn save(&self, all: Everything) -> oneshot::Receiver<Result<(), PersistError>> {
-        let (done, response) = oneshot::channel();
-        self.order(Order::Save(all, Some(done)));
+        let (result_sender, response) = oneshot::channel();
+        self.submit(WriteRequest::Save(all, Some(result_sender)));
         response
     }
 
-    /// Hands `order` to the thread. If the queue is full, the order is dropped with its sender, so the receiver gets an error.
-    fn order(&self, order: Order) {
-        if self.orders.try_send(order).is_err() {
+    /// Hands `request` to the thread. If the queue is full, the request is dropped with its sender, so the receiver gets an
+    /// error.
+    fn submit(&self, request: WriteRequest) {
+        if self.requests.try_send(request).is_err() {
             p2p_types::warn!(
                 "the disk cannot keep up with revocations; they will be stored with the next save"
             );
@@ -175,7 +176,7 @@ impl RevocationWriter {
 }
 
 impl StoredRevocations {
-    /// Adds an `encoded` segment. One that is `None` or cannot be decoded was damaged, so the revocations are incomplete.
+    /// Adds an `encoded` segment. A segment that is `None` or cannot be decoded was damaged, so the revocations are incomplete.
     fn add(&mut self, encoded: Option<Vec<u8>>) {
         match encoded.and_then(|bytes| RevocationSegment::decode(bytes.as_slice()).ok()) {
             Some(segment) => self.segments.push(segment),
@@ -184,25 +185,26 @@ impl StoredRevocations {
     }
 }
 
-struct Files {
-    file: StateFile<Blacklist>,
+/// The state file and its journal. Only the writer's thread uses them.
+struct RevocationFiles {
+    file: StateFile<RevocationFile>,
     journal: Journal,
 }
 
-impl Files {
-    /// Carries out the orders in `queue` until the last `RevocationWriter` is dropped.
-    fn work(mut self, queue: &mpsc::Receiver<Order>) {
-        while let Ok(order) = queue.recv() {
-            let (result, done) = match order {
-                Order::Append(segments, done) => (self.append(&segments), done),
-                Order::Save(all, done) => (self.save(&all), done),
+impl RevocationFiles {
+    /// Carries out the requests in `queue` until the last `RevocationWriter` is dropped.
+    fn work(mut self, queue: &mpsc::Receiver<WriteRequest>) {
+        while let Ok(request) = queue.recv() {
+            let (result, result_sender) = match request {
+                WriteRequest::Append(segments, result_sender) => (self.append(&segments), result_sender),
+                WriteRequest::Save(all, result_sender) => (self.save(&all), result_sender),
             };
             if let Err(error) = &result {
                 p2p_types::error!(%error, "revocations could not be kept on disk");
             }
             // A receiver that is gone has shut down.
-            if let Some(done) = done {
-                done.send(result).ok();
+            if let Some(result_sender) = result_sender {
+                result_sender.send(result).ok();
             }
         }
     }
@@ -212,11 +214,12 @@ impl Files {
         self.journal.append(encoded.iter().map(Vec::as_slice))
     }
 
+    /// Replaces the state file with `all`, and then empties the journal, whose segments `all` includes.
     fn save(&mut self, all: &Everything) -> Result<(), PersistError> {
         let encode = |segment: &Arc<RevocationSegment>| BASE64_STANDARD.encode(segment.encode_to_vec());
         let segments = all.segments.iter().map(encode).collect();
         let positions = BASE64_STANDARD.encode(all.positions.encode_to_vec());
-        self.file.save(&Blacklist { segments, positions, incomplete: all.incomplete })?;
+        self.file.save(&RevocationFile { segments, positions, incomplete: all.incomplete })?;
         self.journal.clear()
     }
 }
@@ -235,16 +238,16 @@ mod tests {
             .expect("opens")
     }
 
-    fn bodies(kept: &StoredRevocations) -> Vec<&[u8]> {
-        kept.segments.iter().map(|segment| &*segment.body).collect()
+    fn bodies(stored: &StoredRevocations) -> Vec<&[u8]> {
+        stored.segments.iter().map(|segment| &*segment.body).collect()
     }
 
     #[tokio::test]
-    async fn what_is_kept_survives_in_the_journal_and_in_the_file() {
+    async fn stored_segments_survive_in_the_journal_and_in_the_file() {
         let temporary = tempfile::tempdir().expect("a directory");
         let directory = StateDirectory::open(temporary.path()).expect("opens");
-        let (writer, kept) = open(&directory);
-        assert!(kept.segments.is_empty() && !kept.incomplete);
+        let (writer, stored) = open(&directory);
+        assert!(stored.segments.is_empty() && !stored.incomplete);
         writer.keep(vec![segment("a"), segment("b")]).await.expect("answered").expect("kept");
         writer.keep_later(vec![segment("c")]);
         writer.keep(vec![]).await.expect("answered").expect("kept");
@@ -264,7 +267,7 @@ mod tests {
             for passing in 0.. {
                 let temporary = tempfile::tempdir().expect("a directory");
                 let directory = StateDirectory::open(temporary.path()).expect("opens");
-                let mut files = RevocationWriter::files(
+                let mut files = RevocationWriter::open_files(
                     &directory,
                     &"jwt_blacklist.json".parse().expect("a name"),
                     false,
@@ -286,11 +289,12 @@ mod tests {
                     }
                 });
                 drop(files);
-                let (_, kept) = open(&directory);
-                let told = format!("{fault:?} at step {passing}");
-                assert!(!kept.incomplete, "{told}");
-                let lost: Vec<_> = acknowledged.iter().filter(|name| !bodies(&kept).contains(name)).collect();
-                assert!(lost.is_empty(), "{told}: {lost:?}");
+                let (_, stored) = open(&directory);
+                let context = format!("{fault:?} at step {passing}");
+                assert!(!stored.incomplete, "{context}");
+                let lost: Vec<_> =
+                    acknowledged.iter().filter(|name| !bodies(&stored).contains(name)).collect();
+                assert!(lost.is_empty(), "{context}: {lost:?}");
                 if !met {
                     assert!(acknowledged.len() == 5 && passing > 20, "{passing} steps");
                     break;
@@ -300,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damage_is_told_and_what_can_be_read_is_read() {
+    async fn damage_is_reported_and_what_can_be_read_is_read() {
         let temporary = tempfile::tempdir().expect("a directory");
         let directory = StateDirectory::open(temporary.path()).expect("opens");
         let (writer, _) = open(&directory);
@@ -308,10 +312,10 @@ mod tests {
         std::fs::write(temporary.path().join("jwt_blacklist.json"), "{").expect("written");
         // Reported at every start until it is resolved.
         for _ in 0..2 {
-            let (_, kept) = open(&directory);
-            assert!(kept.incomplete);
-            assert_eq!(bodies(&kept), [b"a"]);
-            assert_eq!(kept.positions, RevocationPositions::default(), "what is lost was not seen");
+            let (_, stored) = open(&directory);
+            assert!(stored.incomplete);
+            assert_eq!(bodies(&stored), [b"a"]);
+            assert_eq!(stored.positions, RevocationPositions::default(), "what is lost was not seen");
         }
         let (writer, _) = open(&directory);
         writer.save(Everything::default()).await.expect("answered").expect("saved");

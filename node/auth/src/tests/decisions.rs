@@ -56,7 +56,7 @@ const RULES: &[&str] = &[
 ];
 
 fn enter(gate: &Gate, connection: Connection, sent: &[(HeaderName, &str)]) -> Caller {
-    let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
+    let finder = TokenFinder { mark: &TokenMark::of(None), is_token_optional: false };
     let verifier = &gate.coordinator.verifier;
     authenticate::read_credentials(
         &Arc::new(connection),
@@ -73,7 +73,7 @@ fn at_port(id: Option<&str>) -> Connection {
     Connection::clone(&connection(id))
 }
 
-/// The operator of a node counts as that node, or as an admin at a coordinator.
+/// The operator of a node is treated as that node, or as an admin at a coordinator.
 fn at_socket(uid: u32, operates_as: Option<&str>) -> Connection {
     of_user(at_port(operates_as), LocalUser { uid, operator: operates_as.is_some() })
 }

@@ -45,8 +45,8 @@ impl Gate {
         Self { rules: config.access, ..Self::new() }
     }
 
-    fn enter(&self, id: Option<&str>, sent: &mut HeaderMap) -> Result<Caller, Failure> {
-        let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
+    fn enter(&self, id: Option<&str>, sent: &mut HeaderMap) -> Result<Caller, AuthFailure> {
+        let finder = TokenFinder { mark: &TokenMark::of(None), is_token_optional: false };
         authenticate::read_credentials(
             &connection(id),
             sent,
@@ -93,7 +93,7 @@ fn only_nodes_may_speak_for_others_and_only_for_services_of_users() {
     assert_eq!(caller.principal.to_string(), ADMIN);
     assert!(gate.may(&caller, GREET).is_ok());
     assert_eq!(caller.forwarded_by.as_ref().map(NodeId::as_str), Some("w"));
-    // For system services, the node's own certificate counts, not the principal that it asserts.
+    // For system services, the node's own certificate decides, not the principal that it asserts.
     assert!(gate.may(&caller, "p2p.v1.EnrollmentService/CreateJoinToken").is_err());
 }
 
@@ -102,7 +102,7 @@ fn a_service_hears_who_calls_and_which_node_proved_to_have_forwarded_it() {
     let gate = Gate::new();
     let here = HeaderValue::from_static("here");
     let token = gate.header("*");
-    let told = |id: Option<&str>, sent: &[(HeaderName, &str)]| {
+    let identified = |id: Option<&str>, sent: &[(HeaderName, &str)]| {
         let mut left = headers(sent);
         let caller = gate.enter(id, &mut left).expect("known");
         assert!(!left.contains_key(AUTHORIZATION), "a token is for nodes only");
@@ -111,14 +111,17 @@ fn a_service_hears_who_calls_and_which_node_proved_to_have_forwarded_it() {
         caller.identify(&mut inner, &here);
         (inner[&PRINCIPAL].clone(), inner[&ENTRY_NODE].clone())
     };
-    assert_eq!(told(Some(ADMIN), &[]), (HeaderValue::from_static(ADMIN), here.clone()));
+    assert_eq!(identified(Some(ADMIN), &[]), (HeaderValue::from_static(ADMIN), here.clone()));
     let forged = [(HOP, "1"), (PRINCIPAL, ADMIN), (ENTRY_NODE, "somebody-else")];
-    assert_eq!(told(Some(WORKER), &forged), (HeaderValue::from_static(ADMIN), HeaderValue::from_static("w")));
+    assert_eq!(
+        identified(Some(WORKER), &forged),
+        (HeaderValue::from_static(ADMIN), HeaderValue::from_static("w"))
+    );
     // A token takes precedence over the certificate, and over what a node asserts.
     let ci = HeaderValue::from_static("ci");
-    assert_eq!(told(Some(ADMIN), &[(AUTHORIZATION, &token)]), (ci.clone(), here.clone()));
+    assert_eq!(identified(Some(ADMIN), &[(AUTHORIZATION, &token)]), (ci.clone(), here.clone()));
     let forwarded = [(HOP, "1"), (PRINCIPAL, ADMIN), (AUTHORIZATION, token.as_str())];
-    assert_eq!(told(Some(WORKER), &forwarded), (ci, HeaderValue::from_static("w")));
+    assert_eq!(identified(Some(WORKER), &forwarded), (ci, HeaderValue::from_static("w")));
 }
 
 #[test]
@@ -175,7 +178,7 @@ fn an_admin_whom_a_node_asserts_may_not_act_as_one() {
 fn a_token_that_does_not_hold_is_not_made_up_for_by_a_certificate() {
     let gate = Gate::new();
     let fine = gate.header("*");
-    for (sent, word) in [
+    for (sent, label) in [
         (vec![(AUTHORIZATION, "Bearer nonsense")], "malformed"),
         (vec![(AUTHORIZATION, "bearer ")], "malformed"),
         (vec![(AUTHORIZATION, fine.as_str()), (AUTHORIZATION, fine.as_str())], "malformed"),
@@ -186,7 +189,7 @@ fn a_token_that_does_not_hold_is_not_made_up_for_by_a_certificate() {
             headers.append(name, HeaderValue::from_str(text).expect("a value"));
         }
         let failure = gate.enter(Some(ADMIN), &mut headers).expect_err("refused");
-        assert_eq!(failure.label(), word);
+        assert_eq!(failure.label(), label);
         let fault = failure.to_fault();
         assert!(fault.reason == Reason::Unauthenticated && fault.refused_token);
     }
@@ -286,7 +289,7 @@ fn users_of_this_host_are_known_by_their_number() {
     let gate = Gate::with_rules("[{methods: [p2p.v1.ClusterService/ListNodes], allow: ['uid:1000', admin]}]");
     let local = |id: Option<&str>, uid: u32, operator: bool| {
         let connection = Arc::new(of_user(Connection::clone(&connection(id)), LocalUser { uid, operator }));
-        let finder = TokenFinder { mark: &TokenMark::of(None), token_optional: false };
+        let finder = TokenFinder { mark: &TokenMark::of(None), is_token_optional: false };
         authenticate::read_credentials(
             &connection,
             &mut HeaderMap::new(),
@@ -318,7 +321,7 @@ fn users_of_this_host_are_known_by_their_number() {
     let fault = policy::authorize_upstream_key(&deploy.rules, &listed).expect_err("a key");
     assert!(fault.message.ends_with("only root and admins may"), "{fault}");
 
-    // Whoever operates a worker may change that node, but does not count as the node itself.
+    // Whoever operates a worker may change that node, but is not treated as the node itself.
     let operator = local(Some(WORKER), 0, true);
     gate.may(&operator, GREET).expect("as the node");
     gate.may(&operator, "p2p.v1.RegistryService/RegisterService").expect("its own node");

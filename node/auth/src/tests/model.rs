@@ -137,11 +137,11 @@ fn matches(glob: &str, path: &str) -> bool {
     glob.strip_suffix('*').map_or(glob == path, |start| path.starts_with(start))
 }
 
-/// A caller in the model: its name for services, the words that include it, and the node that claims its certificate.
+/// A caller in the model: its name for services, the entries of rules that include it, and the node that claims its certificate.
 #[derive(Clone, Debug, Default)]
 struct Person {
     name: &'static str,
-    words: Vec<&'static str>,
+    entries: Vec<&'static str>,
     claimed_by: Option<&'static str>,
 }
 
@@ -152,22 +152,22 @@ impl Person {
             Some("workload") => "workload:orders",
             _ => "node",
         };
-        Self { name, words: vec!["authenticated", kind, name], claimed_by: None }
+        Self { name, entries: vec!["authenticated", kind, name], claimed_by: None }
     }
 
     fn is_in(&self, rule: &ModelRule) -> bool {
-        rule.allow.iter().any(|word| *word == "anonymous" || self.words.contains(word))
+        rule.allow.iter().any(|entry| *entry == "anonymous" || self.entries.contains(entry))
     }
 
     /// A caller whose certificate is not believed.
     fn unverified() -> Self {
-        Self { words: vec!["authenticated"], ..Self::default() }
+        Self { entries: vec!["authenticated"], ..Self::default() }
     }
 
     /// Whether it is a worker, a workload, or has no name, and so needs a rule unless the default is `allow`.
     fn needs_rule(&self) -> bool {
-        let is_trusted = self.words.iter().any(|word| ["admin", "token", COORDINATOR].contains(word));
-        self.words.contains(&"authenticated") && !is_trusted
+        let is_trusted = self.entries.iter().any(|entry| ["admin", "token", COORDINATOR].contains(entry));
+        self.entries.contains(&"authenticated") && !is_trusted
     }
 
     /// Whether `rule` believes the node that claims this caller. A node is believed about itself, and about others if `via` names
@@ -236,7 +236,7 @@ impl Scenario {
         let lacks_rule = serves && is_strict && person.needs_rule();
         let admitted = match own_rule {
             Some(rule) => person.is_in(rule),
-            None => ruling.is_some() || (person.words.contains(&"authenticated") && !lacks_rule),
+            None => ruling.is_some() || (person.entries.contains(&"authenticated") && !lacks_rule),
         };
         (ruling != Some(false) && admitted && similar.iter().all(|rule| person.is_in(rule))).then_some(person)
     }
@@ -247,7 +247,7 @@ impl Scenario {
         self.entry.ends_with(node).then_some(uid)
     }
 
-    /// Who the client is by its credentials alone.
+    /// Who the client is by its credentials only.
     fn person_without_policy(&self) -> Person {
         match self.client {
             Client::Anonymous | Client::User(1..) => Person::default(),
@@ -256,15 +256,15 @@ impl Scenario {
             Client::User(0) => Person::named(self.entry),
             Client::Certificate(name) | Client::Claim(name) => Person::named(name),
             Client::Token { subject, scope } => {
-                // Outside its scope, no word includes a token.
-                let mut words = Vec::new();
+                // Outside its scope, no entry includes a token.
+                let mut entries = Vec::new();
                 if matches(scope, self.path) {
-                    words.extend(["authenticated", "token"]);
+                    entries.extend(["authenticated", "token"]);
                     if subject == "ci" {
-                        words.push("ci");
+                        entries.push("ci");
                     }
                 }
-                Person { name: subject, words, claimed_by: None }
+                Person { name: subject, entries, claimed_by: None }
             }
         }
     }
@@ -283,20 +283,20 @@ impl Scenario {
             }
         };
         if matches!(self.client, Client::User(1000)) {
-            person.words.push("uid:1000");
-            without_policy.words.push("uid:1000");
+            person.entries.push("uid:1000");
+            without_policy.entries.push("uid:1000");
         }
         self.at_node(&self.entry_access, self.provider_access.is_none(), person, without_policy)
     }
 
     /// The caller after a provider with the rules `access`, if that admits the `person` whom the entry node forwards.
     fn at_provider(&self, access: &[ModelRule], mut person: Person) -> Option<Person> {
-        // A Unix user counts only at its own node.
-        person.words.retain(|word| *word != "uid:1000");
+        // A Unix user is trusted only at its own node.
+        person.entries.retain(|entry| *entry != "uid:1000");
         // Only the entry node has seen a certificate.
         let has_certificate = person.name.starts_with("spiffe:") && person.name != ORDERS;
         person.claimed_by = has_certificate.then_some(self.entry);
-        // Without a policy, no word includes a workload.
+        // Without a policy, no entry includes a workload.
         let without_policy =
             if person.name == ORDERS { Person { name: ORDERS, ..Person::default() } } else { person.clone() };
         self.at_node(access, true, person, without_policy)
@@ -403,8 +403,9 @@ impl Scenario {
         } else {
             admitted &= entry.authorize_as_provider(&caller, Access::UserService, self.path).is_ok();
         }
-        let seen = String::from_utf8_lossy(caller.principal_header().unwrap_or_default()).into_owned();
-        (admitted.then_some(seen), explained)
+        let presented_name =
+            String::from_utf8_lossy(caller.principal_header().unwrap_or_default()).into_owned();
+        (admitted.then_some(presented_name), explained)
     }
 }
 
@@ -416,12 +417,14 @@ fn calls_are_decided_as_the_manual_says_and_as_explain_says() {
     let config = ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() };
     let config = ProptestConfig { cases: config.cases.max(2000), failure_persistence: None, ..config };
     let result = TestRunner::new(config).run(&scenario(), |scenario| {
-        let (seen, explained) = scenario.actual(&coordinator, &verifier);
-        prop_assert_eq!(seen.as_deref(), scenario.expected());
+        let (presented_name, explained) = scenario.actual(&coordinator, &verifier);
+        prop_assert_eq!(presented_name.as_deref(), scenario.expected());
         if !matches!(scenario.client, Client::Claim(_)) {
-            prop_assert_eq!(explained, seen.is_some());
+            prop_assert_eq!(explained, presented_name.is_some());
         }
-        if let Some(policy) = scenario.policy.clone().filter(|policy| policy.audit && seen.is_some()) {
+        if let Some(policy) =
+            scenario.policy.clone().filter(|policy| policy.audit && presented_name.is_some())
+        {
             let admits =
                 |policy| Scenario { policy, ..scenario.clone() }.actual(&coordinator, &verifier).0.is_some();
             let enforced = Some(ModelPolicy { audit: false, ..policy.clone() });

@@ -7,24 +7,30 @@ use std::{
     sync::Arc,
 };
 
-/// A shorter token counts as this long, so the cache has at most [`CACHE_LIMIT`] entries, and 32 MiB of their text.
+/// A shorter token is weighed as if it had this many bytes, so the cache has at most [`CACHE_LIMIT`] entries, and 32 MiB of their
+/// text.
 const USUAL_BYTES: usize = 512;
 
-/// The generation of the keys that have verified a token, and the token.
-type Verified = (u64, Arc<AccessToken>);
+/// A verified token in the cache.
+#[derive(Clone)]
+struct Verified {
+    /// The generation of the keys that have verified the token.
+    generation: u64,
+    token: Arc<AccessToken>,
+}
 
 /// The compact text of a token. Its hash only selects a bucket.
-struct Text<T>(T);
+struct TokenText<T>(T);
 
-impl<T: AsRef<[u8]>> Hash for Text<T> {
+impl<T: AsRef<[u8]>> Hash for TokenText<T> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write(self.0.as_ref());
     }
 }
 
-type Key = Text<Box<[u8]>>;
+type Key = TokenText<Box<[u8]>>;
 
-impl Equivalent<Key> for Text<&[u8]> {
+impl Equivalent<Key> for TokenText<&[u8]> {
     fn equivalent(&self, key: &Key) -> bool {
         constant_time_eq::constant_time_eq(self.0, &key.0)
     }
@@ -32,12 +38,13 @@ impl Equivalent<Key> for Text<&[u8]> {
 
 impl PartialEq for Key {
     fn eq(&self, other: &Self) -> bool {
-        Text(&*self.0).equivalent(other)
+        TokenText(&*self.0).equivalent(other)
     }
 }
 
 impl Eq for Key {}
 
+/// Weighs an entry by the length of its token.
 #[derive(Clone)]
 struct ByLength;
 
@@ -47,6 +54,7 @@ impl Weighter<Key, Verified> for ByLength {
     }
 }
 
+/// Verified tokens, by their compact text.
 pub(super) struct TokenCache(Cache<Key, Verified, ByLength>);
 
 impl TokenCache {
@@ -56,15 +64,16 @@ impl TokenCache {
 
     /// The token, unless keys of another `generation` have verified it.
     pub(super) fn get(&self, compact: &[u8], generation: u64) -> Option<Arc<AccessToken>> {
-        self.0.get(&Text(compact)).and_then(|(known, token)| (known == generation).then_some(token))
+        let verified = self.0.get(&TokenText(compact))?;
+        if verified.generation == generation { Some(verified.token) } else { None }
     }
 
     pub(super) fn insert(&self, compact: &[u8], generation: u64, token: Arc<AccessToken>) {
-        self.0.insert(Text(compact.into()), (generation, token));
+        self.0.insert(TokenText(compact.into()), Verified { generation, token });
     }
 
     pub(super) fn remove(&self, compact: &[u8]) {
-        self.0.remove(&Text(compact));
+        self.0.remove(&TokenText(compact));
     }
 
     pub(super) fn clear(&self) {
@@ -85,19 +94,19 @@ mod tests {
         let coordinator = Coordinator::new("shop", "c1");
         let token = coordinator.token("ci", "*").into_bytes();
         coordinator.verifier.verify_bytes(&token, NOW).unwrap();
-        let key: Key = Text(token.clone().into());
-        for place in 0..token.len() {
+        let key: Key = TokenText(token.clone().into());
+        for index in 0..token.len() {
             let mut changed = token.clone();
-            changed[place] ^= 0x20;
-            for other in [&changed[..], &token[..place]] {
-                assert!(!Text(other).equivalent(&key), "{place}");
-                assert!(coordinator.verifier.verify_bytes(other, NOW).is_err(), "{place}");
+            changed[index] ^= 0x20;
+            for other in [&changed[..], &token[..index]] {
+                assert!(!TokenText(other).equivalent(&key), "{index}");
+                assert!(coordinator.verifier.verify_bytes(other, NOW).is_err(), "{index}");
             }
         }
     }
 
     #[test]
-    fn long_tokens_take_no_more_room_than_usual_ones() {
+    fn long_tokens_take_no_more_capacity_than_usual_ones() {
         let coordinator = Coordinator::new("shop", "c1");
         let token = coordinator.verifier.verify(&coordinator.token("ci", "*"), NOW).unwrap();
         let cache = TokenCache::new();

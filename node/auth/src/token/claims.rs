@@ -1,5 +1,5 @@
-//! Header and claims of a token, as JSON. Duplicates of known fields are refused, since readers would disagree on which
-//! one counts.
+//! Header and claims of a token, as JSON. Duplicates of known fields are refused, since readers would disagree on which duplicate
+//! is valid.
 
 use super::{refusal::TokenRefusal, verifier::Minter};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -44,8 +44,8 @@ pub(super) struct Header<'a> {
 
 impl<'a> Header<'a> {
     pub(super) fn read(json: &'a [u8]) -> Result<Self, TokenRefusal> {
-        const WHY: &str = "its header is not {alg, typ, kid}";
-        serde_json::from_slice(json).map_err(|error| refusal(&error, WHY))
+        const MALFORMED: &str = "its header is not {alg, typ, kid}";
+        serde_json::from_slice(json).map_err(|error| refusal(&error, MALFORMED))
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Claims<'a> {
     pub(super) vouched: bool,
 }
 
-/// A token's record of one with which it was issued: everything by which that one can be revoked.
+/// The claims about a minter, which is a token with which this token was issued: everything by which the minter can be revoked.
 #[derive(Deserialize, Serialize)]
 pub(super) struct MinterClaims {
     pub(super) jti: String,
@@ -117,13 +117,14 @@ pub fn claimed_id(compact: &str) -> Option<(String, u64)> {
     claims.jti.map(Cow::into_owned).zip(claims.exp)
 }
 
-/// The refusal for a JSON `error`: a duplicate field by its name, and anything else as malformed, in the words `otherwise`.
-fn refusal(error: &serde_json::Error, otherwise: &'static str) -> TokenRefusal {
+/// The refusal for a JSON `error`: a duplicate field by its name, and anything else as malformed, with the text
+/// `malformed_message`.
+fn refusal(error: &serde_json::Error, malformed_message: &'static str) -> TokenRefusal {
     let text = error.to_string();
     // This relies on serde's wording, which a test checks. The field's name is one of ours, not the sender's.
     match text.strip_prefix("duplicate field `").and_then(|rest| rest.split('`').next()) {
         Some(name) => TokenRefusal::Duplicate(name.to_owned()),
-        None => TokenRefusal::Malformed(otherwise),
+        None => TokenRefusal::Malformed(malformed_message),
     }
 }
 

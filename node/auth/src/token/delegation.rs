@@ -10,8 +10,8 @@ const MAX_PATTERNS: usize = 16;
 /// The claims by which a policy knows whether to honour a subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Delegation {
-    /// The only subjects for which the token may issue others. Without any it may choose freely, but vouches for none
-    /// except its own, and cannot give the new token a `may_issue`.
+    /// The only subjects for which the token may issue others. If the list is empty, the token may choose any subject, but
+    /// vouches only for its own, and cannot give the new token a `may_issue`.
     pub may_issue: Vec<NameGlob>,
     /// Whether the token that issued it was entitled to choose its subject.
     pub(super) vouched: bool,
@@ -31,34 +31,38 @@ impl Delegation {
         if may_issue.len() > MAX_PATTERNS {
             return Err(format!("may_issue has more than {MAX_PATTERNS} patterns"));
         }
-        // `vouched` concerns only tokens that a token has issued. One that an admin issues passes `is_vouched_for` without it.
+        // `vouched` concerns only tokens that a token has issued. A token that an admin issues passes `is_vouched_for` without
+        // it.
         let Some(minter) = minter else { return Ok(Self { may_issue, vouched: false }) };
         let limits = &minter.delegation.may_issue;
-        let refused = |what: String| {
+        let refuse = |pattern_or_subject: String| {
             let limits: Vec<_> = limits.iter().map(ToString::to_string).collect();
-            Err(format!("this token may not issue for {what}; its may_issue is [{}]", limits.join(", ")))
+            Err(format!(
+                "this token may not issue for {pattern_or_subject}; its may_issue is [{}]",
+                limits.join(", ")
+            ))
         };
-        if let Some(beyond) = may_issue.iter().find(|glob| !limits.iter().any(|limit| limit.covers(glob))) {
-            return refused(beyond.to_string());
+        if let Some(too_wide) = may_issue.iter().find(|glob| !limits.iter().any(|limit| limit.covers(glob))) {
+            return refuse(too_wide.to_string());
         }
         let is_own = subject == minter.subject();
-        let within = limits.iter().any(|limit| limit.matches(subject.as_str()));
-        if !limits.is_empty() && !within && !is_own {
-            return refused(subject.to_string());
+        let is_within_limits = limits.iter().any(|limit| limit.matches(subject.as_str()));
+        if !limits.is_empty() && !is_within_limits && !is_own {
+            return refuse(subject.to_string());
         }
         // A token cannot shed its limits by issuing another.
         let may_issue = if may_issue.is_empty() { limits.clone() } else { may_issue };
-        Ok(Self { may_issue, vouched: within || (is_own && minter.is_vouched_for()) })
+        Ok(Self { may_issue, vouched: is_within_limits || (is_own && minter.is_vouched_for()) })
     }
 }
 
 impl AccessToken {
-    /// Whether an admin has chosen its subject, or has allowed its minter to.
+    /// Whether an admin has chosen the token's subject, or has allowed its minter to.
     pub(crate) fn is_vouched_for(&self) -> bool {
         self.minters.is_empty() || self.delegation.vouched
     }
 
-    /// The subjects for which it may issue tokens, if they are limited.
+    /// The subjects for which this token may issue tokens, if they are limited.
     pub fn may_issue(&self) -> &[NameGlob] {
         &self.delegation.may_issue
     }

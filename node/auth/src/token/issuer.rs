@@ -33,7 +33,7 @@ pub const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 const MAX_SPREAD: Duration = Duration::from_secs(10 * 60);
 /// If tokens of a subject are revoked up to a time in the near future, new ones are dated at that time. This is the
 /// maximum difference, in seconds.
-const MAX_WAIT: u64 = 60;
+const MAX_POSTDATING: u64 = 60;
 /// The maximum number of stored keys; two overlap during a rotation.
 const MAX_KEYS: usize = 4;
 
@@ -64,21 +64,22 @@ pub struct StoredSigner {
 }
 
 impl StoredSigner {
-    /// The same key with a new certificate from `ca` for the same period; `None` if it already has one, or certification fails.
-    fn certified_anew(&self, ca: &Ca, identity: &NodeIdentity, now: UnixTime) -> Option<Self> {
+    /// The same key with a new certificate from `ca` for the same period; `None` if `ca` has certified the key already, or
+    /// certification fails.
+    fn recertified(&self, ca: &Ca, identity: &NodeIdentity, now: UnixTime) -> Option<Self> {
         let decode = |der: &String| STANDARD.decode(der).ok();
         let chain: Chain = self.chain.iter().map(decode).collect::<Option<_>>()?;
-        let (leaf, above) = chain.split_first()?;
+        let (leaf, intermediates) = chain.split_first()?;
         let cluster = identity.cluster_id();
         // A root has no chain, so the key's certificate must lead to it. The chain of any other CA must follow that certificate.
-        let by_ca = match ca.chain() {
+        let is_certified_by_ca = match ca.chain() {
             [] => {
                 let root = pem::certificates(ca.cert_pem().as_bytes()).ok()?.swap_remove(0);
                 leads_to_for(&chain, cluster, &root, Usage::TokenSigning, now)
             }
-            tail => above.iter().map(Vec::as_slice).eq(tail.iter().map(|der| der.as_ref())),
+            tail => intermediates.iter().map(Vec::as_slice).eq(tail.iter().map(|der| der.as_ref())),
         };
-        if by_ca {
+        if is_certified_by_ca {
             return None;
         }
         let certificate = PeerCertificate::parse(leaf).ok()?;
@@ -145,29 +146,30 @@ pub enum IssueError {
 pub struct NewAccessToken {
     /// The subject.
     pub subject: Subject,
-    /// The calls that it allows.
+    /// The calls that the token allows.
     pub scope: Scope,
-    /// Its validity; zero for [`DEFAULT_TTL`].
+    /// The token's validity; zero for [`DEFAULT_TTL`].
     pub ttl: Duration,
-    /// The tokens with which it is issued, the most recent first; empty if an admin's certificate is used.
+    /// The tokens with which this token is issued, the most recent first; empty if an admin's certificate is used.
     pub minters: Vec<Minter>,
 }
 
 /// A description of an issued token.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// Its id.
+    /// The token's id.
     pub jti: String,
     /// Unix seconds.
     pub issued_at: u64,
     /// Unix seconds.
     pub expires_at: u64,
-    /// The coordinator that issued it.
+    /// The coordinator that issued the token.
     pub issuer: SpiffeId,
     /// The id of the signing key.
     pub kid: String,
 }
 
+/// A stored key that was read and verified, ready to sign.
 struct SigningKey {
     stored: StoredSigner,
     chain: Chain,
@@ -184,7 +186,10 @@ impl SigningKey {
         let certificate = identity.trust().verify(&chain, Usage::TokenSigning, now).ok()?;
         let key = VerifyingKey::from_spki(&certificate.public_key)?;
         let pkcs8 = STANDARD.decode(&stored.key).ok()?;
-        (certificate.spiffe.name == identity.spiffe().name).then(|| Self {
+        if certificate.spiffe.name != identity.spiffe().name {
+            return None;
+        }
+        Some(Self {
             chain,
             key: EncodingKey::from_ed_der(&pkcs8),
             kid: key.kid().to_owned(),
@@ -197,7 +202,7 @@ impl SigningKey {
 /// Signs tokens on a coordinator; on other nodes, every request fails.
 pub struct Issuer {
     identity: Arc<IdentityStore>,
-    keeper: Arc<dyn KeepSigners>,
+    store: Arc<dyn KeepSigners>,
     verifier: Arc<Verifier>,
     revoked_before: Box<RevokedBefore>,
     signer_ttl: Duration,
@@ -216,11 +221,11 @@ impl Issuer {
     /// issue time for each subject.
     pub fn new(
         identity: Arc<IdentityStore>,
-        keeper: Arc<dyn KeepSigners>,
+        store: Arc<dyn KeepSigners>,
         verifier: Arc<Verifier>,
         revoked_before: Box<RevokedBefore>,
     ) -> Self {
-        Self { identity, keeper, verifier, revoked_before, signer_ttl: MAX_TTL * 3, keys: Mutex::default() }
+        Self { identity, store, verifier, revoked_before, signer_ttl: MAX_TTL * 3, keys: Mutex::default() }
     }
 
     /// Shortens the lifetime of signing keys. Tokens last at most a third of it.
@@ -231,20 +236,22 @@ impl Issuer {
 
     /// The interval at which [`Self::rotate`] should be called.
     pub fn rotation_interval(&self) -> Duration {
-        (self.spread() / 10).max(Duration::from_secs(1))
+        (self.spread_time() / 10).max(Duration::from_secs(1))
     }
 
     /// How long a new key is published before it signs, so that every node knows it by then.
-    fn spread(&self) -> Duration {
+    fn spread_time(&self) -> Duration {
         (self.signer_ttl / 20).min(MAX_SPREAD)
     }
 
     /// Whether `key` needs a successor, which must have spread by the time that the longest token no longer fits.
-    fn is_due(&self, key: &SigningKey, now: UnixTime) -> bool {
+    fn needs_successor(&self, key: &SigningKey, now: UnixTime) -> bool {
         let created_at = key.stored.created_at;
-        let life = key.not_after.saturating_sub(created_at).min(self.signer_ttl.as_secs());
-        let lead = (2 * self.spread().as_secs()).min(life / 3);
-        now.as_secs() + lead >= created_at + life * 2 / 3
+        let lifetime = key.not_after.saturating_sub(created_at).min(self.signer_ttl.as_secs());
+        // The longest token lasts a third of the lifetime, so the key stops fitting after two thirds. The successor comes
+        // earlier.
+        let lead_time = (2 * self.spread_time().as_secs()).min(lifetime / 3);
+        now.as_secs() + lead_time >= created_at + lifetime * 2 / 3
     }
 
     fn keys(&self) -> MutexGuard<'_, Vec<SigningKey>> {
@@ -269,36 +276,36 @@ impl Issuer {
         }
         let mut keys = self.keys();
         let stored = if keys.is_empty() {
-            self.keeper.signers()
+            self.store.signers()
         } else {
             keys.iter().map(|key| key.stored.clone()).collect()
         };
-        let known = keys.len();
-        let (stored, mut changed) = self.certified_by_our_ca(stored, &identity, now);
-        // Reading each key again drops those that have expired or are no longer trusted.
-        let mut read: Vec<_> =
+        let count_before = keys.len();
+        let (stored, mut changed) = self.recertify_if_ca_changed(stored, &identity, now);
+        // Reading each key again drops the keys that have expired or are no longer trusted.
+        let mut usable: Vec<_> =
             stored.into_iter().filter_map(|stored| SigningKey::read(stored, &identity, now)).collect();
-        read.sort_by_key(|key| key.stored.created_at);
-        changed |= read.len() != known;
-        if changed && !read.is_empty() {
-            self.keeper.keep_signers(read.iter().map(|key| key.stored.clone()).collect())?;
+        usable.sort_by_key(|key| key.stored.created_at);
+        changed |= usable.len() != count_before;
+        if changed && !usable.is_empty() {
+            self.store.keep_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
         }
-        if read.last().is_none_or(|newest| self.is_due(newest, now)) {
-            match self.make(&identity, now) {
+        if usable.last().is_none_or(|newest| self.needs_successor(newest, now)) {
+            match self.create_key(&identity, now) {
                 Ok(key) => {
-                    read.push(key);
-                    let surplus = read.len().saturating_sub(MAX_KEYS);
-                    read.drain(..surplus);
-                    self.keeper.keep_signers(read.iter().map(|key| key.stored.clone()).collect())?;
+                    usable.push(key);
+                    let surplus = usable.len().saturating_sub(MAX_KEYS);
+                    usable.drain(..surplus);
+                    self.store.keep_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
                     changed = true;
                 }
-                Err(error) if read.is_empty() => return Err(error),
+                Err(error) if usable.is_empty() => return Err(error),
                 Err(error) => {
                     p2p_types::warn!(%error, "the token signer could not be replaced; the old one stays")
                 }
             }
         }
-        *keys = read;
+        *keys = usable;
         let chains: Vec<Chain> = keys.iter().map(|key| key.chain.clone()).collect();
         drop(keys);
         if self.verifier.signers().restore(&chains, &identity.trust(), now) {
@@ -311,8 +318,8 @@ impl Issuer {
 
     /// Certifies the keys again if this coordinator's CA has changed. After a rotation of the root or of the
     /// coordinator's own CA, the old certificates would no longer be trusted, nor would the tokens already issued.
-    /// Returns whether any changed.
-    fn certified_by_our_ca(
+    /// Returns the keys, and whether any has changed.
+    fn recertify_if_ca_changed(
         &self,
         stored: Vec<StoredSigner>,
         identity: &NodeIdentity,
@@ -321,11 +328,11 @@ impl Issuer {
         let files = self.identity.files();
         let Ok(ca) = Ca::load(&files.ca_cert, &files.ca_key) else { return (stored, false) };
         let mut changed = false;
-        let certified = stored.into_iter().map(|signer| match signer.certified_anew(&ca, identity, now) {
-            Some(anew) => {
+        let certified = stored.into_iter().map(|signer| match signer.recertified(&ca, identity, now) {
+            Some(recertified) => {
                 changed = true;
                 p2p_types::info!("a token signer has a new certificate, because the CA has changed");
-                anew
+                recertified
             }
             None => signer,
         });
@@ -333,12 +340,12 @@ impl Issuer {
     }
 
     /// Creates a new key with its certificate.
-    fn make(&self, identity: &NodeIdentity, now: UnixTime) -> Result<SigningKey, IssueError> {
+    fn create_key(&self, identity: &NodeIdentity, now: UnixTime) -> Result<SigningKey, IssueError> {
         let files = self.identity.files();
         let ca = Ca::load(&files.ca_cert, &files.ca_key).map_err(IssueError::NotHere)?;
         ca.check(identity.cluster_id(), now).map_err(IssueError::NotHere)?;
-        let make = |error: rcgen::Error| IssueError::Make(error.to_string());
-        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(make)?;
+        let to_error = |error: rcgen::Error| IssueError::Make(error.to_string());
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(to_error)?;
         let own = identity.spiffe();
         let request = LeafRequest {
             spiffe: SpiffeId::new(own.cluster.clone(), Role::TokenSigner, own.name.clone()),
@@ -359,6 +366,18 @@ impl Issuer {
         SigningKey::read(stored, identity, now).ok_or_else(|| {
             IssueError::Make("the CA's certificate is not one that this node trusts".to_owned())
         })
+    }
+
+    /// The key that signs a token which lasts until `expires_at`. The key must outlast the token. Of such `keys`, the newest that
+    /// has had time to spread is chosen, or else the oldest.
+    fn choose_key<'k>(&self, keys: &'k [SigningKey], now: u64, expires_at: u64) -> Option<&'k SigningKey> {
+        let outlasts_token = |key: &SigningKey| key.not_after >= expires_at;
+        for key in keys.iter().rev() {
+            if outlasts_token(key) && key.stored.created_at + self.spread_time().as_secs() <= now {
+                return Some(key);
+            }
+        }
+        keys.iter().find(|key| outlasts_token(key))
     }
 
     /// Signs a token, with the claims of `delegation`. Blocks on the disk if there is no key yet.
@@ -382,19 +401,16 @@ impl Issuer {
             return Err(IssueError::Ttl);
         }
         let issued_at = now.max((self.revoked_before)(&new.subject).unwrap_or(0));
-        if issued_at > now + MAX_WAIT {
+        if issued_at > now + MAX_POSTDATING {
             return Err(IssueError::Revoked { subject: new.subject.clone(), before: issued_at });
         }
-        // Counted from now, not from `issued_at`, so that a token cannot outlive the one with which it is issued.
+        // Counted from now, not from `issued_at`, so that a token cannot outlive the token with which it is issued.
         let expires_at = now.saturating_add(ttl.as_secs());
         if expires_at <= issued_at {
             return Err(IssueError::Revoked { subject: new.subject.clone(), before: issued_at });
         }
         let keys = self.keys();
-        // A key must outlast the token. Of those that do, the newest that has had time to spread signs, or else the oldest.
-        let fitting = || keys.iter().rev().filter(|key| key.not_after >= expires_at);
-        let spread = fitting().find(|key| key.stored.created_at + self.spread().as_secs() <= now);
-        let key = spread.or_else(|| fitting().next_back()).ok_or(IssueError::CaEnds)?;
+        let key = self.choose_key(&keys, now, expires_at).ok_or(IssueError::CaEnds)?;
         let own = self.identity.current();
         let issuer = own.spiffe().clone();
         let mut id = [0; 16];

@@ -42,9 +42,9 @@ impl VerifyingKey {
             return None;
         }
         let curve = spki.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
-        let text = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+        let base64url = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let (algorithm, key, mut jwk) = if spki.algorithm.algorithm == OID_SIG_ED25519 && raw.len() == 32 {
-            let jwk = jwk("OKP", "Ed25519", text(raw), None, "EdDSA");
+            let jwk = jwk("OKP", "Ed25519", base64url(raw), None, "EdDSA");
             (Algorithm::EdDSA, DecodingKey::from_ed_der(raw), jwk)
         } else if spki.algorithm.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == Some(OID_EC_P256) {
             // An uncompressed point (SEC 1 § 2.3.3).
@@ -53,7 +53,7 @@ impl VerifyingKey {
             (
                 Algorithm::ES256,
                 DecodingKey::from_ec_der(raw),
-                jwk("EC", "P-256", text(x), Some(text(y)), "ES256"),
+                jwk("EC", "P-256", base64url(x), Some(base64url(y)), "ES256"),
             )
         } else {
             return None;
@@ -62,7 +62,7 @@ impl VerifyingKey {
         Some(Self { algorithm, key, jwk })
     }
 
-    /// Its RFC 7638 thumbprint: the `kid` of its tokens.
+    /// The key's RFC 7638 thumbprint: the `kid` of its tokens.
     pub(crate) fn kid(&self) -> &str {
         &self.jwk.kid
     }
@@ -80,7 +80,7 @@ impl VerifyingKey {
     /// Whether `signature` (base64url) was made over `signed` with this key.
     pub(super) fn verify(&self, signed: &str, signature: &str) -> bool {
         jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &self.key, self.algorithm)
-            .is_ok_and(|holds| holds)
+            .is_ok_and(|is_valid| is_valid)
     }
 }
 
@@ -90,6 +90,7 @@ impl fmt::Debug for VerifyingKey {
     }
 }
 
+/// A JWK for signatures, whose `kid` is still to be computed.
 fn jwk(kty: &'static str, crv: &'static str, x: String, y: Option<String>, alg: &'static str) -> Jwk {
     Jwk { kty, crv, x, y, kid: String::new(), purpose: "sig", alg }
 }

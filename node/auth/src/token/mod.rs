@@ -16,7 +16,7 @@
 //! request:     Bearer text ─▶ size ─▶ cache ─▶ header ─▶ kid in Signers ─▶ signature ─▶ claims
 //! ```
 //!
-//! Nodes verify tokens locally, without asking a coordinator, and the keys survive restarts, so tokens work while all
+//! Nodes verify tokens locally, without calling a coordinator, and the keys survive restarts, so tokens work while all
 //! coordinators are down. What a token allows is decided in `auth`, and which tokens are revoked in `revocation`; this
 //! module knows neither. The time is an argument.
 
@@ -49,5 +49,5 @@ pub(crate) const MAX_ISSUED_AHEAD: u64 = 300;
 /// The maximum length of a token's issuing lineage: the token with which it was issued, the token with which that one
 /// was issued, and so on.
 pub const MAX_MINTERS: usize = 8;
-/// The `typ` of our tokens (RFC 9068 § 2.1). Keeps other JWTs signed with the same key from passing for one.
+/// The `typ` of our tokens (RFC 9068 § 2.1). Keeps other JWTs signed with the same key from passing for an access token.
 pub(crate) const TYPE: &str = "at+jwt";

@@ -59,8 +59,8 @@ pub enum TokenRefusal {
 }
 
 impl TokenRefusal {
-    /// All values of [`Self::word`].
-    pub(crate) const WORDS: [&'static str; 16] = [
+    /// All values of [`Self::as_str`].
+    pub(crate) const LABELS: [&'static str; 16] = [
         "too_large",
         "malformed",
         "duplicate",
@@ -79,7 +79,7 @@ impl TokenRefusal {
         "state_lost",
     ];
 
-    /// The label value in metrics and answers.
+    /// The label value in metrics and responses.
     pub fn as_str(&self) -> &'static str {
         let index = match self {
             Self::TooLarge(_) => 0,
@@ -99,10 +99,10 @@ impl TokenRefusal {
             Self::Revoked => 14,
             Self::StateLost => 15,
         };
-        Self::WORDS[index]
+        Self::LABELS[index]
     }
 
-    /// The word for anonymous clients.
+    /// The label for anonymous clients.
     pub fn public_label(&self) -> &'static str {
         match self {
             Self::Expired

@@ -1,9 +1,9 @@
 //! The token signing keys of all coordinators.
 //!
-//! A coordinator publishes the certificates of its keys in its node record. Each is accepted only if the CA certified
+//! A coordinator publishes the certificates of its keys in its node record. Each key is accepted only if the CA certified
 //! it for token signing: a stolen worker has no such certificate. A known key is stored on disk, and kept until its
 //! certificate expires or is no longer trusted, or its coordinator has too many keys that expire later.
-//! Once its coordinator no longer publishes it, another member does, for nodes that start later.
+//! A key that its coordinator no longer publishes is *orphaned*. Another member then publishes it, for nodes that start later.
 
 use super::{key::VerifyingKey, verifier::Verifier};
 use arc_swap::ArcSwap;
@@ -27,8 +27,8 @@ use tokio::sync::watch;
 pub(crate) const MAX_SIGNERS: usize = 1_024;
 /// The maximum number of keys that one coordinator may publish; two overlap during a rotation.
 pub(crate) const MAX_PUBLISHED: usize = 8;
-/// The maximum number of known keys of one coordinator, so that a stolen one cannot crowd out the others.
-const MAX_OF_ISSUER: usize = 32;
+/// The maximum number of known keys of one coordinator, so that a stolen coordinator cannot crowd out the others.
+const MAX_PER_ISSUER: usize = 32;
 /// The file's name in the state directory.
 pub(crate) const FILE: &str = "token_signers.json";
 /// The interval for dropping expired keys and checking for changed trust.
@@ -51,19 +51,19 @@ pub struct Signer {
 
 /// What is remembered between updates, so that no chain is verified again without cause.
 #[derive(Default)]
-struct Learning {
+struct VerificationState {
     /// The trust with which all known keys were verified.
     trust: Option<Arc<Trust>>,
-    /// Fingerprints of rejected chains, with the Unix time of that. Each is logged once, and verified again only after a
-    /// [`TICK`], since the clock may have been wrong.
+    /// Fingerprints of rejected chains, with the Unix time of the rejection. Each chain is logged once, and verified again only
+    /// after a [`TICK`], since the clock may have been wrong.
     refused: BTreeMap<[u8; 32], u64>,
     /// The evicted nodes at the time of verification.
     bans: Option<Arc<BTreeSet<NodeId>>>,
 }
 
-impl Learning {
+impl VerificationState {
     /// Records `trust` and its evicted nodes. Returns whether either has changed, so that all keys must be verified again.
-    fn adopt(&mut self, trust: &Arc<Trust>) -> bool {
+    fn update_trust(&mut self, trust: &Arc<Trust>) -> bool {
         let bans = trust.bans().snapshot();
         let has_same_trust = self.trust.as_ref().is_some_and(|known| Arc::ptr_eq(known, trust));
         let has_same_bans = self.bans.as_ref().is_some_and(|known| Arc::ptr_eq(known, &bans));
@@ -76,13 +76,13 @@ impl Learning {
         true
     }
 
-    fn has_just_refused(&self, fingerprint: &[u8; 32], now: UnixTime) -> bool {
+    fn was_refused_recently(&self, fingerprint: &[u8; 32], now: UnixTime) -> bool {
         let Some(refused_at) = self.refused.get(fingerprint) else { return false };
         refused_at.abs_diff(now.as_secs()) < TICK.as_secs()
     }
 
-    /// Remembers the refusal of a chain. Returns whether it is the first.
-    fn refuse(&mut self, fingerprint: [u8; 32], now: UnixTime) -> bool {
+    /// Remembers the refusal of a chain. Returns whether this is the chain's first refusal.
+    fn record_refusal(&mut self, fingerprint: [u8; 32], now: UnixTime) -> bool {
         let is_first = !self.refused.contains_key(&fingerprint);
         if self.refused.len() >= MAX_SIGNERS {
             self.refused.clear();
@@ -96,7 +96,7 @@ impl Learning {
 #[derive(Default)]
 pub struct Signers {
     known: ArcSwap<HashMap<Box<str>, Arc<Signer>>>,
-    learning: Mutex<Learning>,
+    verification: Mutex<VerificationState>,
     count: Gauge,
 }
 
@@ -161,14 +161,15 @@ impl Signers {
         !self.known.load().contains_key(key.kid())
     }
 
-    /// The keys that `own` should publish: those that neither their coordinator nor another live member does.
+    /// The keys that `own` should publish: the keys that neither their coordinator nor another live member publishes.
     pub fn orphaned(&self, view: &View, own: &NodeId) -> Vec<TokenSigner> {
         let all = self.all();
-        let ours = all.iter().filter(|signer| falls_to(own, signer, view)).take(MAX_PUBLISHED);
-        ours.map(|own_signer| TokenSigner {
-            certificate_chain: own_signer.chain.iter().cloned().map(Into::into).collect(),
-        })
-        .collect()
+        let to_publish = all.iter().filter(|signer| should_publish(own, signer, view)).take(MAX_PUBLISHED);
+        to_publish
+            .map(|signer| TokenSigner {
+                certificate_chain: signer.chain.iter().cloned().map(Into::into).collect(),
+            })
+            .collect()
     }
 
     /// Adds keys that were known before a restart, or that this node has just created.
@@ -184,35 +185,35 @@ impl Signers {
         trust: &Arc<Trust>,
         now: UnixTime,
     ) -> bool {
-        let mut learning = lock(&self.learning);
+        let mut verification = lock(&self.verification);
         let before = self.known.load();
         let mut known = HashMap::clone(&before);
         known.retain(|_, signer| now.as_secs() <= signer.not_after);
-        if learning.adopt(trust) {
-            known.retain(|_, signer| prove(&signer.chain, None, trust, now).is_ok());
+        if verification.update_trust(trust) {
+            known.retain(|_, signer| verify_signer(&signer.chain, None, trust, now).is_ok());
         }
         let mut changed = known.len() != before.len();
         for (publisher, chain) in offers {
             if known.values().any(|signer| signer.chain == chain) {
                 continue;
             }
-            let id = fingerprint(publisher, &chain);
-            if learning.has_just_refused(&id, now) {
+            let offer_id = fingerprint(publisher, &chain);
+            if verification.was_refused_recently(&offer_id, now) {
                 continue;
             }
-            match prove(&chain, publisher, trust, now) {
+            match verify_signer(&chain, publisher, trust, now) {
                 Ok(signer) if known.len() < MAX_SIGNERS => {
                     // A renewed certificate replaces the previous one of the same key.
                     changed |= insert(&mut known, signer);
                 }
                 Ok(_) => p2p_types::warn!(limit = MAX_SIGNERS, "too many token signers; one is left out"),
-                Err(why) => {
-                    let is_first_refusal = learning.refuse(id, now);
+                Err(reason) => {
+                    let is_first_refusal = verification.record_refusal(offer_id, now);
                     // Every key expires, a moment before its coordinator stops publishing it.
                     let has_expired = leaf_of(&chain).is_some_and(|leaf| now > leaf.not_after);
                     if is_first_refusal && !has_expired {
                         let publisher = publisher.map_or("the disk or a member", NodeId::as_str);
-                        p2p_types::warn!(publisher, why, "a token signer is not trusted");
+                        p2p_types::warn!(publisher, why = reason, "a token signer is not trusted");
                     }
                 }
             }
@@ -229,10 +230,10 @@ impl Signers {
     }
 }
 
-/// Whether it falls to the node `own` to publish `signer`. Of several members that have begun at once, the one with the
-/// lowest name goes on.
-fn falls_to(own: &NodeId, signer: &Signer, view: &View) -> bool {
-    // The record of a coordinator that is down expires with its certificate, so it does not count.
+/// Whether the node `own` should publish the orphaned `signer`. If several members have started to publish it at once, the member
+/// with the lowest name continues.
+fn should_publish(own: &NodeId, signer: &Signer, view: &View) -> bool {
+    // The record of a coordinator that is down expires with its certificate, so that record is ignored.
     if let Some(issuer) = view.members.get(&signer.issuer.name)
         && issuer.may_serve()
         && is_among(&issuer.records.node.token_signers, signer)
@@ -267,7 +268,7 @@ fn insert(known: &mut HashMap<Box<str>, Arc<Signer>>, signer: Signer) -> bool {
     let of_issuer = known.iter().filter(|(_, other)| other.issuer == signer.issuer);
     let by_expiry: BTreeSet<_> = of_issuer.map(|(kid, other)| (other.not_after, kid.clone())).collect();
     // This entry exists only if the issuer has one key too many, and is then the first to expire.
-    if let Some((_, kid)) = by_expiry.iter().nth_back(MAX_OF_ISSUER) {
+    if let Some((_, kid)) = by_expiry.iter().nth_back(MAX_PER_ISSUER) {
         known.remove(kid);
     }
     known.contains_key(signer.key.kid())
@@ -275,7 +276,12 @@ fn insert(known: &mut HashMap<Box<str>, Arc<Signer>>, signer: Signer) -> bool {
 
 /// Verifies that a chain is a token signer's and, if `publisher` is given, that publisher's own. The name is checked
 /// first, because that is cheap.
-fn prove(chain: &Chain, publisher: Option<&NodeId>, trust: &Trust, now: UnixTime) -> Result<Signer, String> {
+fn verify_signer(
+    chain: &Chain,
+    publisher: Option<&NodeId>,
+    trust: &Trust,
+    now: UnixTime,
+) -> Result<Signer, String> {
     let leaf = chain.first().ok_or("no certificate")?;
     let claimed = PeerCertificate::parse(leaf).map_err(|error| error.to_string())?;
     if publisher.is_some_and(|publisher| *publisher != claimed.spiffe.name) {
@@ -298,6 +304,7 @@ fn fingerprint(publisher: Option<&NodeId>, chain: &Chain) -> [u8; 32] {
     digest(&SHA256, &text).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
+/// The contents of [`FILE`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SignersState {
     /// The chains, each certificate as base64 of its DER.

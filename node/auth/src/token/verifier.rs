@@ -25,51 +25,52 @@ pub(crate) const CACHE_LIMIT: usize = 65_536;
 /// The maximum length of a token's id, in bytes. Ours are 128 random bits in hexadecimal.
 const MAX_JTI_LEN: usize = 64;
 
-/// A token with which another one was issued.
+/// A minter: a token with which another token was issued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Minter {
-    /// Its subject and id.
+    /// The token's subject and id.
     pub holder: TokenHolder,
-    /// When it was issued, Unix seconds.
+    /// When the token was issued, Unix seconds.
     pub issued_at: u64,
-    /// The coordinator whose key signed it.
+    /// The coordinator whose key signed the token.
     pub signer: NodeId,
 }
 
 /// A verified token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessToken {
-    /// Its subject and id.
+    /// The token's subject and id.
     pub holder: TokenHolder,
-    /// When it was issued, Unix seconds.
+    /// When the token was issued, Unix seconds.
     pub issued_at: u64,
-    /// Its last second of validity, Unix seconds.
+    /// The token's last second of validity, Unix seconds.
     pub expires_at: u64,
-    /// The calls that it allows.
+    /// The calls that the token allows.
     pub scope: Scope,
-    /// The coordinator whose key signed it.
+    /// The coordinator whose key signed the token.
     pub signer: NodeId,
     /// The id of that key.
     pub kid: Box<str>,
-    /// The tokens with which it was issued, the most recent first. Revoking any of them revokes it, too.
+    /// The tokens with which this token was issued, the most recent first. Revoking any of them revokes this token, too.
     pub minters: Vec<Minter>,
-    /// Its subject as a header value for services.
+    /// The token's subject as a header value for services.
     pub(crate) header: HeaderValue,
     pub(super) delegation: super::Delegation,
 }
 
 impl AccessToken {
-    /// The principal that it authenticates.
+    /// The principal that the token authenticates.
     pub(crate) fn principal(&self) -> Principal {
         Principal::Token(self.holder.clone())
     }
 
-    /// The subject for which it was issued.
+    /// The subject for which the token was issued.
     pub fn subject(&self) -> &Subject {
         &self.holder.subject
     }
 
-    /// Everything by which it can be revoked, itself first: the holder, issue time and signer of each token in its lineage.
+    /// Everything by which the token can be revoked, itself first: the holder, issue time and signer of each token in its
+    /// lineage.
     pub fn lineage(&self) -> impl Iterator<Item = (&TokenHolder, u64, &NodeId)> {
         let minters = self.minters.iter().map(|minter| (&minter.holder, minter.issued_at, &minter.signer));
         std::iter::once((&self.holder, self.issued_at, &self.signer)).chain(minters)
@@ -85,7 +86,7 @@ impl AccessToken {
         lineage.collect()
     }
 
-    fn is_over(&self, now: u64) -> bool {
+    fn has_expired(&self, now: u64) -> bool {
         self.expires_at.saturating_add(LEEWAY) < now
     }
 }
@@ -97,28 +98,28 @@ impl std::fmt::Debug for Verifier {
 }
 
 /// Decides whether a genuine token is refused, because it was revoked.
-pub(crate) type Objection = dyn Fn(&AccessToken) -> Option<TokenRefusal> + Send + Sync;
+pub(crate) type RevocationCheck = dyn Fn(&AccessToken) -> Option<TokenRefusal> + Send + Sync;
 
 /// Verifies tokens and caches the results.
 pub struct Verifier {
     signers: Signers,
     /// Called for each verification, including cached tokens.
-    objection: Box<Objection>,
+    revocation_check: Box<RevocationCheck>,
     cache: TokenCache,
-    /// Rises whenever the cache is cleared. An entry of an earlier generation does not count.
+    /// Rises whenever the cache is cleared. An entry of an earlier generation is ignored.
     generation: AtomicU64,
-    cached: Counter,
-    verified: Counter,
+    cache_hits: Counter,
+    verifications: Counter,
 }
 
 impl Verifier {
-    /// Creates a verifier with the keys of `signers` that refuses tokens to which `objection` objects.
-    pub fn new(signers: Signers, objection: Box<Objection>, metrics: &Metrics) -> Self {
-        let cached = metrics.create("token_cache_hits", "Access tokens found in the cache");
-        let verified = metrics.create("tokens_verified", "Access tokens verified, cache hits excluded");
+    /// Creates a verifier with the keys of `signers` that also refuses the tokens for which `revocation_check` returns a refusal.
+    pub fn new(signers: Signers, revocation_check: Box<RevocationCheck>, metrics: &Metrics) -> Self {
+        let cache_hits = metrics.create("token_cache_hits", "Access tokens found in the cache");
+        let verifications = metrics.create("tokens_verified", "Access tokens verified, cache hits excluded");
         metrics.register("token_signers", "Keys that verify access tokens", signers.count());
         let cache = TokenCache::new();
-        Self { signers, objection, cache, generation: AtomicU64::new(0), cached, verified }
+        Self { signers, revocation_check, cache, generation: AtomicU64::new(0), cache_hits, verifications }
     }
 
     /// The keys.
@@ -149,23 +150,23 @@ impl Verifier {
         // Read first, so that a result based on older keys is not cached as newer.
         let generation = self.generation.load(Ordering::Acquire);
         if let Some(token) = self.cache.get(compact, generation) {
-            if !token.is_over(now) {
-                self.cached.inc();
-                self.check(&token)?;
-                return Ok(token);
+            if token.has_expired(now) {
+                self.cache.remove(compact);
+                return Err(TokenRefusal::Expired);
             }
-            self.cache.remove(compact);
-            return Err(TokenRefusal::Expired);
+            self.cache_hits.inc();
+            self.check(&token)?;
+            return Ok(token);
         }
-        let token = Arc::new(self.verify_anew(str::from_utf8(compact).unwrap_or_default(), now)?);
-        self.verified.inc();
+        let token = Arc::new(self.verify_uncached(str::from_utf8(compact).unwrap_or_default(), now)?);
+        self.verifications.inc();
         self.cache.insert(compact, generation, token.clone());
         self.check(&token)?;
         Ok(token)
     }
 
     /// Whether the token `compact` is in the cache, so that its signature need not be verified.
-    pub(crate) fn remembers(&self, compact: &str) -> bool {
+    pub(crate) fn is_cached(&self, compact: &str) -> bool {
         let generation = self.generation.load(Ordering::Acquire);
         compact.len() <= MAX_TOKEN_BYTES && self.cache.get(compact.as_bytes(), generation).is_some()
     }
@@ -176,7 +177,10 @@ impl Verifier {
     ///
     /// [`TokenRefusal::Revoked`], [`TokenRefusal::StateLost`].
     pub(crate) fn check(&self, token: &AccessToken) -> Result<(), TokenRefusal> {
-        (self.objection)(token).map_or(Ok(()), Err)
+        match (self.revocation_check)(token) {
+            Some(refusal) => Err(refusal),
+            None => Ok(()),
+        }
     }
 
     /// Clears the cache, so that every token is verified again. Call it when something is revoked.
@@ -186,7 +190,7 @@ impl Verifier {
     }
 
     /// Verifies a token that is not in the cache: its header, its signature, and then its claims.
-    fn verify_anew(&self, compact: &str, now: u64) -> Result<AccessToken, TokenRefusal> {
+    fn verify_uncached(&self, compact: &str, now: u64) -> Result<AccessToken, TokenRefusal> {
         let parts = Parts::split(compact)?;
         let header = Header::read(&parts.header)?;
         if header.typ.as_deref() != Some(TYPE) {
@@ -210,29 +214,29 @@ impl Verifier {
     /// Checks the claims of a token whose signature by `signer` is proven, and makes the token of them.
     fn read_claims(&self, json: &[u8], signer: &Signer, now: u64) -> Result<AccessToken, TokenRefusal> {
         let claims = Claims::read(json)?;
-        let text =
+        let required =
             |claim: Option<Cow<'_, str>>, name| claim.map(Cow::into_owned).ok_or(TokenRefusal::Missing(name));
-        if text(claims.iss, "iss")? != signer.issuer.to_string() {
+        if required(claims.iss, "iss")? != signer.issuer.to_string() {
             return Err(TokenRefusal::Issuer);
         }
-        if text(claims.aud, "aud")? != signer.issuer.cluster.as_str() {
+        if required(claims.aud, "aud")? != signer.issuer.cluster.as_str() {
             return Err(TokenRefusal::Audience);
         }
         let expires_at = claims.exp.ok_or(TokenRefusal::Missing("exp"))?;
         let issued_at = claims.iat.ok_or(TokenRefusal::Missing("iat"))?;
-        let (subject, jti) = (text(claims.sub, "sub")?, text(claims.jti, "jti")?);
-        let scope = text(claims.scope, "scope")?;
+        let (subject, jti) = (required(claims.sub, "sub")?, required(claims.jti, "jti")?);
+        let scope = required(claims.scope, "scope")?;
         if expires_at <= issued_at {
             return Err(TokenRefusal::Malformed("it expires before it was issued"));
         }
         if expires_at.saturating_add(LEEWAY) < now {
             return Err(TokenRefusal::Expired);
         }
-        let begins = claims.nbf.unwrap_or(0);
-        if begins > now.saturating_add(LEEWAY) || issued_at > now.saturating_add(MAX_ISSUED_AHEAD) {
+        let not_before = claims.nbf.unwrap_or(0);
+        if not_before > now.saturating_add(LEEWAY) || issued_at > now.saturating_add(MAX_ISSUED_AHEAD) {
             return Err(TokenRefusal::NotYetValid);
         }
-        let holder = holder(&subject, &jti)?;
+        let holder = parse_holder(&subject, &jti)?;
         let header = HeaderValue::from_str(holder.subject.as_str())
             .map_err(|_| TokenRefusal::Malformed("its subject cannot be sent as a header"))?;
         if claims.minters.len() > MAX_MINTERS {
@@ -249,19 +253,23 @@ impl Verifier {
             scope: super::claims::unescape_globs(&scope).parse().map_err(TokenRefusal::Scope)?,
             signer: signer.issuer.name.clone(),
             kid: signer.key.kid().into(),
-            minters: claims.minters.into_iter().map(minter).collect::<Result<_, _>>()?,
+            minters: claims.minters.into_iter().map(parse_minter).collect::<Result<_, _>>()?,
             header,
         })
     }
 }
 
-fn holder(subject: &str, jti: &str) -> Result<TokenHolder, TokenRefusal> {
+fn parse_holder(subject: &str, jti: &str) -> Result<TokenHolder, TokenRefusal> {
     if jti.is_empty() || jti.len() > MAX_JTI_LEN || !jti.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(TokenRefusal::Malformed("its jti is not 1 to 64 visible ASCII characters"));
     }
     Ok(TokenHolder { subject: subject.parse()?, jti: jti.into() })
 }
 
-fn minter(claims: MinterClaims) -> Result<Minter, TokenRefusal> {
-    Ok(Minter { holder: holder(&claims.sub, &claims.jti)?, issued_at: claims.iat, signer: claims.signer })
+fn parse_minter(claims: MinterClaims) -> Result<Minter, TokenRefusal> {
+    Ok(Minter {
+        holder: parse_holder(&claims.sub, &claims.jti)?,
+        issued_at: claims.iat,
+        signer: claims.signer,
+    })
 }

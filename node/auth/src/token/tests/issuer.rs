@@ -52,7 +52,7 @@ fn certificates() -> tempfile::TempDir {
     directory
 }
 
-fn node(directory: &Path, name: &str, keeper: &Arc<Memory>, revoked: Box<RevokedBefore>) -> Node {
+fn node(directory: &Path, name: &str, store: &Arc<Memory>, revoked: Box<RevokedBefore>) -> Node {
     let files = IdentityFiles {
         cert: directory.join(format!("{name}_cert.pem")),
         key: directory.join(format!("{name}_key.pem")),
@@ -67,12 +67,12 @@ fn node(directory: &Path, name: &str, keeper: &Arc<Memory>, revoked: Box<Revoked
     };
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).expect("an identity"));
     let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(|_| None), &Metrics::default()));
-    let issuer = Issuer::new(identity.clone(), keeper.clone(), verifier.clone(), revoked);
+    let issuer = Issuer::new(identity.clone(), store.clone(), verifier.clone(), revoked);
     Node { identity, issuer, verifier }
 }
 
-fn coordinator(directory: &Path, keeper: &Arc<Memory>) -> Node {
-    node(directory, "c1", keeper, Box::new(|_| None))
+fn coordinator(directory: &Path, store: &Arc<Memory>) -> Node {
+    node(directory, "c1", store, Box::new(|_| None))
 }
 
 fn in_days(days: u64) -> UnixTime {
@@ -86,8 +86,8 @@ fn new(ttl: Duration) -> NewAccessToken {
 
 #[test]
 fn what_a_coordinator_issues_its_own_node_and_the_next_start_verify() {
-    let (directory, keeper) = (certificates(), Arc::new(Memory::default()));
-    let c1 = coordinator(directory.path(), &keeper);
+    let (directory, store) = (certificates(), Arc::new(Memory::default()));
+    let c1 = coordinator(directory.path(), &store);
     let now = UnixTime::now();
     let (token, issued) = c1.issuer.issue(&new(Duration::ZERO), &Delegation::default(), now).expect("issued");
     let verified = c1.verifier.verify(&token, now).expect("genuine");
@@ -95,12 +95,12 @@ fn what_a_coordinator_issues_its_own_node_and_the_next_start_verify() {
     assert_eq!(verified.expires_at - verified.issued_at, DEFAULT_TTL.as_secs());
     assert_eq!(issued.issuer.to_string(), "spiffe://shop/coordinator/c1");
 
-    let again = coordinator(directory.path(), &keeper);
+    let again = coordinator(directory.path(), &store);
     again.issuer.rotate(now).expect("the kept key");
     assert_eq!(again.issuer.chains(), c1.issuer.chains());
     assert!(again.verifier.verify(&token, now).is_ok());
-    assert_eq!(format!("{:?}", keeper.signers()).matches("created_at").count(), 1);
-    assert!(!format!("{:?}", keeper.signers()).contains("key"), "no secret in debug output");
+    assert_eq!(format!("{:?}", store.signers()).matches("created_at").count(), 1);
+    assert!(!format!("{:?}", store.signers()).contains("key"), "no secret in debug output");
 }
 
 #[test]
@@ -109,8 +109,8 @@ fn a_token_names_all_by_which_it_was_issued_as_long_as_it_is_not_too_large() {
     let c1 = coordinator(directory.path(), &Arc::new(Memory::default()));
     let mut minters = Vec::new();
     for _ in 0..3 {
-        let asked = NewAccessToken { minters: minters.clone(), ..new(DEFAULT_TTL) };
-        let (token, issued) = c1.issuer.issue(&asked, &Delegation::default(), now).expect("issued");
+        let request = NewAccessToken { minters: minters.clone(), ..new(DEFAULT_TTL) };
+        let (token, issued) = c1.issuer.issue(&request, &Delegation::default(), now).expect("issued");
         let token = c1.verifier.verify(&token, now).expect("genuine");
         assert_eq!(token.minters, minters);
         minters = token.minters_below();
@@ -121,14 +121,14 @@ fn a_token_names_all_by_which_it_was_issued_as_long_as_it_is_not_too_large() {
     let subject = "x".repeat(255).parse().expect("a subject");
     let holder = TokenHolder { subject, jti: "y".repeat(64).into() };
     let long = Minter { holder, issued_at: now.as_secs(), signer: "c1".parse().expect("an id") };
-    let asked = NewAccessToken { minters: vec![long; 20], ..new(DEFAULT_TTL) };
-    assert_matches!(c1.issuer.issue(&asked, &Delegation::default(), now), Err(IssueError::TooLarge(_)));
+    let request = NewAccessToken { minters: vec![long; 20], ..new(DEFAULT_TTL) };
+    assert_matches!(c1.issuer.issue(&request, &Delegation::default(), now), Err(IssueError::TooLarge(_)));
 }
 
 #[test]
 fn a_signer_is_replaced_at_two_thirds_of_its_life_with_overlap() {
-    let (directory, keeper) = (certificates(), Arc::new(Memory::default()));
-    let c1 = coordinator(directory.path(), &keeper);
+    let (directory, store) = (certificates(), Arc::new(Memory::default()));
+    let c1 = coordinator(directory.path(), &store);
     let now = UnixTime::now();
     let (old_token, old) = c1.issuer.issue(&new(MAX_TTL), &Delegation::default(), now).expect("issued");
     assert!(!c1.issuer.rotate(in_days(59)).expect("nothing to do"));
@@ -197,14 +197,14 @@ fn a_token_whose_key_went_with_its_root_is_not_remembered() {
 
 #[test]
 fn what_cannot_be_issued_is_refused() {
-    let (directory, keeper) = (certificates(), Arc::new(Memory::default()));
+    let (directory, store) = (certificates(), Arc::new(Memory::default()));
     let now = UnixTime::now();
-    let w1 = node(directory.path(), "w1", &keeper, Box::new(|_| None));
+    let w1 = node(directory.path(), "w1", &store, Box::new(|_| None));
     assert_matches!(
         w1.issuer.issue(&new(DEFAULT_TTL), &Delegation::default(), now),
         Err(IssueError::NotHere(_))
     );
-    let c1 = coordinator(directory.path(), &keeper);
+    let c1 = coordinator(directory.path(), &store);
     for ttl in [MAX_TTL + Duration::from_secs(1), Duration::from_millis(1)] {
         assert_matches!(c1.issuer.issue(&new(ttl), &Delegation::default(), now), Err(IssueError::Ttl));
     }
@@ -218,16 +218,16 @@ fn what_cannot_be_issued_is_refused() {
 
 #[test]
 fn nothing_older_than_its_revocation_is_issued_for_a_subject() {
-    let (directory, keeper) = (certificates(), Arc::new(Memory::default()));
+    let (directory, store) = (certificates(), Arc::new(Memory::default()));
     let now = UnixTime::now();
     let revoked = |ahead: u64| -> Box<RevokedBefore> {
         let before = now.as_secs() + ahead;
         Box::new(move |_| Some(before))
     };
-    let soon = node(directory.path(), "c1", &keeper, revoked(60));
+    let soon = node(directory.path(), "c1", &store, revoked(60));
     let (_, issued) = soon.issuer.issue(&new(DEFAULT_TTL), &Delegation::default(), now).expect("issued");
     assert_eq!(issued.issued_at, now.as_secs() + 60);
-    let late = node(directory.path(), "c1", &keeper, revoked(61));
+    let late = node(directory.path(), "c1", &store, revoked(61));
     let refused =
         late.issuer.issue(&new(DEFAULT_TTL), &Delegation::default(), now).expect_err("revoked").to_string();
     assert!(refused.starts_with("tokens of ci that are issued before 20"), "{refused}");

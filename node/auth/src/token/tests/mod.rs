@@ -199,7 +199,7 @@ fn every_claim_must_be_there_and_be_right() {
             "{name}"
         );
     }
-    for (name, value, word) in [
+    for (name, value, label) in [
         ("iss", json!("spiffe://shop/coordinator/c2"), "issuer"),
         ("iss", json!("spiffe://shop/worker/c1"), "issuer"),
         ("aud", json!("bank"), "audience"),
@@ -215,7 +215,7 @@ fn every_claim_must_be_there_and_be_right() {
         ("exp", json!("tomorrow"), "malformed"),
         ("exp", json!(-1), "malformed"),
     ] {
-        assert_eq!(c.as_str(&c.with_claim(name, value.clone())), word, "{name}: {value}");
+        assert_eq!(c.as_str(&c.with_claim(name, value.clone())), label, "{name}: {value}");
     }
 }
 
@@ -231,14 +231,14 @@ fn a_token_may_be_taken_back_by_those_that_it_names() {
     });
     let expected = [("ci", "0a1b", "c1"), ("deploy", "7f", "c2"), ("boss", "6e", "c2")];
     assert_eq!(lineage.collect::<Vec<_>>(), expected);
-    for (minters, word) in [
+    for (minters, label) in [
         (json!("deploy"), "malformed"),
         (json!([{"jti": "7f", "sub": "deploy"}]), "malformed"),
         (json!([minter("deploy", "")]), "malformed"),
         (json!([minter("a b", "7f")]), "subject"),
         (json!(vec![minter("deploy", "7f"); MAX_MINTERS + 1]), "malformed"),
     ] {
-        assert_eq!(c.as_str(&c.with_claim("minters", minters.clone())), word, "{minters}");
+        assert_eq!(c.as_str(&c.with_claim("minters", minters.clone())), label, "{minters}");
     }
 }
 
@@ -265,7 +265,7 @@ fn time_is_judged_with_a_minute_and_clocks_two_minutes_apart_are_survived() {
 }
 
 #[test]
-fn what_is_said_twice_is_refused_in_header_and_claims() {
+fn duplicate_fields_are_refused_in_header_and_claims() {
     let c = Coordinator::new("shop", "c1");
     let (header, claims) = (c.header().to_string(), c.claims("ci", "shop.*").to_string());
     for (name, value) in [("sub", "\"root\""), ("scope", "\"*\""), ("exp", "9999999999"), ("aud", "\"shop\"")]
