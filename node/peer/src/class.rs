@@ -3,7 +3,7 @@
 //! Streams of one connection queue behind each other in its socket's buffer, so a download would delay the others by hundreds of
 //! milliseconds. TCP services, large HTTP transfers and the legs of their tunnels, therefore have connections of their own.
 
-use crate::{Key, PeerConnection, PeerSlot};
+use crate::{PeerConnection, PeerSlot, SlotKey};
 use p2p_gossip::engine::View;
 use p2p_transport::lane::Lane;
 use p2p_types::lock;
@@ -20,12 +20,13 @@ use tokio::time::Instant;
 /// The maximum number of connections to one peer for TCP services, and again for legs. With those for calls, they must fit into
 /// the 64 connections that a node admits from another, and into the tunnels that a relay carries for a pair.
 const PER_PEER: usize = 12;
-/// The same for large HTTP transfers. All services share these, so that they take none that a database needs.
+/// The maximum number of connections to one peer for large HTTP transfers. All services share these, so that transfers take no
+/// connection that a database needs.
 const TRANSFERS_PER_PEER: usize = 4;
-/// From this number on, a connection is added only for a service that has no quiet one.
-const SPREAD_MAX: usize = 6;
+/// Once a peer has this many connections, a further one is added only for a service that has no quiet connection.
+const SPREAD_PER_PEER: usize = 6;
 /// Connections per service and lane before streams share one. Whether a stream will carry bulk is unknown when it opens.
-const SPREAD: usize = 2;
+const SPREAD_PER_LANE: usize = 2;
 /// A connection carries bulk if it has moved this many bytes within [`BULK_PERIOD`].
 const BULK_BYTES: usize = 128 * 1024;
 const BULK_PERIOD: Duration = Duration::from_secs(3);
@@ -39,28 +40,28 @@ pub(crate) enum Class {
     Tcp(Arc<str>),
     /// HTTP requests that may have a large body or response.
     Transfers,
-    /// A leg of a tunnel for either.
+    /// A leg of a tunnel for `Tcp` or `Transfers`.
     TcpLeg,
 }
 
 impl Class {
-    /// Whether its streams cannot be repeated, so that silence must not close it.
+    /// Whether the streams of such a connection cannot be repeated, so that silence must not close it. True for transfers, too.
     pub(crate) fn carries_tcp(&self) -> bool {
         *self != Self::Calls
     }
 
-    /// The class of the legs of its tunnel.
-    pub(crate) fn of_legs(&self) -> Self {
+    /// The class of the legs, if a connection of this class goes through a tunnel.
+    pub(crate) fn leg_class(&self) -> Self {
         if self.carries_tcp() { Self::TcpLeg } else { Self::Calls }
     }
 
-    /// The most connections of its kind to one peer.
+    /// The maximum number of connections of this class to one peer.
     fn connections_max(&self) -> usize {
         if *self == Self::Transfers { TRANSFERS_PER_PEER } else { PER_PEER }
     }
 
-    /// The highest load of a connection that suits a new stream. A leg wants one for itself: its tunnel lasts, and any of the
-    /// later streams in that may carry bulk.
+    /// The highest load of a connection that suits a new stream. A leg needs an unused connection: its tunnel lasts, and any
+    /// later stream in the tunnel may carry bulk.
     fn acceptable_load(&self) -> Load {
         if *self == Self::TcpLeg { Load::Unused } else { Load::Quiet }
     }
@@ -79,14 +80,16 @@ impl Traffic {
     pub(crate) fn counter(self: &Arc<Self>) -> impl Fn(&[u8]) + use<> {
         let traffic = self.clone();
         move |bytes| {
-            if traffic.bytes.fetch_add(bytes.len(), Relaxed) % BULK_BYTES + bytes.len() >= BULK_BYTES {
+            let count_before = traffic.bytes.fetch_add(bytes.len(), Relaxed);
+            let passes_a_multiple = count_before % BULK_BYTES + bytes.len() >= BULK_BYTES;
+            if passes_a_multiple {
                 let mut marks = lock(&traffic.marks);
                 *marks = [marks[1], Some(Instant::now())];
             }
         }
     }
 
-    /// Whether both marks lie within the last [`BULK_PERIOD`].
+    /// Whether both marks lie within the last [`BULK_PERIOD`], so that [`BULK_BYTES`] have moved in that time.
     fn is_bulk(&self) -> bool {
         lock(&self.marks)[0].is_some_and(|mark| mark.elapsed() < BULK_PERIOD)
     }
@@ -98,13 +101,14 @@ pub(crate) enum Load {
     Unused,
     Quiet,
     Bulk,
-    /// Its streams wait for an outage to end.
+    /// The slot's streams wait for an outage to end.
     Stalled,
 }
 
 impl Load {
+    /// The load of `slot`, judged by its connections.
     pub(crate) fn of(slot: &PeerSlot, view: &View) -> Self {
-        let is_in_use = slot.has(|open| open.is_held() && open.validity.holds());
+        let is_in_use = slot.has(|open| open.is_in_use() && open.validity.allows_new_calls());
         if !is_in_use {
             // A dial has a stream that waits for it.
             return if slot.is_dialling() { Self::Quiet } else { Self::Unused };
@@ -126,8 +130,8 @@ fn has_lost_its_relay(connection: &PeerConnection, view: &View) -> bool {
     !relay.may_serve()
 }
 
-/// The slot for a new stream among the `open` ones of its peer; `None` to add one.
-pub(crate) fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a Key> {
+/// The slot for a new stream among the `open` slots of its peer; `None` if a slot should be added.
+pub(crate) fn choose<'a>(open: &[(&'a SlotKey, Load)], class: &Class, lane: Lane) -> Option<&'a SlotKey> {
     if should_spread(open, class, lane) {
         return None;
     }
@@ -143,14 +147,14 @@ pub(crate) fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) ->
 }
 
 /// Whether a slot suits a new stream of `class`: it is of that class, and not too busy.
-fn suits(key: &Key, load: Load, class: &Class) -> bool {
+fn suits(key: &SlotKey, load: Load, class: &Class) -> bool {
     key.class == *class && load <= class.acceptable_load()
 }
 
 /// Whether a stream gets a new connection even if an open one would suit. That is so while the peer has few connections, and the
-/// lane has fewer than [`SPREAD`] that suit, all of them in use.
-fn should_spread(open: &[(&Key, Load)], class: &Class, lane: Lane) -> bool {
-    if open.len() >= SPREAD_MAX.min(class.connections_max()) {
+/// lane has fewer than [`SPREAD_PER_LANE`] that suit, all of them in use.
+fn should_spread(open: &[(&SlotKey, Load)], class: &Class, lane: Lane) -> bool {
+    if open.len() >= SPREAD_PER_PEER.min(class.connections_max()) {
         return false;
     }
     let mut in_use = 0;
@@ -163,12 +167,12 @@ fn should_spread(open: &[(&Key, Load)], class: &Class, lane: Lane) -> bool {
         }
         in_use += 1;
     }
-    in_use < SPREAD
+    in_use < SPREAD_PER_LANE
 }
 
 /// The best slot that suits: preferably in the stream's own lane, then the least loaded, then the newest. The last rule gathers
 /// further streams on one connection, where their writes are batched.
-fn best_suitable<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a Key> {
+fn best_suitable<'a>(open: &[(&'a SlotKey, Load)], class: &Class, lane: Lane) -> Option<&'a SlotKey> {
     let suitable = open.iter().filter(|(key, load)| suits(key, *load, class));
     let (best, _) = suitable.min_by_key(|(key, load)| {
         let is_in_other_lane = key.lane != lane;
@@ -194,7 +198,7 @@ mod tests {
                 let loads = [Load::Unused, Load::Quiet, Load::Bulk, Load::Stalled];
                 let open: Vec<_> = keys.iter().map(|key| (key, loads[rng.random_range(0..4)])).collect();
                 let Some(chosen) = choose(&open, &class, Lane::current()) else {
-                    keys.push(Key { class, number, ..Key::of_calls(&peer_address) });
+                    keys.push(SlotKey { class, number, ..SlotKey::of_calls(&peer_address) });
                     assert!(keys.len() <= PER_PEER, "seed {seed}");
                     continue;
                 };
@@ -212,10 +216,10 @@ mod tests {
     #[test]
     fn transfers_share_a_connection_with_bulk_only_at_their_limit() {
         let peer_address = ("w".parse().unwrap(), p2p_types::address::OUTBOUND_ONLY);
-        let keys = [0, 1, 2, 3].map(|number| Key {
+        let keys = [0, 1, 2, 3].map(|number| SlotKey {
             class: Class::Transfers,
             number,
-            ..Key::of_calls(&peer_address)
+            ..SlotKey::of_calls(&peer_address)
         });
         let mut open = keys.each_ref().map(|key| (key, Load::Bulk));
         assert_eq!(choose(&open[..3], &Class::Transfers, Lane::current()), None);

@@ -16,29 +16,30 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long the dials of a member must have failed before its port counts as closed.
+/// How long the dials of a member must have failed before its port is reported as closed.
 const CLOSED_AFTER: Duration = Duration::from_secs(10);
-/// The pause between two rounds of dials.
+/// The delay between two rounds of dials.
 const ROUND_DELAY: Duration = Duration::from_secs(1);
-/// The pause between the dials of a round.
+/// The delay between the dials of a round.
 const DIAL_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of dials at a time.
-const AT_ONCE: usize = 64;
+const CONCURRENT_DIALS_MAX: usize = 64;
 
 /// The dials of one member that have failed in a row.
 #[derive(Debug)]
-struct Failures {
+struct FailedDials {
     epoch: Epoch,
-    /// When the first began.
+    /// When the first dial started.
     since: Instant,
-    /// When the latest ended.
+    /// When the latest dial ended.
     until: Instant,
     error: String,
 }
 
+/// The members whose latest dials have failed.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedPorts {
-    failing: Mutex<BTreeMap<NodeId, Failures>>,
+    failing: Mutex<BTreeMap<NodeId, FailedDials>>,
     failed: Notify,
 }
 
@@ -51,11 +52,11 @@ fn open_address(member: &MemberView) -> Option<SocketAddr> {
 }
 
 impl ClosedPorts {
-    /// Records that a dial of `peer_address` over all paths, which `began` then, has failed.
+    /// Records that a dial of `peer_address` over all paths, which was started at `started_at`, has failed.
     pub(crate) fn record_failure(
         &self,
         (node, address): &PeerAddress,
-        began: Instant,
+        started_at: Instant,
         error: &DialError,
         view: &View,
     ) {
@@ -70,8 +71,8 @@ impl ClosedPorts {
             error.to_string()
         };
         let mut failing = lock(&self.failing);
-        let since = failing.get(node).map_or(began, |earlier| earlier.since);
-        let failures = Failures { epoch: member.epoch, since, until: Instant::now(), error };
+        let since = failing.get(node).map_or(started_at, |earlier| earlier.since);
+        let failures = FailedDials { epoch: member.epoch, since, until: Instant::now(), error };
         failing.insert(node.clone(), failures);
         self.failed.notify_one();
     }
@@ -118,7 +119,9 @@ impl ClosedPorts {
                 peer_address
             });
             paced
-                .for_each_concurrent(AT_ONCE, |peer_address| self.check_port(peer_address, slots, dialler))
+                .for_each_concurrent(CONCURRENT_DIALS_MAX, |peer_address| {
+                    self.check_port(peer_address, slots, dialler)
+                })
                 .await;
             tokio::select! {
                 _ = views.changed() => {}
@@ -127,7 +130,7 @@ impl ClosedPorts {
         }
     }
 
-    /// The members to dial in this round. `checked` has the start of each member that was dialled since it became alive.
+    /// The members to dial in this round. `checked` has the epoch of each member that was dialled since it became alive.
     fn ports_due(&self, view: &View, own: &NodeId, checked: &mut HashMap<NodeId, Epoch>) -> Vec<PeerAddress> {
         let before = std::mem::take(checked);
         let mut due = Vec::new();
@@ -141,10 +144,12 @@ impl ClosedPorts {
         due
     }
 
+    /// Dials a member, unless a connection to it is open and no dial has failed.
     async fn check_port(&self, peer_address: PeerAddress, slots: &SlotTable, dialler: &Dialler) {
-        if self.is_failing(&peer_address.0) || !slots.is_connected(&peer_address) {
+        let (node, address) = &peer_address;
+        if self.is_failing(node) || !slots.is_connected(&peer_address) {
             // The dial records its own result.
-            drop(dialler.connect_anew(&peer_address.0, peer_address.1).await);
+            drop(dialler.connect_anew(node, *address).await);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The connector of one peer.
 
-use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Dialler, Key, PeerConnection};
+use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Dialler, PeerConnection, SlotKey};
 use p2p_balancer::{SILENCE_TIMEOUT, TICK};
 use p2p_transport::{
     liveness::beside,
@@ -26,26 +26,27 @@ pub(crate) type PeerSlot = Pool<PeerConnector>;
 pub(crate) enum Paths {
     #[default]
     Any,
-    /// For a leg of a tunnel.
+    /// Only the direct path, as for a leg of a tunnel.
     Direct,
-    /// Any, with patience for a slow handshake.
+    /// Any path, with a long timeout for a slow handshake.
     Background(BackgroundDial),
 }
 
+/// Dials for one slot, and records how the slot is used.
 #[derive(Debug)]
 pub(crate) struct PeerConnector {
     dialler: Weak<Dialler>,
-    pub(crate) key: Key,
+    pub(crate) key: SlotKey,
     /// When the slot was last used, in milliseconds since its table was created.
     pub(crate) last_used: AtomicU64,
-    /// When monitoring last asked for the slot, which does not count as a use.
+    /// When monitoring last took the slot. Monitoring does not update `last_used`.
     pub(crate) last_monitored: AtomicU64,
-    /// Whether calls have used it, and not only gossip.
+    /// Whether calls have used the slot, and not only gossip.
     pub(crate) has_calls: AtomicBool,
 }
 
 impl PeerConnector {
-    pub(crate) fn new(dialler: Weak<Dialler>, key: Key) -> Self {
+    pub(crate) fn new(dialler: Weak<Dialler>, key: SlotKey) -> Self {
         Self {
             dialler,
             key,
@@ -62,14 +63,14 @@ impl Connector for PeerConnector {
     type Options = Paths;
 
     async fn connect(&self, paths: Paths) -> Result<PeerConnection, DialError> {
-        let Key { peer_address, class, .. } = &self.key;
+        let SlotKey { peer_address, class, .. } = &self.key;
         let (_, address) = *peer_address;
         let stopped = || DialError::Network { address, error: io::Error::other("this node has stopped") };
         let dialler = self.dialler.upgrade().ok_or_else(stopped)?;
         // Reports the peer as unreachable if the dial is slow, calls have used this slot, and the lane has no connection for
         // calls.
-        let overdue = async {
-            // A dial through new legs takes many round trips. An open connection tells better whether the peer responds.
+        let report_if_slow = async {
+            // A dial through new legs takes many round trips. An open connection shows better whether the peer responds.
             if class.carries_tcp() && dialler.slots.is_connected(peer_address) {
                 tokio::time::sleep(TICK).await;
                 dialler.recovery.check_all(|other| other == peer_address);
@@ -81,11 +82,13 @@ impl Connector for PeerConnector {
             while !self.has_calls.load(Ordering::Relaxed) {
                 tokio::time::sleep(TICK).await;
             }
-            if dialler.slots.existing(peer_address).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
+            let has_connection_for_calls =
+                dialler.slots.existing(peer_address).is_some_and(|slot| slot.peek(|_| ()).is_some());
+            if !has_connection_for_calls {
                 dialler.recovery.report_unreachable(peer_address);
             }
         };
-        beside(overdue, dialler.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
+        beside(report_if_slow, dialler.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {
@@ -99,10 +102,10 @@ impl Connector for PeerConnector {
     /// Leaves the slot with one connection, the oldest usable one.
     fn added(slot: &Arc<PeerSlot>, connection: &PeerConnection) {
         // A silent connection that has recovered meanwhile stays, with its streams.
-        let Some(kept) = slot.peek(PeerConnection::channel) else { return };
-        slot.retain(|open| open.as_ref().is(&kept));
+        let Some(oldest) = slot.peek(PeerConnection::channel) else { return };
+        slot.retain(|open| open.as_ref().is(&oldest));
         if let Some(dialler) = slot.connector().dialler.upgrade()
-            && connection.as_ref().is(&kept)
+            && connection.as_ref().is(&oldest)
         {
             dialler.relays.paths.record_detour(connection);
         }

@@ -1,6 +1,6 @@
 //! Ends the connections, dialled or accepted, of members that have restarted or stay down.
 //!
-//! Each gets a last ping first. Gossip lags, so a connection may already belong to the new process, or work again.
+//! Each connection gets a last ping first. Gossip lags, so a connection may already belong to the new process, or work again.
 
 use p2p_gossip::engine::View;
 use p2p_proto::v1::MemberState;
@@ -14,17 +14,17 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long a member may be down without a break. The verdict takes about 9 s, so an outage of 15 s has time to heal, and the
-/// connections of a vanished node end within 30 s.
+/// How long a member may be down without a break. Declaring it down takes about 9 s, so an outage of 15 s has time to heal, and
+/// the connections of a vanished node end within 30 s.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(14);
-/// How long a member may be unreachable without a verdict, which a node that is cut off itself withholds.
+/// How long a member may be unreachable without being declared down. A node that is cut off itself declares nobody down.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(23);
 
 /// The connections with one member.
 #[derive(Debug, Default)]
 struct MemberConnections {
     connections: Arc<Mutex<Vec<Pinger>>>,
-    /// The member's start, as last seen.
+    /// The member's epoch in the latest view.
     epoch: Option<Epoch>,
     /// Runs while the member is down.
     timer: Option<AbortOnDropHandle<()>>,
@@ -61,14 +61,16 @@ impl MemberConnections {
     }
 }
 
+/// The open connections with each member.
 #[derive(Debug, Default)]
 pub(crate) struct Departures(Mutex<HashMap<NodeId, MemberConnections>>);
 
 impl Departures {
-    /// Adds a `connection` with `node` to those that end with it.
+    /// Registers a `connection` with `node`, so that it ends when that member departs.
     pub(crate) fn track(&self, node: &NodeId, connection: Pinger, view: &watch::Sender<Arc<View>>) {
         let mut tracked = lock(&self.0);
-        // Monitoring visits every member, and a quiet cluster has no new view that would drop those entries.
+        // Monitoring visits every member, and a quiet cluster has no new view that would drop those entries. So they are dropped
+        // here, before the map grows.
         if tracked.len() == tracked.capacity() {
             tracked.retain(|_, member| lock(&member.connections).iter().any(Pinger::is_open));
         }

@@ -52,19 +52,19 @@ pub enum DialError {
         address: SocketAddr,
     },
     /// No response in time.
-    #[error("{} did not answer within {}s; is a firewall in between?", shown(address), super::DIAL_TIMEOUT.as_secs())]
+    #[error("{} did not answer within {}s; is a firewall in between?", display_address(address), super::DIAL_TIMEOUT.as_secs())]
     Timeout {
         /// The dialled address.
         address: SocketAddr,
     },
     /// TCP has connected, and the handshake has then run out of time.
-    #[error("{} cannot be reached: {STALLED}", shown(address))]
+    #[error("{} cannot be reached: {STALLED}", display_address(address))]
     Stalled {
         /// The dialled address.
         address: SocketAddr,
     },
     /// The network failed.
-    #[error("{} cannot be reached: {error}", shown(address))]
+    #[error("{} cannot be reached: {error}", display_address(address))]
     Network {
         /// The dialled address.
         address: SocketAddr,
@@ -72,35 +72,35 @@ pub enum DialError {
         error: io::Error,
     },
     /// The TLS handshake failed, or one side refused the other's certificate.
-    #[error("{address}: {why}")]
+    #[error("{address}: {reason}")]
     Tls {
         /// The dialled address.
         address: SocketAddr,
         /// The cause, and which side refused.
-        why: String,
+        reason: String,
     },
-    /// The node that answered is banned from the cluster.
+    /// The node that responded is banned from the cluster.
     #[error("{node} at {address} was evicted from the cluster")]
     Evicted {
         /// The dialled address.
         address: SocketAddr,
-        /// The node that answered.
+        /// The node that responded.
         node: NodeId,
     },
-    /// Another node answered.
-    #[error("{address} is {found}, expected {expected}")]
+    /// Another node responded.
+    #[error("{address} is {actual}, expected {expected}")]
     OtherNode {
         /// The dialled address.
         address: SocketAddr,
         /// The expected node.
         expected: NodeId,
-        /// The node that answered.
-        found: NodeId,
+        /// The node that responded.
+        actual: NodeId,
     },
 }
 
-/// `address` for an error message. That of an outbound-only node is only a placeholder.
-fn shown(address: &SocketAddr) -> String {
+/// `address` for an error message. The address of an outbound-only node is only a placeholder.
+fn display_address(address: &SocketAddr) -> String {
     if *address == p2p_types::address::OUTBOUND_ONLY {
         "the outbound-only node".to_owned()
     } else {
@@ -109,15 +109,15 @@ fn shown(address: &SocketAddr) -> String {
 }
 
 impl DialError {
-    /// All words, so that every series exists from the start.
-    pub(super) const WORDS: [&str; 6] = ["refused", "timeout", "network", "tls", "evicted", "other_node"];
+    /// All labels, so that every series exists from the start.
+    pub(super) const LABELS: [&str; 6] = ["refused", "timeout", "network", "tls", "evicted", "other_node"];
 
     /// Whether the dial has run out of time, before or after TCP connected.
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(self, Self::Timeout { .. } | Self::Stalled { .. })
     }
 
-    /// The label for metrics, one of `WORDS`.
+    /// The label for metrics, one of `LABELS`.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {
             Self::Refused { .. } => "refused",
@@ -155,21 +155,21 @@ pub struct PeerConnection {
 }
 
 impl PeerConnection {
-    /// The certificate that the peer showed in the handshake.
+    /// The certificate that the peer presented in the handshake.
     pub fn peer_certificate(&self) -> Option<&PeerCertificate> {
         self.caller.certificate().map(Arc::as_ref)
     }
 
-    /// Refuses the connection if a node other than `node` answered.
-    pub(super) fn expect(self, node: &NodeId) -> Result<Self, DialError> {
+    /// Refuses the connection if a node other than `node` responded.
+    pub(super) fn expect_node(self, node: &NodeId) -> Result<Self, DialError> {
         if self.node == *node {
             return Ok(self);
         }
-        Err(DialError::OtherNode { address: self.address, expected: node.clone(), found: self.node })
+        Err(DialError::OtherNode { address: self.address, expected: node.clone(), actual: self.node })
     }
 
     /// Limits the connection's validity to `expires`, the end of this node's own certificate.
-    pub(super) fn until(self, expires: UnixTime) -> Self {
+    pub(super) fn limit_validity(self, expires: UnixTime) -> Self {
         let expires = self.expires.min(expires);
         Self { expires, validity: Validity::until(expires), ..self }
     }
@@ -178,7 +178,7 @@ impl PeerConnection {
     pub(super) fn close_at(&self, end: impl Future<Output = ()> + Send + 'static) {
         let closed = self.liveness().closed.clone();
         let live = self.live.clone();
-        let why = self.broken.clone();
+        let broken = self.broken.clone();
         let end = Box::pin(end);
         tokio::spawn(async move {
             let certificate_ended = tokio::select! {
@@ -187,31 +187,33 @@ impl PeerConnection {
                 () = end => true,
             };
             if certificate_ended {
-                why.get_or_init(|| CERTIFICATE_ENDED.to_owned());
+                broken.get_or_init(|| CERTIFICATE_ENDED.to_owned());
             }
-            // Handles may outlive the connection, which a revocation must not count then.
+            // Handles may outlive the connection, so it is marked as closed. Otherwise a later revocation would count it in the
+            // metrics.
             live.close();
             closed.cancel();
         });
     }
 
-    /// Marks the connection as one that `relay` carries.
-    pub(super) fn through(self, relay: NodeId) -> Self {
+    /// Records that `relay` carries the connection.
+    pub(super) fn with_relay(self, relay: NodeId) -> Self {
         Self { via: Some(relay), ..self }
     }
 
-    /// The relay that carries it, if any.
+    /// The relay that carries the connection, if any.
     pub fn via(&self) -> Option<&NodeId> {
         self.via.as_ref()
     }
 
-    /// Whether it is in use: by a gossip stream, or a call.
-    pub(super) fn is_held(&self) -> bool {
+    /// Whether the connection is in use: by a gossip stream, or a call.
+    pub(super) fn is_in_use(&self) -> bool {
         self.connection.is_shared() || self.stream.has_calls()
     }
 
+    /// Whether the connection has open streams that could not be repeated elsewhere.
     pub(super) fn has_tcp_streams(&self) -> bool {
-        self.carries_tcp && self.is_held()
+        self.carries_tcp && self.is_in_use()
     }
 
     /// Why the connection broke, if it did. With TLS 1.3, a client learns only from its first read that it was refused.
@@ -221,7 +223,7 @@ impl PeerConnection {
 
     /// Whether new calls may use this connection.
     pub(super) fn is_usable(&self) -> bool {
-        !self.liveness().is_silent() && self.validity.holds()
+        !self.liveness().is_silent() && self.validity.allows_new_calls()
     }
 
     /// Waits until the pool has failed to reauthenticate the connection. Streams that can should then move to a new one.
@@ -263,7 +265,7 @@ impl Reading for FirstError {
     }
 }
 
-/// Connects to `address` and determines which node answers. The connection is registered in `live`, and closed along with
+/// Connects to `address` and determines which node responds. The connection is registered in `live`, and closed along with
 /// all others that rely on its node's certificate.
 pub async fn dial(
     address: SocketAddr,
@@ -285,6 +287,7 @@ pub async fn stalls(address: SocketAddr, config: Arc<rustls::ClientConfig>) -> b
     tokio::time::timeout(super::DIAL_TIMEOUT, handshake).await.is_err()
 }
 
+/// Opens the TCP connection to a node.
 pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError> {
     connect_to_node(address).await.map_err(|error| {
         if error.kind() == io::ErrorKind::ConnectionRefused {
@@ -312,7 +315,7 @@ pub(super) async fn warn_if_stalled<T>(address: SocketAddr, handshake: impl Futu
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Calls,
-    /// Only gossip. The peer is told, and keeps the connection off its call threads.
+    /// Only gossip. The peer learns that by ALPN, and keeps the connection off its call threads.
     Gossip,
     /// Streams that cannot be repeated.
     Tcp,
@@ -328,7 +331,8 @@ fn offered_protocols(purpose: Purpose, config: &rustls::ClientConfig) -> Vec<Vec
     protocols
 }
 
-/// The certificate that the peer has presented, if it is valid now. TLS does not verify that of a resumed session again.
+/// The certificate that the peer has presented, if it is valid now. TLS does not verify the certificate of a resumed session
+/// again.
 fn valid_certificate(tls: &rustls::ClientConnection) -> Result<PeerCertificate, String> {
     let chain = tls.peer_certificates().unwrap_or_default();
     if chain.is_empty() {
@@ -353,7 +357,7 @@ pub(super) async fn handshake(
     let traffic = Arc::<Traffic>::default();
     let tcp = InspectReader::new(InspectWriter::new(tcp, traffic.counter()), traffic.counter());
     let tcp = ReadAhead::of(Tap::through(tcp, Monitored(liveness.clone())));
-    let tls_error = |why: String| DialError::Tls { address, why };
+    let tls_error = |reason: String| DialError::Tls { address, reason };
     // The verifier checks the SPIFFE id; the name would only be used for SNI.
     let name = ServerName::IpAddress(address.ip().into());
     let tls = TlsConnector::from(config.clone())

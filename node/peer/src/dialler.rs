@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// The timeout of a dial whose TCP has connected. On a busy host, a shorter one would only discard the handshake's work.
+/// The timeout of a dial whose TCP has connected. On a busy host, a shorter timeout would only discard the handshake's work.
 pub const CONNECTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options of [`get_in_background`](crate::PeerPool::get_in_background).
@@ -39,7 +39,7 @@ pub(crate) struct DialLabels {
 
 /// Registers the counters of dials.
 pub(crate) fn register_dials(metrics: &Metrics) -> Family<DialLabels, Counter> {
-    let results = ["ok"].into_iter().chain(DialError::WORDS).map(|result| DialLabels { result });
+    let results = ["ok"].into_iter().chain(DialError::LABELS).map(|result| DialLabels { result });
     metrics.counters("peer_dials", "Dials of other nodes by result", results)
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct Dialler {
 }
 
 impl Dialler {
-    /// Connects to `peer_address` over one of `paths`, as [`Self::checked`] does. After a timeout, the error says whether
+    /// Connects to `peer_address` over one of `paths`, as [`Self::run_dial`] does. After a timeout, the error says whether
     /// TCP had connected.
     pub(crate) async fn reach(
         &self,
@@ -69,20 +69,27 @@ impl Dialler {
         paths: Paths,
     ) -> Result<PeerConnection, DialError> {
         let (node, address) = peer_address;
-        let began = tokio::time::Instant::now();
-        let past_tcp = AtomicUsize::new(0);
-        let dialling = self.relays.paths.reach(self, peer_address, class, paths, &past_tcp);
-        let mut result = self.checked(timeout, *address, dialling).await;
-        if matches!(result, Err(DialError::Timeout { .. })) && past_tcp.load(Ordering::Relaxed) > 0 {
+        let started_at = tokio::time::Instant::now();
+        let tcp_connected_count = AtomicUsize::new(0);
+        let dialling = self.relays.paths.reach(self, peer_address, class, paths, &tcp_connected_count);
+        let mut result = self.run_dial(timeout, *address, dialling).await;
+        if matches!(result, Err(DialError::Timeout { .. })) && tcp_connected_count.load(Ordering::Relaxed) > 0
+        {
             result = Err(DialError::Stalled { address: *address });
         }
         match &result {
-            // A tunnel for calls shares its legs, which may be older than a firewall's rule.
+            // A tunnel for calls shares its legs, which may be older than a firewall's rule. So it does not prove that the port
+            // is open.
             Ok(connection) if connection.via().is_some() && !class.carries_tcp() => {}
             Ok(_) => self.closed_ports.record_success(node),
-            // The other kinds of dial may not have tried a relay.
+            // The other kinds of dial may not have tried a relay, so only this failure shows a closed port.
             Err(error) if paths == Paths::Any => {
-                self.closed_ports.record_failure(peer_address, began, error, &self.cluster.view.borrow());
+                self.closed_ports.record_failure(
+                    peer_address,
+                    started_at,
+                    error,
+                    &self.cluster.view.borrow(),
+                );
             }
             Err(_) => {}
         }
@@ -98,16 +105,16 @@ impl Dialler {
         self.reach(DIAL_TIMEOUT, &(node.clone(), address), &Class::Transfers, Paths::Any).await
     }
 
-    /// Connects to whichever node answers at `address`.
+    /// Connects to whichever node responds at `address`.
     pub(crate) async fn dial_any(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
         let dialling = async {
             let tcp = dial::connect(address).await?;
             dial::warn_if_stalled(address, self.handshaker.handshake(address, &Class::Calls, tcp)).await
         };
-        self.checked(DIAL_TIMEOUT, address, dialling).await
+        self.run_dial(DIAL_TIMEOUT, address, dialling).await
     }
 
-    /// [`Self::dial_any`] with patience for a slow handshake.
+    /// [`Self::dial_any`] with the long [`CONNECTED_TIMEOUT`] for a slow handshake.
     pub(crate) async fn dial_any_in_background(
         &self,
         address: SocketAddr,
@@ -120,7 +127,7 @@ impl Dialler {
                 .map_err(|error| DialError::Network { address, error })?;
             dial::warn_if_stalled(address, self.handshaker.handshake(address, &Class::Calls, tcp)).await
         };
-        self.checked(CONNECTED_TIMEOUT, address, dialling).await
+        self.run_dial(CONNECTED_TIMEOUT, address, dialling).await
     }
 
     /// Connects to the outbound-only `node` at its local `address`.
@@ -129,13 +136,13 @@ impl Dialler {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, DialError> {
-        let connected = AtomicUsize::new(0);
-        let dialling = self.relays.lan.dial(node, address, &Class::Calls, &connected);
-        self.checked(DIAL_TIMEOUT, address, dialling).await
+        let tcp_connected_count = AtomicUsize::new(0);
+        let dialling = self.relays.lan.dial(node, address, &Class::Calls, &tcp_connected_count);
+        self.run_dial(DIAL_TIMEOUT, address, dialling).await
     }
 
     /// Limits a dial in time, refuses an evicted node, and counts the result.
-    async fn checked(
+    async fn run_dial(
         &self,
         timeout: Duration,
         address: SocketAddr,

@@ -18,12 +18,13 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 /// The time within which the attempts at all addresses start, which is before any relay is tried.
-const SPREAD: Duration = Duration::from_millis(500);
-/// How long other addresses have once the preferred one refuses. A silent one must not hide that the member has stopped.
-const AFTER_REFUSAL: Duration = Duration::from_millis(500);
+const START_PERIOD: Duration = Duration::from_millis(500);
+/// How long other addresses have once the preferred one refuses. A silent address must not hide that the member has stopped.
+const WAIT_AFTER_REFUSAL: Duration = Duration::from_millis(500);
 /// The size of the message that proves a path, in bytes: more than a jumbo frame.
 const PROOF_BYTES: usize = 10_000;
 
+/// Dials members without a relay.
 #[derive(Debug)]
 pub(crate) struct DirectDialler {
     cluster: Cluster,
@@ -43,7 +44,7 @@ impl DirectDialler {
     }
 
     /// Connects to the first address at which the member itself responds, and passes a large message if `needs_proof`. The
-    /// connection is known by `peer_address` in any case. `connected` counts the attempts that got past TCP.
+    /// connection is known by `peer_address` in any case. `tcp_connected_count` counts the attempts that got past TCP.
     ///
     /// The error is that of the preferred address: from here, the others may well lead to unrelated hosts.
     pub(crate) async fn dial(
@@ -51,7 +52,7 @@ impl DirectDialler {
         peer_address: &PeerAddress,
         class: &Class,
         needs_proof: impl Fn() -> bool,
-        connected: &AtomicUsize,
+        tcp_connected_count: &AtomicUsize,
     ) -> Result<PeerConnection, DialError> {
         let addresses = self.addresses_of(peer_address, &self.cluster.view.borrow());
         let (node, _) = peer_address;
@@ -60,15 +61,15 @@ impl DirectDialler {
             peer_address,
             class,
             needs_proof,
-            connected,
+            tcp_connected_count,
             refused: CancellationToken::new(),
         };
         let mut attempts = Vec::with_capacity(addresses.len());
         for (index, address) in addresses.iter().enumerate() {
-            let rank = if index == 0 { Rank::Preferred } else { Rank::Other };
+            let rank = if index == 0 { AddressRank::Preferred } else { AddressRank::Other };
             attempts.push(dial.attempt(*address, rank));
         }
-        let stagger = SPREAD.div_f64(addresses.len() as f64);
+        let stagger = START_PERIOD.div_f64(addresses.len() as f64);
         let reached = first_of(attempts, stagger).await.map_err(|failures| dial.error_of(failures))?;
         if addresses.len() > 1 {
             lock(&self.last_reached).insert(node.clone(), reached.address);
@@ -76,19 +77,21 @@ impl DirectDialler {
         Ok(reached.connection)
     }
 
-    /// At least one address. The preferred one comes first: that which worked last, or else the member's first.
+    /// The addresses to try, at least one. The preferred address comes first: the address that worked last, or else the member's
+    /// first.
     fn addresses_of(&self, (node, address): &PeerAddress, view: &View) -> Vec<SocketAddr> {
         let member = view.members.get(node).filter(|member| member.address == Some(*address));
         let mut addresses = member.map_or_else(|| vec![*address], |member| member.addresses());
         let last = lock(&self.last_reached).get(node).copied();
+        // A stable sort with `false` first: it moves only that address to the front.
         addresses.sort_by_key(|address| Some(*address) != last);
         addresses
     }
 }
 
-/// Whether an address is the one that a dial tries first.
+/// Whether a dial tries an address first.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rank {
+enum AddressRank {
     Preferred,
     Other,
 }
@@ -100,7 +103,7 @@ struct Reached {
 }
 
 /// Why the attempt at one address has failed.
-enum Failure {
+enum AttemptFailure {
     /// The preferred address has this error.
     Preferred(DialError),
     /// Another address has failed, or the attempt was given up. That says nothing about the member.
@@ -113,60 +116,60 @@ struct DirectDial<'a, P> {
     peer_address: &'a PeerAddress,
     class: &'a Class,
     needs_proof: P,
-    connected: &'a AtomicUsize,
+    tcp_connected_count: &'a AtomicUsize,
     /// Cancelled when the preferred address has refused.
     refused: CancellationToken,
 }
 
 impl<P: Fn() -> bool> DirectDial<'_, P> {
     /// Connects to the member at one of its addresses.
-    async fn attempt(&self, address: SocketAddr, rank: Rank) -> Result<Reached, Failure> {
+    async fn attempt(&self, address: SocketAddr, rank: AddressRank) -> Result<Reached, AttemptFailure> {
         let tcp = self.connect(address, rank).await?;
-        self.connected.fetch_add(1, Relaxed);
+        self.tcp_connected_count.fetch_add(1, Relaxed);
         let (node, known_address) = self.peer_address;
         let handshake = self.handshaker.handshake(*known_address, self.class, tcp);
-        let answered = dial::warn_if_stalled(address, handshake).await;
-        match answered.and_then(|connection| connection.expect(node)) {
+        let handshake_result = dial::warn_if_stalled(address, handshake).await;
+        match handshake_result.and_then(|connection| connection.expect_node(node)) {
             Ok(connection) if (self.needs_proof)() => {
                 Ok(Reached { address, connection: prove_path(connection).await })
             }
             Ok(connection) => Ok(Reached { address, connection }),
-            Err(error) if rank == Rank::Preferred => Err(Failure::Preferred(error)),
+            Err(error) if rank == AddressRank::Preferred => Err(AttemptFailure::Preferred(error)),
             Err(_) => {
                 // That was probably an unrelated host, so it is no sign that TCP reaches the member.
-                self.connected.fetch_sub(1, Relaxed);
-                Err(Failure::Inconclusive)
+                self.tcp_connected_count.fetch_sub(1, Relaxed);
+                Err(AttemptFailure::Inconclusive)
             }
         }
     }
 
-    /// Connects over TCP, but gives up [`AFTER_REFUSAL`] after the preferred address has refused.
-    async fn connect(&self, address: SocketAddr, rank: Rank) -> Result<TcpStream, Failure> {
+    /// Connects over TCP, but gives up [`WAIT_AFTER_REFUSAL`] after the preferred address has refused.
+    async fn connect(&self, address: SocketAddr, rank: AddressRank) -> Result<TcpStream, AttemptFailure> {
         let given_up = async {
             self.refused.cancelled().await;
-            tokio::time::sleep(AFTER_REFUSAL).await;
+            tokio::time::sleep(WAIT_AFTER_REFUSAL).await;
         };
         let tcp = tokio::select! {
             tcp = dial::connect(address) => tcp,
-            () = given_up => return Err(Failure::Inconclusive),
+            () = given_up => return Err(AttemptFailure::Inconclusive),
         };
         let error = match tcp {
             Ok(tcp) => return Ok(tcp),
             Err(error) => error,
         };
-        if rank == Rank::Other {
-            return Err(Failure::Inconclusive);
+        if rank == AddressRank::Other {
+            return Err(AttemptFailure::Inconclusive);
         }
         if matches!(error, DialError::Refused { .. }) {
             self.refused.cancel();
         }
-        Err(Failure::Preferred(error))
+        Err(AttemptFailure::Preferred(error))
     }
 
     /// The error of a dial whose attempts have all failed.
-    fn error_of(&self, failures: Vec<Failure>) -> DialError {
+    fn error_of(&self, failures: Vec<AttemptFailure>) -> DialError {
         for failure in failures {
-            if let Failure::Preferred(error) = failure {
+            if let AttemptFailure::Preferred(error) = failure {
                 return error;
             }
         }

@@ -1,5 +1,5 @@
-//! Connections that a NAT or firewall has forgotten. Silence alone ends none with TCP streams, since it may be a short outage.
-//! But once a new connection to the same peer works, one that still stays silent is dead.
+//! Connections that a NAT or firewall has forgotten. Mere silence does not end a connection with TCP streams, since the cause may
+//! be a short outage. But once a new connection to the same peer works, a connection that is still silent is dead.
 
 use crate::{
     Class, DIAL_TIMEOUT, Dialler, Paths, PeerAddress, PeerConnection, SlotTable, departures::Departures,
@@ -13,12 +13,13 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a silent connection may still recover after a new one has opened, on top of TCP's backoff.
+/// How long a silent connection may still recover after a new connection has opened, on top of TCP's backoff.
 pub(crate) const RECOVERY_GRACE: Duration = Duration::from_secs(10);
-/// The shortest wait for a response. An outage may have been noticed late, and the backoff after one of 15 s is as long.
+/// The shortest wait for a response. An outage may have been noticed late, and the backoff after an outage of 15 s is as long.
 const PING_TIMEOUT_MIN: Duration = Duration::from_secs(16);
 /// How long a connection may stay silent because of an outage that it must survive: 15 s, and as long again for TCP's backoff.
 pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(30);
+/// The delay between attempts at a new direct connection.
 const DIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Tests silent connections against new ones.
@@ -34,6 +35,7 @@ pub(crate) struct LinkTests {
     doubted: Mutex<HashSet<NodeId>>,
 }
 
+/// Whether `connection` needs a test: it is direct, and has TCP streams.
 fn is_direct_with_streams(connection: &PeerConnection) -> bool {
     // A tunnel ends with its legs, which are direct.
     connection.has_tcp_streams() && connection.via().is_none()
@@ -44,21 +46,25 @@ impl LinkTests {
         Self { dialler, slots, departures, with_streams: Mutex::default(), doubted: Mutex::default() }
     }
 
-    /// Tests the links to those places `in_doubt` to which this node has opened TCP streams.
-    pub(crate) fn start(self: &Arc<Self>, in_doubt: impl Fn(&PeerAddress) -> bool) {
+    /// Tests the links to each peer address that `is_in_doubt`, if this node has opened TCP streams there.
+    pub(crate) fn start(self: &Arc<Self>, is_in_doubt: impl Fn(&PeerAddress) -> bool) {
         let Some(dialler) = self.dialler.upgrade() else { return };
-        for slot in
-            self.slots.matching(|key, slot| in_doubt(&key.peer_address) && slot.has(is_direct_with_streams))
+        for slot in self
+            .slots
+            .matching(|key, slot| is_in_doubt(&key.peer_address) && slot.has(is_direct_with_streams))
         {
-            let peer_address = slot.connector().key.peer_address.clone();
-            if !lock(&self.with_streams).insert(peer_address.0.clone()) {
+            let key = &slot.connector().key;
+            let peer_address = key.peer_address.clone();
+            let is_new_test = lock(&self.with_streams).insert(key.node().clone());
+            if !is_new_test {
                 continue;
             }
             let tests = self.clone();
             let dialler = dialler.clone();
             tokio::spawn(async move {
                 tests.test_link(&dialler, &peer_address).await;
-                lock(&tests.with_streams).remove(&peer_address.0);
+                let (node, _address) = &peer_address;
+                lock(&tests.with_streams).remove(node);
             });
         }
     }
@@ -67,11 +73,11 @@ impl LinkTests {
     /// connections with each other. A ping during a short outage would be lost, and its backoff would stall an idle stream.
     async fn test_link(&self, dialler: &Dialler, peer_address: &PeerAddress) {
         let (node, _address) = peer_address;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let direct_path = self.await_direct_path(dialler, peer_address);
         let (connection, ping_timeout) = match timeout(OUTAGE_MAX, direct_path).await {
-            // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
-            Ok(Some(direct)) => (direct, began.elapsed() + RECOVERY_GRACE),
+            // TCP doubles its delay between retransmissions, so the next one may take as long as the outage did.
+            Ok(Some(direct)) => (direct, started_at.elapsed() + RECOVERY_GRACE),
             Ok(None) => return,
             // The direct path stays dead. If a relay reaches the peer, `departures` does not end its connections.
             Err(_elapsed) => {
@@ -128,7 +134,7 @@ impl LinkTests {
         });
     }
 
-    /// Pings all connections with `node`, dialled or accepted, and closes those that stay silent for `timeout`.
+    /// Pings all connections with `node`, dialled or accepted, and closes each connection that stays silent for `timeout`.
     pub(crate) fn ping_connections(&self, node: &NodeId, timeout: Duration) {
         self.departures.ping(node, timeout.clamp(PING_TIMEOUT_MIN, OUTAGE_MAX + RECOVERY_GRACE));
     }

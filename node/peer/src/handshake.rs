@@ -29,7 +29,7 @@ impl Handshaker {
         Self { cluster, revocations, departures, gossip_lane: OnceLock::new() }
     }
 
-    /// Makes the current lane the one that carries no calls. Only the first call has an effect.
+    /// Reserves the current lane for gossip, so that its connections carry no calls. Only the first call has an effect.
     pub(crate) fn reserve_for_gossip(&self) {
         self.gossip_lane.get_or_init(Lane::current);
     }
@@ -53,18 +53,18 @@ impl Handshaker {
         class: &Class,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<PeerConnection, DialError> {
-        let present = self.cluster.identity.current();
+        let identity = self.cluster.identity.current();
         let dialled = dial::handshake(
             self.purpose_of(class),
             address,
             stream,
-            present.peer_client_config(),
+            identity.peer_client_config(),
             self.revocations.live(),
         );
-        let dialled = dialled.await?.until(present.not_after());
+        let dialled = dialled.await?.limit_validity(identity.not_after());
         self.departures.track(&dialled.node, dialled.as_ref().pinger(), &self.cluster.view);
         let reauthenticator = reauth::Reauthenticator::new(&dialled, self.cluster.identity.clone());
-        dialled.close_at(reauthenticator.run(present));
+        dialled.close_at(reauthenticator.run(identity));
         Ok(dialled)
     }
 }

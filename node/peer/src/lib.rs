@@ -2,12 +2,12 @@
 //!
 //! This crate is internal to P2P Core, and may change in any release.
 //!
-//! Each runtime has one HTTP/2 connection per peer. That of a call thread carries passed-through calls and the peer stream
-//! ([`stream`]), that of the main runtime gossip; without call threads, it carries all. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
-//! it breaks, cannot follow a renewal ([`reauth`]), or has been unused for `IDLE_MAX`. Beyond
-//! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
-//! has ended. One that falls silent is replaced, and its peer is listed as unreachable meanwhile.
-//! A peer that cannot be dialled is reached through a `relay`.
+//! Each runtime has one HTTP/2 connection per peer. The connection of a call thread carries passed-through calls and the peer
+//! stream ([`stream`]), and the main runtime's carries gossip; without call threads, one connection carries both. A connection is
+//! dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops a connection when it breaks, cannot
+//! follow a renewal ([`reauth`]), or has been unused for `IDLE_MAX`. Beyond `peer_connections_max` idle connections, the least
+//! recently used are dropped. A dropped connection closes once its last call has ended. A connection that falls silent is
+//! replaced, and its peer is listed as unreachable meanwhile. A peer that cannot be dialled is reached through a `relay`.
 //!
 //! [`PeerPool`] wires the parts together and offers them to other crates. No part depends on it.
 //!
@@ -20,7 +20,7 @@
 //! | `direct` `relay` | those paths |
 //! | `handshake` `dial` `reauth` | TLS and HTTP/2 over a path; renewals of certificates |
 //! | `recovery` | probes of late connections, and the unreachable peers |
-//! | `departures` `forgotten` | what ends a connection with TCP streams: membership, or silence beside a new connection that works |
+//! | `departures` `forgotten` | what ends a connection with TCP streams: membership, or silence while a new one works |
 //! | `closed_ports` | members that are alive, but cannot be dialled |
 //! | `cluster` | this node's identity and view |
 //! | `stream` | peer streams |
@@ -28,9 +28,9 @@
 //! | term | meaning |
 //! |---|---|
 //! | lane | one of the node's runtimes: the main one, or that of a call thread |
-//! | place | a node, and the address at which it is dialled |
+//! | peer address | a node, and the address at which it is dialled |
 //! | class | what a connection carries: calls and gossip, a TCP service, large HTTP transfers, or a leg for the last two |
-//! | slot | an entry of the pool, which dials and holds a connection of one lane and class to one place |
+//! | slot | an entry of the pool, which dials and holds a connection of one lane and class to one peer address |
 //! | tunnel, leg | a connection through a relay, and its part between the relay and one of its ends |
 
 mod class;
@@ -64,7 +64,7 @@ use dialler::Dialler;
 use handshake::Handshaker;
 use p2p_types::NodeId;
 use recovery::Recovery;
-use slots::{Key, SlotTable};
+use slots::{SlotKey, SlotTable};
 use std::{net::SocketAddr, time::Duration};
 
 /// Timeout of a dial: TCP, TLS and the HTTP/2 preface.

@@ -1,8 +1,8 @@
-//! The public face of the crate: it wires the parts together, and passes each request to those that it concerns.
+//! The public face of the crate: it wires the parts together, and passes each request to the parts that it concerns.
 
 use crate::{
-    BackgroundDial, CONNECTED_TIMEOUT, Class, Cluster, DIAL_TIMEOUT, DialError, Dialler, Handshaker, Key,
-    Paths, PeerAddress, PeerConnection, PeerStream, Recovery, SlotTable, Streams,
+    BackgroundDial, CONNECTED_TIMEOUT, Class, Cluster, DIAL_TIMEOUT, DialError, Dialler, Handshaker, Paths,
+    PeerAddress, PeerConnection, PeerStream, Recovery, SlotKey, SlotTable, Streams,
     closed_ports::ClosedPorts,
     departures::Departures,
     dialler::register_dials,
@@ -31,7 +31,7 @@ use std::{
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
-/// Pause between dials that only spare calls a change of threads.
+/// The shortest interval between two dials of [`PeerPool::dial_own`]. Those dials only spare calls a change of threads.
 const OWN_DIAL_DELAY_MS: u64 = 100;
 
 /// Open connections to other nodes.
@@ -40,13 +40,13 @@ pub struct PeerPool {
     pub(crate) cluster: Cluster,
     /// Opens connections.
     pub(crate) dialler: Arc<Dialler>,
-    /// Holds them.
+    /// Holds the connections.
     pub(crate) slots: Arc<SlotTable>,
     pub(crate) relays: Arc<Relays>,
     recovery: Arc<Recovery>,
     departures: Arc<Departures>,
     streams: Arc<Streams>,
-    /// When a lane that uses another one's stream may next dial, in milliseconds since the pool was created.
+    /// When a lane that uses another lane's stream may next dial, in milliseconds since the pool was created.
     next_own_dial: AtomicU64,
 }
 
@@ -62,7 +62,7 @@ impl PeerPool {
         Self::started_at(Instant::now(), identity, revocations, limit, metrics)
     }
 
-    /// [`Self::new`] for a pool whose age counts from `start`.
+    /// [`Self::new`] for a pool whose age is measured from `start`.
     pub(crate) fn started_at(
         start: Instant,
         identity: Arc<IdentityStore>,
@@ -114,12 +114,12 @@ impl PeerPool {
         self.dialler.handshaker.reserve_for_gossip();
     }
 
-    /// The identity that it dials with.
+    /// The identity that the pool dials with.
     pub fn identity(&self) -> &IdentityStore {
         &self.cluster.identity
     }
 
-    /// What it knows about relays.
+    /// What the pool knows about relays.
     pub fn relays(&self) -> &Relays {
         &self.relays
     }
@@ -133,7 +133,7 @@ impl PeerPool {
     /// waits there: they may carry idle streams. Gossip replaces its own connections, within its budget.
     pub fn follow(&self, view: &Arc<View>) {
         let before = self.cluster.view.send_replace(view.clone());
-        self.streams.close_earlier(&before, view);
+        self.streams.close_restarted(&before, view);
         self.dialler.direct.follow(view);
         self.relays.paths.follow(&self.relays.releases, view);
         self.relays.lan.follow(&before, view);
@@ -142,7 +142,7 @@ impl PeerPool {
         self.recovery.follow(&before, view);
     }
 
-    /// Drops every connection; those in use close when their calls end.
+    /// Drops every connection. A connection that is in use closes when its calls end.
     pub fn close(&self) {
         // Ends the dials of unreachable peers.
         self.cluster.view.send_replace(Arc::default());
@@ -157,12 +157,12 @@ impl PeerPool {
     ///
     /// # Errors
     ///
-    /// If nobody answers at `address`, or a node other than `node` does. Nothing was sent in that case.
+    /// If nobody responds at `address`, or a node other than `node` does. Nothing was sent in that case.
     pub async fn get(&self, node: &NodeId, address: SocketAddr) -> Result<PeerConnection, Arc<DialError>> {
         self.slots.get(&(node.clone(), address)).await
     }
 
-    /// Dials an address whose node is not known, such as a seed's. The returned connection names the node that answered, and
+    /// Dials an address whose node is not known, such as a seed's. The returned connection names the node that responded, and
     /// joins the pool.
     pub async fn get_any(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
         Ok(self.adopt(self.dialler.dial_any(address).await?))
@@ -180,7 +180,7 @@ impl PeerPool {
         if options.replaces
             && let Some(slot) = &slot
         {
-            // A connection that only gossip uses is dropped. One that calls use has a monitor, whose verdict is awaited.
+            // A connection that only gossip uses is dropped. A connection that calls use has a monitor, whose verdict is awaited.
             slot.retain(|open| open.liveness().is_monitored());
             for open in slot.all() {
                 tokio::select! {
@@ -189,8 +189,9 @@ impl PeerPool {
                 }
             }
         }
-        // The dial of an outbound-only member needs its relays in any case, so a call may as well share it.
-        if slot.is_some_and(|slot| slot.is_dialling() || slot.has(|_| true)) || address == OUTBOUND_ONLY {
+        let can_share_slot = slot.is_some_and(|slot| slot.is_dialling() || slot.has(|_| true));
+        // The dial of an outbound-only member needs its relays in any case, so a call may as well share that dial.
+        if can_share_slot || address == OUTBOUND_ONLY {
             return self.get(node, address).await;
         }
         let paths = Paths::Background(options);
@@ -201,7 +202,7 @@ impl PeerPool {
     pub async fn get_any_in_background(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
         let slots = self.slots.matching(|key, _| {
             let (_, dialled_address) = key.peer_address;
-            dialled_address == address && *key == Key::of_calls(&key.peer_address)
+            dialled_address == address && *key == SlotKey::of_calls(&key.peer_address)
         });
         let mut open = slots.iter().filter_map(|slot| slot.peek(PeerConnection::clone));
         if let Some(new) = open.find(|open| open.as_ref().opened().elapsed() < CONNECTED_TIMEOUT) {
@@ -210,7 +211,7 @@ impl PeerPool {
         Ok(self.adopt(self.dialler.dial_any_in_background(address).await?))
     }
 
-    /// Adds a connection to the pool. Returns the one that the pool uses.
+    /// Adds a connection to the pool. Returns the connection that the pool uses for that peer, which may be an older one.
     fn adopt(&self, dialled: PeerConnection) -> PeerConnection {
         if dialled.node == self.cluster.own_node() {
             return dialled;
@@ -226,7 +227,7 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), &Class::Calls).await
+        self.monitored_connection((node.clone(), address), &Class::Calls).await
     }
 
     /// A connection for one stream of the TCP service `service`. It carries no calls, and survives short outages. Hold it as long
@@ -242,7 +243,7 @@ impl PeerPool {
         service: &str,
     ) -> Result<PeerConnection, Arc<DialError>> {
         let class = Class::Tcp(service.into());
-        self.monitored((node.clone(), address), &class).await
+        self.monitored_connection((node.clone(), address), &class).await
     }
 
     /// [`Self::connection_for_tcp`] for an HTTP request whose body or response would delay other calls.
@@ -255,11 +256,11 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), &Class::Transfers).await
+        self.monitored_connection((node.clone(), address), &Class::Transfers).await
     }
 
     /// A connection of `class` for calls: its silence, or a slow dial, makes the peer unreachable.
-    async fn monitored(
+    async fn monitored_connection(
         &self,
         peer_address: PeerAddress,
         class: &Class,
@@ -274,7 +275,7 @@ impl PeerPool {
         Ok(connection)
     }
 
-    /// A connection to ask for metrics or statistics. It pushes no connection of calls out of the pool, and a
+    /// A connection to request metrics or statistics. It pushes no connection of calls out of the pool, and a
     /// failed dial does not make the peer unreachable.
     ///
     /// # Errors
@@ -290,8 +291,8 @@ impl PeerPool {
         self.relays.paths.across_relay_restart(&peer_address, get).await
     }
 
-    /// [`Self::connection_for_monitoring`] for one visit of many. A new connection stays out of the pool, and its dial ends
-    /// with this future.
+    /// [`Self::connection_for_monitoring`] for a single request to each of many members. A new connection stays out of the pool,
+    /// and its dial ends with this future.
     pub async fn connection_for_visit(
         &self,
         node: &NodeId,
@@ -304,7 +305,7 @@ impl PeerPool {
         }
     }
 
-    /// A new connection to a member, which stays out of the pool. An open one says nothing about a stateful firewall, and
+    /// A new connection to a member, which stays out of the pool. An open connection says nothing about a stateful firewall, and
     /// neither does a tunnel over the open connections of a relay. So it is dialled as for a TCP stream, with legs of its own.
     pub async fn connect_anew(
         &self,
@@ -338,21 +339,21 @@ impl PeerPool {
         Some(stream)
     }
 
-    /// The stream over this lane's connection, or else one that `node` has opened. Marks the slot as used at `now`.
+    /// The stream over this lane's connection, or else a stream that `node` has opened. Marks the slot as used at `now`.
     fn stream_at(&self, node: &NodeId, address: SocketAddr, now: tokio::time::Instant) -> Option<PeerStream> {
-        let ours = self.slots.existing(&(node.clone(), address)).and_then(|slot| {
+        let own_stream = self.slots.existing(&(node.clone(), address)).and_then(|slot| {
             slot.connector().last_used.store(self.slots.age_at(now), Ordering::Relaxed);
             slot.peek(|open| open.stream(&self.streams))?
         });
-        ours.or_else(|| self.streams.accepted(node, address))
+        own_stream.or_else(|| self.streams.accepted(node, address))
     }
 
     /// Dials in the background, for a lane whose calls take a stream that the peer has opened. The whole pool starts at most one
     /// such dial per [`OWN_DIAL_DELAY_MS`].
     fn dial_own(&self, peer_address: &PeerAddress) {
         let now = self.slots.now();
-        let due = |next| (now >= next).then_some(now + OWN_DIAL_DELAY_MS);
-        if self.next_own_dial.try_update(Ordering::Relaxed, Ordering::Relaxed, due).is_ok() {
+        let advance_if_due = |next_dial| if now >= next_dial { Some(now + OWN_DIAL_DELAY_MS) } else { None };
+        if self.next_own_dial.try_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due).is_ok() {
             let slots = self.slots.clone();
             let peer_address = peer_address.clone();
             tokio::spawn(async move { drop(slots.get(&peer_address).await) });
@@ -369,18 +370,18 @@ impl PeerPool {
 
     /// Drops the connections to a node; calls in flight may finish.
     pub fn let_go(&self, node: &NodeId) {
-        self.slots.remove(|key, _| key.peer_address.0 == *node);
+        self.slots.remove(|key, _| key.node() == node);
     }
 
     /// Drops a connection that takes no more calls.
     pub fn discard(&self, connection: &PeerConnection) {
-        for slot in self.slots.matching(|key, _| key.peer_address.0 == connection.node) {
+        for slot in self.slots.matching(|key, _| *key.node() == connection.node) {
             slot.remove(connection.as_ref());
         }
     }
 
-    /// Drops the unused connections for TCP streams to `node`, after one has broken. What has cut off one has probably cut off
-    /// the others, and nothing probes them.
+    /// Drops the unused connections for TCP streams to `node`, after one such connection has broken. The same cause has probably
+    /// cut off the others, and nothing probes them.
     pub fn discard_unused(&self, node: &NodeId) {
         self.slots.remove(|key, slot| key.node() == node && key.class.carries_tcp() && !is_in_use(slot));
     }
@@ -397,13 +398,13 @@ impl PeerPool {
         self.departures.track(node, connection, &self.cluster.view);
     }
 
-    /// Follows up a request that has got no response over `connection`, which nothing else may be watching: dials its peer anew,
+    /// Follows up a request that got no response over `connection`, which nothing else may be watching: dials its peer anew,
     /// and if that works, closes the connection unless it responds to a ping. The peer does not become unreachable.
     pub fn doubt(&self, connection: &PeerConnection) {
         self.recovery.link_tests.doubt(connection);
     }
 
-    /// Pings all connections with `node`, dialled or accepted, and closes those that stay silent for `timeout`.
+    /// Pings all connections with `node`, dialled or accepted, and closes each connection that stays silent for `timeout`.
     pub fn ping_connections(&self, node: &NodeId, timeout: Duration) {
         self.recovery.link_tests.ping_connections(node, timeout);
     }
@@ -452,11 +453,11 @@ impl PeerPool {
     }
 
     /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.
-    pub async fn forward_tcp(&self, from: &NodeId, to: &NodeId, towards: Data) -> Result<Data, Status> {
-        self.relays.forwarder.forward(&self.relays.legs, &Class::TcpLeg, from, to, towards).await
+    pub async fn forward_tcp(&self, from: &NodeId, to: &NodeId, to_target: Data) -> Result<Data, Status> {
+        self.relays.forwarder.forward(&self.relays.legs, &Class::TcpLeg, from, to, to_target).await
     }
 
-    /// Lets go of the connections for which this node is its own relay, since their legs keep its server from stopping.
+    /// Drops the connections for which this node is its own relay, since their legs keep its server from stopping.
     pub fn release_own_tunnels(&self) {
         let own = self.cluster.own_node();
         self.slots.retire(|_, slot| slot.has(|open| open.via() == Some(&own)));
@@ -473,7 +474,7 @@ impl PeerPool {
     pub fn is_tunnel_ending(&self, via: &NodeId, to: &NodeId) -> bool {
         let view = self.cluster.view.borrow().clone();
         let own = self.cluster.own_node();
-        *via != own && self.relays.releases.tunnel_lasts(&view, &own, via, to) == Some(Duration::ZERO)
+        *via != own && self.relays.releases.tunnel_time_left(&view, &own, via, to) == Some(Duration::ZERO)
     }
 
     /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`.
@@ -492,23 +493,23 @@ impl PeerPool {
     }
 
     /// Relays a tunnel of the member `from` to the member `to`, and returns its other direction.
-    pub async fn forward(&self, from: &NodeId, to: &NodeId, towards: Data) -> Result<Data, Status> {
-        self.relays.forwarder.forward(&self.relays.legs, &Class::Calls, from, to, towards).await
+    pub async fn forward(&self, from: &NodeId, to: &NodeId, to_target: Data) -> Result<Data, Status> {
+        self.relays.forwarder.forward(&self.relays.legs, &Class::Calls, from, to, to_target).await
     }
 
-    /// Joins the leg by which the outbound-only node `by` accepts the tunnel `id`.
-    pub fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
-        self.relays.forwarder.accept_tunnel(by, id, back)
+    /// Joins the leg by which the outbound-only node `acceptor` accepts the tunnel `id`.
+    pub fn accept_tunnel(&self, acceptor: &NodeId, id: u64, from_target: Data) -> Result<Data, Status> {
+        self.relays.forwarder.accept_tunnel(acceptor, id, from_target)
     }
 
-    /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
+    /// Becomes a relay of the member `node`, until this node drains or `node` starts to listen again.
     pub fn listener(&self, node: &NodeId, shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
         self.relays.forwarder.listener(node, shutdown)
     }
 
     /// Whether the outbound-only `node` is reached without a relay. If that is not known, it is tried in the background.
     pub fn look_on_lan(&self, node: &NodeId) -> bool {
-        self.relays.lan.look_for(node);
+        self.relays.lan.probe_if_unknown(node);
         self.relays.lan.has_reached(node)
     }
 
@@ -527,13 +528,14 @@ impl PeerPool {
         self.relays.reachability.dial_back(&self.dialler, node).await
     }
 
-    /// Asks members from time to time to dial this node. Gossip cannot tell: it works over the connections that this node opens.
+    /// Periodically requests that members dial this node. Gossip cannot show whether that works, because it uses the connections
+    /// that this node opens.
     pub async fn check_dialable(self: Arc<Self>) {
         let reachability = &self.relays.reachability;
         reachability.repeat_dial_checks(|| reachability.request_dial_back()).await;
     }
 
-    /// Whether the members that were last asked could not dial this node.
+    /// Whether the members of the latest check could not dial this node.
     pub fn is_undialable(&self) -> bool {
         self.relays.reachability.is_undialable()
     }

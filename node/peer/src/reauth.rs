@@ -1,7 +1,7 @@
 //! Connections across renewals: the dialler exchanges proofs of the current certificates ([`Session`]) before either expires.
 //!
 //! A renewal therefore opens no connection and ends no stream. Where the exchange fails, the connection is
-//! *superseded*: new calls take another, and those in flight have [`LAST_CALLS`] after the expiry.
+//! *superseded*: new calls take another connection, and calls in flight have [`LAST_CALLS`] after the expiry.
 
 use crate::PeerConnection;
 use p2p_auth::{
@@ -30,9 +30,9 @@ pub const PROOF_MAX: usize = 256 * 1024;
 pub const LAST_CALLS: Duration = Duration::from_secs(10);
 /// Timeout of an exchange.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause after an exchange that has failed.
+/// The longest delay after an exchange that has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The shortest pause between exchanges.
+/// The shortest delay between exchanges.
 const DELAY_MIN: Duration = Duration::from_millis(250);
 
 /// The session of a completed handshake in which a node or an admin has presented `certificate`.
@@ -71,7 +71,7 @@ impl Validity {
     }
 
     /// Whether new calls may use the connection. Reads the clock, too, because timers are late after it has jumped.
-    pub(crate) fn holds(&self) -> bool {
+    pub(crate) fn allows_new_calls(&self) -> bool {
         !self.superseded.is_cancelled() && UnixTime::now() <= self.not_after()
     }
 }
@@ -96,7 +96,7 @@ impl Reauthenticator {
         }
     }
 
-    /// Runs until the connection, which was dialled as `proved`, must be closed.
+    /// Runs until the connection, which was dialled with the identity `proved`, must be closed.
     pub(crate) async fn run(self, proved: Arc<NodeIdentity>) {
         let renewing = async {
             self.renew(proved).await;

@@ -21,9 +21,9 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
-/// double its load.
-const CATCH_UP: Duration = Duration::from_millis(500);
+/// An overloaded peer may accept a new connection before it has worked through the old connection. Repeating its calls at once
+/// would double its load.
+const CATCH_UP_DELAY: Duration = Duration::from_millis(500);
 
 /// Monitors connections, and keeps the list of unreachable peers.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Recovery {
         if !is_new {
             return;
         }
-        // What has cut off one connection has probably cut off those of the other lanes (runtimes) to this address.
+        // Whatever has cut off one connection has probably cut off the connections of the other lanes (runtimes) to this address.
         self.check_all(|other| other == peer_address);
         self.link_tests.start(|other| other == peer_address);
         self.slots.request_relink(node);
@@ -71,7 +71,7 @@ impl Recovery {
     }
 
     /// Dials `peer_address` until it responds or is gone, and then takes it off the list.
-    /// If that takes long, its connections are pinged once, and those on which nothing arrives are closed.
+    /// If that takes long, its connections are pinged once, and connections on which nothing arrives are closed.
     async fn reconnect(&self, peer_address: &PeerAddress) {
         let (node, _address) = peer_address;
         let slot = self.slots.for_calls(peer_address);
@@ -87,34 +87,29 @@ impl Recovery {
 
     /// Probes the connections to members that have ceased to be alive between the views `before` and `view`.
     pub(crate) fn follow(self: &Arc<Self>, before: &View, view: &View) {
-        // The state that the member at a place has just changed to, unless that is `Alive`.
-        let new_state = |(node, address): &PeerAddress| {
-            let known = before.members.get(node).filter(|known| known.address == Some(*address))?;
-            Some(view.members.get(node)?.state)
-                .filter(|state| ![MemberState::Alive, known.state].contains(state))
-        };
-        let in_doubt = self.slots.matching(|key, slot| {
-            new_state(&key.peer_address).is_some() && !slot.has(PeerConnection::has_tcp_streams)
+        let changed_state = |peer_address: &PeerAddress| changed_unhealthy_state(peer_address, before, view);
+        let affected = self.slots.matching(|key, slot| {
+            changed_state(&key.peer_address).is_some() && !slot.has(PeerConnection::has_tcp_streams)
         });
-        for slot in in_doubt {
+        for slot in affected {
             if slot.has(|open| open.liveness().is_monitored()) {
                 self.check(&slot);
-            } else if new_state(&slot.connector().key.peer_address) == Some(MemberState::Down) {
+            } else if changed_state(&slot.connector().key.peer_address) == Some(MemberState::Down) {
                 slot.all().iter().for_each(|open| open.as_ref().pinger().ping_or_close());
             }
         }
     }
 
-    /// Probes the connections of all lanes to the places that are `in_doubt`, except those with TCP streams: after a lost probe,
-    /// the kernel's backoff would stall an idle stream beyond the end of the outage.
-    pub(crate) fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&PeerAddress) -> bool) {
-        let slots = self
-            .slots
-            .matching(|key, slot| in_doubt(&key.peer_address) && !slot.has(PeerConnection::has_tcp_streams));
+    /// Probes the connections of all lanes to each peer address that `is_in_doubt`, except those with TCP streams: after a lost
+    /// probe, the kernel's backoff would stall an idle stream beyond the end of the outage.
+    pub(crate) fn check_all(self: &Arc<Self>, is_in_doubt: impl Fn(&PeerAddress) -> bool) {
+        let slots = self.slots.matching(|key, slot| {
+            is_in_doubt(&key.peer_address) && !slot.has(PeerConnection::has_tcp_streams)
+        });
         slots.iter().for_each(|slot| self.check(slot));
     }
 
-    /// Asks each connection of `slot` for a sign of life, so that a dead one is found without a call.
+    /// Expects a sign of life on each connection of `slot`, so that a dead connection is found without a call.
     pub(crate) fn check(self: &Arc<Self>, slot: &PeerSlot) {
         for connection in slot.all() {
             self.monitor(&connection);
@@ -145,7 +140,7 @@ impl Recovery {
         );
     }
 
-    /// What a monitor runs whenever its connection falls silent: [`replace`].
+    /// What a monitor runs whenever its connection falls silent: [`replace_silent`].
     fn replacer(
         self: &Arc<Self>,
         peer_address: PeerAddress,
@@ -154,12 +149,22 @@ impl Recovery {
     ) -> impl Fn() -> BoxFuture<'static, ()> + use<> {
         let recovery = Arc::downgrade(self);
         let silent = liveness.clone();
-        move || replace(recovery.clone(), peer_address.clone(), silent.clone(), carries_tcp).boxed()
+        move || replace_silent(recovery.clone(), peer_address.clone(), silent.clone(), carries_tcp).boxed()
     }
 }
 
+/// The state to which the member at a peer address has changed between the views `before` and `view`, unless that is `Alive`.
+fn changed_unhealthy_state((node, address): &PeerAddress, before: &View, view: &View) -> Option<MemberState> {
+    let known = before.members.get(node)?;
+    if known.address != Some(*address) {
+        return None;
+    }
+    let state = view.members.get(node)?.state;
+    if state == MemberState::Alive || state == known.state { None } else { Some(state) }
+}
+
 /// Sends a probe over a peer stream, and records a sign of life when it ends.
-async fn probe_stream(shared: Weak<crate::stream::Shared>) {
+async fn probe_stream(shared: Weak<crate::stream::SharedStream>) {
     let Some(stream) = shared.upgrade().map(PeerStream) else { return };
     // A stream that is full or closing cannot be probed, which is no evidence against it.
     drop(stream.call(&probe_request()).await);
@@ -168,7 +173,7 @@ async fn probe_stream(shared: Weak<crate::stream::Shared>) {
 
 /// Runs while a connection is silent: reports the peer as unreachable, which dials it anew, and at last closes the connection,
 /// unless it carries TCP streams. Calls that cannot be repeated stay on it for as long as it may recover.
-async fn replace(
+async fn replace_silent(
     recovery: Weak<Recovery>,
     peer_address: PeerAddress,
     silent: Arc<Liveness>,
@@ -177,13 +182,15 @@ async fn replace(
     let Some(recovery) = recovery.upgrade() else { return };
     let since = Instant::now();
     recovery.report_unreachable(&peer_address);
+    // Resolves when a new connection works, and the silent connection has had its last chance to recover.
     let replaced = async {
-        recovery.unreachable().wait_for(|nodes| !nodes.contains(&peer_address.0)).await.ok();
-        sleep(CATCH_UP).await;
+        let (node, _address) = &peer_address;
+        recovery.unreachable().wait_for(|nodes| !nodes.contains(node)).await.ok();
+        sleep(CATCH_UP_DELAY).await;
         if silent.is_silent() {
             silent.replaced.cancel();
         }
-        // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
+        // TCP doubles its delay between retransmissions, so the next one may take as long as the outage did.
         let mut last_chance = Instant::now() + since.elapsed() + RECOVERY_GRACE;
         if recovery.slots.has_relayed_connection(&peer_address) {
             // A tunnel does not show that the outage of the silent connection's path has ended.
@@ -194,7 +201,7 @@ async fn replace(
     tokio::select! {
         () = replaced => {}
         () = recovery.cluster.gone(&peer_address) => {
-            // The verdict may come within a short outage. If the node stays down, `departures` ends the connection.
+            // The member may be declared down within a short outage. If the node stays down, `departures` ends the connection.
             while silent.is_guarded() {
                 sleep(TICK).await;
             }

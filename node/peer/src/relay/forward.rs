@@ -1,10 +1,13 @@
-//! The relay's part: it joins two legs, of members only, and never dials an address that a request names.
+//! The relay's part of a tunnel, and the delivery of tunnels to this node's server. A tunnel has two *legs*: from the member that
+//! opens it to the relay, and from the relay to its *target*. The relay joins the legs of members only, and never dials an
+//! address that a request names. An outbound-only target cannot be dialled, so it *listens* at the relay: the relay offers it the
+//! tunnel, and the target accepts by opening the second leg itself.
 
 use super::{
     Data, Tunnel,
-    legs::Legs,
+    legs::LegConnections,
     lock,
-    tunnel::{self, holding, pipe},
+    tunnel::{self, pipe, with_guard},
 };
 use crate::Class;
 use futures_util::{StreamExt as _, stream::BoxStream};
@@ -18,7 +21,7 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -37,16 +40,17 @@ pub const TUNNEL_ID: HeaderName = HeaderName::from_static("p2p-tunnel-id");
 /// Marks a tunnel that carries TCP streams.
 pub const TUNNEL_TCP: HeaderName = HeaderName::from_static("p2p-tunnel-tcp");
 
-/// The maximum number of tunnels from one member to one other: those of its threads and TCP services, and their successors.
-/// A further one replaces the oldest, which is most likely stale.
-const PER_PAIR: usize = 64;
-/// The maximum number that one member has opened through this node. Each buffers at most the windows of its two legs.
-const PER_MEMBER: usize = 1024;
-/// The maximum number of all.
-const TOTAL: usize = 16_384;
+/// The maximum number of tunnels from one member to one other: the tunnels of its threads and TCP services, and their successors.
+/// A further tunnel replaces the oldest, which is most likely stale.
+const TUNNELS_PER_PAIR_MAX: usize = 64;
+/// The maximum number of tunnels that one member has opened through this node. Each tunnel buffers at most the windows of its two
+/// legs.
+const TUNNELS_PER_MEMBER_MAX: usize = 1024;
+/// The maximum number of tunnels through this node.
+const TUNNELS_MAX: usize = 16_384;
 /// Tunnels that may wait for an outbound-only node, or for this node's server.
 const BACKLOG: usize = 256;
-/// How long the far end has to accept.
+/// How long the target has to accept.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A tunnel without any bytes for so long is dead: the connection inside sends a PING after 40 s of silence.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -56,7 +60,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// This node as a relay, and as the end of tunnels.
 #[derive(Debug, Default)]
 pub(crate) struct Forwarder {
-    tunnels: Mutex<Tunnels>,
+    tunnels: Mutex<TunnelTable>,
     /// Takes the tunnels that end at this node, each with its relay.
     server: OnceLock<mpsc::Sender<(NodeId, Tunnel)>>,
     open: Gauge,
@@ -66,44 +70,50 @@ pub(crate) struct Forwarder {
 
 /// The tunnels and listeners at a relay.
 #[derive(Default)]
-struct Tunnels {
+struct TunnelTable {
+    /// The outbound-only nodes that listen here, each with the channel of its offers.
     listeners: HashMap<NodeId, mpsc::Sender<IncomingTunnel>>,
-    pending: HashMap<u64, Pending>,
-    /// By the member that opened them, oldest first.
-    open: HashMap<NodeId, Vec<Open>>,
+    /// The tunnels that were offered to a listener and are not yet accepted, by id.
+    pending: HashMap<u64, PendingTunnel>,
+    /// The open tunnels, by the member that opened them, oldest first.
+    open: HashMap<NodeId, Vec<OpenTunnel>>,
     total: usize,
     last_id: u64,
 }
 
-impl std::fmt::Debug for Tunnels {
+impl std::fmt::Debug for TunnelTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tunnels").field("total", &self.total).finish_non_exhaustive()
     }
 }
 
-struct Pending {
+/// A tunnel that waits for its outbound-only target to accept it.
+struct PendingTunnel {
     to: NodeId,
-    towards: Data,
-    back: oneshot::Sender<Data>,
+    to_target: Data,
+    /// Gets the data from the target when the target accepts.
+    accepted: oneshot::Sender<Data>,
 }
 
-struct Open {
+/// A tunnel that this node relays.
+struct OpenTunnel {
     id: u64,
     to: NodeId,
     carries_tcp: bool,
     closed: CancellationToken,
 }
 
-/// A tunnel's place in the limits, shared by its two directions.
-struct Permit {
+/// A tunnel's share of the limits, released on drop. Both directions of the tunnel hold it.
+struct TunnelPermit {
     forwarder: Arc<Forwarder>,
     from: NodeId,
     id: u64,
     closed: CancellationToken,
+    /// Whether any bytes have passed since the last idle check.
     active: AtomicBool,
 }
 
-impl Drop for Permit {
+impl Drop for TunnelPermit {
     fn drop(&mut self) {
         let mut tunnels = lock(&self.forwarder.tunnels);
         if let Some(open) = tunnels.open.get_mut(&self.from) {
@@ -117,28 +127,44 @@ impl Drop for Permit {
     }
 }
 
-impl Permit {
-    /// Counts the bytes of one direction. When it ends, so does the other.
-    fn watch(self: &Arc<Self>, data: Data) -> Data {
+impl TunnelPermit {
+    /// Counts the bytes of one direction. When that direction ends, so does the other.
+    fn track(self: &Arc<Self>, data: Data) -> Data {
         let permit = self.clone();
         let counted = data.inspect(move |message| {
             permit.active.store(true, Ordering::Relaxed);
             permit.forwarder.bytes.inc_by(message.data.len() as u64);
         });
-        holding(
+        with_guard(
             counted.take_until(self.closed.clone().cancelled_owned()).boxed(),
             self.closed.clone().drop_guard(),
         )
     }
 }
 
-/// Withdraws a tunnel that was not accepted.
-struct Unaccepted<'a>(&'a Forwarder, u64);
+/// Closes a tunnel once no bytes have passed for a whole [`IDLE_TIMEOUT`]. Runs until it is cancelled.
+async fn close_when_idle(permit: Weak<TunnelPermit>) {
+    loop {
+        sleep(IDLE_TIMEOUT).await;
+        if let Some(permit) = permit.upgrade() {
+            let was_active = permit.active.swap(false, Ordering::Relaxed);
+            if !was_active {
+                permit.closed.cancel();
+            }
+        }
+    }
+}
 
-impl Drop for Unaccepted<'_> {
+/// Withdraws the pending tunnel `id` on drop, unless its target has accepted it.
+struct PendingGuard<'a> {
+    forwarder: &'a Forwarder,
+    id: u64,
+}
+
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        // Dropped after the lock, which its permit needs.
-        let _pending = { lock(&self.0.tunnels).pending.remove(&self.1) };
+        // The tunnel is dropped after the lock is released, because dropping its permit takes that lock.
+        let _pending = { lock(&self.forwarder.tunnels).pending.remove(&self.id) };
     }
 }
 
@@ -152,28 +178,33 @@ impl Forwarder {
         })
     }
 
+    /// The targets of the tunnels that this node relays.
     pub(crate) fn ends(&self) -> BTreeSet<NodeId> {
         lock(&self.tunnels).open.values().flatten().map(|open| open.to.clone()).collect()
     }
 
+    /// Whether any relayed tunnel carries TCP streams.
     pub(crate) fn carries_tcp(&self) -> bool {
         lock(&self.tunnels).open.values().flatten().any(|tunnel| tunnel.carries_tcp)
     }
 
+    /// The members at either end of the tunnels that this node relays.
     pub(crate) fn both_ends(&self) -> BTreeSet<NodeId> {
         let open = &lock(&self.tunnels).open;
         open.keys().chain(open.values().flatten().map(|tunnel| &tunnel.to)).cloned().collect()
     }
 
+    /// Starts to accept the tunnels that end at this node, and returns them, each with its relay. Call it only once.
     pub(crate) fn open_server(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
         self.server.get_or_init(|| sender);
         tunnels
     }
 
+    /// Queues a `tunnel` that ends at this node for the server. Fails if the server has not started, or its backlog is full.
     pub(super) fn serve(&self, relay: NodeId, tunnel: Tunnel) -> Result<(), Status> {
-        let taken = self.server.get().is_some_and(|server| server.try_send((relay, tunnel)).is_ok());
-        if taken { Ok(()) } else { Err(Status::unavailable("the node accepts no connections now")) }
+        let is_queued = self.server.get().is_some_and(|server| server.try_send((relay, tunnel)).is_ok());
+        if is_queued { Ok(()) } else { Err(Status::unavailable("the node accepts no connections now")) }
     }
 
     /// Hands a tunnel that ends here to the server, and returns its other direction.
@@ -182,40 +213,34 @@ impl Forwarder {
         self.serve(relay, Tunnel::new(incoming, writer)).map(|()| outgoing)
     }
 
+    /// Relays a tunnel of the member `from` to the target `to`, over a leg of `class`. Returns the data from the target.
     pub(crate) async fn forward(
         self: &Arc<Self>,
-        legs: &Legs,
-        leg: &Class,
+        legs: &LegConnections,
+        class: &Class,
         from: &NodeId,
         to: &NodeId,
-        towards: Data,
+        to_target: Data,
     ) -> Result<Data, Status> {
-        let permit = self.permit(&legs.cluster.view.borrow(), leg, from, to)?;
-        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(legs, to, leg, permit.watch(towards))).await;
-        let back =
-            back.map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
-        let watched = Arc::downgrade(&permit);
-        tokio::spawn(permit.closed.clone().run_until_cancelled_owned(async move {
-            loop {
-                sleep(IDLE_TIMEOUT).await;
-                if let Some(idle) =
-                    watched.upgrade().filter(|permit| !permit.active.swap(false, Ordering::Relaxed))
-                {
-                    idle.closed.cancel();
-                }
-            }
-        }));
-        Ok(permit.watch(back))
+        let permit = self.permit(&legs.cluster.view.borrow(), class, from, to)?;
+        let from_target =
+            timeout(ACCEPT_TIMEOUT, self.far_leg(legs, to, class, permit.track(to_target))).await;
+        let from_target = from_target
+            .map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
+        tokio::spawn(
+            permit.closed.clone().run_until_cancelled_owned(close_when_idle(Arc::downgrade(&permit))),
+        );
+        Ok(permit.track(from_target))
     }
 
     /// Admits a tunnel between two members, within the limits on tunnels.
     fn permit(
         self: &Arc<Self>,
         view: &View,
-        leg: &Class,
+        class: &Class,
         from: &NodeId,
         to: &NodeId,
-    ) -> Result<Arc<Permit>, Status> {
+    ) -> Result<Arc<TunnelPermit>, Status> {
         for node in [from, to] {
             let is_member = view.members.get(node).is_some_and(|member| !member.evicted);
             if !is_member {
@@ -224,7 +249,7 @@ impl Forwarder {
         }
         let mut tunnels = lock(&self.tunnels);
         let opened_by_member = tunnels.open.get(from).map_or(0, Vec::len);
-        if tunnels.total >= TOTAL || opened_by_member >= PER_MEMBER {
+        if tunnels.total >= TUNNELS_MAX || opened_by_member >= TUNNELS_PER_MEMBER_MAX {
             self.refused.inc();
             return Err(Status::resource_exhausted("the relay has too many tunnels"));
         }
@@ -233,14 +258,19 @@ impl Forwarder {
         let id = tunnels.last_id;
         let closed = CancellationToken::new();
         let open = tunnels.open.entry(from.clone()).or_default();
-        // A pair keeps only its newest tunnels. A closed one counts until it is gone, so that tunnels whose ends do not read
-        // cannot pile up.
-        if let Some(stale) = open.iter().filter(|open| open.to == *to).nth_back(PER_PAIR - 1) {
+        // A pair keeps only its newest tunnels. A closed tunnel counts against the limits until it is dropped, so that tunnels
+        // whose ends do not read cannot pile up.
+        if let Some(stale) = open.iter().filter(|open| open.to == *to).nth_back(TUNNELS_PER_PAIR_MAX - 1) {
             stale.closed.cancel();
         }
-        open.push(Open { id, to: to.clone(), carries_tcp: leg.carries_tcp(), closed: closed.clone() });
+        open.push(OpenTunnel {
+            id,
+            to: to.clone(),
+            carries_tcp: class.carries_tcp(),
+            closed: closed.clone(),
+        });
         self.open.inc();
-        Ok(Arc::new(Permit {
+        Ok(Arc::new(TunnelPermit {
             forwarder: self.clone(),
             from: from.clone(),
             id,
@@ -254,60 +284,85 @@ impl Forwarder {
         lock(&self.tunnels).listeners.get(node).is_some_and(|listener| !listener.is_closed())
     }
 
-    /// Opens the leg to `to`.
+    /// Opens the leg to the target `to`, which gets the data `to_target`. Returns the data from the target.
     pub(super) async fn far_leg(
         &self,
-        legs: &Legs,
+        legs: &LegConnections,
         to: &NodeId,
-        leg: &Class,
-        towards: Data,
+        class: &Class,
+        to_target: Data,
     ) -> Result<Data, Status> {
-        // Why a dial failed stays here: a member chooses its own address, and could scan this node's network.
+        // The reason of a failed dial is not revealed: a member chooses its own address, and could scan this node's network.
         let unreachable = || Status::unavailable(format!("the relay cannot reach {to}"));
         let address = legs.cluster.view.borrow().members.get(to).and_then(|member| member.address);
         if address != Some(OUTBOUND_ONLY) {
-            let connection = legs.connection(to, leg).await.map_err(|_| unreachable())?;
-            return tunnel::open(connection, TUNNEL_TO, to.as_str(), towards)
+            let connection = legs.connection(to, class).await.map_err(|_| unreachable())?;
+            return tunnel::open(connection, TUNNEL_TO, to.as_str(), to_target)
                 .await
                 .map_err(|_| unreachable());
         }
-        let (back, accepted) = oneshot::channel();
+
+        // The target cannot be dialled. Offer it the tunnel, and wait until it opens the leg itself.
+        let (accepted, from_target) = oneshot::channel();
         let (listener, pending) = {
             let mut tunnels = lock(&self.tunnels);
             tunnels.last_id += 1;
             let id = tunnels.last_id;
-            tunnels.pending.insert(id, Pending { to: to.clone(), towards, back });
-            (tunnels.listeners.get(to).cloned(), Unaccepted(self, id))
+            tunnels.pending.insert(id, PendingTunnel { to: to.clone(), to_target, accepted });
+            (tunnels.listeners.get(to).cloned(), PendingGuard { forwarder: self, id })
         };
-        let incoming = IncomingTunnel { id: pending.1, tcp: leg.carries_tcp() };
-        listener.and_then(|listener| listener.try_send(incoming).ok()).ok_or_else(unreachable)?;
-        accepted.await.map_err(|_| unreachable())
+        let offer = IncomingTunnel { id: pending.id, tcp: class.carries_tcp() };
+        if listener.is_none_or(|listener| listener.try_send(offer).is_err()) {
+            return Err(unreachable());
+        }
+        from_target.await.map_err(|_| unreachable())
     }
 
-    pub(crate) fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
-        let pending = {
-            let mut tunnels = lock(&self.tunnels);
-            let is_for_it = tunnels.pending.get(&id).is_some_and(|pending| pending.to == *by);
-            is_for_it.then(|| tunnels.pending.remove(&id)).flatten()
-        };
-        let joined = pending.and_then(|pending| pending.back.send(back).ok().map(|()| pending.towards));
-        joined.ok_or_else(|| Status::not_found("no such tunnel is waiting"))
+    /// Joins the leg by which the outbound-only `acceptor` accepts the tunnel `id`. Returns the data for that node.
+    pub(crate) fn accept_tunnel(
+        &self,
+        acceptor: &NodeId,
+        id: u64,
+        from_target: Data,
+    ) -> Result<Data, Status> {
+        let not_waiting = || Status::not_found("no such tunnel is waiting");
+        let pending = self.take_pending(acceptor, id).ok_or_else(not_waiting)?;
+        if pending.accepted.send(from_target).is_err() {
+            return Err(not_waiting());
+        }
+        Ok(pending.to_target)
     }
 
+    /// Removes the pending tunnel `id`, if it leads to `target`. No other member may accept it.
+    fn take_pending(&self, target: &NodeId, id: u64) -> Option<PendingTunnel> {
+        let mut tunnels = lock(&self.tunnels);
+        if tunnels.pending.get(&id)?.to != *target {
+            return None;
+        }
+        tunnels.pending.remove(&id)
+    }
+
+    /// Registers `node` as a listener, replacing its earlier registration. Returns the stream of tunnels that are offered to it,
+    /// which ends when this node drains. An offer with the id 0 only shows that the relay is alive.
     pub(crate) fn listener(
         &self,
         node: &NodeId,
         mut shutdown: ShutdownWatch,
     ) -> BoxStream<'static, IncomingTunnel> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
+        // An empty offer confirms the registration at once.
         sender.try_send(IncomingTunnel::default()).ok();
         let listeners = &mut lock(&self.tunnels).listeners;
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(node.clone(), sender);
         let next = |mut tunnels: mpsc::Receiver<IncomingTunnel>| async {
-            let tunnel =
-                timeout(KEEP_ALIVE, tunnels.recv()).await.unwrap_or(Some(IncomingTunnel::default()))?;
-            Some((tunnel, tunnels))
+            let offer = match timeout(KEEP_ALIVE, tunnels.recv()).await {
+                Ok(Some(offer)) => offer,
+                // A newer registration has replaced this one.
+                Ok(None) => return None,
+                Err(_elapsed) => IncomingTunnel::default(),
+            };
+            Some((offer, tunnels))
         };
         futures_util::stream::unfold(tunnels, next)
             .take_until(async move { shutdown.reached(Phase::Draining).await })

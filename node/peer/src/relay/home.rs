@@ -1,9 +1,10 @@
-//! Staying reachable: an outbound-only node keeps its relays, and any other checks that it can be dialled.
+//! Staying reachable. An outbound-only node listens at relays, its *homes*, which offer it the tunnels of other members. Any
+//! other node checks that it can be dialled, by requesting a *dial-back* from a few members.
 
 use super::{
     TUNNEL_ID, Tunnel,
     forward::Forwarder,
-    legs::{Legs, dialable_address},
+    legs::{LegConnections, dialable_address},
     tunnel::{self, pipe},
 };
 use crate::{Class, DIAL_TIMEOUT, Dialler, Paths, PeerConnection};
@@ -30,31 +31,44 @@ const SEARCH_DELAY: Duration = Duration::from_millis(100);
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Timeout of a request to a relay, with its dial.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before the first check whether this node can be dialled, and between checks that do not confirm it.
+/// The delay before the first check whether this node can be dialled, and between checks that do not confirm it.
 const CHECK_SOON: Duration = Duration::from_secs(5);
-/// Pause after a check that confirms it. Each check costs two connections.
+/// The delay after a check that confirms that this node can be dialled. Each check costs two connections.
 const CHECK_LATER: Duration = Duration::from_secs(300);
-/// The number of members that one check asks to dial this node.
-const ASKED: usize = 3;
-/// The most checks of other nodes that this one dials at a time. A member chooses its address, and could flood a host otherwise.
+/// The number of members from which one check requests a dial-back.
+const DIAL_BACK_MEMBERS: usize = 3;
+/// The maximum number of dial-backs that this node makes at a time. A member chooses its address, and could flood a host
+/// otherwise.
 const DIAL_BACKS_MAX: usize = 16;
-/// The most tunnels that are being accepted from one relay at a time, so that it cannot make this node hold more.
+/// The maximum number of tunnels that are being accepted from one relay at a time, so that the relay cannot make this node hold
+/// more.
 const ACCEPTING_MAX: usize = 256;
+
+/// The result of one check whether this node can be dialled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DialBackResult {
+    /// A member has reached this node.
+    Reached,
+    /// The members that responded could not reach this node.
+    NotReached,
+    /// No member responded.
+    NoResponse,
+}
 
 /// Whether others can reach this node, and through which relays.
 #[derive(Debug)]
 pub(crate) struct Reachability {
-    legs: Legs,
+    legs: LegConnections,
     /// The relays at which this outbound-only node listens.
     homes: watch::Sender<BTreeSet<NodeId>>,
     home_count: Gauge,
-    /// 1 while the members that were asked cannot dial this node.
+    /// 1 while the members of the latest checks cannot dial this node.
     undialable: Gauge,
     dial_backs: Semaphore,
 }
 
 impl Reachability {
-    pub(super) fn register(legs: Legs, metrics: &Metrics) -> Self {
+    pub(super) fn register(legs: LegConnections, metrics: &Metrics) -> Self {
         Self {
             legs,
             homes: watch::Sender::default(),
@@ -69,45 +83,48 @@ impl Reachability {
         self.homes.subscribe()
     }
 
-    /// Listens at the relays that `Homes` chooses, and replaces those that are lost. Never returns.
+    /// Listens at the relays that `Homes` chooses, and replaces lost relays. Never returns.
     pub(crate) async fn keep_relays(&self, forwarder: &Forwarder) {
-        let Legs { cluster, slots, .. } = &self.legs;
+        let LegConnections { cluster, slots, .. } = &self.legs;
         let own = cluster.own_node();
         let mut homes = Homes::default();
         let now = || MonotonicTime::at(Duration::from_millis(slots.now()));
         let mut sessions = FuturesUnordered::new();
         loop {
             let view = cluster.view.borrow().clone();
+            // The braces drop the random generator, which is not `Send`, before the body of the loop.
             while let Some(relay) = { homes.next(now(), &view, &own, &mut rand::rng()) } {
                 sessions.push(async { (self.listen_at(forwarder, &relay).await, relay) });
             }
             drop(view);
-            // With two relays, the search goes on slowly: one in this node's zone may still be missing.
-            let pause = if sessions.len() < 2 { SEARCH_DELAY } else { HEARTBEAT };
+            // With two relays, the search goes on slowly: a relay in this node's zone may still be missing.
+            let delay = if sessions.len() < 2 { SEARCH_DELAY } else { HEARTBEAT };
             tokio::select! {
-                Some((Err(why), relay)) = sessions.next() => {
+                Some((Err(status), relay)) = sessions.next() => {
                     homes.ended(now(), &relay, &mut rand::rng());
                     if self.homes.send_if_modified(|homes| homes.remove(&relay)) {
                         self.home_count.dec();
-                        p2p_types::info!(%relay, reason = why.message(), "relay lost");
+                        p2p_types::info!(%relay, reason = status.message(), "relay lost");
                     }
                 }
-                () = sleep(pause) => {}
+                () = sleep(delay) => {}
             }
         }
     }
 
-    /// Accepts the tunnels that `relay` offers, until the relay is lost. The error says why it was.
+    /// Accepts the tunnels that `relay` offers, until the relay is lost. The error says why.
     async fn listen_at(&self, forwarder: &Forwarder, relay: &NodeId) -> Result<!, Status> {
-        let Legs { cluster, recovery, .. } = &self.legs;
+        let LegConnections { cluster, recovery, .. } = &self.legs;
         let (mut connection, incoming) = listen(&self.legs, relay).await?;
+        // While the connection is being replaced, offers arrive on two streams.
         let mut incoming = select_all([incoming]);
         self.homes.send_if_modified(|homes| homes.insert(relay.clone()));
         self.home_count.inc();
         p2p_types::info!(%relay, "reachable through a relay");
         let (mut heartbeat, mut view) = (interval(HEARTBEAT), cluster.view.subscribe());
-        // Resolves when the relay is down or unknown. One that is leaving still has calls of its own, and ends the stream itself.
-        let leaves = async {
+        // Resolves when the relay is down or unknown. A relay that is leaving still has calls of its own, and ends the stream
+        // itself.
+        let relay_gone = async {
             view.wait_for(|view| {
                 view.members
                     .get(relay)
@@ -116,7 +133,7 @@ impl Reachability {
             .await
             .map(drop)
         };
-        let mut leaves = Box::pin(leaves);
+        let mut relay_gone = Box::pin(relay_gone);
         let mut accepting = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -128,9 +145,9 @@ impl Reachability {
                 },
                 Some(()) = accepting.next() => {}
                 _ = heartbeat.tick() => {
-                    // Accepting a tunnel takes a new call, so this node listens anew once its connection takes none. The relay
-                    // ends the earlier stream, after what it has queued there.
-                    if !connection.validity.holds() || connection.as_ref().is_closed() {
+                    // Accepting a tunnel takes a new call, so this node listens anew once its connection takes no new calls. The
+                    // relay ends the earlier stream, after what it has queued there.
+                    if !connection.validity.allows_new_calls() || connection.as_ref().is_closed() {
                         if incoming.len() > 1 {
                             return Err(Status::unavailable("its connections do not last"));
                         }
@@ -140,7 +157,7 @@ impl Reachability {
                     }
                     connection.liveness().expect();
                 }
-                _ = &mut leaves => return Err(Status::unavailable("it is down")),
+                _ = &mut relay_gone => return Err(Status::unavailable("it is down")),
                 () = connection.liveness().fell_silent() => {
                     // A NAT that has forgotten one connection has probably forgotten all.
                     recovery.check_all(|_| true);
@@ -151,29 +168,29 @@ impl Reachability {
         }
     }
 
-    /// Runs `check` for ever, and reports this node as undialable while it keeps failing. `check` tells whether a member has
-    /// reached this node, or `None` if none responded.
-    pub(crate) async fn repeat_dial_checks<F: Future<Output = Option<bool>>>(&self, check: impl Fn() -> F) {
-        let mut pause = CHECK_SOON;
+    /// Runs `check` for ever, and reports this node as undialable while it keeps failing. `check` requests a dial-back.
+    pub(crate) async fn repeat_dial_checks<F: Future<Output = DialBackResult>>(&self, check: impl Fn() -> F) {
+        let mut delay = CHECK_SOON;
         let mut failures = 0;
         loop {
-            sleep(pause).await;
-            let reached = check().await;
+            sleep(delay).await;
+            let result = check().await;
             // Twice in a row, because a member may not know the address yet, or be too busy to dial.
-            failures = if reached == Some(false) { failures + 1 } else { 0 };
+            failures = if result == DialBackResult::NotReached { failures + 1 } else { 0 };
             let is_undialable = failures >= 2;
             let was_undialable = self.undialable.set(is_undialable.into()) > 0;
             if is_undialable && !was_undialable {
                 p2p_types::warn!(
                     "other nodes cannot connect to this one; open its port in the firewall, or set advertise_addresses or outbound_only"
                 );
-            } else if was_undialable && reached == Some(true) {
+            } else if was_undialable && result == DialBackResult::Reached {
                 p2p_types::info!("other nodes can connect to this one again");
             }
-            pause = match (reached, failures) {
-                (Some(true), _) => CHECK_LATER,
-                (_, 1) => HEARTBEAT,
-                _ => CHECK_SOON,
+            delay = match result {
+                DialBackResult::Reached => CHECK_LATER,
+                // A first failure is confirmed or refuted quickly.
+                DialBackResult::NotReached if failures == 1 => HEARTBEAT,
+                DialBackResult::NotReached | DialBackResult::NoResponse => CHECK_SOON,
             };
         }
     }
@@ -182,7 +199,8 @@ impl Reachability {
         self.undialable.get() > 0
     }
 
-    /// Whether `node` responds to a probe over a new direct connection. An open one says nothing about a stateful firewall.
+    /// Whether `node` responds to a probe over a new direct connection. An open connection says nothing about a stateful
+    /// firewall.
     pub(crate) async fn dial_back(&self, dialler: &Dialler, node: &NodeId) -> bool {
         let Some(address) = dialable_address(&self.legs.cluster.view.borrow(), node) else { return false };
         let peer_address = (node.clone(), address);
@@ -196,34 +214,36 @@ impl Reachability {
         timeout(REQUEST_TIMEOUT, probe).await == Ok(true)
     }
 
-    /// Whether one of a few members reaches this node; `None` if none responds.
-    pub(crate) async fn request_dial_back(&self) -> Option<bool> {
+    /// Requests a dial-back from a few random members, one after the other, until one reaches this node.
+    pub(crate) async fn request_dial_back(&self) -> DialBackResult {
         let own = self.legs.cluster.own_node();
         let view = self.legs.cluster.view.borrow().clone();
         let others =
             view.members.iter().filter(|(node, member)| **node != own && relay::can_be_dialled(member));
-        let asked = others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED);
-        let mut reached = None;
+        let members = others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), DIAL_BACK_MEMBERS);
+        let mut result = DialBackResult::NoResponse;
         drop(view);
-        for node in asked {
-            let ask = async {
+        for node in members {
+            let request = async {
                 tunnel::client(&self.legs.connection(&node, &Class::Calls).await?)
                     .dial_back(DialBackRequest {})
                     .await
             };
-            let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
-            // A member that does not respond leaves the earlier answer: `None` is less than `Some(false)`.
-            reached = reached.max(response.map(|response| response.into_inner().reached));
-            if reached == Some(true) {
-                break;
+            let Ok(Ok(response)) = timeout(2 * REQUEST_TIMEOUT, request).await else { continue };
+            if response.into_inner().reached {
+                return DialBackResult::Reached;
             }
+            result = DialBackResult::NotReached;
         }
-        reached
+        result
     }
 }
 
-/// Asks `relay` to offer this node the tunnels that lead to it. Returns the connection, and the stream of offers.
-async fn listen(legs: &Legs, relay: &NodeId) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
+/// Requests that `relay` offer this node the tunnels that lead to it. Returns the connection, and the stream of offers.
+async fn listen(
+    legs: &LegConnections,
+    relay: &NodeId,
+) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
     let listen = async {
         let connection = legs.connection(relay, &Class::Calls).await?;
         connection.liveness().expect();
@@ -234,7 +254,12 @@ async fn listen(legs: &Legs, relay: &NodeId) -> Result<(PeerConnection, Streamin
 }
 
 /// Opens this node's leg of the `offered` tunnel, and hands the tunnel to the server. A failure drops the tunnel.
-async fn accept(legs: &Legs, forwarder: &Forwarder, relay: PeerConnection, offered: IncomingTunnel) {
+async fn accept(
+    legs: &LegConnections,
+    forwarder: &Forwarder,
+    relay: PeerConnection,
+    offered: IncomingTunnel,
+) {
     let (writer, outgoing) = pipe();
     let open = async {
         let leg =

@@ -1,4 +1,5 @@
-//! The connections that carry the legs of tunnels. They come from the pool, and are always direct.
+//! The connections that carry legs. A *leg* is the part of a tunnel between the relay and one end. The connections come from the
+//! pool, and are always direct.
 
 use crate::{Class, Cluster, Paths, PeerConnection, Recovery, SlotTable, slots::get_from};
 use p2p_gossip::engine::View;
@@ -8,13 +9,13 @@ use tonic::Status;
 
 /// Provides the connections for legs.
 #[derive(Clone, Debug)]
-pub(crate) struct Legs {
+pub(crate) struct LegConnections {
     pub(super) cluster: Cluster,
     pub(super) slots: Arc<SlotTable>,
     pub(super) recovery: Arc<Recovery>,
 }
 
-impl Legs {
+impl LegConnections {
     /// The monitored, direct connection to a member, for a leg of a tunnel.
     pub(super) async fn connection(&self, node: &NodeId, class: &Class) -> Result<PeerConnection, Status> {
         let Some(address) = dialable_address(&self.cluster.view.borrow(), node) else {

@@ -1,4 +1,4 @@
-//! When an open connection leaves its relay: for a nearer one, or because that relay is leaving or gone.
+//! When an open connection leaves its relay: for a nearer relay, or because that relay is leaving or gone.
 
 use super::{lock, release::Releases};
 use crate::{Class, PeerConnection, PeerSlot, SlotTable};
@@ -14,8 +14,8 @@ use std::{
 /// Moves connections between relays, by dropping them from the pool: the next dial chooses anew.
 #[derive(Debug, Default)]
 pub(super) struct Migration {
-    /// The members that were dialled anew for the sake of a nearer relay, while they list one.
-    moved: Mutex<BTreeSet<NodeId>>,
+    /// The members that were dialled anew for the sake of a nearer relay, for as long as they list a near relay.
+    redialled: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Migration {
@@ -27,13 +27,13 @@ impl Migration {
 
     /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
     fn leave_remote_relays(&self, slots: &SlotTable, view: &View, own: &NodeId) {
-        let mut moved = lock(&self.moved);
-        moved.retain(|node| relay::lists_near(view, own, node));
+        let mut redialled = lock(&self.redialled);
+        redialled.retain(|node| relay::lists_near(view, own, node));
         let remote =
-            slots.matching(|key, slot| !moved.contains(key.node()) && has_nearer_relay(view, own, slot));
+            slots.matching(|key, slot| !redialled.contains(key.node()) && has_nearer_relay(view, own, slot));
         let due: BTreeSet<NodeId> = remote.iter().map(|slot| slot.connector().key.node().clone()).collect();
         slots.retire(|(node, _), slot| due.contains(node) && has_nearer_relay(view, own, slot));
-        moved.extend(due);
+        redialled.extend(due);
     }
 }
 
@@ -46,12 +46,12 @@ fn has_nearer_relay(view: &View, own: &NodeId, slot: &PeerSlot) -> bool {
     })
 }
 
-/// Moves away from relays that are leaving, and closes the connections through those that are gone.
+/// Moves away from relays that are leaving, and closes the connections through relays that are gone.
 fn leave_departed_relays(slots: &SlotTable, releases: &Releases, view: &View, own: &NodeId) {
-    slots.retire(|_, slot| match fate_of(releases, view, own, slot) {
-        Fate::Keep => false,
-        Fate::Retire => true,
-        Fate::Close(liveness) => {
+    slots.retire(|_, slot| match action_for(releases, view, own, slot) {
+        MigrationAction::Keep => false,
+        MigrationAction::Retire => true,
+        MigrationAction::Close(liveness) => {
             liveness.closed.cancel();
             true
         }
@@ -59,44 +59,46 @@ fn leave_departed_relays(slots: &SlotTable, releases: &Releases, view: &View, ow
 }
 
 /// What becomes of a slot's connection, given the state of its relay.
-enum Fate {
+enum MigrationAction {
     Keep,
-    /// New calls take another connection; those in flight may finish.
+    /// New calls take another connection; calls in flight may finish.
     Retire,
     /// The connection is retired, and its calls end now.
     Close(Arc<Liveness>),
 }
 
-/// Decides whether the relayed connection of `slot` stays. A slot without one always does.
-fn fate_of(releases: &Releases, view: &View, own: &NodeId, slot: &PeerSlot) -> Fate {
-    // Asked first, because the clone of the connection below would count as a stream.
+/// Decides whether the relayed connection of `slot` stays. A slot without a relayed connection always stays.
+fn action_for(releases: &Releases, view: &View, own: &NodeId, slot: &PeerSlot) -> MigrationAction {
+    // Read first, because the clone of the connection below would look like an open stream.
     let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
     let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
-        return Fate::Keep;
+        return MigrationAction::Keep;
     };
     let via = connection.via().expect("it was chosen for its relay");
     let relay = view.members.get(via);
     if via == own || relay.is_some_and(|relay| relay.may_serve()) {
-        return Fate::Keep;
+        return MigrationAction::Keep;
     }
     // The last requests of a relay that has left may need the TCP connections through it.
     let key = &slot.connector().key;
     if matches!(key.class, Class::Tcp(_))
-        && let Some(left) = releases.tunnel_lasts(view, own, via, key.node())
-        && left > Duration::ZERO
+        && let Some(time_left) = releases.tunnel_time_left(view, own, via, key.node())
+        && time_left > Duration::ZERO
     {
-        return Fate::Keep;
+        return MigrationAction::Keep;
     }
     let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);
     if is_leaving {
-        return Fate::Retire;
+        return MigrationAction::Retire;
     }
-    // The relay is gone, but may be back soon. If not, the end of the leg ends the streams that could not be repeated.
+    // The relay is gone, but may be back soon. TCP streams cannot be repeated, so they wait for that. If the relay stays away,
+    // they end with the leg.
     if has_tcp_streams {
-        return Fate::Keep;
+        return MigrationAction::Keep;
     }
+    // Calls that cannot be repeated guard their connection against being closed.
     if connection.liveness().is_guarded() {
-        return Fate::Retire;
+        return MigrationAction::Retire;
     }
-    Fate::Close(connection.liveness().clone())
+    MigrationAction::Close(connection.liveness().clone())
 }

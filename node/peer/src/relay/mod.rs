@@ -5,8 +5,9 @@
 //! A ── Tunnel ──► relay ◄── Listen, Tunnel ── B            B is outbound-only
 //! ```
 //!
-//! Each tunnel is one HTTP/2 stream on each leg, with its own flow control. A and B run their usual TLS inside it, so above the
-//! dial nothing differs from a direct connection, and probes go end to end. A leg is always direct: there is one relay at most.
+//! A *tunnel* is a byte stream between A and B through a relay. It has two *legs*: one between the relay and each end. On each
+//! leg, the tunnel is one HTTP/2 stream with its own flow control. A and B run their usual TLS inside it, so above the dial
+//! nothing differs from a direct connection, and probes go end to end. A leg is always direct: there is one relay at most.
 //!
 //! | file | contents |
 //! |---|---|
@@ -15,7 +16,7 @@
 //! | `migration` | when an open connection leaves its relay |
 //! | `lan` | the direct path to outbound-only members on this node's own network |
 //! | `forward` | the relay, and the delivery of tunnels to this node's server |
-//! | `home` | the outbound-only node; the check that any other can be dialled |
+//! | `home` | how an outbound-only node keeps its relays; how any other node checks that it can be dialled |
 //! | `release` | when the tunnels through a relay that has left must end |
 //! | `tunnel` | a stream of messages as a stream of bytes |
 
@@ -29,6 +30,8 @@ mod release;
 mod tunnel;
 
 pub use forward::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO};
+#[cfg(test)]
+pub(crate) use home::DialBackResult;
 pub use path::DetourCause;
 pub(crate) use tunnel::Data;
 pub use tunnel::{DATA_MAX, Tunnel, received};
@@ -51,7 +54,7 @@ pub struct Relays {
     pub(crate) reachability: home::Reachability,
     pub(crate) forwarder: Arc<forward::Forwarder>,
     pub(crate) releases: release::Releases,
-    pub(crate) legs: legs::Legs,
+    pub(crate) legs: legs::LegConnections,
 }
 
 impl Relays {
@@ -63,7 +66,11 @@ impl Relays {
         recovery: &Arc<Recovery>,
         metrics: &Metrics,
     ) -> Self {
-        let legs = legs::Legs { cluster: cluster.clone(), slots: slots.clone(), recovery: recovery.clone() };
+        let legs = legs::LegConnections {
+            cluster: cluster.clone(),
+            slots: slots.clone(),
+            recovery: recovery.clone(),
+        };
         Self {
             paths: Arc::new(path::PathFinder::register(
                 cluster.clone(),

@@ -1,19 +1,19 @@
 //! The dialler's part: the direct path to a member if it works, otherwise a tunnel through a relay.
 //!
-//! A [`Dial`] of a member that has an address is a [`Race`] between both paths, in which the direct one has a head start. If a
+//! A [`Dial`] of a member that has an address is a [`Race`] between both paths, in which the direct path has a head start. If a
 //! relay wins, the member is on a *detour*: later dials give the head start to the relays, until probes find that the direct
 //! path works again. An *outbound-only* member has no address, and needs a relay unless it is on this node's own network.
 //!
-//! A *place* is a member and its address. A *leg* is the connection between a relay and one end of a tunnel. A *background* dial
-//! is one of gossip, for which no call waits.
+//! A *leg* is the connection between a relay and one end of a tunnel. A *background* dial is for gossip, and no call waits for
+//! it.
 
 use super::{
     Data, TUNNEL_TO, Tunnel,
-    lan::Target,
+    lan::LanTarget,
     lock,
     migration::Migration,
     release::Releases,
-    tunnel::{self, holding, pipe},
+    tunnel::{self, pipe, with_guard},
 };
 use crate::{
     BackgroundDial, Class, Cluster, DIAL_TIMEOUT, DialError, Dialler, Paths, PeerAddress, PeerConnection,
@@ -55,10 +55,11 @@ const HEAD_START: Duration = Duration::from_millis(600);
 const HANDSHAKE_HEAD_START: Duration = Duration::from_secs(2);
 /// How long a relay has before the next is tried beside it.
 const STAGGER: Duration = Duration::from_millis(300);
-/// A member that refuses connections for so long, and is still alive, is behind a firewall. Before, it has probably stopped.
-const REFUSING: Duration = Duration::from_secs(1);
-/// Pause between dials of a member whose relay is restarting.
-const RELAY_DELAY: Duration = Duration::from_millis(100);
+/// A member that refuses connections for this long, and is still alive, is behind a firewall. Until then, it has probably
+/// stopped.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(1);
+/// The delay between dials of a member whose relay is restarting.
+const RELAY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a member that could be dialled is reached through a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +67,7 @@ pub enum DetourCause {
     /// TCP does not connect.
     #[error("no direct connection")]
     NoConnection,
-    /// It does, but nothing more gets through.
+    /// TCP connects, but nothing more gets through.
     #[error(
         "TCP connects, but TLS or larger packets get no response; is the MTU too large, or does a firewall inspect TLS?"
     )]
@@ -78,17 +79,18 @@ pub enum DetourCause {
 enum RelayChoice {
     /// All relays that may reach the member.
     Any,
-    /// Relays as for `Any`, but preferably those to which a connection is open, so that they need no dial themselves.
+    /// Relays as for `Any`, but preferably relays to which a connection is open, so that they need no dial themselves.
     Connected,
     /// Only the first of `Connected`.
     One,
 }
 
-/// When a direct connection must pass a large message before it counts. A path that drops full packets may let a handshake
+/// When a direct connection must pass a large message before it is used. A path that drops full packets may let a handshake
 /// through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PathProof {
     Always,
+    /// Only if the member is listed as unreachable.
     IfUnreachable,
 }
 
@@ -130,10 +132,10 @@ pub(crate) struct PathFinder {
     /// Why each detour began.
     causes: Mutex<BTreeMap<NodeId, DetourCause>>,
     /// Since when members have refused connections.
-    refusing: Mutex<BTreeMap<NodeId, Instant>>,
+    refusing_since: Mutex<BTreeMap<NodeId, Instant>>,
     migration: Migration,
     /// The calls that wait for a restarting relay.
-    held_calls: GuardCount,
+    waiting_calls: GuardCount,
     /// The number of open connections through each relay.
     relayed_connections: Family<RelayLabel, Gauge>,
 }
@@ -153,9 +155,9 @@ impl PathFinder {
             direct,
             detours: watch::Sender::default(),
             causes: Mutex::default(),
-            refusing: Mutex::default(),
+            refusing_since: Mutex::default(),
             migration: Migration::default(),
-            held_calls: GuardCount::default(),
+            waiting_calls: GuardCount::default(),
             relayed_connections,
         }
     }
@@ -173,7 +175,7 @@ impl PathFinder {
         lock(&self.causes).get(node).copied().unwrap_or(DetourCause::NoConnection)
     }
 
-    /// Connects to `peer_address`, over one of `paths`. `past_tcp` counts the direct attempts whose TCP has connected.
+    /// Connects to `peer_address`, over one of `paths`. `tcp_connected_count` counts the direct attempts whose TCP has connected.
     /// Boxed, because the dial of a relay comes here again.
     pub(crate) fn reach<'a>(
         &'a self,
@@ -181,10 +183,10 @@ impl PathFinder {
         peer_address: &'a PeerAddress,
         class: &'a Class,
         paths: Paths,
-        past_tcp: &'a AtomicUsize,
+        tcp_connected_count: &'a AtomicUsize,
     ) -> BoxFuture<'a, Result<PeerConnection, DialError>> {
         async move {
-            let dial = Dial { finder: self, dialler, peer_address, class, past_tcp };
+            let dial = Dial { finder: self, dialler, peer_address, class, tcp_connected_count };
             if dial.address() == OUTBOUND_ONLY {
                 return dial.reach_outbound_only().await;
             }
@@ -201,12 +203,13 @@ impl PathFinder {
 
     /// Records that `node` has refused a connection. Returns for how long it has done so.
     fn record_refusal(&self, node: &NodeId) -> Duration {
-        let mut refusing = lock(&self.refusing);
-        let since = refusing.entry(node.clone()).or_insert_with(Instant::now);
+        let mut refusing_since = lock(&self.refusing_since);
+        let since = refusing_since.entry(node.clone()).or_insert_with(Instant::now);
         since.elapsed()
     }
 
-    /// Records a detour if the pool's new `connection` is one. The first to a member starts the probes of its direct path.
+    /// Records a detour if the pool's new `connection` goes through a relay although its member has an address. The first detour
+    /// to a member starts the probes of its direct path.
     pub(crate) fn record_detour(self: &Arc<Self>, connection: &PeerConnection) {
         let Some(relay) = connection.via() else { return };
         if connection.address == OUTBOUND_ONLY {
@@ -228,7 +231,8 @@ impl PathFinder {
         tokio::spawn(async move { finder.end_detour_when_possible(peer_address).await });
     }
 
-    /// Waits until the detour to `peer_address` is no longer needed, or the member is gone. Then has new calls dial it anew.
+    /// Waits until the detour to `peer_address` is no longer needed, or the member is gone. Then retires the relayed connections,
+    /// so that new calls dial the member again.
     async fn end_detour_when_possible(&self, peer_address: PeerAddress) {
         let (node, _) = &peer_address;
         futures_util::future::select(
@@ -252,9 +256,9 @@ impl PathFinder {
                 // The next dial finds out which path works.
                 return;
             }
-            let past_tcp = AtomicUsize::new(0);
+            let tcp_connected_count = AtomicUsize::new(0);
             let needs_proof = || true;
-            let dial = self.direct.dial(peer_address, &Class::Calls, needs_proof, &past_tcp);
+            let dial = self.direct.dial(peer_address, &Class::Calls, needs_proof, &tcp_connected_count);
             let has_succeeded = matches!(timeout(DirectPath::PROBE_DELAY, dial).await, Ok(Ok(_)));
             let is_reliable = path.probed(has_succeeded);
             if is_reliable {
@@ -264,7 +268,7 @@ impl PathFinder {
         }
     }
 
-    /// Whether the member at `peer_address` needs a relay, and may lack one only because it or a relay is restarting.
+    /// Whether the member at `peer_address` needs a relay, and may lack a relay only because it or a relay is restarting.
     fn awaits_relay(&self, (node, address): &PeerAddress) -> bool {
         let view = self.cluster.view.borrow().clone();
         let is_outbound_only = *address == OUTBOUND_ONLY;
@@ -288,35 +292,37 @@ impl PathFinder {
         relays.iter().all(is_restarting)
     }
 
-    /// Repeats `get` while it fails only because a relay is restarting.
+    /// Repeats `get` while it fails only because a relay is restarting, but no longer than a restart may take.
     pub(crate) async fn across_relay_restart<F: Future<Output = Result<PeerConnection, Arc<DialError>>>>(
         &self,
         peer_address: &PeerAddress,
         get: impl Fn() -> F,
     ) -> F::Output {
         let mut first_failure = None;
-        let mut held = None;
+        let mut waiting_guard = None;
         loop {
             match get().await {
-                Err(_)
-                    if self.awaits_relay(peer_address)
-                        && first_failure.get_or_insert_with(tokio::time::Instant::now).elapsed()
-                            < MemberView::RESTART_TIMEOUT_MAX => {}
+                Err(error) if self.awaits_relay(peer_address) => {
+                    let failing_since = first_failure.get_or_insert_with(tokio::time::Instant::now);
+                    if failing_since.elapsed() >= MemberView::RESTART_TIMEOUT_MAX {
+                        return Err(error);
+                    }
+                }
                 result => return result,
             }
-            held.get_or_insert_with(|| self.held_calls.guard());
-            sleep(RELAY_DELAY).await;
+            waiting_guard.get_or_insert_with(|| self.waiting_calls.guard());
+            sleep(RELAY_RETRY_DELAY).await;
         }
     }
 
     /// Whether a call waits for a restarting relay.
     pub(crate) fn holds_calls(&self) -> bool {
-        self.held_calls.get() > 0
+        self.waiting_calls.get() > 0
     }
 
     /// Follows the cluster: forgets members that are gone, and moves connections to the relays that suit them now.
     pub(crate) fn follow(&self, releases: &Releases, view: &View) {
-        lock(&self.refusing).retain(|node, _| may_serve(view, node));
+        lock(&self.refusing_since).retain(|node, _| may_serve(view, node));
         lock(&self.causes).retain(|node, _| view.members.contains_key(node));
         self.migration.follow(&self.slots, releases, view, &self.cluster.own_node());
     }
@@ -373,33 +379,35 @@ impl Race<'_> {
         self.dial.relayed_across_restarts(self.relay_choice()).await
     }
 
-    /// [`Self::relayed`] for a background dial, which spares the relays: a handshake has a whole [`DIAL_TIMEOUT`].
+    /// [`Self::relayed`] for a background dial, which spares the relays: if TCP connects, no relay is tried for a whole
+    /// [`DIAL_TIMEOUT`].
     async fn relayed_in_background(&self) -> Result<PeerConnection, DialError> {
         sleep(HEAD_START).await;
-        // On a starved host, the news of the connection may be due at the same time.
+        // On a starved host, the TCP connection may become ready at the same time. Yielding lets the direct side notice that
+        // first.
         tokio::task::yield_now().await;
-        if self.seeks_relay() && !self.dial.is_past_tcp() {
+        if self.seeks_relay() && !self.dial.has_tcp_connected() {
             return self.dial.relayed_across_restarts(self.relay_choice()).await;
         }
         sleep(DIAL_TIMEOUT - HEAD_START).await;
-        if !self.dial.is_past_tcp() {
+        if !self.dial.has_tcp_connected() {
             // The race times out now.
             return pending().await;
         }
-        // The host is probably just busy, but the link may drop large packets. One relay is enough to tell.
+        // The host is probably just busy, but the link may drop large packets. One relay is enough to find out.
         self.dial.relayed(RelayChoice::One).await
     }
 
     /// Tries the relays at once after the direct path has failed, if the `error` suggests a broken path rather than a stopped
     /// process. If they fail too, that error is the result.
     async fn fall_back_to_relays(&self, error: DialError) -> Result<PeerConnection, DialError> {
-        if self.dial.is_past_tcp() {
+        if self.dial.has_tcp_connected() {
             // The path works, and the handshake has failed.
             return Err(error);
         }
         if matches!(error, DialError::Refused { .. }) {
             let refusing_for = self.dial.finder.record_refusal(self.dial.node());
-            if refusing_for < REFUSING {
+            if refusing_for < REFUSAL_PERIOD {
                 return Err(error);
             }
         }
@@ -417,14 +425,15 @@ impl Race<'_> {
         }
     }
 
-    /// A background dial avoids further dials, of relays.
+    /// Which relays the race tries. A background dial prefers connected relays, so that it causes no further dials.
     fn relay_choice(&self) -> RelayChoice {
         if self.background.is_some() { RelayChoice::Connected } else { RelayChoice::Any }
     }
 
     /// Records how far the direct path got before a relay won.
     fn record_detour_cause(&self) {
-        let cause = if self.dial.is_past_tcp() { DetourCause::Stalled } else { DetourCause::NoConnection };
+        let cause =
+            if self.dial.has_tcp_connected() { DetourCause::Stalled } else { DetourCause::NoConnection };
         lock(&self.dial.finder.causes).insert(self.dial.node().clone(), cause);
     }
 }
@@ -436,7 +445,7 @@ struct Dial<'a> {
     peer_address: &'a PeerAddress,
     class: &'a Class,
     /// The number of direct attempts whose TCP has connected. A member may have several addresses.
-    past_tcp: &'a AtomicUsize,
+    tcp_connected_count: &'a AtomicUsize,
 }
 
 impl Dial<'_> {
@@ -450,14 +459,14 @@ impl Dial<'_> {
         *address
     }
 
-    fn is_past_tcp(&self) -> bool {
-        self.past_tcp.load(Relaxed) > 0
+    fn has_tcp_connected(&self) -> bool {
+        self.tcp_connected_count.load(Relaxed) > 0
     }
 
     /// Waits as long as the direct path has before relays are tried.
     async fn wait_out_head_start(&self) {
         sleep(HEAD_START).await;
-        if self.is_past_tcp() {
+        if self.has_tcp_connected() {
             sleep(HANDSHAKE_HEAD_START).await;
         }
     }
@@ -465,7 +474,7 @@ impl Dial<'_> {
     /// Resolves after [`DIAL_TIMEOUT`] if TCP has not connected by then, and otherwise never.
     async fn tcp_timed_out(&self) {
         sleep(DIAL_TIMEOUT).await;
-        if self.is_past_tcp() {
+        if self.has_tcp_connected() {
             pending::<()>().await;
         }
     }
@@ -477,10 +486,13 @@ impl Dial<'_> {
             PathProof::Always => true,
             PathProof::IfUnreachable => self.dialler.recovery.is_unreachable(self.node()),
         };
-        let dialled =
-            self.finder.direct.dial(self.peer_address, self.class, needs_proof, self.past_tcp).await;
-        if self.is_past_tcp() {
-            lock(&self.finder.refusing).remove(self.node());
+        let dialled = self
+            .finder
+            .direct
+            .dial(self.peer_address, self.class, needs_proof, self.tcp_connected_count)
+            .await;
+        if self.has_tcp_connected() {
+            lock(&self.finder.refusing_since).remove(self.node());
         }
         dialled
     }
@@ -488,7 +500,7 @@ impl Dial<'_> {
     /// Connects to an outbound-only member: on this node's own network (LAN) if it may be there, and otherwise through a relay.
     async fn reach_outbound_only(&self) -> Result<PeerConnection, DialError> {
         let lan = &self.dialler.relays.lan;
-        let Some(target) = Target::of(&self.dialler.cluster, self.node()) else {
+        let Some(target) = LanTarget::of(&self.dialler.cluster, self.node()) else {
             lan.forget(self.node());
             return self.relayed(RelayChoice::Any).await;
         };
@@ -498,16 +510,16 @@ impl Dial<'_> {
             self.race_lan_against_relays(&target).await
         };
         match &dialled {
-            Ok(connection) if connection.via().is_none() => lan.succeeded(&target),
+            Ok(connection) if connection.via().is_none() => lan.record_success(&target),
             // A member that no relay reaches either may be restarting, and its address is still good.
             Err(_) if lan.has_reached(self.node()) => {}
-            Ok(_) | Err(_) => lan.failed(target),
+            Ok(_) | Err(_) => lan.record_failure(target),
         }
         dialled
     }
 
     /// Dials the member's local address. Relays are tried once that has failed, or has used up its head start.
-    async fn race_lan_against_relays(&self, target: &Target) -> Result<PeerConnection, DialError> {
+    async fn race_lan_against_relays(&self, target: &LanTarget) -> Result<PeerConnection, DialError> {
         let relayed = async {
             self.wait_out_head_start().await;
             self.relayed_across_restarts(RelayChoice::Any).await
@@ -516,7 +528,7 @@ impl Dial<'_> {
         let lan = &self.dialler.relays.lan;
         tokio::select! {
             biased;
-            direct = lan.dial_target(target, self.class, needs_proof, self.past_tcp) => match direct {
+            direct = lan.dial_target(target, self.class, needs_proof, self.tcp_connected_count) => match direct {
                 Ok(connection) => Ok(connection),
                 Err(_) => self.relayed(RelayChoice::Any).await,
             },
@@ -529,14 +541,14 @@ impl Dial<'_> {
     async fn relayed_across_restarts(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
         loop {
             match self.relayed(choice).await {
-                Err(_) if self.finder.awaits_relay(self.peer_address) => sleep(RELAY_DELAY).await,
+                Err(_) if self.finder.awaits_relay(self.peer_address) => sleep(RELAY_RETRY_DELAY).await,
                 result => return result,
             }
         }
     }
 
-    /// Connects through the first relay that works. The next one is tried whenever one fails, or has taken [`STAGGER`]. The
-    /// error is that of the last to fail.
+    /// Connects through the first relay that works. The next relay is tried whenever an attempt fails, or has taken [`STAGGER`].
+    /// The error is that of the last attempt to fail.
     async fn relayed(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
         let own = self.dialler.cluster.own_node();
         let mut untried = self.relays_to_try(&own, choice).into_iter();
@@ -544,7 +556,7 @@ impl Dial<'_> {
         let mut last_error = "no relay is connected to it".to_owned();
         loop {
             if let Some(relay) = untried.next() {
-                attempts.push(self.through(relay, &own));
+                attempts.push(self.connect_through(relay, &own));
             }
             tokio::select! {
                 ended = attempts.next() => match ended {
@@ -566,7 +578,7 @@ impl Dial<'_> {
             RelayChoice::Connected | RelayChoice::One => self.dialler.slots.connected_members(),
         };
         let is_preferred = |relay: &NodeId| preferred.contains(relay);
-        // A leg is always direct.
+        // A leg is always direct, so this node must reach the relay without another relay.
         let is_usable =
             |relay: &NodeId| !self.dialler.recovery.is_unreachable(relay) && !self.finder.is_detoured(relay);
         let mut relays =
@@ -574,7 +586,8 @@ impl Dial<'_> {
         if choice == RelayChoice::One {
             relays.truncate(1);
         }
-        // This node may be the member's relay although the view does not say so: while it leaves, or has only just become one.
+        // This node may be the member's relay although the view does not say so: while it leaves, or has only just become that
+        // relay.
         if relays.is_empty() && self.dialler.relays.forwarder.has_listener(self.node()) {
             relays.push(own.clone());
         }
@@ -582,25 +595,25 @@ impl Dial<'_> {
     }
 
     /// Opens a tunnel through `relay`, and shakes hands with the member inside it.
-    async fn through(&self, relay: NodeId, own: &NodeId) -> Result<PeerConnection, String> {
+    async fn connect_through(&self, relay: NodeId, own: &NodeId) -> Result<PeerConnection, String> {
         let opened = match self.open_tunnel(&relay, own).await {
             // The leg has fallen silent. The pool dials a new one for the second attempt.
             Err(status) if status.code() == Code::Aborted => self.open_tunnel(&relay, own).await,
             opened => opened,
         };
         let (incoming, writer) = opened.map_err(|status| format!("via {relay}: {}", status.message()))?;
-        let counted = TunnelGuard::new(&self.finder.relayed_connections, &relay);
-        let Tunnel(tunnel) = Tunnel::new(holding(incoming, counted), writer);
+        let gauge_guard = TunnelGuard::new(&self.finder.relayed_connections, &relay);
+        let Tunnel(tunnel) = Tunnel::new(with_guard(incoming, gauge_guard), writer);
         let describe = |error: DialError| format!("via {relay}: {error}");
         let connection =
             self.dialler.handshaker.handshake(self.address(), self.class, tunnel).await.map_err(describe)?;
-        let connection = connection.expect(self.node()).map_err(describe)?;
-        Ok(connection.through(relay))
+        let connection = connection.expect_node(self.node()).map_err(describe)?;
+        Ok(connection.with_relay(relay))
     }
 
     /// Returns what arrives through a new tunnel to the member, and the writer of its other direction.
     async fn open_tunnel(&self, relay: &NodeId, own: &NodeId) -> Result<(Data, DuplexStream), Status> {
-        let class = self.class.of_legs();
+        let class = self.class.leg_class();
         let (writer, outgoing) = pipe();
         let relays = &self.dialler.relays;
         let incoming = if relay == own {
@@ -619,6 +632,7 @@ fn may_serve(view: &View, node: &NodeId) -> bool {
     view.members.get(node).is_some_and(|member| member.may_serve())
 }
 
+/// Whether a connection of `slot` goes through a relay.
 fn is_relayed(slot: &PeerSlot) -> bool {
     slot.has(|connection| connection.via().is_some())
 }

@@ -1,4 +1,5 @@
-//! When the tunnels through a relay that has left must end. Its last requests may need the TCP connections in them.
+//! When the tunnels through a relay that has left must end. The relay's last requests may need the TCP connections in those
+//! tunnels, so they last until the relay *releases* them.
 
 use crate::Cluster;
 use p2p_gossip::{engine::View, relay};
@@ -9,7 +10,7 @@ use tokio::{sync::watch, time::sleep};
 /// The relays that have released their tunnels, because they have no more requests.
 #[derive(Debug, Default)]
 pub(crate) struct Releases {
-    /// Each with the start that did so: a release does not apply to the relay's next process.
+    /// Each relay with the epoch in which it released them: a release does not apply to the relay's next process.
     released: watch::Sender<BTreeMap<NodeId, Epoch>>,
 }
 
@@ -24,19 +25,19 @@ impl Releases {
         });
     }
 
-    /// How much longer a tunnel may be used whose relay `via` has left; `None` if it has not. That is [`relay::tunnel_lasts`],
-    /// unless the relay has released its tunnels.
-    pub(crate) fn tunnel_lasts(
+    /// How much longer a tunnel may be used whose relay `via` has left; `None` if the relay has not left. That is
+    /// [`relay::tunnel_lasts`], unless the relay has released its tunnels.
+    pub(crate) fn tunnel_time_left(
         &self,
         view: &View,
         from: &NodeId,
         via: &NodeId,
         to: &NodeId,
     ) -> Option<Duration> {
-        let left = relay::tunnel_lasts(view, from, via, to, unix_ms(), &mut rand::rng())?;
+        let time_left = relay::tunnel_lasts(view, from, via, to, unix_ms(), &mut rand::rng())?;
         let epoch = view.members.get(via)?.epoch;
         let is_released = self.released.borrow().get(via) == Some(&epoch);
-        Some(if is_released { Duration::ZERO } else { left })
+        Some(if is_released { Duration::ZERO } else { time_left })
     }
 
     /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`.
@@ -50,13 +51,13 @@ impl Releases {
         let mut released = self.released.subscribe();
         loop {
             let view = views.borrow_and_update().clone();
-            let left = self.tunnel_lasts(&view, from, via, &own);
+            let time_left = self.tunnel_time_left(&view, from, via, &own);
             drop(view);
             // Never an error: `cluster` and `self` hold the senders.
             tokio::select! {
                 _ = views.changed() => {}
                 _ = released.changed() => {}
-                () = sleep(left.unwrap_or(Duration::MAX)) => return,
+                () = sleep(time_left.unwrap_or(Duration::MAX)) => return,
             }
         }
     }

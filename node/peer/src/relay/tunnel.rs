@@ -20,7 +20,7 @@ use tokio::io::{DuplexStream, Join};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Status, Streaming};
 
-/// The maximum number of bytes in a message, and of those that wait to be sent.
+/// The maximum number of bytes in a message, and of bytes that wait to be sent.
 pub const DATA_MAX: usize = 64 * 1024;
 
 /// One direction of a tunnel.
@@ -35,14 +35,15 @@ impl Tunnel {
         Self(tokio::io::join(StreamReader::new(incoming.map(|message| Ok(message.data)).boxed()), writer))
     }
 
-    /// This unused end, and a future that waits for the other end to close after it. Dropping an end cancels its leg, with the
-    /// bytes that are still on their way; the future keeps the leg open.
+    /// Splits off a future that keeps the leg open until the other end has closed. Without that future, dropping this end would
+    /// cancel its leg, and lose the bytes that are still on their way. Call it before the tunnel is first used.
     pub fn lingering(self) -> (Self, impl Future<Output = ()> + Send) {
         let (reader, writer) = self.0.into_inner();
+        // The tunnel and the future share the incoming messages. The future discards what arrives after the tunnel was dropped.
         let incoming = Arc::new(Mutex::new(reader.into_inner().fuse()));
-        let next = move |context: &mut Context<'_>| super::lock(&incoming).poll_next_unpin(context);
-        let closed = poll_fn(next.clone()).for_each(|_| ready(())).boxed();
-        (Self(tokio::io::join(StreamReader::new(poll_fn(next).boxed()), writer)), closed)
+        let poll_incoming = move |context: &mut Context<'_>| super::lock(&incoming).poll_next_unpin(context);
+        let closed = poll_fn(poll_incoming.clone()).for_each(|_| ready(())).boxed();
+        (Self(tokio::io::join(StreamReader::new(poll_fn(poll_incoming).boxed()), writer)), closed)
     }
 }
 
@@ -62,27 +63,28 @@ pub(super) fn pipe() -> (DuplexStream, Data) {
     (writer, until_error(chunks).map(|data| TunnelData { data }).boxed())
 }
 
-/// The messages of a leg. An error ends them; the TLS inside tells that from a proper end.
+/// The messages of a leg. An error ends them; the TLS inside the tunnel distinguishes that from a proper end.
 pub fn received(messages: Streaming<TunnelData>) -> Data {
     until_error(messages).boxed()
 }
 
+/// The successful `items`, up to the first error.
 fn until_error<T, E>(
     items: impl futures_util::Stream<Item = Result<T, E>>,
 ) -> impl futures_util::Stream<Item = T> {
     items.scan((), |(), item| ready(item.ok()))
 }
 
-/// Keeps `guard` as long as the stream.
-pub(super) fn holding(data: Data, guard: impl Send + 'static) -> Data {
+/// Keeps `guard` alive for as long as the stream `data`.
+pub(super) fn with_guard(data: Data, guard: impl Send + 'static) -> Data {
     data.map(move |message| {
-        let _held = &guard;
+        let _captured = &guard;
         message
     })
     .boxed()
 }
 
-/// A client of the relay service over `connection`. Its limit leaves room for the encoding around [`DATA_MAX`] bytes.
+/// A client of the relay service over `connection`. Its size limit allows for the encoding around [`DATA_MAX`] bytes.
 pub(super) fn client(connection: &PeerConnection) -> RelayServiceClient<Connection> {
     RelayServiceClient::new(connection.channel()).max_decoding_message_size(DATA_MAX + 16)
 }
@@ -99,7 +101,7 @@ impl futures_util::Stream for Outgoing {
 }
 
 /// Opens a leg over `connection`, which stays in the pool as long as the leg is open. `header` and `value` say where the tunnel
-/// leads, or which one is accepted. Fails with ABORTED if the connection falls silent first.
+/// leads, or which tunnel is accepted. Fails with ABORTED if the connection falls silent first.
 pub(super) async fn open(
     connection: PeerConnection,
     header: HeaderName,
@@ -112,16 +114,17 @@ pub(super) async fn open(
     if connection.carries_tcp {
         request.metadata_mut().as_mut().insert(super::TUNNEL_TCP, HeaderValue::from_static("1"));
     }
-    // Only while it waits for the response, so that a leg that has died silently is noticed.
+    // The connection is probed only while this request waits for its response, so that a leg that has died silently is noticed.
     let waiting = connection.liveness().wait();
     let mut client = client(&connection);
     let response = tokio::select! {
         response = client.tunnel(request) => response?,
         () = waiting.on().fell_silent() => return Err(Status::aborted("the connection has fallen silent")),
     };
-    // Only the ends of the tunnel know what it carries, and they close it themselves.
+    // Only the ends of the tunnel know what it carries, and they close it themselves. The guard keeps silence from closing the
+    // connection under them.
     let guard = connection.liveness().guard();
-    Ok(holding(received(response.into_inner()), (connection, guard)))
+    Ok(with_guard(received(response.into_inner()), (connection, guard)))
 }
 
 #[cfg(test)]
@@ -132,12 +135,12 @@ mod tests {
     #[test]
     fn an_idle_pipe_holds_no_read_buffer() {
         let mut idle = None;
-        let held = allocation_counter::measure(|| {
+        let allocations = allocation_counter::measure(|| {
             let (writer, messages) = idle.insert(pipe());
             writer.write_all(b"ping").now_or_never().unwrap().unwrap();
             assert_eq!(messages.next().now_or_never().flatten().unwrap().data, "ping");
             assert!(messages.next().now_or_never().is_none());
         });
-        assert!(held.bytes_current < 1024, "{held:?}");
+        assert!(allocations.bytes_current < 1024, "{allocations:?}");
     }
 }

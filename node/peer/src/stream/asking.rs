@@ -1,7 +1,7 @@
 //! The calls in flight of one end of a stream, and the handling of frames about them.
 
 use super::{
-    ask::{Lost, Queued, Reply, Waiter},
+    caller::{QueuedPart, Reply, StreamLost, Waiter},
     calls::{Arrival, CALLS_MAX, OutboundCalls, Part, Violation},
     queue::Queue,
     tokens::{SentTokens, TOKEN_SLOTS},
@@ -21,7 +21,7 @@ use tokio::{
 
 /// Maximum number of bytes of calls and responses in a stream's queue. Further calls are sent as requests of their own, further
 /// responses wait.
-const ROOM: usize = 1024 * 1024;
+const QUEUE_CAPACITY: usize = 1024 * 1024;
 /// Maximum number of credit frames in the queue. An honest peer reads its credit before it sends more of a response.
 const GRANTS_MAX: usize = 4 * CALLS_MAX as usize;
 /// How long the calls of a method are sent as requests of their own after it had a large response.
@@ -32,9 +32,9 @@ const LARGE_MAX: usize = 256;
 /// Why a stream does not carry a call, which is then sent as a request of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Excess {
-    /// Its body is too large, or a recent response of its method was.
+    /// The call's body is too large, or a recent response of its method was.
     Body,
-    /// Its headers are too large.
+    /// The call's headers are too large.
     Headers,
     /// The peer's limit of calls in flight is reached.
     Calls,
@@ -42,33 +42,34 @@ pub(super) enum Excess {
     Bytes,
     /// The stream is closing.
     Closing,
-    /// The peer refused it, for this reason.
+    /// The peer refused the call, for this reason.
     Refused(PeerRefusalReason),
 }
 
 /// What is known about the calls of this end, under one lock.
 #[derive(Debug, Default)]
-pub(super) struct Book {
-    pub(super) asked: OutboundCalls<Waiter>,
-    /// No more calls are made, and the peer has been told.
+pub(super) struct OutboundState {
+    pub(super) calls: OutboundCalls<Waiter>,
+    /// No more calls are made, and the peer was notified.
     pub(super) closed: bool,
     pub(super) tokens: SentTokens,
     /// When methods last had a large response, by their path.
-    large: HashMap<Bytes, Instant>,
+    large_response_times: HashMap<Bytes, Instant>,
 }
 
-impl Book {
+impl OutboundState {
     /// Keeps the calls of the method at `path` off the stream for [`LARGE_FOR`]. Large responses are better off on HTTP/2 streams
-    /// of their own, whose windows follow the link. Here they would also delay the small ones that queue behind them.
+    /// of their own, whose windows follow the link. Here they would also delay the small responses that queue behind them.
     pub(super) fn record_large_response(&mut self, path: &[u8]) {
-        if self.large.len() >= LARGE_MAX {
-            self.large.clear();
+        if self.large_response_times.len() >= LARGE_MAX {
+            self.large_response_times.clear();
         }
-        self.large.insert(Bytes::copy_from_slice(path), Instant::now());
+        self.large_response_times.insert(Bytes::copy_from_slice(path), Instant::now());
     }
 
+    /// Whether the method at `path` has had a large response within [`LARGE_FOR`].
     pub(super) fn has_large_responses(&self, path: &[u8]) -> bool {
-        self.large.get(path).is_some_and(|at| at.elapsed() < LARGE_FOR)
+        self.large_response_times.get(path).is_some_and(|at| at.elapsed() < LARGE_FOR)
     }
 }
 
@@ -78,25 +79,26 @@ pub(super) struct OutboundHalf {
     pub(super) peer: Arc<str>,
     /// Whether the peer keeps access tokens in slots.
     pub(super) has_token_slots: bool,
-    book: Mutex<Book>,
+    state: Mutex<OutboundState>,
     pub(super) queue: Queue,
     /// One permit per call that may be in flight.
-    pub(super) calls: Arc<Semaphore>,
-    room: Arc<Semaphore>,
+    pub(super) call_slots: Arc<Semaphore>,
+    queue_capacity: Arc<Semaphore>,
     /// One permit per credit frame that may wait in the queue.
     pub(super) grants: Arc<Semaphore>,
 }
 
 impl OutboundHalf {
-    /// No calls yet. `peer` is its name in errors, `hello` what it has announced, `queue` the queue towards it.
+    /// A half without calls. `peer` names the other node in errors, `hello` is what that node has announced, and `queue` leads to
+    /// it.
     pub(super) fn new(peer: &str, hello: &PeerHello, queue: Queue) -> Self {
         Self {
             peer: peer.into(),
             has_token_slots: hello.features.iter().any(|feature| feature == TOKEN_SLOTS),
-            book: Mutex::default(),
+            state: Mutex::default(),
             queue,
-            calls: Arc::new(Semaphore::new(hello.calls_max.min(CALLS_MAX) as usize)),
-            room: Arc::new(Semaphore::new(ROOM)),
+            call_slots: Arc::new(Semaphore::new(hello.calls_max.min(CALLS_MAX) as usize)),
+            queue_capacity: Arc::new(Semaphore::new(QUEUE_CAPACITY)),
             grants: Arc::new(Semaphore::new(GRANTS_MAX)),
         }
     }
@@ -111,13 +113,13 @@ impl OutboundHalf {
         &self.queue
     }
 
-    /// Permits for the `ROOM` in the queue.
-    pub(super) fn room(&self) -> &Arc<Semaphore> {
-        &self.room
+    /// One permit per byte that may wait in the queue, up to [`QUEUE_CAPACITY`].
+    pub(super) fn queue_capacity(&self) -> &Arc<Semaphore> {
+        &self.queue_capacity
     }
 
-    pub(super) fn book(&self) -> MutexGuard<'_, Book> {
-        lock(&self.book)
+    pub(super) fn lock_state(&self) -> MutexGuard<'_, OutboundState> {
+        lock(&self.state)
     }
 
     /// Handles a part of the response to the call `number`. Never waits.
@@ -125,27 +127,27 @@ impl OutboundHalf {
     /// # Errors
     ///
     /// The peer violated the protocol.
-    pub(super) fn answered(&self, number: u64, response: PeerAnswer) -> Result<(), Violation> {
-        if (!response.head && !response.headers.is_empty())
-            || (!response.end && !response.trailers.is_empty())
-        {
+    pub(super) fn handle_response(&self, number: u64, response: PeerAnswer) -> Result<(), Violation> {
+        let has_late_headers = !response.head && !response.headers.is_empty();
+        let has_early_trailers = !response.end && !response.trailers.is_empty();
+        if has_late_headers || has_early_trailers {
             return Err(Violation::Misplaced);
         }
         let part = Part { head: response.head, body: response.body.len(), end: response.end };
-        let mut book = self.book();
+        let mut state = self.lock_state();
         // A send fails if the caller has just gone away; it then cancels the call itself.
-        match book.asked.answered(number, part)? {
+        match state.calls.record_part(number, part)? {
             Arrival::Nobody => {}
-            Arrival::More(Waiter::Rest(waiter)) => drop(waiter.send(Ok(Queued::new(response)))),
+            Arrival::More(Waiter::Rest(waiter)) => drop(waiter.send(Ok(QueuedPart::new(response)))),
             // The first of several parts: the caller gets it together with a channel for the rest.
             Arrival::More(waiter) => {
                 let (rest, more) = mpsc::unbounded_channel();
                 if let Waiter::Head(head) = std::mem::replace(waiter, Waiter::Rest(rest)) {
-                    head.send(Reply::Answer(response, Some(more))).ok();
+                    head.send(Reply::Response(response, Some(more))).ok();
                 }
             }
-            Arrival::Last(Waiter::Rest(waiter)) => drop(waiter.send(Ok(Queued::new(response)))),
-            Arrival::Last(Waiter::Head(waiter)) => drop(waiter.send(Reply::Answer(response, None))),
+            Arrival::Last(Waiter::Rest(waiter)) => drop(waiter.send(Ok(QueuedPart::new(response)))),
+            Arrival::Last(Waiter::Head(waiter)) => drop(waiter.send(Reply::Response(response, None))),
         }
         Ok(())
     }
@@ -155,38 +157,38 @@ impl OutboundHalf {
     /// # Errors
     ///
     /// The peer violated the protocol.
-    pub(super) fn refused(&self, number: u64, reason: PeerRefusalReason) -> Result<(), Violation> {
-        if let Some(Waiter::Head(waiter)) = self.book().asked.refused(number)? {
+    pub(super) fn handle_refusal(&self, number: u64, reason: PeerRefusalReason) -> Result<(), Violation> {
+        if let Some(Waiter::Head(waiter)) = self.lock_state().calls.refused(number)? {
             // Fails if the caller has gone away.
             waiter.send(Reply::Refused(reason)).ok();
         }
         Ok(())
     }
 
-    /// Stops making calls, and tells the peer.
+    /// Stops making calls, and notifies the peer.
     pub(super) fn close(&self) {
-        let mut book = self.book();
-        if !std::mem::replace(&mut book.closed, true) {
+        let mut state = self.lock_state();
+        if !std::mem::replace(&mut state.closed, true) {
             self.queue.send(0, Kind::Closing(PeerClosing {}), None);
         }
     }
 
     /// Whether no call is in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.book().asked.is_empty()
+        self.lock_state().calls.is_empty()
     }
 
     /// How many more calls may be in flight.
     pub(super) fn free_slots(&self) -> usize {
-        self.calls.available_permits()
+        self.call_slots.available_permits()
     }
 
-    /// Fails all calls with `why`, as the stream has ended.
-    pub(super) fn fail(&self, why: &str) {
-        let lost = Lost::new(&self.peer, why);
-        let mut book = self.book();
-        book.closed = true;
-        for waiter in book.asked.drain() {
+    /// Fails all calls with `reason`, as the stream has ended.
+    pub(super) fn fail(&self, reason: &str) {
+        let lost = StreamLost::new(&self.peer, reason);
+        let mut state = self.lock_state();
+        state.closed = true;
+        for waiter in state.calls.drain() {
             // The sends fail if the caller has gone away.
             match waiter {
                 Waiter::Head(waiter) => drop(waiter.send(Reply::Lost(lost.clone()))),
@@ -202,11 +204,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_large_response_is_forgotten() {
-        let mut book = Book::default();
-        book.record_large_response(b"/shop.Stock/Get");
+        let mut state = OutboundState::default();
+        state.record_large_response(b"/shop.Stock/Get");
         for is_remembered in [true, false] {
             tokio::time::advance(LARGE_FOR / 2).await;
-            assert_eq!(book.has_large_responses(b"/shop.Stock/Get"), is_remembered);
+            assert_eq!(state.has_large_responses(b"/shop.Stock/Get"), is_remembered);
         }
     }
 }

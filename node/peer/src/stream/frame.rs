@@ -26,7 +26,7 @@ pub const FRAME_MAX: usize = 2 * RESPONSE_HEADERS_MAX + 2 * CHUNK_MAX;
 /// How many headers a request usually has.
 const USUAL_HEADERS: usize = 9;
 
-/// Names that most calls have, and that would be parsed and allocated for each.
+/// The constant for `name`, if it is a header that most calls have. That saves parsing and allocating the name for each call.
 fn common_name(name: &[u8]) -> Option<HeaderName> {
     macro_rules! one_of {
         ($($text:literal)*) => {$(
@@ -49,7 +49,7 @@ pub struct Packed {
     pub(super) call: PeerCall,
     /// The access token, if it travels in a slot and not in the headers of `call`.
     pub(super) token: Option<HeaderValue>,
-    /// The size of its headers, as HTTP/2 counts it.
+    /// The size of the request's headers, as HTTP/2 counts it.
     pub(super) head_size: usize,
 }
 
@@ -63,13 +63,13 @@ impl Packed {
     pub(super) fn with_token_apart(request: &Request<Bytes>, token: Option<&HeaderValue>) -> Self {
         let path = request.uri().path_and_query().map(|path| path.as_str()).unwrap_or_default();
         let FieldLines { bytes: mut headers, head_size } =
-            FieldLines::behind(path.as_bytes(), request.headers(), token);
+            FieldLines::with_prefix(path.as_bytes(), request.headers(), token);
         let path = headers.split_to(path.len());
         let call = PeerCall { path, headers, body: request.body().clone(), ..PeerCall::default() };
         Self { call, token: token.cloned(), head_size }
     }
 
-    /// The request again.
+    /// Restores the request that was packed.
     pub fn unpack(&self) -> Box<Request<Bytes>> {
         let request = request_of(self.call.clone(), self.token.clone(), usize::MAX);
         Box::new(request.expect("it was packed from a request"))
@@ -78,7 +78,7 @@ impl Packed {
 
 /// Encodes headers as field lines (RFC 9292 § 3.6); `None` if they have more than `max` bytes.
 pub fn pack(headers: &HeaderMap, max: usize) -> Option<Bytes> {
-    let lines = FieldLines::behind(&[], headers, None);
+    let lines = FieldLines::with_prefix(&[], headers, None);
     if lines.head_size <= max { Some(lines.bytes) } else { None }
 }
 
@@ -91,7 +91,7 @@ struct FieldLines {
 
 impl FieldLines {
     /// `prefix`, followed by the lines of all `headers` but the `authorization` that has `token`.
-    fn behind(prefix: &[u8], headers: &HeaderMap, token: Option<&HeaderValue>) -> Self {
+    fn with_prefix(prefix: &[u8], headers: &HeaderMap, token: Option<&HeaderValue>) -> Self {
         let mut head_size = 0;
         let bytes = arena::gathered(|lines| {
             lines.extend_from_slice(prefix);
@@ -101,8 +101,8 @@ impl FieldLines {
                 if token == Some(value) && name == AUTHORIZATION {
                     continue;
                 }
-                put(lines, name_bytes);
-                put(lines, value.as_bytes());
+                put_with_length(lines, name_bytes);
+                put_with_length(lines, value.as_bytes());
             }
         });
         Self { bytes, head_size }
@@ -111,7 +111,7 @@ impl FieldLines {
 
 /// Appends `text` behind its length, a variable-length integer (RFC 9000 § 16).
 #[inline(always)]
-fn put(lines: &mut Vec<u8>, text: &[u8]) {
+fn put_with_length(lines: &mut Vec<u8>, text: &[u8]) {
     // Names and values are far shorter than 2^30 bytes.
     match text.len() {
         length @ ..0x40 => lines.push(length as u8),
@@ -121,10 +121,10 @@ fn put(lines: &mut Vec<u8>, text: &[u8]) {
     lines.extend_from_slice(text);
 }
 
-/// Decodes field lines, `max` bytes of headers at most. `usual` is how many headers such a message usually has; the map has room
-/// for them from the start.
-pub(super) fn unpack(mut lines: Bytes, max: usize, usual: usize) -> Result<HeaderMap, Violation> {
-    let mut map = HeaderMap::with_capacity(usual);
+/// Decodes field lines, `max` bytes of headers at most. `usual_count` is how many headers such a message usually has; the map
+/// starts with that capacity.
+pub(super) fn unpack(mut lines: Bytes, max: usize, usual_count: usize) -> Result<HeaderMap, Violation> {
+    let mut map = HeaderMap::with_capacity(usual_count);
     let mut size = 0;
     while !lines.is_empty() {
         let length = take_length(&mut lines)?;
@@ -156,8 +156,8 @@ fn take_length(lines: &mut Bytes) -> Result<usize, Violation> {
     usize::try_from(length).ok().filter(|length| *length <= lines.len()).ok_or(Violation::Malformed)
 }
 
-/// The room that a frame with `bytes` of headers and body takes in the queue.
-pub(super) fn room(bytes: usize) -> u32 {
+/// The capacity that a frame with `bytes` of headers and body takes in the queue.
+pub(super) fn queued_size(bytes: usize) -> u32 {
     u32::try_from(bytes + OVERHEAD).unwrap_or(u32::MAX)
 }
 
@@ -171,9 +171,10 @@ pub(super) fn request(call: PeerCall, tokens: &mut ReceivedTokens) -> Result<Box
         return Err(Violation::Request);
     }
     let token = tokens.resolve(&call)?;
-    Ok(Box::new(request_of(call, token, HEADERS_MAX)?.map(full)))
+    Ok(Box::new(request_of(call, token, HEADERS_MAX)?.map(full_body)))
 }
 
+/// The request in `call`, with `token` as the last value of `authorization`. Its headers may have `headers_max` bytes.
 fn request_of(
     call: PeerCall,
     token: Option<HeaderValue>,
@@ -192,7 +193,7 @@ fn request_of(
 }
 
 /// A body from memory.
-fn full(bytes: Bytes) -> Body {
+fn full_body(bytes: Bytes) -> Body {
     Body::new(Full::new(bytes))
 }
 
@@ -234,8 +235,8 @@ mod tests {
         ) {
             let mut lines = Vec::new();
             for (name, value) in &pairs {
-                put(&mut lines, name.as_bytes());
-                put(&mut lines, value.as_bytes());
+                put_with_length(&mut lines, name.as_bytes());
+                put_with_length(&mut lines, value.as_bytes());
             }
             let at = at.index(lines.len());
             lines[at] = byte;
@@ -271,8 +272,8 @@ mod tests {
         // Headers of a few bytes take far more in a map, so the limit counts 32 more for each.
         let line = |name: &[u8], value: usize| {
             let mut line = Vec::new();
-            put(&mut line, name);
-            put(&mut line, &vec![b'x'; value]);
+            put_with_length(&mut line, name);
+            put_with_length(&mut line, &vec![b'x'; value]);
             line
         };
         for (count, name, value) in [(40_000, "x", 0), (2, "x-large", HEADERS_MAX)] {
@@ -288,7 +289,7 @@ mod tests {
     fn lengths_are_encoded_as_in_rfc_9000() {
         let encode = |length| {
             let mut lines = Vec::new();
-            put(&mut lines, &vec![7; length]);
+            put_with_length(&mut lines, &vec![7; length]);
             Bytes::from(lines)
         };
         for (value, encoded) in [(37, &[0x25][..]), (15_293, &[0x7b, 0xbd]), (20_000, &[0x80, 0, 0x4e, 0x20])]

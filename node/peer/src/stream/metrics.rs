@@ -1,6 +1,6 @@
 //! Metrics of peer streams.
 
-use super::{asking::Excess, calls::CALLS_MAX, link::Fault};
+use super::{asking::Excess, calls::CALLS_MAX, link::StreamFault};
 use p2p_proto::v1::PeerRefusalReason;
 use p2p_telemetry::Metrics;
 use prometheus_client::{
@@ -47,14 +47,14 @@ impl StreamMetrics {
         let ways: Family<WayLabels, Counter> =
             metrics.create("peer_calls", "Calls sent to other nodes, by way");
         let labels = |reason| ReasonLabels { reason };
-        let refusals = REFUSALS.map(word);
+        let refusals = REFUSALS.map(refusal_label);
         Self {
             open: metrics.create("peer_streams", "Open peer streams, whichever side opened them"),
             by_stream: ways.get_or_create_owned(&WayLabels { way: "stream" }),
             passed_through: ways.get_or_create_owned(&WayLabels { way: "passthrough" }),
             excess: metrics.counters("peer_stream_excess", "Unary calls passed through because an open peer stream did not take them", EXCESS.into_iter().chain(refusals).map(labels)),
             refused: metrics.counters("peer_stream_refusals", "Calls on peer streams that this node refused without processing them", refusals.map(labels)),
-            faults: metrics.counters("peer_stream_faults", "Peer streams that failed to open or ended before their calls, and answers abandoned because nobody read them (no_credit)", Fault::WORDS.into_iter().chain([TOO_MANY, NO_CREDIT]).map(labels)),
+            faults: metrics.counters("peer_stream_faults", "Peer streams that failed to open or ended before their calls, and answers abandoned because nobody read them (no_credit)", StreamFault::LABELS.into_iter().chain([TOO_MANY, NO_CREDIT]).map(labels)),
         }
     }
 
@@ -65,13 +65,14 @@ impl StreamMetrics {
         };
     }
 
-    pub(super) fn excess(&self, why: Excess) {
-        let reason = excess_word(why);
+    /// Counts a call that an open stream did not take.
+    pub(super) fn excess(&self, excess: Excess) {
+        let reason = excess_label(excess);
         self.excess.get_or_create(&ReasonLabels { reason }).inc();
     }
 
     pub(super) fn refused(&self, reason: PeerRefusalReason) {
-        self.refused.get_or_create(&ReasonLabels { reason: word(reason) }).inc();
+        self.refused.get_or_create(&ReasonLabels { reason: refusal_label(reason) }).inc();
     }
 
     pub(super) fn fault(&self, reason: &'static str) {
@@ -89,18 +90,18 @@ pub(super) const TOO_MANY: &str = "too_many";
 /// The reason for abandoning a response whose caller has stopped reading. The stream continues.
 pub(super) const NO_CREDIT: &str = "no_credit";
 
-fn excess_word(why: Excess) -> &'static str {
-    match why {
+fn excess_label(excess: Excess) -> &'static str {
+    match excess {
         Excess::Body => "body",
         Excess::Headers => "headers",
         Excess::Calls => "calls",
         Excess::Bytes => "bytes",
         Excess::Closing => "closing",
-        Excess::Refused(reason) => word(reason),
+        Excess::Refused(reason) => refusal_label(reason),
     }
 }
 
-fn word(reason: PeerRefusalReason) -> &'static str {
+fn refusal_label(reason: PeerRefusalReason) -> &'static str {
     match reason {
         PeerRefusalReason::Unspecified | PeerRefusalReason::NotUnary => "other",
         PeerRefusalReason::Busy => "busy",

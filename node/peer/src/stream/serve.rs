@@ -5,9 +5,9 @@
 
 use super::{
     calls::{CHUNK_MAX, Violation, Window},
-    frame::{RESPONSE_HEADERS_MAX, pack as pack_within, room},
+    frame::{RESPONSE_HEADERS_MAX, pack as pack_within, queued_size},
     metrics::NO_CREDIT,
-    shared::Shared,
+    shared::SharedStream,
 };
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
@@ -28,7 +28,7 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The handle of a running call, with which the stream grants it credit or cancels it.
 #[derive(Debug)]
-pub(super) struct Serving {
+pub(super) struct CallHandle {
     pub(super) task: AbortHandle,
     pub(super) credit: Arc<Credit>,
 }
@@ -62,7 +62,7 @@ impl Credit {
 
 /// Starts the task of the call `number`. Hold the lock on `shared.served` until the returned handle is in that table, because the
 /// task removes it from there when it ends.
-pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body>>) -> Serving {
+pub(super) fn spawn(shared: &Arc<SharedStream>, number: u64, request: Box<Request<Body>>) -> CallHandle {
     let credit = Arc::new(Credit::default());
     let path = request.uri().path_and_query().cloned();
     let mut responder = Responder {
@@ -79,12 +79,12 @@ pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body
         responder.send(&mut first, body).await;
     };
     let task = tokio::spawn(responding).abort_handle();
-    Serving { task, credit }
+    CallHandle { task, credit }
 }
 
 /// Sends the response of one call.
 struct Responder {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStream>,
     number: u64,
     path: Option<PathAndQuery>,
     credit: Arc<Credit>,
@@ -103,7 +103,7 @@ impl Responder {
             let mut data = match poll_immediate(read_into(&mut body, frame)).await {
                 Some(data) => data,
                 None => {
-                    // The body has nothing more for now, so what has been gathered is sent before the wait.
+                    // The body has nothing more for now, so the gathered frame is sent before the wait.
                     if frame.head || !frame.body.is_empty() {
                         self.flush(frame).await;
                     }
@@ -122,7 +122,7 @@ impl Responder {
                 self.flush(frame).await;
             }
             let Some(taken) = self.credit.take(data.len().min(CHUNK_MAX)).await else {
-                // Only a unary call times out: a streaming one waits for its reader without limit.
+                // Only a unary call times out: a streaming call waits for its reader without limit.
                 let is_streaming =
                     self.path.as_ref().is_some_and(|path| !(self.shared.is_unary)(path.path()));
                 if is_streaming {
@@ -133,7 +133,7 @@ impl Responder {
                     Reason::DeadlineExceeded,
                     format!("the caller read nothing of the answer for {} s", CREDIT_TIMEOUT.as_secs()),
                 );
-                return end(frame, &trailers_of(&fault.to_status()));
+                return set_trailers(frame, &trailers_of(&fault.to_status()));
             };
             frame.body = data.split_to(taken);
         }
@@ -141,12 +141,12 @@ impl Responder {
 
     /// Queues `part` for the stream's writer, and leaves it empty. Waits while that queue holds too many bytes.
     async fn flush(&mut self, part: &mut PeerAnswer) {
-        let size = room(part.headers.len() + part.trailers.len() + part.body.len());
+        let size = queued_size(part.headers.len() + part.trailers.len() + part.body.len());
         // Never an error: the semaphore is never closed.
-        let permit = self.shared.asking.room().clone().acquire_many_owned(size).await.ok();
+        let permit = self.shared.outbound.queue_capacity().clone().acquire_many_owned(size).await.ok();
         self.has_sent_head = true;
         self.has_sent_end = part.end;
-        self.shared.asking.queue().send(self.number, Kind::Answer(std::mem::take(part)), permit);
+        self.shared.outbound.queue().send(self.number, Kind::Answer(std::mem::take(part)), permit);
     }
 }
 
@@ -167,17 +167,17 @@ fn first_frame(response: Response<Body>) -> (PeerAnswer, Body) {
 async fn read_into(body: &mut Body, frame: &mut PeerAnswer) -> Bytes {
     match body.frame().await {
         None => frame.end = true,
-        Some(Err(status)) => end(frame, &trailers_of(&status)),
+        Some(Err(status)) => set_trailers(frame, &trailers_of(&status)),
         Some(Ok(read)) => match read.into_data() {
             Ok(data) => return data,
-            Err(trailers) => end(frame, &trailers.into_trailers().unwrap_or_default()),
+            Err(trailers) => set_trailers(frame, &trailers.into_trailers().unwrap_or_default()),
         },
     }
     Bytes::new()
 }
 
-/// Makes `last` the last frame, with `trailers`, or with an error in their place if they are too large.
-fn end(last: &mut PeerAnswer, trailers: &HeaderMap) {
+/// Makes `last` the last frame, with `trailers`, or with an error instead if they are too large.
+fn set_trailers(last: &mut PeerAnswer, trailers: &HeaderMap) {
     let too_large = || pack(&trailers_of(&too_large("trailers").to_status()));
     last.trailers = pack(trailers).or_else(too_large).unwrap_or_default();
     last.end = true;
@@ -200,10 +200,10 @@ impl Drop for Responder {
             } else {
                 fault_frame(fault)
             };
-            self.shared.asking.queue().send(self.number, Kind::Answer(last), None);
+            self.shared.outbound.queue().send(self.number, Kind::Answer(last), None);
         }
         // A closing stream ends with its last call.
-        self.shared.end_if_over();
+        self.shared.end_if_idle();
     }
 }
 

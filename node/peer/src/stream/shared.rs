@@ -5,7 +5,7 @@ use super::{
     asking::OutboundHalf,
     calls::{CALLS_MAX, Served, Violation},
     frame::request,
-    serve::{self, Serving},
+    serve::{self, CallHandle},
     tokens::ReceivedTokens,
 };
 use p2p_auth::Connection;
@@ -23,10 +23,11 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 /// One end of a stream, shared by its tasks.
-pub(crate) struct Shared {
+pub(crate) struct SharedStream {
     /// The calls that this side makes, and the queue to the peer.
-    pub(super) asking: OutboundHalf,
-    pub(super) served: Mutex<Served<Serving>>,
+    pub(super) outbound: OutboundHalf,
+    /// The calls that the peer makes.
+    pub(super) served: Mutex<Served<CallHandle>>,
     /// The access tokens that the peer has sent for its calls.
     tokens: Mutex<ReceivedTokens>,
     /// Limits the refusals that wait to be sent to the number of calls of an honest peer.
@@ -36,8 +37,8 @@ pub(crate) struct Shared {
     /// Whether the peer has announced that it makes no more calls.
     peer_closed: AtomicBool,
     /// Whether this side has ended its half of the stream.
-    over: AtomicBool,
-    /// Answers calls, as calls that arrive over `connection`.
+    has_ended: AtomicBool,
+    /// Serves the peer's calls, as if they had arrived over `connection`.
     pub(super) service: Service,
     pub(super) is_unary: IsUnary,
     pub(super) connection: Arc<Connection>,
@@ -50,36 +51,36 @@ pub(crate) struct Shared {
     pub(super) metrics: Arc<StreamMetrics>,
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for SharedStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerStream").field("peer", &self.asking.peer()).finish_non_exhaustive()
+        f.debug_struct("PeerStream").field("peer", &self.outbound.peer()).finish_non_exhaustive()
     }
 }
 
-impl Shared {
-    /// `dialled` is the liveness of the connection if this side dialled it, and `None` for an accepted stream.
+impl SharedStream {
+    /// `dialled_liveness` is the liveness of the connection if this side dialled it, and `None` for an accepted stream.
     pub(super) fn new(
-        asking: OutboundHalf,
-        this_node: &super::Serving,
+        outbound: OutboundHalf,
+        server: &super::ServerContext,
         connection: Arc<Connection>,
-        dialled: Option<Arc<Liveness>>,
+        dialled_liveness: Option<Arc<Liveness>>,
         metrics: Arc<StreamMetrics>,
     ) -> Arc<Self> {
         metrics.open.inc();
         Arc::new(Self {
-            asking,
+            outbound,
             served: Mutex::new(Served::new(CALLS_MAX as usize)),
             tokens: Mutex::default(),
             refusals: Arc::new(Semaphore::new(CALLS_MAX as usize)),
             closing: AtomicBool::new(false),
             peer_closed: AtomicBool::new(false),
-            over: AtomicBool::new(false),
-            service: this_node.service.clone(),
-            is_unary: this_node.is_unary.clone(),
+            has_ended: AtomicBool::new(false),
+            service: server.service.clone(),
+            is_unary: server.is_unary.clone(),
             connection,
-            opened_by_peer: dialled.is_none(),
+            opened_by_peer: dialled_liveness.is_none(),
             lane: Lane::current(),
-            liveness: dialled.unwrap_or_default(),
+            liveness: dialled_liveness.unwrap_or_default(),
             metrics,
         })
     }
@@ -93,26 +94,26 @@ impl Shared {
         self.liveness.received();
         let call = frame.call;
         match frame.kind {
-            Some(Kind::Request(request)) => self.called(call, request),
+            Some(Kind::Request(request)) => self.handle_call(call, request),
             Some(Kind::Answer(response)) => {
-                self.asking.answered(call, response)?;
-                self.end_if_over();
+                self.outbound.handle_response(call, response)?;
+                self.end_if_idle();
                 Ok(())
             }
             Some(Kind::Credit(bytes)) => match lock(&self.served).get(call)? {
-                Some(serving) => serving.credit.grant(bytes),
+                Some(call_handle) => call_handle.credit.grant(bytes),
                 None => Ok(()),
             },
             Some(Kind::Cancel(_)) => {
-                if let Some(serving) = lock(&self.served).cancelled(call)? {
-                    serving.task.abort();
+                if let Some(call_handle) = lock(&self.served).cancelled(call)? {
+                    call_handle.task.abort();
                 }
-                self.end_if_over();
+                self.end_if_idle();
                 Ok(())
             }
             Some(Kind::Refusal(refusal)) => {
-                self.asking.refused(call, refusal.reason())?;
-                self.end_if_over();
+                self.outbound.handle_refusal(call, refusal.reason())?;
+                self.end_if_idle();
                 Ok(())
             }
             Some(Kind::Closing(_)) => {
@@ -125,17 +126,17 @@ impl Shared {
         }
     }
 
-    /// Starts to answer the peer's call `number`, or queues its refusal.
-    fn called(self: &Arc<Self>, number: u64, call: PeerCall) -> Result<(), Violation> {
+    /// Starts to serve the peer's call `number`, or queues its refusal.
+    fn handle_call(self: &Arc<Self>, number: u64, call: PeerCall) -> Result<(), Violation> {
         if self.peer_closed.load(Ordering::Acquire) {
             return Err(Violation::AfterClosing);
         }
         let request = request(call, &mut lock(&self.tokens))?;
         let mut served = lock(&self.served);
-        let has_room = served.admit(number)?;
+        let has_capacity = served.admit(number)?;
         let refusal = if self.is_closing() {
             PeerRefusalReason::Stopping
-        } else if !has_room {
+        } else if !has_capacity {
             PeerRefusalReason::Busy
         } else {
             served.begin(number, serve::spawn(self, number, request));
@@ -144,15 +145,19 @@ impl Shared {
         drop(served);
         let permit = self.refusals.clone().try_acquire_owned().map_err(|_| Violation::Flood)?;
         self.metrics.refused(refusal);
-        self.asking.queue().send(number, Kind::Refusal(PeerRefusal { reason: refusal.into() }), Some(permit));
+        self.outbound.queue().send(
+            number,
+            Kind::Refusal(PeerRefusal { reason: refusal.into() }),
+            Some(permit),
+        );
         Ok(())
     }
 
     /// Stops making and accepting calls. The stream ends with the last call in flight in either direction.
     pub(super) fn close(&self) {
-        self.asking.close();
+        self.outbound.close();
         self.closing.store(true, Ordering::Release);
-        self.end_if_over();
+        self.end_if_idle();
     }
 
     pub(super) fn is_closing(&self) -> bool {
@@ -160,43 +165,43 @@ impl Shared {
     }
 
     /// Whether the peer has yet to acknowledge the closing, which it should do at once.
-    pub(super) fn is_unanswered(&self) -> bool {
+    pub(super) fn awaits_closing_ack(&self) -> bool {
         self.is_closing() && !self.peer_closed.load(Ordering::Acquire)
     }
 
     /// Whether this side has ended its half of the stream.
     pub(super) fn has_ended_here(&self) -> bool {
-        self.over.load(Ordering::Acquire)
+        self.has_ended.load(Ordering::Acquire)
     }
 
     /// Ends this side if both sides are closing and no call is in flight, so that nothing more will be sent.
-    pub(super) fn end_if_over(&self) {
+    pub(super) fn end_if_idle(&self) {
         if !self.is_closing() || !self.peer_closed.load(Ordering::Acquire) {
             return;
         }
-        let idle = self.asking.is_idle() && lock(&self.served).is_empty();
-        if idle && !self.over.swap(true, Ordering::AcqRel) {
-            self.asking.queue().end(None);
+        let idle = self.outbound.is_idle() && lock(&self.served).is_empty();
+        if idle && !self.has_ended.swap(true, Ordering::AcqRel) {
+            self.outbound.queue().end(None);
         }
     }
 
-    /// Fails every pending call with `why` and stops answering, because the stream has ended.
-    pub(super) fn fail(&self, why: &str, status: Option<Status>) {
+    /// Fails every pending call with `reason` and stops serving, because the stream has ended.
+    pub(super) fn fail(&self, reason: &str, status: Option<Status>) {
         self.closing.store(true, Ordering::Release);
         if self.opened_by_peer {
             self.liveness.closed.cancel();
         }
-        self.asking.fail(why);
-        for serving in lock(&self.served).drain() {
-            serving.task.abort();
+        self.outbound.fail(reason);
+        for call_handle in lock(&self.served).drain() {
+            call_handle.task.abort();
         }
-        if !self.over.swap(true, Ordering::AcqRel) {
-            self.asking.queue().end(status);
+        if !self.has_ended.swap(true, Ordering::AcqRel) {
+            self.outbound.queue().end(status);
         }
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedStream {
     fn drop(&mut self) {
         self.metrics.open.dec();
     }

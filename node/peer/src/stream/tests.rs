@@ -96,11 +96,11 @@ async fn a_peer_that_sends_without_pause_hears_all_the_same_that_this_node_stops
     let frames = std::iter::once(frame(Some(hello()))).chain(unknown).chain([frame(Some(hello()))]);
     let mut opened = open_with(&Metrics::default(), frames);
     opened.shutdown.advance(Phase::Draining);
-    let mut told = false;
+    let mut has_announced_closing = false;
     while let Ok(frame) = opened.flow.next().await.unwrap() {
-        told |= matches!(frame.kind, Some(Kind::Closing(_)));
+        has_announced_closing |= matches!(frame.kind, Some(Kind::Closing(_)));
     }
-    assert!(told, "the stream ended first");
+    assert!(has_announced_closing, "the stream ended first");
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,10 +160,10 @@ async fn a_node_that_has_started_anew_gets_no_calls_over_its_old_stream() {
     let call = tokio::spawn(async move { stream.call(&Request::new(Bytes::new())).await.err() });
     while !matches!(opened.flow.next().await.unwrap().unwrap().kind, Some(Kind::Request(_))) {}
 
-    opened.streams.close_earlier(&started(&node, 1), &started(&node, 1));
+    opened.streams.close_restarted(&started(&node, 1), &started(&node, 1));
     assert!(opened.streams.accepted(&node, address).is_some(), "the same start");
     let since = Instant::now();
-    opened.streams.close_earlier(&started(&node, 1), &started(&node, 2));
+    opened.streams.close_restarted(&started(&node, 1), &started(&node, 2));
     assert!(opened.streams.accepted(&node, address).is_none());
     // Nothing reveals that the process serving the call is gone.
     while opened.flow.next().await.unwrap().is_ok() {}

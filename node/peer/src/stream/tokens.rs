@@ -28,7 +28,7 @@ impl SentTokens {
             call.token_slot = *slot;
             return;
         }
-        // Starting anew needs no record of use, and costs each active token one more transfer.
+        // A full table is cleared. That needs no record of use, and costs each active token only one more transfer.
         if self.0.len() == SLOTS as usize {
             self.0.clear();
         }
@@ -44,7 +44,7 @@ impl SentTokens {
 pub(super) struct ReceivedTokens(HashMap<u32, HeaderValue>);
 
 impl ReceivedTokens {
-    /// The token of `call`, if it names a slot. Pass every call of the stream, including those that will be refused.
+    /// The token of `call`, if it names a slot. Pass every call of the stream, including calls that will be refused.
     pub(super) fn resolve(&mut self, call: &PeerCall) -> Result<Option<HeaderValue>, Violation> {
         if call.token_slot == 0 && call.token.is_empty() {
             return Ok(None);

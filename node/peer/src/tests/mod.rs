@@ -3,7 +3,7 @@
 mod relay;
 
 use crate::{
-    BackgroundDial, DIAL_TIMEOUT, IDLE_MAX, Key, PeerPool, connector::TIMEOUT_SHARED, dialler::DialLabels,
+    BackgroundDial, DIAL_TIMEOUT, IDLE_MAX, PeerPool, SlotKey, connector::TIMEOUT_SHARED, dialler::DialLabels,
 };
 use http::{Request, Response};
 use hyper::{server::conn::http2, service::service_fn};
@@ -91,7 +91,7 @@ async fn a_connection_that_nothing_has_used_for_long_is_closed() {
     let (pool, node) = (pool(directory.path(), 8), "c".parse().unwrap());
     let ((idle, ended), (busy, _busy), (recent, _recent)) =
         (accepting(&pool).await, accepting(&pool).await, accepting(&pool).await);
-    let _held = pool.get(&node, busy).await.unwrap();
+    let _in_use = pool.get(&node, busy).await.unwrap();
     for address in [idle, recent] {
         drop(pool.get(&node, address).await.unwrap());
     }
@@ -124,12 +124,12 @@ async fn beyond_the_limit_the_connection_unused_for_longest_is_let_go() {
 }
 
 #[tokio::test]
-async fn connections_in_use_take_no_room_from_others() {
+async fn connections_in_use_do_not_evict_others() {
     let directory = tempfile::tempdir().unwrap();
     let (pool, node) = (pool(directory.path(), 2), "c".parse().unwrap());
     let ((first, _first), (second, _second), (third, _third), (fourth, _fourth)) =
         (accepting(&pool).await, accepting(&pool).await, accepting(&pool).await, accepting(&pool).await);
-    let _held = (pool.get(&node, first).await.unwrap(), pool.get(&node, second).await.unwrap());
+    let _in_use = (pool.get(&node, first).await.unwrap(), pool.get(&node, second).await.unwrap());
     for _ in 0..10 {
         for address in [third, fourth] {
             drop(pool.get(&node, address).await.unwrap());
@@ -145,9 +145,9 @@ async fn connections_that_are_in_use_no_more_count_again() {
     let (pool, node) = (pool(directory.path(), 1), "c".parse().unwrap());
     let ((first, ended), (second, ended_too), (third, _third)) =
         (accepting(&pool).await, accepting(&pool).await, accepting(&pool).await);
-    let held = (pool.get(&node, first).await.unwrap(), pool.get(&node, second).await.unwrap());
+    let in_use = (pool.get(&node, first).await.unwrap(), pool.get(&node, second).await.unwrap());
     assert_eq!(pool.slots.open(), 2);
-    drop(held);
+    drop(in_use);
     drop(pool.get(&node, third).await.unwrap());
     ends(ended).await;
     ends(ended_too).await;
@@ -184,7 +184,7 @@ async fn a_dial_that_failed_leaves_a_connection_alone_that_another_has_opened() 
     let peer_address = (node, address);
     let slot = pool.slots.for_calls(&peer_address);
     pool.slots.forget(&slot);
-    assert!(pool.slots.all().contains_key(&Key::of_calls(&peer_address)));
+    assert!(pool.slots.all().contains_key(&SlotKey::of_calls(&peer_address)));
 }
 
 /// Frame types (RFC 9113 § 6).
@@ -197,56 +197,56 @@ fn respond(stream: [u8; 4]) -> Vec<u8> {
     [&[0, 0, 1, HEADERS, 5][..], &stream, &[0x88]].concat()
 }
 
-/// A server that answers each call only after it was cancelled, and the first call after `late` of those. Returns its address
-/// and the number of calls that have begun.
-async fn answering_late(pool: &PeerPool, late: usize) -> (SocketAddr, watch::Receiver<usize>) {
+/// A server that responds to each call only after it was cancelled, and the first call after `late` of those. Returns its address
+/// and the number of calls that have started.
+async fn responding_late(pool: &PeerPool, late: usize) -> (SocketAddr, watch::Receiver<usize>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let acceptor = TlsAcceptor::from(pool.identity().current().server_config());
-    let (begun, told) = watch::channel(0);
+    let (started, receiver) = watch::channel(0);
     tokio::spawn(async move {
         let mut tls = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
         tls.read_exact(&mut [0; 24]).await.unwrap();
         tls.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await.unwrap();
-        let (mut head, mut answered) = ([0; 9], 0);
+        let (mut head, mut responded) = ([0; 9], 0);
         while tls.read_exact(&mut head).await.is_ok() {
             let [_, high, low, kind, _, stream @ ..] = head;
             tls.read_exact(&mut vec![0; usize::from(high) << 8 | usize::from(low)]).await.unwrap();
             if kind == HEADERS {
-                begun.send_modify(|begun| *begun += 1);
+                started.send_modify(|started| *started += 1);
             } else if kind == RST_STREAM {
                 tls.write_all(&respond(stream)).await.unwrap();
-                answered += 1;
+                responded += 1;
             }
-            if answered == late {
+            if responded == late {
                 tls.write_all(&respond([0, 0, 0, 1])).await.unwrap();
-                answered = 0;
+                responded = 0;
             }
             tls.flush().await.unwrap();
         }
     });
-    (address, told)
+    (address, receiver)
 }
 
 /// All calls between two nodes share one connection.
 #[tokio::test]
-async fn answers_to_calls_that_were_taken_back_end_no_other() {
+async fn responses_to_cancelled_calls_end_no_other_call() {
     const LATE: usize = 2_000;
     let directory = tempfile::tempdir().unwrap();
     let (pool, node) = (pool(directory.path(), 8), "c".parse().unwrap());
-    let (address, mut begun) = answering_late(&pool, LATE).await;
+    let (address, mut started) = responding_late(&pool, LATE).await;
     let connection = pool.get(&node, address).await.unwrap();
     let call = || {
         let response = connection.channel().oneshot(Request::new(Body::empty()));
         tokio::spawn(async move { response.await.is_ok() })
     };
-    let kept = call();
-    begun.wait_for(|begun| *begun == 1).await.unwrap();
+    let surviving = call();
+    started.wait_for(|started| *started == 1).await.unwrap();
     let taken_back: Vec<_> = (0..LATE).map(|_| call()).collect();
-    begun.wait_for(|begun| *begun == 1 + LATE).await.unwrap();
+    started.wait_for(|started| *started == 1 + LATE).await.unwrap();
     taken_back.iter().for_each(JoinHandle::abort);
-    let kept = tokio::time::timeout(Duration::from_secs(30), kept).await.expect("in time");
-    assert!(kept.unwrap(), "it has its answer");
+    let surviving = tokio::time::timeout(Duration::from_secs(30), surviving).await.expect("in time");
+    assert!(surviving.unwrap(), "it has its answer");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! The long timers of relays, in virtual time, and the check whether a node can be dialled.
 
 use super::{accepting, pool};
+use crate::relay::DialBackResult;
 use futures_util::{StreamExt as _, stream};
 use p2p_gossip::{
     engine::MemberView,
@@ -48,13 +49,13 @@ async fn a_tunnel_lasts_until_its_pings_stop() {
         sleep(Duration::from_secs(30)).await;
         TunnelData { data: "ping".into() }
     });
-    let (back, towards) =
+    let (from_target, to_target) =
         tokio::join!(relay.forward(&from, &to, pings.chain(stream::pending()).boxed()), async {
             relay.accept_tunnel(&to, incoming.next().await.unwrap().id, stream::pending().boxed())
         },);
-    let mut towards = towards.unwrap();
-    assert_eq!(towards.by_ref().take(PINGS).count().await, PINGS);
-    let mut both = stream::select(towards, back.unwrap());
+    let mut to_target = to_target.unwrap();
+    assert_eq!(to_target.by_ref().take(PINGS).count().await, PINGS);
+    let mut both = stream::select(to_target, from_target.unwrap());
     assert!(timeout(Duration::from_secs(74), both.next()).await.is_err());
     assert_eq!(timeout(Duration::from_secs(77), both.next()).await, Ok(None));
 }
@@ -65,9 +66,11 @@ async fn a_dialable_node_notices_a_later_firewall() {
     let pool = pool(directory.path(), 8);
     let start = Instant::now();
     let blocked = Duration::from_secs(60)..Duration::from_secs(600);
-    let mut checks = pin!(
-        pool.relays.reachability.repeat_dial_checks(|| ready(Some(!blocked.contains(&start.elapsed()))))
-    );
+    let check = || {
+        let is_blocked = blocked.contains(&start.elapsed());
+        ready(if is_blocked { DialBackResult::NotReached } else { DialBackResult::Reached })
+    };
+    let mut checks = pin!(pool.relays.reachability.repeat_dial_checks(check));
     for (seconds, expected) in [(300, false), (310, true), (610, false)] {
         timeout_at(start + Duration::from_secs(seconds), &mut checks).await.unwrap_err();
         assert_eq!(pool.is_undialable(), expected, "after {seconds} s");

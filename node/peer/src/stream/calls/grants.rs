@@ -23,8 +23,9 @@ impl Default for Grants {
 }
 
 impl Grants {
-    /// Records that the caller has read `part`. If a grant is due, returns the window that the response should have. Once half
-    /// a window is read, that is four times as much, or the size of the first message if that is more.
+    /// Records that the caller has read `part`. If a grant is due, returns the window that the response should have. A grant is
+    /// due after half of [`CREDIT`]. A caller that has read half of its window keeps up, so the window grows fourfold, or to the
+    /// size of the first message if that is more.
     pub(crate) fn read(&mut self, part: &[u8]) -> Option<u32> {
         let first_message = *self.first_message.get_or_insert_with(|| announced_length(part));
         self.used += cost(part.len());

@@ -8,18 +8,18 @@
 //! | file | contents |
 //! |---|---|
 //! | `window` `grants` | the credit of a response; how the caller renews and raises it |
-//! | `asked` | the calls that this side makes |
-//! | `served` | the calls that this side answers |
+//! | `outbound` | the calls that this side makes |
+//! | `served` | the calls that this side serves |
 
-mod asked;
 mod grants;
+mod outbound;
 mod served;
 #[cfg(test)]
 mod tests;
 mod window;
 
-pub(crate) use asked::{Arrival, OutboundCalls, Part};
 pub(crate) use grants::Grants;
+pub(crate) use outbound::{Arrival, OutboundCalls, Part};
 pub(crate) use served::Served;
 pub(crate) use window::Window;
 

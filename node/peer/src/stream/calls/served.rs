@@ -1,4 +1,4 @@
-//! The calls that this side answers on a stream.
+//! The calls that this side serves on a stream.
 
 use super::Violation;
 use foldhash::HashMap;
@@ -7,28 +7,28 @@ use foldhash::HashMap;
 #[derive(Debug)]
 pub(crate) struct Served<T> {
     /// The number of the latest call. Numbers begin at 1.
-    last: u64,
+    last_number: u64,
     calls_max: usize,
-    /// `None` for calls that the peer has cancelled but whose handler still runs; they keep their place.
+    /// `None` for calls that the peer has cancelled but whose handler still runs; they keep their slot.
     calls: HashMap<u64, Option<T>>,
 }
 
 impl<T> Served<T> {
     /// An empty set that admits at most `calls_max` calls.
     pub(crate) fn new(calls_max: usize) -> Self {
-        Self { last: 0, calls_max, calls: HashMap::default() }
+        Self { last_number: 0, calls_max, calls: HashMap::default() }
     }
 
-    /// Records that the peer makes call `number`. Returns whether there is room for it; if so, [`Self::begin`] it.
+    /// Records that the peer makes call `number`. Returns whether a slot is free; if so, call [`Self::begin`].
     ///
     /// # Errors
     ///
     /// If the number is not higher than the last one.
     pub(crate) fn admit(&mut self, number: u64) -> Result<bool, Violation> {
-        if number <= self.last {
+        if number <= self.last_number {
             return Err(Violation::NumberReused);
         }
-        self.last = number;
+        self.last_number = number;
         Ok(self.calls.len() < self.calls_max)
     }
 
@@ -47,7 +47,7 @@ impl<T> Served<T> {
         Ok(self.calls.get_mut(&number).and_then(Option::as_mut))
     }
 
-    /// Records that the peer has cancelled call `number`, and returns its handler. The call keeps its place until the
+    /// Records that the peer has cancelled call `number`, and returns its handler. The call keeps its slot until the
     /// handler has ended, so that calls that are cancelled immediately are limited like all others.
     ///
     /// # Errors
@@ -74,6 +74,6 @@ impl<T> Served<T> {
     }
 
     fn check_was_made(&self, number: u64) -> Result<(), Violation> {
-        if number == 0 || number > self.last { Err(Violation::UnknownCall) } else { Ok(()) }
+        if number == 0 || number > self.last_number { Err(Violation::UnknownCall) } else { Ok(()) }
     }
 }

@@ -8,43 +8,46 @@ fn part(head: bool, body: usize, end: bool) -> Part {
 }
 
 #[test]
-fn an_answer_has_one_head_and_one_end_and_keeps_to_its_credit() {
-    let mut asked = OutboundCalls::default();
-    let call = asked.open("caller");
-    assert_eq!(asked.answered(call, part(true, CHUNK_MAX, false)), Ok(Arrival::More(&mut "caller")));
+fn a_response_has_one_head_and_one_end_and_keeps_to_its_credit() {
+    let mut outbound = OutboundCalls::default();
+    let call = outbound.open("caller");
+    assert_eq!(outbound.record_part(call, part(true, CHUNK_MAX, false)), Ok(Arrival::More(&mut "caller")));
     for _ in 0..3 {
-        assert_eq!(asked.answered(call, part(false, CHUNK_MAX, false)), Ok(Arrival::More(&mut "caller")));
+        assert_eq!(
+            outbound.record_part(call, part(false, CHUNK_MAX, false)),
+            Ok(Arrival::More(&mut "caller"))
+        );
     }
-    assert!(asked.taken(call, PART_MIN));
-    assert_eq!(asked.answered(call, part(false, 10, false)), Ok(Arrival::More(&mut "caller")));
-    assert_eq!(asked.answered(call, part(false, 0, true)), Ok(Arrival::Last("caller")));
-    assert!(asked.is_empty() && !asked.taken(call, 1) && !asked.forget(call));
-    assert_eq!(asked.answered(call, part(false, 0, true)), Ok(Arrival::Nobody), "it has ended");
+    assert!(outbound.record_consumed(call, PART_MIN));
+    assert_eq!(outbound.record_part(call, part(false, 10, false)), Ok(Arrival::More(&mut "caller")));
+    assert_eq!(outbound.record_part(call, part(false, 0, true)), Ok(Arrival::Last("caller")));
+    assert!(outbound.is_empty() && !outbound.record_consumed(call, 1) && !outbound.forget(call));
+    assert_eq!(outbound.record_part(call, part(false, 0, true)), Ok(Arrival::Nobody), "it has ended");
 }
 
 #[test]
-fn who_breaks_a_rule_of_answers_is_found_out() {
+fn a_response_that_breaks_a_rule_is_a_violation() {
     let open = || {
-        let mut asked = OutboundCalls::default();
-        (asked.open(()), asked)
+        let mut outbound = OutboundCalls::default();
+        (outbound.open(()), outbound)
     };
-    let (call, mut asked) = open();
-    assert_eq!(asked.answered(call + 1, part(true, 0, true)), Err(Violation::UnknownCall));
-    assert_eq!(asked.answered(0, part(true, 0, true)), Err(Violation::UnknownCall));
-    assert_eq!(asked.refused(call + 1), Err(Violation::UnknownCall));
-    assert_eq!(asked.answered(call, part(true, CHUNK_MAX + 1, false)), Err(Violation::Chunk));
-    assert_eq!(asked.answered(call, part(false, 1, false)), Err(Violation::Head));
-    let (call, mut asked) = open();
-    assert_eq!(asked.answered(call, part(false, 0, false)), Err(Violation::Empty));
-    assert!(asked.answered(call, part(true, 0, false)).is_ok());
-    assert_eq!(asked.answered(call, part(true, 0, false)), Err(Violation::Head));
-    assert_eq!(asked.refused(call), Err(Violation::Head), "too late to refuse");
-    let (call, mut asked) = open();
-    assert!(asked.answered(call, part(true, CHUNK_MAX, false)).is_ok());
+    let (call, mut outbound) = open();
+    assert_eq!(outbound.record_part(call + 1, part(true, 0, true)), Err(Violation::UnknownCall));
+    assert_eq!(outbound.record_part(0, part(true, 0, true)), Err(Violation::UnknownCall));
+    assert_eq!(outbound.refused(call + 1), Err(Violation::UnknownCall));
+    assert_eq!(outbound.record_part(call, part(true, CHUNK_MAX + 1, false)), Err(Violation::Chunk));
+    assert_eq!(outbound.record_part(call, part(false, 1, false)), Err(Violation::Head));
+    let (call, mut outbound) = open();
+    assert_eq!(outbound.record_part(call, part(false, 0, false)), Err(Violation::Empty));
+    assert!(outbound.record_part(call, part(true, 0, false)).is_ok());
+    assert_eq!(outbound.record_part(call, part(true, 0, false)), Err(Violation::Head));
+    assert_eq!(outbound.refused(call), Err(Violation::Head), "too late to refuse");
+    let (call, mut outbound) = open();
+    assert!(outbound.record_part(call, part(true, CHUNK_MAX, false)).is_ok());
     for _ in 0..3 {
-        assert!(asked.answered(call, part(false, CHUNK_MAX, false)).is_ok());
+        assert!(outbound.record_part(call, part(false, CHUNK_MAX, false)).is_ok());
     }
-    assert_eq!(asked.answered(call, part(false, 1, true)), Err(Violation::OverCredit));
+    assert_eq!(outbound.record_part(call, part(false, 1, true)), Err(Violation::OverCredit));
 }
 
 #[test]
@@ -93,33 +96,33 @@ proptest! {
     fn valid_responses_reach_the_calls_in_flight(
         steps in proptest::collection::vec((0_u8..8, any::<Index>(), 0..=CHUNK_MAX), 0..200),
     ) {
-        let (mut asked, mut last) = (OutboundCalls::default(), 0);
+        let (mut outbound, mut last_number) = (OutboundCalls::default(), 0);
         // Of each call in flight: whether its head was sent, and the sender's credit.
         let mut open = BTreeMap::new();
         for (kind, which, wanted) in steps {
-            if kind == 0 || last == 0 {
-                last += 1;
-                prop_assert_eq!(asked.open(last), last);
-                open.insert(last, (false, Window::default()));
+            if kind == 0 || last_number == 0 {
+                last_number += 1;
+                prop_assert_eq!(outbound.open(last_number), last_number);
+                open.insert(last_number, (false, Window::default()));
             }
-            let (mut number, end) = (recent(last, which), kind == 2);
+            let (mut number, end) = (recent(last_number, which), kind == 2);
             if kind == 1 {
-                prop_assert_eq!(asked.forget(number), open.remove(&number).is_some());
-            } else if let Some((begun, window)) = open.get_mut(&number) {
-                let next = part(!std::mem::replace(begun, true), window.take(wanted), end);
+                prop_assert_eq!(outbound.forget(number), open.remove(&number).is_some());
+            } else if let Some((has_head, window)) = open.get_mut(&number) {
+                let next = part(!std::mem::replace(has_head, true), window.take(wanted), end);
                 if end {
-                    prop_assert_eq!(asked.answered(number, next), Ok(Arrival::Last(number)));
+                    prop_assert_eq!(outbound.record_part(number, next), Ok(Arrival::Last(number)));
                     open.remove(&number);
                 } else if next.head || next.body > 0 {
-                    let arrival = asked.answered(number, next);
+                    let arrival = outbound.record_part(number, next);
                     prop_assert_eq!(arrival, Ok(Arrival::More(&mut number)));
                 }
             } else {
-                prop_assert_eq!(asked.answered(number, part(true, wanted, end)), Ok(Arrival::Nobody));
+                prop_assert_eq!(outbound.record_part(number, part(true, wanted, end)), Ok(Arrival::Nobody));
             }
-            prop_assert_eq!(asked.is_empty(), open.is_empty());
+            prop_assert_eq!(outbound.is_empty(), open.is_empty());
         }
-        let mut waiting: Vec<_> = asked.drain().collect();
+        let mut waiting: Vec<_> = outbound.drain().collect();
         waiting.sort_unstable();
         prop_assert_eq!(waiting, open.into_keys().collect::<Vec<_>>());
     }
@@ -133,35 +136,35 @@ proptest! {
         body in prop_oneof![Just(0), 1..CHUNK_MAX, CHUNK_MAX..=CHUNK_MAX + 1],
         end: bool,
     ) {
-        let mut asked = OutboundCalls::default();
-        let call = asked.open(());
+        let mut outbound = OutboundCalls::default();
+        let call = outbound.open(());
         for chunk in 0..chunks {
-            prop_assert!(asked.answered(call, part(chunk == 0, CHUNK_MAX, false)).is_ok());
+            prop_assert!(outbound.record_part(call, part(chunk == 0, CHUNK_MAX, false)).is_ok());
         }
         let fits = body <= CHUNK_MAX.min(CREDIT as usize - chunks * CHUNK_MAX);
         let valid = number == call && head == (chunks == 0) && fits && (head || end || body > 0);
-        prop_assert_eq!(asked.answered(number, part(head, body, end)).is_ok(), valid);
+        prop_assert_eq!(outbound.record_part(number, part(head, body, end)).is_ok(), valid);
     }
 
     #[test]
     fn a_served_call_counts_against_the_limit_until_its_handler_ends(
         steps in proptest::collection::vec((0_u8..4, any::<Index>(), 1_u64..3), 1..200),
     ) {
-        let (mut served, mut last) = (Served::new(3), 0);
+        let (mut served, mut last_number) = (Served::new(3), 0);
         // Whether the peer still waits for each call.
         let mut taken = BTreeMap::new();
         for (kind, which, gap) in steps {
-            if kind < 2 || last == 0 {
-                last += gap;
-                let room = taken.len() < 3;
-                prop_assert_eq!(served.admit(last), Ok(room));
-                if room {
-                    served.begin(last, last);
-                    taken.insert(last, true);
+            if kind < 2 || last_number == 0 {
+                last_number += gap;
+                let has_capacity = taken.len() < 3;
+                prop_assert_eq!(served.admit(last_number), Ok(has_capacity));
+                if has_capacity {
+                    served.begin(last_number, last_number);
+                    taken.insert(last_number, true);
                 }
             } else {
                 // Mostly a call in flight.
-                let number = taken.keys().nth(which.index(taken.len() + 1)).copied().unwrap_or(last);
+                let number = taken.keys().nth(which.index(taken.len() + 1)).copied().unwrap_or(last_number);
                 if kind == 2 {
                     let waits = taken.get_mut(&number).is_some_and(std::mem::take);
                     prop_assert_eq!(served.cancelled(number), Ok(waits.then_some(number)));
@@ -171,13 +174,13 @@ proptest! {
             }
             prop_assert_eq!(served.is_empty(), taken.is_empty());
         }
-        prop_assert_eq!(served.admit(last), Err(Violation::NumberReused));
-        prop_assert_eq!(served.cancelled(last + 1), Err(Violation::UnknownCall));
+        prop_assert_eq!(served.admit(last_number), Err(Violation::NumberReused));
+        prop_assert_eq!(served.cancelled(last_number + 1), Err(Violation::UnknownCall));
         prop_assert_eq!(served.drain().count(), taken.values().filter(|waits| **waits).count());
     }
 }
 
 /// One of the last three calls, which are the likeliest to be in flight.
-fn recent(last: u64, which: Index) -> u64 {
-    last.saturating_sub(which.index(3) as u64).max(1)
+fn recent(last_number: u64, which: Index) -> u64 {
+    last_number.saturating_sub(which.index(3) as u64).max(1)
 }

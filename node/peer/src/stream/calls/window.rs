@@ -31,7 +31,7 @@ impl Window {
     ///
     /// # Errors
     ///
-    /// If it exceeds the credit.
+    /// If the part exceeds the credit.
     pub(crate) fn received(&mut self, body: usize) -> Result<(), Violation> {
         self.left = self.left.checked_sub(cost(body)).ok_or(Violation::OverCredit)?;
         Ok(())
@@ -41,7 +41,7 @@ impl Window {
     ///
     /// # Errors
     ///
-    /// If that makes it larger than any window.
+    /// If that makes the credit larger than any window.
     pub(crate) fn grant(&mut self, bytes: u32) -> Result<(), Violation> {
         let left = self.left.checked_add(bytes).filter(|left| *left <= WINDOW_MAX);
         self.left = left.ok_or(Violation::CreditOverflow)?;

@@ -5,7 +5,7 @@ use super::{
     calls::{CALLS_MAX, Grants, HEADERS_MAX},
     frame::{self, Packed, RESPONSE_HEADERS_MAX, unpack},
     metrics::Way,
-    shared::Shared,
+    shared::SharedStream,
     tokens::TOKEN_MAX,
 };
 use bytes::Bytes;
@@ -24,16 +24,16 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-/// How many headers and trailers a response usually has. Their maps start with room for as many.
+/// How many headers and trailers a response usually has. Their maps start with that capacity.
 const USUAL_HEADERS: usize = 6;
 const USUAL_TRAILERS: usize = 3;
 
 /// The stream ended while a call was in flight; the provider may have processed the call.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Lost(Arc<str>);
+pub struct StreamLost(Arc<str>);
 
-impl Lost {
+impl StreamLost {
     pub(super) fn new(peer: &str, reason: &str) -> Self {
         Self(format!("the stream to {peer} ended: {reason}").into())
     }
@@ -41,14 +41,15 @@ impl Lost {
 
 /// A part of a response that waits for its reader.
 #[derive(Debug)]
-pub(super) struct Queued {
+pub(super) struct QueuedPart {
     part: PeerAnswer,
     _charge: Option<Charge>,
 }
 
-impl Queued {
+impl QueuedPart {
     pub(super) fn new(mut part: PeerAnswer) -> Self {
-        // A response has only one last part, and most have no other that waits.
+        // Only the parts before the last are charged to the memory budget: a response has one last part, and most responses have
+        // no other.
         let charge = (!part.end).then(|| Budget::global().charge(cost(part.body.len()) as usize));
         if !part.end && part.body.len() < MERGED_BELOW {
             // Uncopied, a small part would keep the whole buffer that it was decoded from.
@@ -59,7 +60,7 @@ impl Queued {
 }
 
 /// The rest of a response as it arrives. The channel is bounded by the credit.
-type Rest = mpsc::UnboundedReceiver<Result<Queued, Lost>>;
+type PartReceiver = mpsc::UnboundedReceiver<Result<QueuedPart, StreamLost>>;
 
 /// The caller that waits for a response.
 #[derive(Debug)]
@@ -67,29 +68,30 @@ pub(super) enum Waiter {
     /// Waits for the first part.
     Head(oneshot::Sender<Reply>),
     /// Waits for further parts.
-    Rest(mpsc::UnboundedSender<Result<Queued, Lost>>),
+    Rest(mpsc::UnboundedSender<Result<QueuedPart, StreamLost>>),
 }
 
 /// The first reaction to a call.
 #[derive(Debug)]
 pub(super) enum Reply {
-    Answer(PeerAnswer, Option<Rest>),
+    /// The first part of the response, and the receiver of further parts unless it is also the last.
+    Response(PeerAnswer, Option<PartReceiver>),
     Refused(PeerRefusalReason),
-    Lost(Lost),
+    Lost(StreamLost),
 }
 
 /// Why a call over a stream has no response.
 #[derive(Debug)]
 pub enum Unanswered {
-    /// The stream did not carry it, and nothing was processed: send it as a request of its own.
+    /// The stream did not carry the call, and nothing was processed: send the call as a request of its own.
     NotCarried,
     /// The stream ended, and the call may have been processed.
-    Lost(Lost),
+    Lost(StreamLost),
 }
 
 /// An open stream to a node. Clones share it.
 #[derive(Clone, Debug)]
-pub struct PeerStream(pub(crate) Arc<Shared>);
+pub struct PeerStream(pub(crate) Arc<SharedStream>);
 
 impl PeerStream {
     /// Whether the peer still responds.
@@ -97,10 +99,10 @@ impl PeerStream {
         self.0.liveness()
     }
 
-    /// Whether it takes a call that may never end. Such calls leave half of the slots to unary ones, and need a connection that
-    /// this side probes when the peer is suspected.
+    /// Whether the stream takes a call that may never end. Such calls leave half of the slots to unary calls, and need a
+    /// connection that this side probes when the peer is suspected.
     pub fn takes_lasting_calls(&self) -> bool {
-        !self.0.opened_by_peer && self.0.asking.free_slots() > CALLS_MAX as usize / 2
+        !self.0.opened_by_peer && self.0.outbound.free_slots() > CALLS_MAX as usize / 2
     }
 
     /// Counts a call that was not offered to the stream because its request is too large or has trailers.
@@ -108,15 +110,16 @@ impl PeerStream {
         self.0.metrics.excess(Excess::Body);
     }
 
-    /// Makes a unary call over the stream, if there is room. Dropping this future or the response cancels the call.
+    /// Makes a unary call over the stream, if the stream has capacity for it. Dropping this future or the response cancels the
+    /// call.
     pub async fn call(&self, request: &Request<Bytes>) -> Result<Response<ResponseBody>, Unanswered> {
         self.call_packed(&Packed::of(request)).await
     }
 
-    /// Packs `request` for this stream alone. `token` is the last value of its `authorization`, if that is an access token.
+    /// Packs `request` for this stream only. `token` is the last value of its `authorization`, if that is an access token.
     pub fn pack(&self, request: &Request<Bytes>, token: Option<&HeaderValue>) -> Packed {
         match token {
-            Some(token) if self.0.asking.has_token_slots && token.len() <= TOKEN_MAX => {
+            Some(token) if self.0.outbound.has_token_slots && token.len() <= TOKEN_MAX => {
                 Packed::with_token_apart(request, Some(token))
             }
             Some(_) | None => Packed::of(request),
@@ -129,14 +132,17 @@ impl PeerStream {
         let reason = match send(shared, request) {
             Err(reason) => reason,
             Ok((in_flight, reply)) => match reply.await {
-                Ok(Reply::Answer(response, rest)) => {
+                Ok(Reply::Response(response, rest)) => {
                     let rest = rest.map(|parts| Box::new(Remainder::new(parts, request.call.path.clone())));
-                    return answered(in_flight, response, rest);
+                    return build_response(in_flight, response, rest);
                 }
                 Ok(Reply::Lost(lost)) => return Err(Unanswered::Lost(lost)),
                 Ok(Reply::Refused(reason)) => Excess::Refused(reason),
                 Err(_) => {
-                    return Err(Unanswered::Lost(Lost::new(&shared.asking.peer, "its reader has ended")));
+                    return Err(Unanswered::Lost(StreamLost::new(
+                        &shared.outbound.peer,
+                        "its reader has ended",
+                    )));
                 }
             },
         };
@@ -145,38 +151,39 @@ impl PeerStream {
     }
 }
 
-/// Sends a call, if there is room.
+/// Sends a call, if it is within every limit of the stream. Returns the call in flight, and the receiver of the first reply.
 fn send(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedStream>,
     Packed { call, token, head_size }: &Packed,
 ) -> Result<(InFlight, oneshot::Receiver<Reply>), Excess> {
-    let asking = &shared.asking;
+    let outbound = &shared.outbound;
     if call.body.len() > REQUEST_MAX {
         return Err(Excess::Body);
     }
     if *head_size > HEADERS_MAX {
         return Err(Excess::Headers);
     }
-    let slot = asking.calls.clone().try_acquire_owned().map_err(|_| Excess::Calls)?;
+    let slot = outbound.call_slots.clone().try_acquire_owned().map_err(|_| Excess::Calls)?;
     let token_size = token.as_ref().map_or(0, HeaderValue::len);
-    let room = frame::room(call.headers.len() + token_size + call.body.len());
-    let room = asking.room().clone().try_acquire_many_owned(room).map_err(|_| Excess::Bytes)?;
+    let size = frame::queued_size(call.headers.len() + token_size + call.body.len());
+    let queue_permit =
+        outbound.queue_capacity().clone().try_acquire_many_owned(size).map_err(|_| Excess::Bytes)?;
     let (waiter, reply) = oneshot::channel();
-    let mut book = asking.book();
-    if book.closed {
+    let mut state = outbound.lock_state();
+    if state.closed {
         return Err(Excess::Closing);
     }
-    if book.has_large_responses(&call.path) {
+    if state.has_large_responses(&call.path) {
         return Err(Excess::Body);
     }
-    let number = book.asked.open(Waiter::Head(waiter));
+    let number = state.calls.open(Waiter::Head(waiter));
     let mut call = call.clone();
     if let Some(token) = token {
-        book.tokens.assign(token, &mut call);
+        state.tokens.assign(token, &mut call);
     }
     // Queued under the lock, so that calls leave in the order of their numbers and tokens, and none after the closing frame.
-    asking.queue.send(number, Kind::Request(call), Some(room));
-    drop(book);
+    outbound.queue.send(number, Kind::Request(call), Some(queue_permit));
+    drop(state);
     shared.metrics.sent(Way::Stream);
     Ok((InFlight { shared: shared.clone(), number, slot: Some(slot) }, reply))
 }
@@ -184,30 +191,30 @@ fn send(
 /// A call that the provider may be processing. If it is dropped before the response is complete, it is cancelled there.
 #[derive(Debug)]
 struct InFlight {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStream>,
     number: u64,
     slot: Option<OwnedSemaphorePermit>,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let asking = &self.shared.asking;
-        let cancelled = asking.book().asked.forget(self.number);
+        let outbound = &self.shared.outbound;
+        let cancelled = outbound.lock_state().calls.forget(self.number);
         if cancelled {
             // Its slot becomes free when the cancellation has been sent.
-            asking.queue.send(self.number, Kind::Cancel(PeerCancel {}), self.slot.take());
-            self.shared.end_if_over();
+            outbound.queue.send(self.number, Kind::Cancel(PeerCancel {}), self.slot.take());
+            self.shared.end_if_idle();
         }
     }
 }
 
-/// The response whose first part is `response`. Malformed headers or trailers count as a lost call.
-fn answered(
+/// The response whose first part is `reply`. With malformed headers or trailers, the call is treated as lost.
+fn build_response(
     in_flight: InFlight,
     mut reply: PeerAnswer,
     rest: Option<Box<Remainder>>,
 ) -> Result<Response<ResponseBody>, Unanswered> {
-    let garbled = || Lost::new(&in_flight.shared.asking.peer, "it sent malformed response headers");
+    let garbled = || StreamLost::new(&in_flight.shared.outbound.peer, "it sent malformed response headers");
     let status = match reply.http_status {
         // The provider leaves the field unset for 200.
         0 => Some(StatusCode::OK),
@@ -219,7 +226,7 @@ fn answered(
     };
     let mut body =
         ResponseBody { data: None, trailers: None, ended: false, rest, in_flight: Some(in_flight) };
-    body.absorb(reply).map_err(Unanswered::Lost)?;
+    body.load_part(reply).map_err(Unanswered::Lost)?;
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
@@ -229,15 +236,16 @@ fn answered(
 /// What a response of several parts needs.
 #[derive(Debug)]
 struct Remainder {
-    parts: Rest,
+    parts: PartReceiver,
     grants: Grants,
+    /// The share of the node's memory budget that the window beyond the initial credit takes.
     loan: Loan,
     /// The path of the method, until the response has turned out to be large.
     path: Option<Bytes>,
 }
 
 impl Remainder {
-    fn new(parts: Rest, path: Bytes) -> Self {
+    fn new(parts: PartReceiver, path: Bytes) -> Self {
         Self { parts, grants: Grants::default(), loan: Budget::global().loan(), path: Some(path) }
     }
 }
@@ -254,7 +262,7 @@ pub struct ResponseBody {
 
 impl ResponseBody {
     /// Makes a part of the response the next thing to be read. The last part also ends the call.
-    fn absorb(&mut self, response: PeerAnswer) -> Result<(), Lost> {
+    fn load_part(&mut self, response: PeerAnswer) -> Result<(), StreamLost> {
         self.data = Some(response.body).filter(|body| !body.is_empty());
         if response.end {
             self.ended = true;
@@ -266,37 +274,39 @@ impl ResponseBody {
         Ok(())
     }
 
-    fn lost(&self, reason: &str) -> Lost {
+    fn lost(&self, reason: &str) -> StreamLost {
         match &self.in_flight {
-            Some(call) => Lost::new(&call.shared.asking.peer, reason),
-            None => Lost(reason.into()),
+            Some(call) => StreamLost::new(&call.shared.outbound.peer, reason),
+            None => StreamLost(reason.into()),
         }
     }
 
-    /// Abandons the rest of the response.
-    fn end(&mut self, reason: Lost) -> Lost {
-        (self.ended, self.data, self.in_flight) = (true, None, None);
+    /// Abandons the rest of the response, and passes `reason` on.
+    fn abandon(&mut self, reason: StreamLost) -> StreamLost {
+        self.ended = true;
+        self.data = None;
+        self.in_flight = None;
         reason
     }
 
-    /// Counts `part` as read, and grants the provider new credit when enough was.
-    fn grant(&mut self, part: &[u8]) -> Result<(), Lost> {
+    /// Records that `part` was read, and grants the provider new credit once enough was read.
+    fn grant(&mut self, part: &[u8]) -> Result<(), StreamLost> {
         let (Some(InFlight { shared, number, .. }), Some(rest)) = (&self.in_flight, &mut self.rest) else {
             return Ok(());
         };
         let Some(wanted) = rest.grants.read(part) else { return Ok(()) };
-        let asking = &shared.asking;
+        let outbound = &shared.outbound;
         let granted = rest.grants.grant(wanted.min(rest.loan.limit()));
         rest.loan.set(rest.grants.extra());
-        // A response that needs a grant counts as large.
+        // A response that needs a grant is treated as large.
         if let Some(path) = rest.path.take() {
-            asking.book().record_large_response(&path);
+            outbound.lock_state().record_large_response(&path);
         }
-        if granted > 0 && asking.book().asked.taken(*number, granted) {
-            let Ok(permit) = asking.grants.clone().try_acquire_owned() else {
+        if granted > 0 && outbound.lock_state().calls.record_consumed(*number, granted) {
+            let Ok(permit) = outbound.grants.clone().try_acquire_owned() else {
                 return Err(self.lost("it sends without reading"));
             };
-            asking.queue.send(*number, Kind::Credit(granted), Some(permit));
+            outbound.queue.send(*number, Kind::Credit(granted), Some(permit));
         }
         Ok(())
     }
@@ -304,28 +314,31 @@ impl ResponseBody {
 
 impl HttpBody for ResponseBody {
     type Data = Bytes;
-    type Error = Lost;
+    type Error = StreamLost;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Lost>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, StreamLost>>> {
         let this = self.get_mut();
         loop {
             if let Some(data) = this.data.take() {
                 if let Err(lost) = this.grant(&data) {
-                    return Poll::Ready(Some(Err(this.end(lost))));
+                    return Poll::Ready(Some(Err(this.abandon(lost))));
                 }
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
             if let Some(trailers) = this.trailers.take() {
                 return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
             }
-            let Some(rest) = this.rest.as_mut().filter(|_| !this.ended) else { return Poll::Ready(None) };
+            if this.ended {
+                return Poll::Ready(None);
+            }
+            let Some(rest) = this.rest.as_mut() else { return Poll::Ready(None) };
             let part = ready!(rest.parts.poll_recv(context));
             let part = part.unwrap_or_else(|| Err(this.lost("its reader has ended")));
-            if let Err(lost) = part.and_then(|queued| this.absorb(queued.part)) {
-                return Poll::Ready(Some(Err(this.end(lost))));
+            if let Err(lost) = part.and_then(|queued| this.load_part(queued.part)) {
+                return Poll::Ready(Some(Err(this.abandon(lost))));
             }
         }
     }

@@ -6,19 +6,19 @@ use foldhash::HashMap;
 /// The shape of one part of a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
-    /// It contains the response's head.
+    /// The part contains the response's head.
     pub(crate) head: bool,
-    /// The number of body bytes in it.
+    /// The number of body bytes in the part.
     pub(crate) body: usize,
-    /// It is the last part.
+    /// The part is the last of its response.
     pub(crate) end: bool,
 }
 
 #[derive(Debug)]
-struct Call<T> {
+struct OutboundCall<T> {
     waiter: T,
     /// Whether the head of the response has arrived.
-    begun: bool,
+    has_head: bool,
     window: Window,
 }
 
@@ -29,7 +29,7 @@ pub(crate) enum Arrival<'a, T> {
     More(&'a mut T),
     /// The call has ended with this part.
     Last(T),
-    /// None: the caller has given up.
+    /// No recipient: the caller has given up.
     Nobody,
 }
 
@@ -37,30 +37,31 @@ pub(crate) enum Arrival<'a, T> {
 #[derive(Debug)]
 pub(crate) struct OutboundCalls<T> {
     /// The number of the latest call. Numbers begin at 1.
-    last: u64,
-    calls: HashMap<u64, Call<T>>,
+    last_number: u64,
+    calls: HashMap<u64, OutboundCall<T>>,
 }
 
 impl<T> Default for OutboundCalls<T> {
     fn default() -> Self {
-        Self { last: 0, calls: HashMap::default() }
+        Self { last_number: 0, calls: HashMap::default() }
     }
 }
 
 impl<T> OutboundCalls<T> {
     /// Adds a call and returns its number.
     pub(crate) fn open(&mut self, waiter: T) -> u64 {
-        self.last += 1;
-        self.calls.insert(self.last, Call { waiter, begun: false, window: Window::default() });
-        self.last
+        self.last_number += 1;
+        self.calls
+            .insert(self.last_number, OutboundCall { waiter, has_head: false, window: Window::default() });
+        self.last_number
     }
 
     /// Records a part of the response to call `number`.
     ///
     /// # Errors
     ///
-    /// If it breaks a rule.
-    pub(crate) fn answered(&mut self, number: u64, part: Part) -> Result<Arrival<'_, T>, Violation> {
+    /// If the part breaks a rule.
+    pub(crate) fn record_part(&mut self, number: u64, part: Part) -> Result<Arrival<'_, T>, Violation> {
         if part.body > CHUNK_MAX {
             return Err(Violation::Chunk);
         }
@@ -86,21 +87,21 @@ impl<T> OutboundCalls<T> {
     ///
     /// # Errors
     ///
-    /// If the call was never made, or has already been answered in part.
+    /// If the call was never made, or has already received a part of its response.
     pub(crate) fn refused(&mut self, number: u64) -> Result<Option<T>, Violation> {
         match self.take_call(number)? {
-            Some(call) if call.begun => Err(Violation::Head),
+            Some(call) if call.has_head => Err(Violation::Head),
             call => Ok(call.map(|call| call.waiter)),
         }
     }
 
-    /// Records that the caller has consumed parts that cost `bytes`. Returns whether the peer must be told.
-    pub(crate) fn taken(&mut self, number: u64, bytes: u32) -> bool {
+    /// Records that the caller has consumed parts that cost `bytes`. Returns whether the peer must be notified.
+    pub(crate) fn record_consumed(&mut self, number: u64, bytes: u32) -> bool {
         // A caller cannot consume more than was received, so this cannot overflow.
         self.calls.get_mut(&number).is_some_and(|call| call.window.grant(bytes).is_ok())
     }
 
-    /// Forgets a call whose caller has given up. Returns whether the peer must be told.
+    /// Forgets a call whose caller has given up. Returns whether the peer must be notified.
     pub(crate) fn forget(&mut self, number: u64) -> bool {
         self.calls.remove(&number).is_some()
     }
@@ -116,23 +117,23 @@ impl<T> OutboundCalls<T> {
     }
 
     /// Removes call `number`; `None` if it is no longer in flight.
-    fn take_call(&mut self, number: u64) -> Result<Option<Call<T>>, Violation> {
+    fn take_call(&mut self, number: u64) -> Result<Option<OutboundCall<T>>, Violation> {
         self.check_was_made(number)?;
         Ok(self.calls.remove(&number))
     }
 
     fn check_was_made(&self, number: u64) -> Result<(), Violation> {
-        if number == 0 || number > self.last { Err(Violation::UnknownCall) } else { Ok(()) }
+        if number == 0 || number > self.last_number { Err(Violation::UnknownCall) } else { Ok(()) }
     }
 }
 
-impl<T> Call<T> {
+impl<T> OutboundCall<T> {
     /// Records a part of the response and charges its credit. The first part must have the head, and no other may.
     fn advance(&mut self, part: Part) -> Result<(), Violation> {
-        if part.head == self.begun {
+        if part.head == self.has_head {
             return Err(Violation::Head);
         }
-        self.begun = true;
+        self.has_head = true;
         self.window.received(part.body)
     }
 }
