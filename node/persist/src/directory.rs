@@ -18,10 +18,10 @@ const OTHERS_WRITE: u32 = 0o022;
 
 /// A state directory that this process owns exclusively until the last clone is dropped. Each file opened in it holds a clone.
 #[derive(Clone, Debug)]
-pub struct StateDirectory(Arc<Inner>);
+pub struct StateDirectory(Arc<LockedDirectory>);
 
 #[derive(Debug)]
-struct Inner {
+struct LockedDirectory {
     path: PathBuf,
     writes: Writes,
     /// The lock is released when the file is closed, even if the process dies.
@@ -37,10 +37,10 @@ impl StateDirectory {
     /// another part of this one) has it open.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, PersistError> {
         let path = path.as_ref();
-        let failed = |source| PersistError::Directory { directory: path.to_owned(), source };
-        let absolute = std::path::absolute(path).map_err(failed)?;
-        crate::owner::create_directories(&absolute, 0o700).map_err(failed)?;
-        let mode = fs::metadata(&absolute).map_err(failed)?.permissions().mode();
+        let directory_error = |source| PersistError::Directory { directory: path.to_owned(), source };
+        let absolute = std::path::absolute(path).map_err(directory_error)?;
+        crate::owner::create_directories(&absolute, 0o700).map_err(directory_error)?;
+        let mode = fs::metadata(&absolute).map_err(directory_error)?.permissions().mode();
         if mode & OTHERS_WRITE != 0 {
             p2p_types::warn!(
                 directory = %absolute.display(),
@@ -52,16 +52,16 @@ impl StateDirectory {
             OpenOptions::new().read(true).write(true).mode(0o600),
             &absolute.join(LOCK),
         )
-        .map_err(failed)?;
+        .map_err(directory_error)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(PersistError::Locked { directory: absolute, pid: read_pid(&lock) });
             }
-            Err(TryLockError::Error(source)) => return Err(failed(source)),
+            Err(TryLockError::Error(source)) => return Err(directory_error(source)),
         }
-        lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id())).map_err(failed)?;
-        Ok(Self(Arc::new(Inner { path: absolute, writes: Writes::default(), _lock: lock })))
+        lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id())).map_err(directory_error)?;
+        Ok(Self(Arc::new(LockedDirectory { path: absolute, writes: Writes::default(), _lock: lock })))
     }
 
     /// The absolute path of the directory.
@@ -74,7 +74,7 @@ impl StateDirectory {
         &self.0.writes
     }
 
-    /// Atomically replaces the contents of the file `name` with `bytes`: it has either its old contents or the new ones.
+    /// Atomically replaces the contents of the file `name` with `bytes`: it has either its old or its new contents.
     pub(super) fn replace(&self, name: &Path, bytes: &[u8]) -> Result<(), PersistError> {
         let path = self.path().join(name);
         let mut temporary = std::ffi::OsString::from(".");
@@ -109,6 +109,7 @@ fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
     disk::sync(&file)
 }
 
+/// The process id that the holder of the lock has written into the file.
 fn read_pid(lock: &File) -> Option<u32> {
     let mut text = String::new();
     lock.take(MAX_PID_LEN).read_to_string(&mut text).ok()?;

@@ -36,7 +36,7 @@ pub enum PersistError {
         source: io::Error,
     },
     /// A file could not be written. The previous version is kept; only if the last step failed, the fsync of the
-    /// directory, either one may be found after a power failure.
+    /// directory, either version may be found after a power failure.
     #[error("cannot write {}: {source}; check the space and permissions of the disk", .path.display())]
     Write {
         /// The file.
@@ -53,12 +53,12 @@ pub enum PersistError {
         source: io::Error,
     },
     /// The state cannot be serialized as a JSON object, or has a field `version` of its own. A retry cannot help.
-    #[error("cannot encode the state for {}: {why}; this is a bug, please report it", .path.display())]
+    #[error("cannot encode the state for {}: {reason}; this is a bug, please report it", .path.display())]
     Encode {
         /// The file.
         path: PathBuf,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The state exceeds the maximum size. A retry cannot help.
     #[error("the state for {} has {len} bytes, at most {limit} can be kept", .path.display())]

@@ -12,7 +12,7 @@ use std::{
     time::SystemTime,
 };
 
-/// The maximum size of a state file, in bytes. Larger states are refused when saving, and larger files count as damaged
+/// The maximum size of a state file, in bytes. Larger states are refused when saving, and larger files are treated as damaged
 /// when loading.
 pub const MAX_FILE_LEN: u64 = 64 * 1024 * 1024;
 
@@ -49,7 +49,7 @@ impl<T> Loaded<T> {
 /// A file `{"version": 1, ...}` that stores a `T`, which must serialize as an object.
 ///
 /// Top-level fields that `T` does not know are preserved when saving, so that the state of a newer release survives an
-/// older one. Unknown fields further down have to be preserved by `T` itself, with a flattened map.
+/// older release. Unknown fields further down have to be preserved by `T` itself, with a flattened map.
 #[derive(Debug)]
 pub struct StateFile<T> {
     directory: StateDirectory,
@@ -77,14 +77,14 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
         let decoded = match contents {
             Contents::Missing => return Ok((file, Loaded::Missing)),
             Contents::Bytes(bytes) => decode::<T>(&bytes),
-            Contents::Unfit(why) => Err(why.to_owned()),
+            Contents::Invalid(reason) => Err(reason.to_owned()),
         };
         let loaded = match decoded {
             Ok((state, unknown)) => {
                 file.unknown = unknown;
                 Loaded::Ok(state)
             }
-            Err(why) => Loaded::Corrupt { moved_to: file.move_aside(&why)? },
+            Err(reason) => Loaded::Corrupt { moved_to: file.move_aside(&reason)? },
         };
         Ok((file, loaded))
     }
@@ -96,7 +96,7 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
     /// [`PersistError::Write`] if writing fails, [`PersistError::TooLarge`] above [`MAX_FILE_LEN`],
     /// [`PersistError::Encode`] if `state` is not an object.
     pub fn save(&self, state: &T) -> Result<(), PersistError> {
-        let encode = |why: String| PersistError::Encode { path: self.path(), why };
+        let encode = |reason: String| PersistError::Encode { path: self.path(), reason };
         let known = to_object(state).map_err(encode)?;
         let mut fields = self.unknown.clone();
         fields.extend(known);
@@ -115,8 +115,8 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
         self.directory.path().join(&self.name)
     }
 
-    fn move_aside(&self, why: &str) -> Result<PathBuf, PersistError> {
-        move_aside(&self.directory, &self.name, why)
+    fn move_aside(&self, reason: &str) -> Result<PathBuf, PersistError> {
+        move_aside(&self.directory, &self.name, reason)
     }
 }
 
@@ -124,7 +124,7 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
 pub(super) fn move_aside(
     directory: &StateDirectory,
     name: &Path,
-    why: &str,
+    reason: &str,
 ) -> Result<PathBuf, PersistError> {
     let path = directory.path().join(name);
     let seconds = since_epoch(SystemTime::now()).as_secs();
@@ -144,7 +144,7 @@ pub(super) fn move_aside(
     p2p_types::error!(
         file = %path.display(),
         moved_to = %moved_to.display(),
-        reason = why,
+        reason,
         "a damaged state file was moved aside; its state is lost",
     );
     Ok(moved_to)
@@ -161,18 +161,19 @@ struct Document {
 enum Contents {
     Missing,
     Bytes(Vec<u8>),
-    Unfit(&'static str),
+    /// The path cannot be a state file, for this reason.
+    Invalid(&'static str),
 }
 
 fn read_bounded(path: &Path) -> io::Result<Contents> {
-    const TOO_LARGE: Contents = Contents::Unfit("it is larger than any state file");
-    // Without following links, and before opening: opening a pipe would wait for a writer.
+    const TOO_LARGE: Contents = Contents::Invalid("it is larger than any state file");
+    // The file is inspected without following links, and before it is opened: opening a pipe would wait for a writer.
     let metadata = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Contents::Missing),
         metadata => metadata?,
     };
     if !metadata.is_file() {
-        return Ok(Contents::Unfit("it is not a regular file"));
+        return Ok(Contents::Invalid("it is not a regular file"));
     }
     if metadata.len() > MAX_FILE_LEN {
         return Ok(TOO_LARGE);
@@ -187,10 +188,9 @@ fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<(T, Map<Strin
     let mut object: Map<String, Value> =
         serde_json::from_slice(bytes).map_err(|error| format!("it is not a JSON object: {error}"))?;
     // A newer version is accepted as long as the known fields still parse.
-    match object.remove(VERSION_FIELD).as_ref().map(Value::as_u64) {
-        Some(Some(1..)) => {}
-        Some(None | Some(0)) => return Err("its version is not a positive whole number".to_owned()),
-        None => return Err("it has no version".to_owned()),
+    let Some(version) = object.remove(VERSION_FIELD) else { return Err("it has no version".to_owned()) };
+    if version.as_u64().is_none_or(|version| version == 0) {
+        return Err("its version is not a positive whole number".to_owned());
     }
     let state: T = serde_json::from_value(Value::Object(object.clone()))
         .map_err(|error| format!("its fields do not fit: {error}"))?;

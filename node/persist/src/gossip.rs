@@ -25,18 +25,19 @@ struct GossipState {
     /// The expected members that have not stopped.
     #[serde(default)]
     expected: ExpectedMembers,
-    /// Differs from `epoch` if a release has run since that kept `expected` without updating it.
+    /// The epoch in which `expected` was written. It differs from `epoch` if an older release has run since, which preserves
+    /// `expected` without updating it. The list is then stale.
     #[serde(default)]
     expected_in: Option<Epoch>,
     /// The expected members that have stopped.
     #[serde(default)]
     stopped: ExpectedMembers,
-    /// What `expected_in` is for `expected`.
+    /// The epoch in which `stopped` was written, like `expected_in`.
     #[serde(default)]
     stopped_in: Option<Epoch>,
 }
 
-/// The last known address of a member. Whether it is alive is for the node at that address to tell.
+/// The last known address of a member. The member may no longer be alive there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     /// The member's id.
@@ -55,22 +56,22 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// `gossip_state.json`: the epoch of the current start, from which the next one is derived, and the members.
+/// `gossip_state.json`: the epoch of the current start, from which the next epoch is derived, and the members.
 #[derive(Debug)]
 pub struct GossipFile {
     file: StateFile<GossipState>,
     /// The state on disk.
     state: ArcSwap<GossipState>,
     /// Held while the state is replaced.
-    change: Mutex<()>,
+    write_lock: Mutex<()>,
     moved_aside: Option<PathBuf>,
 }
 
 impl GossipFile {
-    /// Determines the epoch of a new start of `node_id`: higher than every earlier one, and durable when this returns.
+    /// Determines the epoch of a new start of `node_id`: higher than every earlier epoch, and durable when this returns.
     ///
     /// If the file is missing or damaged, or its epoch so far ahead that peers refuse it, the epoch is taken from the clock
-    /// (`unix_ms`). That is higher than the previous one unless the clock was set back; in that case, peers report the higher
+    /// (`unix_ms`). That is higher than the previous epoch unless the clock was set back; in that case, peers report the higher
     /// epoch that they remember, and [`Self::raise`] adopts it.
     ///
     /// # Errors
@@ -96,9 +97,9 @@ impl GossipFile {
             }
             Loaded::Ok(state) => (Some(state), None),
         };
-        let last = stored.as_ref().map(|state| state.epoch);
-        let mut epoch = Epoch::next(last, unix_ms);
-        if last == Some(epoch) {
+        let last_epoch = stored.as_ref().map(|state| state.epoch);
+        let mut epoch = Epoch::next(last_epoch, unix_ms);
+        if last_epoch == Some(epoch) {
             return Err(PersistError::EpochExhausted { path: file.path() });
         }
         if epoch.is_too_far_ahead(unix_ms) {
@@ -110,24 +111,29 @@ impl GossipFile {
             );
             epoch = Epoch::next(None, unix_ms);
         }
-        let current = stored.as_ref().filter(|state| state.expected_in == last);
-        let expected = current.map(|state| state.expected.clone()).unwrap_or_default();
-        let current = stored.as_ref().filter(|state| state.stopped_in == last);
-        let stopped = current.map(|state| state.stopped.clone()).unwrap_or_default();
-        let (members, local_addresses) =
-            stored.map(|state| (state.members, state.local_addresses)).unwrap_or_default();
-        let state = GossipState {
+        let mut state = GossipState {
             node_id: node_id.clone(),
             epoch,
-            members,
-            local_addresses,
-            expected,
+            members: Vec::new(),
+            local_addresses: BTreeMap::new(),
+            expected: ExpectedMembers::default(),
             expected_in: Some(epoch),
-            stopped,
+            stopped: ExpectedMembers::default(),
             stopped_in: Some(epoch),
         };
+        if let Some(stored) = stored {
+            state.members = stored.members;
+            state.local_addresses = stored.local_addresses;
+            // A list that the last start has not updated is stale, and is dropped.
+            if stored.expected_in == last_epoch {
+                state.expected = stored.expected;
+            }
+            if stored.stopped_in == last_epoch {
+                state.stopped = stored.stopped;
+            }
+        }
         file.save(&state)?;
-        Ok(Self { file, state: ArcSwap::from_pointee(state), change: Mutex::new(()), moved_aside })
+        Ok(Self { file, state: ArcSwap::from_pointee(state), write_lock: Mutex::new(()), moved_aside })
     }
 
     /// Checks that the file at `path` is not another node's. It changes nothing, and leaves other errors to [`Self::start`].
@@ -136,15 +142,17 @@ impl GossipFile {
     ///
     /// [`PersistError::OtherNode`].
     pub fn check_owner(path: PathBuf, node_id: &NodeId) -> Result<(), PersistError> {
-        let is_sane =
+        let is_state_file =
             path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() <= super::MAX_FILE_LEN);
-        let read = || serde_json::from_slice::<GossipState>(&std::fs::read(&path).ok()?).ok();
-        match is_sane.then(read).flatten() {
-            Some(state) if state.node_id != *node_id => {
-                Err(PersistError::OtherNode { path, found: state.node_id, expected: node_id.clone() })
-            }
-            Some(_) | None => Ok(()),
+        if !is_state_file {
+            return Ok(());
         }
+        let Ok(bytes) = std::fs::read(&path) else { return Ok(()) };
+        let Ok(state) = serde_json::from_slice::<GossipState>(&bytes) else { return Ok(()) };
+        if state.node_id != *node_id {
+            return Err(PersistError::OtherNode { path, found: state.node_id, expected: node_id.clone() });
+        }
+        Ok(())
     }
 
     /// The epoch of this start.
@@ -152,7 +160,7 @@ impl GossipFile {
         self.state.load().epoch
     }
 
-    /// The new path of the damaged file, if the epoch was taken from the clock because of one.
+    /// The new path of the damaged file, if the epoch was taken from the clock because the file was damaged.
     pub fn moved_aside(&self) -> Option<&Path> {
         self.moved_aside.as_deref()
     }
@@ -186,7 +194,7 @@ impl GossipFile {
         self.state.load().local_addresses.clone()
     }
 
-    /// [`Self::remember`] for those.
+    /// [`Self::remember`] for the local addresses of outbound-only members.
     pub fn remember_local(&self, addresses: BTreeMap<NodeId, SocketAddr>) -> Result<bool, PersistError> {
         self.replace(|state| state.local_addresses = addresses)
     }
@@ -197,7 +205,8 @@ impl GossipFile {
         state.expected.clone().into_iter().chain(state.stopped.clone()).collect()
     }
 
-    /// [`Self::remember`] for the expected members. It calls `list` in its turn, so that no older list overwrites a newer one.
+    /// [`Self::remember`] for the expected members. It calls `list` under the lock for changes, so that no older list overwrites
+    /// a newer list.
     ///
     /// # Errors
     ///
@@ -210,8 +219,8 @@ impl GossipFile {
 
     /// Applies `change` to a copy of the state and saves it if it differs. The new state is adopted once it is durable.
     fn replace(&self, change: impl FnOnce(&mut GossipState)) -> Result<bool, PersistError> {
-        // Guards no data, so it is usable even after a panic.
-        let _changing = lock(&self.change);
+        // The lock guards no data, so it is usable even after a panic.
+        let _changing = lock(&self.write_lock);
         let state = self.state.load_full();
         let mut changed = GossipState::clone(&state);
         change(&mut changed);

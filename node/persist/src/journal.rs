@@ -17,7 +17,8 @@ use std::{
 };
 
 const MAGIC: &[u8; 8] = b"p2pjrnl1";
-const HEAD: usize = 12;
+/// The size of a record's length and checksum, in bytes.
+const RECORD_HEADER_LEN: usize = 12;
 /// The maximum size of a record, in bytes.
 pub(crate) const MAX_RECORD_LEN: usize = 4 * 1024 * 1024;
 /// The maximum size of a journal, in bytes; normally, it is merged long before.
@@ -53,7 +54,7 @@ impl Journal {
     /// damaged journal cannot be moved aside.
     pub fn open(directory: &StateDirectory, name: &Path) -> Result<(Self, Replay), PersistError> {
         let path = directory.path().join(name);
-        let failed = |source| PersistError::Write { path: path.clone(), source };
+        let write_error = |source| PersistError::Write { path: path.clone(), source };
         let mut replay = Replay::default();
         let mut valid_len = 0;
         match std::fs::symlink_metadata(&path) {
@@ -70,7 +71,7 @@ impl Journal {
                     .take(MAX_JOURNAL_LEN)
                     .read_to_end(&mut bytes)
                     .map_err(read)?;
-                let (records, end, tail) = parse(&bytes);
+                let ParsedJournal { records, end, tail } = parse(&bytes);
                 replay.records = records;
                 valid_len = end;
                 if tail == Tail::Damaged {
@@ -82,10 +83,10 @@ impl Journal {
                 }
             }
         }
-        let file = disk::open_or_create(&path).map_err(failed)?;
+        let file = disk::open_or_create(&path).map_err(write_error)?;
         let directory = directory.clone();
         let mut journal = Self { directory, file, path: path.clone(), len: valid_len as u64, torn: true };
-        journal.repair().map_err(failed)?;
+        journal.repair().map_err(write_error)?;
         Ok((journal, replay))
     }
 
@@ -95,11 +96,12 @@ impl Journal {
     ///
     /// [`PersistError::Write`] if writing fails, [`PersistError::TooLarge`] above the limits.
     pub fn append<'a>(&mut self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<(), PersistError> {
-        let written = self.add(records);
+        let written = self.write_records(records);
         self.directory.writes().count(written)
     }
 
-    fn add<'a>(&mut self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<(), PersistError> {
+    /// [`Self::append`] without the metrics.
+    fn write_records<'a>(&mut self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<(), PersistError> {
         let mut bytes = Vec::new();
         for record in records {
             if record.len() > MAX_RECORD_LEN {
@@ -126,7 +128,8 @@ impl Journal {
             }
             return Err(PersistError::Write { path: self.path.clone(), source });
         }
-        (self.len, self.torn) = (len, false);
+        self.len = len;
+        self.torn = false;
         Ok(())
     }
 
@@ -136,7 +139,8 @@ impl Journal {
     ///
     /// [`PersistError::Write`] if writing fails. The next start may then find the records again.
     pub fn clear(&mut self) -> Result<(), PersistError> {
-        (self.len, self.torn) = (0, true);
+        self.len = 0;
+        self.torn = true;
         self.repair().map_err(|source| PersistError::Write { path: self.path.clone(), source })
     }
 
@@ -147,12 +151,12 @@ impl Journal {
     }
 
     /// Reduces the file to its valid part. Until that succeeds, nothing is appended: new records after an incomplete
-    /// one would be taken for damage.
+    /// record would be taken for damage.
     fn repair(&mut self) -> io::Result<()> {
         if !self.torn {
             return Ok(());
         }
-        disk::cut(&mut self.file, self.len)?;
+        disk::truncate(&mut self.file, self.len)?;
         if self.len == 0 {
             disk::write(&mut self.file, MAGIC)?;
         }
@@ -188,24 +192,32 @@ enum Tail {
     Damaged,
 }
 
-/// Returns the records, the offset at which they end, and what follows them.
-fn parse(bytes: &[u8]) -> (Vec<Vec<u8>>, usize, Tail) {
+struct ParsedJournal {
+    /// The valid records.
+    records: Vec<Vec<u8>>,
+    /// The offset at which the valid records end.
+    end: usize,
+    tail: Tail,
+}
+
+fn parse(bytes: &[u8]) -> ParsedJournal {
     let mut records = Vec::new();
     let Some(mut rest) = bytes.strip_prefix(MAGIC.as_slice()) else {
         let has_part_of_magic = MAGIC.starts_with(bytes);
-        return (records, 0, if has_part_of_magic { Tail::Torn } else { Tail::Damaged });
+        let tail = if has_part_of_magic { Tail::Torn } else { Tail::Damaged };
+        return ParsedJournal { records, end: 0, tail };
     };
     while let Some(payload) = first_record(rest) {
         records.push(payload.to_vec());
-        rest = &rest[HEAD + payload.len()..];
+        rest = &rest[RECORD_HEADER_LEN + payload.len()..];
     }
-    (records, bytes.len() - rest.len(), tail_of(rest))
+    ParsedJournal { records, end: bytes.len() - rest.len(), tail: tail_of(rest) }
 }
 
 /// The length of the payload that the record at the start of `bytes` declares.
 fn declared_length(bytes: &[u8]) -> Option<usize> {
-    let head = bytes.get(..HEAD)?;
-    Some(u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize)
+    let header = bytes.get(..RECORD_HEADER_LEN)?;
+    Some(u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize)
 }
 
 /// The payload of the record at the start of `bytes`, if that is complete and matches its checksum.
@@ -214,14 +226,14 @@ fn first_record(bytes: &[u8]) -> Option<&[u8]> {
     if length > MAX_RECORD_LEN {
         return None;
     }
-    let payload = bytes.get(HEAD..HEAD + length)?;
-    if checksum(&bytes[..4], payload) != bytes[4..HEAD] {
+    let payload = bytes.get(RECORD_HEADER_LEN..RECORD_HEADER_LEN + length)?;
+    if checksum(&bytes[..4], payload) != bytes[4..RECORD_HEADER_LEN] {
         return None;
     }
     Some(payload)
 }
 
-/// Judges `rest`, which does not begin with a valid record.
+/// Decides whether a crash or damage has left `rest`, which does not begin with a valid record.
 fn tail_of(rest: &[u8]) -> Tail {
     if rest.is_empty() {
         return Tail::Empty;
@@ -231,12 +243,12 @@ fn tail_of(rest: &[u8]) -> Tail {
     if rest.iter().all(|byte| *byte == 0) {
         return Tail::Torn;
     }
-    let is_last_record = length <= MAX_RECORD_LEN && HEAD + length >= rest.len();
+    let is_last_record = length <= MAX_RECORD_LEN && RECORD_HEADER_LEN + length >= rest.len();
     if !is_last_record {
         return Tail::Damaged;
     }
-    // A damaged length can make an earlier record look like the last one.
-    let hides_record = (HEAD..rest.len()).any(|offset| first_record(&rest[offset..]).is_some());
+    // A damaged length can make an earlier record look like the last record.
+    let hides_record = (RECORD_HEADER_LEN..rest.len()).any(|offset| first_record(&rest[offset..]).is_some());
     if hides_record { Tail::Damaged } else { Tail::Torn }
 }
 
@@ -278,13 +290,13 @@ mod tests {
         let home = home();
         let (mut journal, replay) = home.open();
         assert!(replay.records.is_empty() && replay.moved_to.is_none() && journal.is_empty());
-        journal.append([b"one".as_slice(), b"".as_slice()]).expect("kept");
-        journal.append([b"three".as_slice()]).expect("kept");
+        journal.append([b"one".as_slice(), b"".as_slice()]).expect("stored");
+        journal.append([b"three".as_slice()]).expect("stored");
         drop(journal);
         let (mut journal, replay) = home.open();
         assert_eq!(replay.records, [b"one".to_vec(), b"".to_vec(), b"three".to_vec()]);
         journal.clear().expect("cleared");
-        journal.append([b"four".as_slice()]).expect("kept");
+        journal.append([b"four".as_slice()]).expect("stored");
         assert_eq!(home.open().1.records, [b"four".to_vec()]);
         let mode = std::os::unix::fs::PermissionsExt::mode(
             &std::fs::metadata(home.directory.path().join("j")).expect("there").permissions(),
@@ -296,9 +308,9 @@ mod tests {
     fn a_torn_end_is_cut_off_wherever_it_was_torn() {
         let home = home();
         let (mut journal, _) = home.open();
-        journal.append([b"kept".as_slice()]).expect("kept");
+        journal.append([b"kept".as_slice()]).expect("stored");
         let before = home.bytes().len();
-        journal.append([b"torn away".as_slice()]).expect("kept");
+        journal.append([b"torn away".as_slice()]).expect("stored");
         let whole = home.bytes();
         for end in 0..whole.len() {
             let replay = home.replays(&whole[..end]);
@@ -315,25 +327,25 @@ mod tests {
         let home = home();
         let (mut journal, _) = home.open();
         for record in ["first", "second", "third"] {
-            journal.append([record.as_bytes()]).expect("kept");
+            journal.append([record.as_bytes()]).expect("stored");
         }
         let mut bytes = home.bytes();
-        let second = MAGIC.len() + HEAD + "first".len();
-        bytes[second + HEAD] ^= 1;
+        let second = MAGIC.len() + RECORD_HEADER_LEN + "first".len();
+        bytes[second + RECORD_HEADER_LEN] ^= 1;
         let replay = home.replays(&bytes);
         assert_eq!(replay.records, [b"first".to_vec()]);
         let moved = replay.moved_to.expect("moved aside");
         assert_eq!(std::fs::read(moved).expect("there"), bytes);
-        assert!(home.open().0.is_empty(), "a new one was begun");
+        assert!(home.open().0.is_empty(), "a new one was started");
         assert!(home.replays(b"something else entirely").moved_to.is_some());
     }
 
     #[test]
     fn a_damaged_length_before_further_records_is_never_taken_for_a_crash() {
         let home = home();
-        home.open().0.append(["first", "second", "third"].map(str::as_bytes)).expect("kept");
+        home.open().0.append(["first", "second", "third"].map(str::as_bytes)).expect("stored");
         let whole = home.bytes();
-        let second = MAGIC.len() + HEAD + "first".len();
+        let second = MAGIC.len() + RECORD_HEADER_LEN + "first".len();
         for bit in 0..32 {
             let mut bytes = whole.clone();
             bytes[second + bit / 8] ^= 1 << (bit % 8);
@@ -381,20 +393,20 @@ mod tests {
                     expected.append(&mut journal, &["five", "six"]);
                     expected.append(&mut journal, &["seven"]);
                 };
-                let ((), met) = faults::with(passing, fault, work);
+                let ((), occurred) = faults::with(passing, fault, work);
                 let (mut journal, replay) = home.open();
                 let Expected { must, may } = expected;
-                let told = format!("{fault:?} at step {passing}: {:?}", replay.records);
-                assert_eq!(replay.moved_to, None, "{told}");
+                let context = format!("{fault:?} at step {passing}: {:?}", replay.records);
+                assert_eq!(replay.moved_to, None, "{context}");
                 let mut found = replay.records.iter();
                 assert!(
                     must.iter().all(|record| found.any(|found| found == record)),
-                    "{told} lacks of {must:?}"
+                    "{context} lacks of {must:?}"
                 );
-                assert!(replay.records.iter().all(|record| may.contains(record)), "{told}");
+                assert!(replay.records.iter().all(|record| may.contains(record)), "{context}");
                 journal.append([b"next".as_slice()]).expect("the disk is well again");
-                assert_eq!(home.open().1.records.len(), replay.records.len() + 1, "{told}");
-                if !met {
+                assert_eq!(home.open().1.records.len(), replay.records.len() + 1, "{context}");
+                if !occurred {
                     assert_eq!(must.len(), 4, "all steps passed");
                     assert!(passing > 15, "{passing} steps are too few");
                     break;
@@ -407,7 +419,7 @@ mod tests {
     fn too_much_is_refused_and_changes_nothing() {
         let home = home();
         let (mut journal, _) = home.open();
-        journal.append([b"kept".as_slice()]).expect("kept");
+        journal.append([b"kept".as_slice()]).expect("stored");
         let large = vec![0; MAX_RECORD_LEN + 1];
         assert_matches!(journal.append([large.as_slice()]), Err(PersistError::TooLarge { .. }));
         assert_eq!(home.open().1.records, [b"kept".to_vec()]);
@@ -421,13 +433,13 @@ mod tests {
             flip in 1..=u8::MAX,
         ) {
             let home = home();
-            home.open().0.append(records.iter().map(Vec::as_slice)).expect("kept");
+            home.open().0.append(records.iter().map(Vec::as_slice)).expect("stored");
             let mut bytes = home.bytes();
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
             let mut end = MAGIC.len();
             let intact = records.into_iter().take_while(|record| {
-                end += HEAD + record.len();
+                end += RECORD_HEADER_LEN + record.len();
                 end <= at
             });
             prop_assert_eq!(home.replays(&bytes).records, intact.collect::<Vec<_>>());
@@ -441,7 +453,7 @@ mod tests {
             home.replays(&bytes);
             let (mut journal, replay) = home.open();
             let known = replay.records.len();
-            journal.append([b"x".as_slice()]).expect("kept");
+            journal.append([b"x".as_slice()]).expect("stored");
             drop(journal);
             prop_assert_eq!(home.open().1.records.len(), known + 1);
         }

@@ -10,7 +10,7 @@
 //! | `disk` | the operations that change the disk, each of which tests can make fail |
 //! | `names` | files that follow a change of their configured name |
 //! | `marks` | empty files that say how a node belongs to its cluster |
-//! | [`owner`] | what root's node does in the directories of other users |
+//! | [`owner`] | file operations that are safe for a node that runs as root in the directories of other users |
 //! | `writes` | metrics |
 //! | [`gossip`] | [`GossipFile`]: the epoch, which rises at each start, and the last addresses of members |
 //!
@@ -22,7 +22,7 @@
 //! Guarantees, on a disk that keeps what it has confirmed by fsync:
 //!
 //! - *State files are atomic*: whenever the process is killed, and whichever step of a save fails, the next start reads
-//!   either the previous state or the saved one. If the save returned `Ok`, it is the latter.
+//!   either the previous state or the saved state. If the save returned `Ok`, it is the latter.
 //! - *Acknowledged records are durable*: once [`Journal::append`] has returned `Ok`, the record is read at every later
 //!   start until [`Journal::clear`], even if appends or clears in between failed or were torn. Records that were not
 //!   acknowledged may or may not be read.
@@ -31,14 +31,14 @@
 //! - *Damage is reported*: a file that is invalid (length, checksum, format or version; a directory or a link) is moved
 //!   aside, never overwritten or followed, and its owner is informed. Handling the loss is up to the owner.
 //! - *A full or read-only disk changes nothing*: a state that cannot be stored is refused with the reason, and the
-//!   stored one is kept.
+//!   stored state is kept.
 //!
 //! Not guaranteed: anything on a disk that confirms writes that it did not perform, or that returns altered but
-//! well-formed data: JSON has no checksum, although journals have one. `tests.rs`, `journal.rs` and
-//! `revocation/keeper.rs` make each step fail (`disk/faults.rs`); `node/tests/system/crash.rs`, `disk.rs` and `damage.rs` do
-//! the same to real processes.
+//! well-formed data: JSON has no checksum, unlike journals. `tests.rs`, `journal.rs` and
+//! `revocation/writer.rs` of `p2p-auth` make each step fail (`disk/faults.rs`); `node/tests/system/crash.rs`, `disk.rs` and
+//! `damage.rs` do the same to real processes.
 //!
-//! Every call in this module blocks on the disk: call it from a blocking thread, not from an async task. What is
+//! Every call in this crate blocks on the disk: call it from a blocking thread, not from an async task. What is
 //! stored, and when, is up to the owners of the state.
 
 pub mod directory;

@@ -1,4 +1,4 @@
-//! Empty files in a state directory that say how its node belongs to the cluster. `p2pctl` makes them, too, without the
+//! Empty files in a state directory that say how its node belongs to the cluster. `p2pctl` creates them, too, without the
 //! directory's lock.
 
 use crate::owner;
@@ -8,16 +8,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The marks of a join, each with whether it has made the node ephemeral. A node without one is permanent.
+/// The marks of a join, each with whether it has made the node ephemeral. A node without such a mark is permanent.
 const JOINED: [(&str, Option<bool>); 3] =
     [("joined_ephemeral", Some(true)), ("joined_undeclared", None), (PERMANENT, Some(false))];
 const PERMANENT: &str = "joined_permanent";
-/// Asks the node to retire at its next stop.
+/// The mark that makes the node retire at its next stop.
 const RETIRE: &str = "retire";
 
 /// Whether its join has made the node ephemeral. `None` if the coordinator did not say.
 pub fn is_ephemeral(directory: &Path) -> Option<bool> {
-    JOINED.iter().find(|(name, _)| directory.join(name).exists()).map_or(Some(false), |(_, value)| *value)
+    for (name, is_ephemeral) in JOINED {
+        if directory.join(name).exists() {
+            return is_ephemeral;
+        }
+    }
+    Some(false)
 }
 
 /// Whether the node is known to have joined without a name pattern. Releases before 0.8.0 have not marked that.
@@ -25,26 +30,26 @@ pub fn has_joined_as_permanent(directory: &Path) -> bool {
     directory.join(PERMANENT).exists()
 }
 
-/// Durably sets what [`is_ephemeral`] returns. Returns the mark.
+/// Durably sets what [`is_ephemeral`] returns. Returns the path of the created mark.
 ///
 /// # Errors
 ///
 /// The directory cannot be written.
 pub fn set_ephemeral(directory: &Path, is_ephemeral: Option<bool>) -> io::Result<Option<PathBuf>> {
-    let mut made = None;
+    let mut created = None;
     for (name, value) in JOINED {
         let path = directory.join(name);
         remove(&path)?;
         if value == is_ephemeral {
             create(&path)?;
-            made = Some(path);
+            created = Some(path);
         }
     }
     File::open(directory)?.sync_all()?;
-    Ok(made)
+    Ok(created)
 }
 
-/// Asks the node to retire at its next stop.
+/// Requests that the node retires at its next stop.
 ///
 /// # Errors
 ///
@@ -55,7 +60,7 @@ pub fn request_retirement(directory: &Path) -> io::Result<()> {
     create(&path)
 }
 
-/// Removes that request. Returns whether there was one.
+/// Removes the request to retire. Returns whether the request existed.
 ///
 /// # Errors
 ///
@@ -81,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_join_counts() {
+    fn the_last_join_decides() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(is_ephemeral(directory.path()), Some(false));
         for value in [Some(true), Some(true), None, Some(false), None, Some(true), Some(false)] {

@@ -3,12 +3,12 @@
 use super::{PersistError, StateDirectory, StateFile, disk};
 use std::{collections::BTreeMap, fs, io, path::Path};
 
-/// The name at the last start, by default name. Hidden, so that no configured name can be the same.
+/// Maps each file's default name to its name at the last start. The file is hidden, so that no configured name can be the same.
 const FILE: &str = ".file_names.json";
 
 impl StateDirectory {
     /// Renames the files, and their journals, whose configured name has changed since the last call. `names` has the
-    /// default name and the configured one of each. After a crash, the next call finishes the work.
+    /// default name and the configured name of each file. After a crash, the next call finishes the work.
     ///
     /// # Errors
     ///
@@ -16,12 +16,14 @@ impl StateDirectory {
     pub fn follow_names(&self, names: &[(&str, &str)]) -> Result<(), PersistError> {
         let (file, loaded) = StateFile::<BTreeMap<String, String>>::load(self, FILE)?;
         let before = loaded.ok().unwrap_or_default();
+        let is_configured = |name: &str| names.iter().any(|&(_, configured)| configured == name);
         let mut renames = Vec::new();
         for &(default, name) in names {
             let former = match before.get(default) {
                 Some(former) => former,
-                // Earlier releases kept no names.
-                None if self.path().join(name).exists() || names.iter().any(|name| name.1 == default) => name,
+                // Earlier releases stored no names. The file is taken to have its configured name already if that name exists, or
+                // if the default name is now configured for a file.
+                None if self.path().join(name).exists() || is_configured(default) => name,
                 None => default,
             };
             for suffix in ["", ".journal"] {
@@ -38,23 +40,23 @@ impl StateDirectory {
             renamed.map_err(|source| PersistError::Write { path: to.clone(), source })?;
             p2p_types::info!(from = %from.display(), to = %to.display(), "state file renamed");
         }
-        let now = names.iter().map(|&(default, name)| (default.to_owned(), name.to_owned())).collect();
-        if now == before { Ok(()) } else { file.save(&now) }
+        let current = names.iter().map(|&(default, name)| (default.to_owned(), name.to_owned())).collect();
+        if current == before { Ok(()) } else { file.save(&current) }
     }
 }
 
-/// A copy of `from` may be replaced.
+/// Fails if renaming `from` would overwrite other contents at `to`. A copy of `from` may be replaced.
 fn check_vacant(from: &Path, to: &Path) -> Result<(), PersistError> {
     if !to.exists() || fs::read(from).is_ok_and(|from| fs::read(to).is_ok_and(|to| from == to)) {
         return Ok(());
     }
-    let why = format!(
+    let message = format!(
         "it is the new name of {}, but has other contents; move it away, or choose another name",
         from.display()
     );
     Err(PersistError::Write {
         path: to.to_owned(),
-        source: io::Error::new(io::ErrorKind::AlreadyExists, why),
+        source: io::Error::new(io::ErrorKind::AlreadyExists, message),
     })
 }
 

@@ -88,7 +88,7 @@ fn a_directory_has_one_owner_until_it_is_dropped() {
 }
 
 #[test]
-fn a_lock_file_left_by_a_dead_process_is_no_obstacle() {
+fn a_lock_file_left_by_a_dead_process_does_not_block_a_start() {
     let root = tempfile::tempdir().unwrap();
     fs::write(root.path().join("lock"), "4294967295, and a long line of something else\n").unwrap();
     let directory = StateDirectory::open(root.path()).unwrap();
@@ -101,8 +101,11 @@ fn a_directory_that_cannot_be_is_named() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("file");
     fs::write(&file, "").unwrap();
-    let shown = StateDirectory::open(&file).unwrap_err().to_string();
-    assert!(shown.starts_with(&format!("cannot use the state directory {}: ", file.display())), "{shown}");
+    let message = StateDirectory::open(&file).unwrap_err().to_string();
+    assert!(
+        message.starts_with(&format!("cannot use the state directory {}: ", file.display())),
+        "{message}"
+    );
 }
 
 #[test]

@@ -16,15 +16,15 @@ struct Labels {
 #[derive(Clone, Debug)]
 pub struct Writes {
     all: Family<Labels, Counter>,
-    kept: Counter,
+    succeeded: Counter,
     failed: Counter,
 }
 
 impl Default for Writes {
     fn default() -> Self {
         let all = Family::<Labels, Counter>::default();
-        let of = |result| all.get_or_create_owned(&Labels { result });
-        Self { kept: of("ok"), failed: of("failed"), all }
+        let counter = |result| all.get_or_create_owned(&Labels { result });
+        Self { succeeded: counter("ok"), failed: counter("failed"), all }
     }
 }
 
@@ -36,7 +36,7 @@ impl Writes {
 
     /// Counts a write by its result.
     pub(super) fn count<T>(&self, result: Result<T, PersistError>) -> Result<T, PersistError> {
-        let counter = if result.is_ok() { &self.kept } else { &self.failed };
+        let counter = if result.is_ok() { &self.succeeded } else { &self.failed };
         counter.inc();
         result
     }

@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 pub const OUTBOUND_ONLY: SocketAddr =
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 9);
 
-/// Where an address is, as this host's routes tell.
+/// Where an address is, according to this host's routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distance {
-    /// This host has it.
+    /// This host has the address.
     Own,
     /// On one of this host's subnets.
     OnLink,

@@ -3,13 +3,13 @@
 /// How many items of a list a message shows.
 const NAMED_MAX: usize = 5;
 
-/// `word` as one argument of a command that is suggested to the user.
-pub fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
+/// `argument`, quoted for a shell, as part of a command that is suggested to the user.
+pub fn quoted(argument: &str) -> String {
+    let needs_no_quotes = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
+    if !argument.is_empty() && argument.chars().all(needs_no_quotes) {
+        return argument.to_owned();
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    format!("'{}'", argument.replace('\'', r"'\''"))
 }
 
 /// The first few of `items`, and the number of the others.

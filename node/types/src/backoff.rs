@@ -20,7 +20,7 @@ impl Backoff {
         self.next
     }
 
-    /// Returns a delay, and doubles the following one.
+    /// Returns a delay, and doubles the next delay.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.next;
         self.next = (delay * 2).min(self.max);

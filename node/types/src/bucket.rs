@@ -21,7 +21,7 @@ impl LeakyBucket {
         self.empty_at = self.falls_to(cost);
     }
 
-    /// What is left at `now`.
+    /// The level at `now`: the time until the bucket is empty.
     pub fn level(self, now: MonotonicTime) -> Duration {
         self.empty_at.since(now)
     }

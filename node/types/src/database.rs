@@ -58,7 +58,7 @@ impl Database {
         }
     }
 
-    /// The port of a URL that names none.
+    /// The port that applies if a URL has no port.
     pub fn default_port(self) -> u16 {
         match self {
             Self::Postgres => 5432,

@@ -86,8 +86,8 @@ impl fmt::Display for Glob {
 
 /// The services that a certificate may provide, if it restricts them. An empty grant allows none.
 ///
-/// A certificate without a grant may provide every service except the [reserved](ServiceName::is_reserved) ones. Those
-/// are never granted, because each node serves them only for itself ([`may_provide`]).
+/// A certificate without a grant may provide every service except the [reserved](ServiceName::is_reserved) services. Reserved
+/// services are never granted, because each node serves them only for itself ([`may_provide`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant(Vec<Glob>);
 
@@ -111,7 +111,7 @@ impl Grant {
     }
 }
 
-/// Whether the holder of a certificate with this grant, or without one, may provide `service` to others.
+/// Whether the holder of a certificate with this grant, or without a grant, may provide `service` to others.
 pub fn may_provide(grant: Option<&Grant>, service: &ServiceName) -> bool {
     match grant {
         Some(grant) => grant.allows(service),

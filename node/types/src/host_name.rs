@@ -10,13 +10,13 @@ use std::{
     sync::Arc,
 };
 
-/// The port of a named listener whose entry gives none.
+/// The port of a named listener whose entry has no port.
 pub const PORT: u16 = 18_001;
 /// The range of the addresses, for messages.
 pub const RANGE: &str = "127.128.0.0/10";
 
 const SUFFIX: &str = ".p2p.internal";
-/// Stands for the service in the name of a listener that has none.
+/// Stands for the service in the name of a listener for all gRPC services.
 const ALL_SERVICES: &str = "grpc";
 const NETWORK: u32 = Ipv4Addr::new(127, 128, 0, 0).to_bits();
 const HOST_BITS: u32 = 22;
@@ -39,7 +39,7 @@ pub struct InvalidHostName;
 pub struct HostName(Arc<str>);
 
 impl HostName {
-    /// The name of a listener for `service`, or without one for all gRPC services of `namespace`.
+    /// The name of a listener for `service`, or without a service for all gRPC services of `namespace`.
     ///
     /// # Errors
     ///
@@ -76,6 +76,7 @@ impl HostName {
         for byte in self.0.bytes() {
             hash = (hash ^ u32::from(byte)).wrapping_mul(PRIME);
         }
+        // XOR-folding mixes the high bits into the host bits, instead of dropping them.
         let folded = (hash >> HOST_BITS) ^ hash;
         Ipv4Addr::from_bits(NETWORK | (folded & HOST_MASK))
     }
@@ -139,9 +140,9 @@ mod tests {
             ("", "", "grpc.p2p.internal", "127.174.84.74"),
             ("staging", "", "staging.grpc.p2p.internal", "127.142.251.202"),
         ] {
-            let found = name_of(namespace, service).unwrap();
-            assert_eq!((found.as_str(), found.address().to_string().as_str()), (name, address));
-            assert!(is_in_range(found.address().into()));
+            let host_name = name_of(namespace, service).unwrap();
+            assert_eq!((host_name.as_str(), host_name.address().to_string().as_str()), (name, address));
+            assert!(is_in_range(host_name.address().into()));
         }
     }
 

@@ -54,13 +54,13 @@ pub(crate) fn check_id(text: &str) -> Result<(), InvalidId> {
 }
 
 /// The data behind an id, shared by all ids with the same text.
-struct Name {
+struct InternedId {
     tag: u64,
     text: Box<str>,
 }
 
 thread_local! {
-    static NAMES: RefCell<Shared<Name>> = RefCell::new(Shared::default());
+    static NAMES: RefCell<Shared<InternedId>> = RefCell::new(Shared::default());
 }
 
 macro_rules! id_type {
@@ -70,7 +70,7 @@ macro_rules! id_type {
         /// It is a single pointer because a node of a large cluster keeps each id in several maps.
         #[derive(Clone, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
-        pub struct $name(Arc<Name>);
+        pub struct $name(Arc<InternedId>);
 
         impl $name {
             /// The id as text.
@@ -86,7 +86,8 @@ macro_rules! id_type {
 
         impl PartialEq for $name {
             fn eq(&self, other: &Self) -> bool {
-                Arc::ptr_eq(&self.0, &other.0) || self.0.tag == other.0.tag && self.0.text == other.0.text
+                // Ids are interned per thread, so equal ids mostly share a pointer. Different ids mostly differ in their tags.
+                Arc::ptr_eq(&self.0, &other.0) || (self.0.tag == other.0.tag && self.0.text == other.0.text)
             }
         }
 
@@ -116,7 +117,7 @@ macro_rules! id_type {
                 check_id(text)?;
                 let tag = tag_of(text);
                 let name = NAMES.with_borrow_mut(|names| {
-                    names.get(tag, |known| &*known.text == text, || Arc::new(Name { tag, text: text.into() }))
+                    names.get(tag, |known| &*known.text == text, || Arc::new(InternedId { tag, text: text.into() }))
                 });
                 Ok(Self(name))
             }
@@ -172,7 +173,7 @@ impl Epoch {
     /// sender's clock is wrong, or the sender is lying.
     pub const MAX_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
 
-    /// The epoch of a start at `unix_ms`, always higher than the `stored` one.
+    /// The epoch of a start at `unix_ms`, always higher than the `stored` epoch.
     pub fn next(stored: Option<Epoch>, unix_ms: u64) -> Epoch {
         Epoch(stored.map_or(unix_ms, |last| last.0.saturating_add(1).max(unix_ms)))
     }
@@ -199,7 +200,7 @@ mod tests {
             assert_eq!(good.parse::<NodeId>().map(String::from), Ok(good.to_owned()));
         }
         let long = "x".repeat(MAX_ID_LEN + 1);
-        for (bad, why) in [
+        for (bad, error) in [
             ("", InvalidId::Empty),
             ("A", InvalidId::Character('A')),
             ("a/b", InvalidId::Character('/')),
@@ -208,7 +209,7 @@ mod tests {
             ("a.", InvalidId::Edge),
             (long.as_str(), InvalidId::TooLong(64)),
         ] {
-            assert_eq!(bad.parse::<NodeId>(), Err(why), "{bad:?}");
+            assert_eq!(bad.parse::<NodeId>(), Err(error), "{bad:?}");
         }
     }
 

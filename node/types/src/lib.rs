@@ -9,7 +9,7 @@
 //! | [`scope`] [`grant`] [`rights`] | what a token may call, a node may provide, and a token may do with the cluster |
 //! | [`portable`] | reads the escaped globs in stored certificates and tokens |
 //! | [`Protocol`] [`Database`] | what a service speaks, and the rules that follow from it |
-//! | [`outcome`] | how a call ended, and what that counts as |
+//! | [`outcome`] | how a call ended, and how metrics, traces and the balancer classify that |
 //! | [`release`] | the oldest release that may be a member |
 //! | [`address`] | what the addresses of members mean |
 //! | [`time`] [`bucket`] | the clock of code without I/O, and a rate limit that runs on it |
@@ -58,9 +58,10 @@ pub use time::MonotonicTime;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Offered beside `h2`, and never chosen, by clients that expect the cluster's certificate whatever name they have dialled.
+/// An ALPN protocol that a client offers beside `h2` to request the cluster's certificate, whatever name it has dialled. It is
+/// never negotiated.
 pub const CLUSTER_ALPN: &[u8] = b"p2p-cluster";
-/// The key, in the details of an error, of the policy's version that another change has made first.
+/// The key in an error's details that marks a conflicting change of the policy. Its value is the newer version.
 pub const POLICY_CONFLICT: &str = "newer_version";
 /// The maximum size of the policy's document, in bytes.
 pub const MAX_POLICY_BYTES: usize = 256 * 1024;

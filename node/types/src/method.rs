@@ -43,7 +43,7 @@ pub fn is_hyphenated(name: &str) -> bool {
 }
 
 /// A full service name, such as `p2p.v1.SystemService` or `shop-api`. A provider may also publish a
-/// [package pattern](Self::or_pattern) in place of one.
+/// [package pattern](Self::or_pattern) in place of a name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceName(Arc<str>);
 
@@ -57,7 +57,7 @@ impl ServiceName {
     ///
     /// # Errors
     ///
-    /// If it is neither.
+    /// If `text` is neither.
     pub fn or_pattern(text: &str) -> Result<Self, InvalidName> {
         if text.len() > MAX_PATH_LEN {
             return Err(InvalidName::TooLong(text.len()));
@@ -72,13 +72,19 @@ impl ServiceName {
 
     /// Whether this is the name `service`, or a pattern that includes it.
     pub fn includes(&self, service: &str) -> bool {
-        self.package_pattern().map_or(self.as_str() == service, |package| is_below(service, package))
+        match self.package_pattern() {
+            Some(package) => is_below(service, package),
+            None => self.as_str() == service,
+        }
     }
 
     /// Whether this is, or includes, a service that every node serves for itself: the package `p2p`, health and reflection.
     /// No certificate allows providing these to others.
     pub fn is_reserved(&self) -> bool {
-        self.package_pattern().map_or_else(|| is_reserved(self.as_str()), is_reserved_package)
+        match self.package_pattern() {
+            Some(package) => is_reserved_package(package),
+            None => is_reserved(self.as_str()),
+        }
     }
 }
 

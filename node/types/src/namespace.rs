@@ -1,5 +1,5 @@
 //! Namespaces keep services of one name apart. Inside the cluster a namespace is only a prefix of the service's name, as in
-//! `staging.etcdserverpb.KV`: the way in adds it, and the provider strips it.
+//! `staging.etcdserverpb.KV`: the entry node adds the prefix, and the provider strips it.
 
 use crate::{MethodPath, ServiceName, method::InvalidName};
 use std::{fmt, str::FromStr, sync::Arc};
@@ -19,7 +19,7 @@ impl Namespace {
         &self.0
     }
 
-    /// The full name of a service or pattern in it. The nodes' own services are the same in all namespaces.
+    /// The full name of a service or pattern in this namespace. The nodes' own services are the same in all namespaces.
     pub fn service(&self, name: &ServiceName) -> Result<ServiceName, InvalidName> {
         if name.is_reserved() { Ok(name.clone()) } else { ServiceName::or_pattern(&format!("{self}.{name}")) }
     }
@@ -29,7 +29,7 @@ impl Namespace {
         if path.is_reserved() { Ok(path.clone()) } else { format!("{self}.{path}").parse() }
     }
 
-    /// A full name or path without this namespace, if it is in it.
+    /// A full name or path without this namespace, if it lies in this namespace.
     pub fn strip<'a>(&self, full: &'a str) -> Option<&'a str> {
         full.strip_prefix(self.as_str())?.strip_prefix('.')
     }

@@ -1,4 +1,4 @@
-//! How a call ended, and the one table of what metrics, statistics, traces and the balancer make of that.
+//! How a call ended, and the one table by which metrics, statistics, traces and the balancer classify that outcome.
 
 use std::time::Duration;
 
@@ -77,11 +77,11 @@ pub enum CallOutcome {
     ClientError,
     /// The caller gave up.
     Cancelled,
-    /// Its deadline passed.
+    /// The call's deadline passed.
     Timeout,
     /// The server lacks the method.
     Unimplemented,
-    /// The server had no room for it.
+    /// The server had no capacity for the call.
     Overloaded,
     /// The server failed, with the status of this name.
     ServerError(&'static str),
@@ -89,22 +89,22 @@ pub enum CallOutcome {
     ConnectFailure,
     /// The connection or stream broke.
     Reset,
-    /// The provider's node did not process it, so another may.
+    /// The provider's node did not process the call, so another node may.
     Refused,
-    /// A node rejected it: for its policy, the caller's limits, or a malformed request.
+    /// A node rejected the call: for its policy, the caller's limits, or a malformed request.
     Denied,
-    /// It ended as planned, as by a drain, a shutdown, an idle timeout or a graceful close.
+    /// The call ended as planned, as by a drain, a shutdown, an idle timeout or a graceful close.
     Planned,
 }
 
-/// What an outcome counts as.
+/// How an outcome is classified.
 #[derive(Clone, Copy, Debug)]
 pub struct Class {
-    /// Statistics, `p2p_requests_failed_total` and client spans count it as failed.
+    /// Statistics, `p2p_requests_failed_total` and client spans count the call as failed.
     pub failed: bool,
     /// A server span is an error, as OpenTelemetry's conventions say.
     pub span_error: bool,
-    /// The balancer counts it against the endpoint. A caller may have cancelled because the endpoint hangs.
+    /// The balancer counts the call against the endpoint. A caller may have cancelled because the endpoint hangs.
     pub endpoint_error: bool,
 }
 
@@ -148,7 +148,7 @@ impl CallOutcome {
     }
 
     /// Takes the call's `timeout` into account. A deadline is how many callers end their streams, and a healthy service may
-    /// miss a very short one, so both count as cancelled.
+    /// miss a very short deadline, so both are treated as cancelled.
     #[must_use]
     pub fn with_timeout(self, timeout: Option<Duration>, is_stream: bool) -> Self {
         let is_callers_choice = is_stream || timeout.is_some_and(|timeout| timeout < MIN_TIMEOUT);
@@ -156,14 +156,14 @@ impl CallOutcome {
     }
 
     /// Takes into account that the call has ended in the queue, after it had `waited` this long for an instance. A call that is
-    /// cancelled or times out there counts as refused, unless its wait was very short.
+    /// cancelled or times out there is treated as refused, unless its wait was very short.
     #[must_use]
     pub fn in_queue(self, waited: Duration) -> Self {
         let is_dropped = matches!(self, Self::Cancelled | Self::Timeout);
         if is_dropped && waited >= MIN_TIMEOUT { Self::Refused } else { self }
     }
 
-    /// Its row of the table.
+    /// The classification of this outcome.
     pub fn class(self) -> Class {
         match self {
             Self::Success | Self::ClientError | Self::Denied | Self::Planned => {

@@ -36,9 +36,10 @@ impl Subject {
         &self.0
     }
 
-    /// Whether rules use it for another kind of caller. No new token gets such a subject.
+    /// Whether access rules use this subject for another kind of caller. No new token gets such a subject.
     pub fn is_reserved(&self) -> bool {
-        let is_one_of = |text: &str, words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
+        let is_one_of =
+            |text: &str, keywords: &[&str]| keywords.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
         match self.0.bytes().position(|byte| byte == b':') {
             Some(colon) => is_one_of(&self.0[..colon], &["workload", "uid", "token"]),
             None => is_one_of(&self.0, &["anonymous", "authenticated", "admin", "node", "token"]),
@@ -75,10 +76,10 @@ pub struct TokenHolder {
     pub jti: Arc<str>,
 }
 
-/// A caller, as far as its evidence proves who it is.
+/// A caller, as far as its credentials prove who it is.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Principal {
-    /// A caller without evidence.
+    /// A caller without credentials.
     Anonymous,
     /// The holder of a certificate of this cluster.
     Certificate(SpiffeId),

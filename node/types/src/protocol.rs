@@ -15,7 +15,8 @@ pub enum Protocol {
     Http,
 }
 
-/// What holds for the services of one protocol. The steps that all protocols share ask for one of these.
+/// The rules for the services of one protocol. Code that all protocols share reads these fields instead of matching on the
+/// protocol.
 #[derive(Clone, Copy, Debug)]
 pub struct ProtocolRules {
     /// A call stands for a whole connection: it may idle for hours, cannot be repeated, and is measured in bytes.
@@ -24,11 +25,11 @@ pub struct ProtocolRules {
     pub carries_http: bool,
     /// A listener admits only the callers that a rule names.
     pub needs_rule: bool,
-    /// Instances on the caller's host rank before those of its zone. Statistics cannot show that one rare path of a web server
-    /// is broken, so that must cost no more than the server's share.
+    /// Instances on the caller's host rank before the other instances of its zone. Statistics cannot show that one rare path of a
+    /// web server is broken, so a broken server must get no more than its share of the calls.
     pub prefers_own_host: bool,
     /// A repeatable call that is overdue at a silent server is hedged. A slow page can be what silences a web server, and would
-    /// silence the next one, too.
+    /// silence the next server, too.
     pub hedges_silent_server: bool,
     /// A failed check of a `health_url` stops its calls at once, and ends open streams. A web server's check may just wait for a
     /// worker, or fail so that the server can finish its requests before it stops.
@@ -105,7 +106,7 @@ impl Protocol {
         }
     }
 
-    /// What a host publishes while its instances speak both, as during a migration.
+    /// What a host publishes while its instances speak both protocols, as during a migration.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         match (self, other) {
@@ -115,7 +116,8 @@ impl Protocol {
         }
     }
 
-    /// The protocol of a method that no record lists, of a service whose providers speak those for which `is_spoken` holds.
+    /// The protocol of a method that no record lists, of a service whose providers speak the protocols for which `is_spoken`
+    /// holds.
     pub fn of_unlisted(is_spoken: impl Fn(Self) -> bool) -> Self {
         if is_spoken(Self::Http) && !is_spoken(Self::Grpc) { Self::Http } else { Self::Grpc }
     }

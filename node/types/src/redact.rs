@@ -55,8 +55,8 @@ fn user_info(text: &str) -> Option<std::ops::Range<usize>> {
     let start = match before.split_once("://") {
         Some((_, path)) if path.starts_with('/') => return None,
         Some((scheme, _)) => scheme.len() + "://".len(),
-        // Without a scheme, only `user:password@host:port` or `…@host/path` counts: an instance, a mail address and the path of
-        // a socket may have an `@`, too.
+        // Without a scheme, only `user:password@host:port` or `…@host/path` has user information: an instance, a mail address and
+        // the path of a socket may have an `@`, too.
         None if before.contains(':') && has_port_or_path(host) && !before.contains("unix:") => 0,
         None => return None,
     };
@@ -96,7 +96,7 @@ fn query_start(text: &str) -> Option<usize> {
     Some(url + separator + 1)
 }
 
-/// Redacts each word of a finished message, such as a library's error. A URL in quotes counts as one word.
+/// Redacts each word of a finished message, such as a library's error. A URL in quotes is treated as one word.
 pub fn message(text: &str) -> String {
     let mut redacted = String::new();
     let mut rest = text;
@@ -111,7 +111,7 @@ pub fn message(text: &str) -> String {
     redacted
 }
 
-/// If `word`, the first of `text`, opens a URL in quotes: the offset at which these close, or else the line ends.
+/// If `word`, the first of `text`, opens a URL in quotes: the offset at which the quotes close, or else the line ends.
 fn closing_quote(word: &str, text: &str) -> Option<usize> {
     let quote = word.chars().next()?;
     if !matches!(quote, '"' | '\'') || !word.contains("://") {

@@ -1,6 +1,6 @@
 //! Which releases may be members of one cluster.
 
-/// The previous release. A cluster upgrades node by node only from that one, so a node refuses older members.
+/// The previous release. A cluster upgrades node by node only from that release, so a node refuses older members.
 pub const OLDEST_MEMBER: &str = "0.11.0";
 
 /// Whether a node of `version` is older than [`OLDEST_MEMBER`]. A version that cannot be read is too old.

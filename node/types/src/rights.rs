@@ -2,17 +2,17 @@
 
 use crate::{Scope, ServiceName, scope::MethodGlob};
 
-/// The method that lets a token issue others.
+/// The method that lets a token issue other tokens.
 pub const ISSUE_TOKEN: &str = "p2p.v1.AuthService/IssueToken";
 
 /// What a token may do with the cluster itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right<'a> {
-    /// Read its state.
+    /// Read the cluster's state.
     View,
     /// Drain and enable the service of this name.
     Deploy(&'a str),
-    /// Change its policy.
+    /// Change the cluster's policy.
     Policy,
 }
 
@@ -35,7 +35,7 @@ impl<'a> Right<'a> {
         }
     }
 
-    /// Whether it changes the cluster.
+    /// Whether the right allows changing the cluster.
     pub fn writes(self) -> bool {
         self != Self::View
     }
@@ -58,10 +58,10 @@ impl Permissions {
     /// The globs of the token's scope, not yet validated.
     pub fn globs(&self) -> Vec<String> {
         let mut globs = Vec::new();
-        for word in self.scope.iter().flat_map(|text| text.split_whitespace()) {
-            match word.parse::<ServiceName>() {
+        for entry in self.scope.iter().flat_map(|text| text.split_whitespace()) {
+            match entry.parse::<ServiceName>() {
                 Ok(service) => globs.push(format!("{service}/*")),
-                Err(_) => globs.push(word.to_owned()),
+                Err(_) => globs.push(entry.to_owned()),
             }
         }
         if self.view {
@@ -92,8 +92,8 @@ pub fn parse_deployable(text: &str) -> Result<ServiceName, &'static str> {
 pub struct MixedRights(MethodGlob);
 
 impl Scope {
-    /// The rights in force. A token from an earlier release may have a scope that mixes writing rights with other globs, and such a
-    /// scope cannot write.
+    /// The rights that the scope grants. A token from an earlier release may have a scope that mixes writing rights with other
+    /// globs, and such a scope cannot write.
     pub fn rights(&self) -> impl Iterator<Item = Right<'_>> {
         self.globs()
             .iter()
@@ -156,7 +156,7 @@ mod tests {
         }
     }
 
-    /// `*` covers the escaped form, so a token that may issue others could ask for it.
+    /// `*` covers the escaped form, so a token that may issue others could request it.
     #[test]
     fn no_escaped_glob_becomes_a_right() {
         assert!(!scope(&unescape("_hyphenated.p2p.deploy.shop_hapi/*")).may_write());

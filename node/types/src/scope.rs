@@ -71,7 +71,7 @@ impl MethodGlob {
         }
     }
 
-    /// Whether the glob matches `service`. A wildcard never matches a reserved one.
+    /// Whether the glob matches `service`. A wildcard never matches a reserved service.
     fn reaches(&self, service: &str) -> bool {
         let may_match = match &self.service {
             Glob::Exactly(_) => true,

@@ -1,12 +1,12 @@
-//! "Did you mean": the known name that is nearest to an unknown one.
+//! "Did you mean": the known name that is nearest to an unknown name.
 
 /// Limit on the character pairs compared per search, some milliseconds' worth: enough for a thousand names of usual length.
-/// The number and length of the names are chosen by others.
+/// The number and length of the names come from untrusted input.
 const PAIRS_MAX: usize = 2_000_000;
 
 /// The candidate nearest to `name` by Damerau-Levenshtein distance, if it is near enough to be what was meant: within a
 /// third of the name's length, or 2 if that is more. Ties go to the first candidate. If there are very many, only the first
-/// ones are considered.
+/// candidates are considered.
 pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let length = name.chars().count();
     let limit = (length / 3).max(2);

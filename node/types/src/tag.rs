@@ -1,7 +1,7 @@
 //! Hashes that identify ids within this process, maps keyed by them, and interning of values that are read repeatedly.
 //!
-//! A node of a large cluster reads the same few thousand ids and lives with every packet. Comparing them as text would cost
-//! a memory access each time, and copying them an allocation.
+//! A node of a large cluster reads the same few thousand ids and lives (starts of nodes) with every packet. Comparing them as
+//! text would cost a memory access each time, and copying them an allocation.
 
 use crate::NodeId;
 use std::{
@@ -50,17 +50,25 @@ impl<T: ?Sized> Default for Shared<T> {
 }
 
 impl<T: ?Sized> Shared<T> {
-    /// Returns the copy stored under `tag` if it is the `same` value; otherwise stores and returns the one from `make`.
-    pub fn get(&mut self, tag: u64, same: impl FnOnce(&T) -> bool, make: impl FnOnce() -> Arc<T>) -> Arc<T> {
-        if let Some(known) = self.0.get(&tag).filter(|known| same(known)) {
+    /// Returns the value stored under `tag` if `is_same` accepts it; otherwise stores and returns the value from `make`.
+    pub fn get(
+        &mut self,
+        tag: u64,
+        is_same: impl FnOnce(&T) -> bool,
+        make: impl FnOnce() -> Arc<T>,
+    ) -> Arc<T> {
+        // Two values can have the same tag.
+        if let Some(known) = self.0.get(&tag)
+            && is_same(known)
+        {
             return known.clone();
         }
         if self.0.len() >= SHARED_MAX {
             self.0.clear();
         }
-        let made = make();
-        self.0.insert(tag, made.clone());
-        made
+        let value = make();
+        self.0.insert(tag, value.clone());
+        value
     }
 }
 

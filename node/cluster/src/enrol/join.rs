@@ -19,9 +19,9 @@ use tonic_types::StatusExt as _;
 const DEADLINE: Duration = Duration::from_secs(60);
 /// How long to wait for a coordinator's response; it dials us back within 3 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The pause after the first round of addresses; doubles after each round.
+/// The delay after the first round of addresses; doubles after each round.
 const DELAY_MIN: Duration = Duration::from_millis(250);
-/// The maximum pause.
+/// The maximum delay.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Why the node did not join. It has no certificate; the same token can be tried again unless the variant says otherwise.
@@ -36,13 +36,13 @@ pub enum JoinError {
     /// The keys or files are unusable, or the response was rejected.
     #[error(transparent)]
     Files(#[from] EnrolledError),
-    /// No peer that answered is the coordinator. Nothing was sent.
-    #[error("{address} is not the coordinator that the join token is for: {why}. Nothing was sent")]
+    /// No peer that responded is the coordinator. Nothing was sent.
+    #[error("{address} is not the coordinator that the join token is for: {reason}. Nothing was sent")]
     Untrusted {
         /// The peer's address.
         address: SocketAddr,
         /// Why it is not the coordinator.
-        why: Box<NotTheCoordinator>,
+        reason: Box<NotTheCoordinator>,
     },
     /// The coordinator refused.
     #[error("the coordinator at {address} refused: {message}")]
@@ -53,10 +53,10 @@ pub enum JoinError {
         message: String,
     },
     /// The time limit was reached.
-    #[error("no coordinator could be joined within {} s; the last try: {last}", DEADLINE.as_secs())]
+    #[error("no coordinator could be joined within {} s; the last try: {last_error}", DEADLINE.as_secs())]
     GaveUp {
         /// The last error.
-        last: String,
+        last_error: String,
     },
     /// A task was cancelled or panicked.
     #[error("joining was interrupted: {0}")]
@@ -67,13 +67,13 @@ pub enum JoinError {
 }
 
 /// Why an attempt at one address failed.
-enum Failed {
-    /// Another attempt may succeed, after this pause if one is given.
-    Later(String, Option<Duration>),
+enum AttemptError {
+    /// Another attempt may succeed, after `retry_after` if the coordinator has set that.
+    Retryable { message: String, retry_after: Option<Duration> },
     /// The peer is not the coordinator.
     Untrusted(NotTheCoordinator),
     /// Further attempts are pointless.
-    Never(String),
+    Fatal(String),
     /// The coordinator cannot connect to the advertised address.
     Unreachable(String),
 }
@@ -98,11 +98,11 @@ pub async fn join(
     let key = tokio::task::spawn_blocking(move || preparing.prepare(&redeemed)).await??;
     p2p_types::info!(cluster = %token.cluster, token.id = %token.id, node = %joining.node, "joining with a token");
     let response = loop {
-        match ask(token, &joining.request(token, &key)).await {
+        match request_with_retries(token, &joining.request(token, &key)).await {
             Ok(response) => break response,
-            // If the coordinator cannot connect to the advertised address, the node asks again with another of its own.
-            Err(End::Unreachable(_)) if joining.next_address(&mut other_addresses) => {}
-            Err(End::Unreachable(error) | End::Other(error)) => return Err(error),
+            // If the coordinator cannot connect to the advertised address, the node tries again with another of its addresses.
+            Err(RequestError::Unreachable(_)) if joining.next_address(&mut other_addresses) => {}
+            Err(RequestError::Unreachable(error) | RequestError::Other(error)) => return Err(error),
         }
     };
     let ephemeral = Joining::is_ephemeral(token, &response);
@@ -119,49 +119,54 @@ pub async fn join(
 }
 
 /// Sends the request to the token's coordinators in turn until one accepts.
-async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, End> {
-    let give_up = Instant::now() + DEADLINE;
+async fn request_with_retries(
+    token: &JoinToken,
+    request: &EnrollRequest,
+) -> Result<EnrollResponse, RequestError> {
+    let deadline = Instant::now() + DEADLINE;
     let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
     loop {
-        let round = tokio::time::timeout_at(give_up, ask_each(token, request)).await;
+        let round = tokio::time::timeout_at(deadline, request_at_each(token, request)).await;
         let retry = match round {
             Ok(Ok(enrolled)) => return Ok(enrolled),
-            Ok(Err(Round::Over(error))) => return Err(error),
-            Ok(Err(Round::Again(retry))) => retry,
-            Err(_elapsed) => return Err(End::Other(JoinError::GaveUp { last: "no answer".to_owned() })),
+            Ok(Err(RoundError::Final(error))) => return Err(error),
+            Ok(Err(RoundError::Retry(retry))) => retry,
+            Err(_elapsed) => {
+                return Err(RequestError::Other(JoinError::GaveUp { last_error: "no answer".to_owned() }));
+            }
         };
         let jitter = rand::random_range(0.75..1.25);
         let wait = backoff.next_delay().mul_f64(jitter).max(retry.min_delay);
-        if Instant::now() + wait >= give_up {
-            return Err(End::Other(JoinError::GaveUp { last: retry.last_error }));
+        if Instant::now() + wait >= deadline {
+            return Err(RequestError::Other(JoinError::GaveUp { last_error: retry.last_error }));
         }
         tokio::time::sleep(wait).await;
     }
 }
 
 /// Why a round of all addresses failed.
-enum Round {
-    Again(Retry),
-    Over(End),
+enum RoundError {
+    Retry(Retry),
+    Final(RequestError),
 }
 
 /// A round that may be repeated.
 struct Retry {
     last_error: String,
-    /// The longest pause that a coordinator has asked for.
+    /// The longest delay that a coordinator has requested.
     min_delay: Duration,
 }
 
 /// Why the same request is not sent again.
-enum End {
-    /// Another advertised address may do.
+enum RequestError {
+    /// The coordinator cannot reach this node. A request with another advertised address may succeed.
     Unreachable(JoinError),
     Other(JoinError),
 }
 
 /// One round: tries each address of the token until a coordinator accepts or refuses for good. An untrusted peer ends the
 /// join only if all addresses lead to such peers.
-async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, Round> {
+async fn request_at_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, RoundError> {
     let mut retry = Retry {
         last_error: "no coordinator's host name could be resolved".to_owned(),
         min_delay: Duration::ZERO,
@@ -174,65 +179,71 @@ async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollRe
             may_succeed_later = true;
         }
         for address in addresses {
-            match ask_one(token, address, request).await {
+            match request_at(token, address, request).await {
                 Ok(enrolled) => return Ok(enrolled),
-                Err(Failed::Never(message)) => {
-                    return Err(Round::Over(End::Other(JoinError::Refused { address, message })));
+                Err(AttemptError::Fatal(message)) => {
+                    return Err(RoundError::Final(RequestError::Other(JoinError::Refused {
+                        address,
+                        message,
+                    })));
                 }
-                Err(Failed::Unreachable(message)) => {
-                    return Err(Round::Over(End::Unreachable(JoinError::Refused { address, message })));
+                Err(AttemptError::Unreachable(message)) => {
+                    return Err(RoundError::Final(RequestError::Unreachable(JoinError::Refused {
+                        address,
+                        message,
+                    })));
                 }
-                Err(Failed::Untrusted(why)) => {
-                    p2p_types::error!(%address, error = %why, "not the coordinator of the join token; nothing was sent");
-                    untrusted = Some(JoinError::Untrusted { address, why: Box::new(why) });
+                Err(AttemptError::Untrusted(reason)) => {
+                    p2p_types::error!(%address, error = %reason, "not the coordinator of the join token; nothing was sent");
+                    untrusted = Some(JoinError::Untrusted { address, reason: Box::new(reason) });
                 }
-                Err(Failed::Later(why, pause)) => {
-                    p2p_types::warn!(%address, error = why, "coordinator not joined yet; trying again");
+                Err(AttemptError::Retryable { message, retry_after }) => {
+                    p2p_types::warn!(%address, error = message, "coordinator not joined yet; trying again");
                     may_succeed_later = true;
-                    retry.last_error = why;
-                    retry.min_delay = retry.min_delay.max(pause.unwrap_or_default());
+                    retry.last_error = message;
+                    retry.min_delay = retry.min_delay.max(retry_after.unwrap_or_default());
                 }
             }
         }
     }
     if let Some(error) = untrusted {
         if !may_succeed_later {
-            return Err(Round::Over(End::Other(error)));
+            return Err(RoundError::Final(RequestError::Other(error)));
         }
         retry.last_error = format!("{}; {error}", retry.last_error);
     }
-    Err(Round::Again(retry))
+    Err(RoundError::Retry(retry))
 }
 
 /// Connects to `address`, and sends the request only if the peer is the token's coordinator.
-async fn ask_one(
+async fn request_at(
     token: &JoinToken,
     address: SocketAddr,
     request: &EnrollRequest,
-) -> Result<EnrollResponse, Failed> {
-    let later = |why: String| Failed::Later(why, None);
+) -> Result<EnrollResponse, AttemptError> {
+    let retryable = |message: String| AttemptError::Retryable { message, retry_after: None };
     let verifier = PinnedCoordinator::new(token);
-    let config = verifier.client_config().map_err(|error| Failed::Never(error.to_string()))?;
+    let config = verifier.client_config().map_err(|error| AttemptError::Fatal(error.to_string()))?;
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await;
     let dialled = dialled.unwrap_or(Err(DialError::Timeout { address }));
     let connection = match (dialled, verifier.take_refusal()) {
         (Ok(connection), _) => connection,
-        (Err(_), Some(refused)) => return Err(Failed::Untrusted(refused)),
-        (Err(error), None) => return Err(later(error.to_string())),
+        (Err(_), Some(refused)) => return Err(AttemptError::Untrusted(refused)),
+        (Err(error), None) => return Err(retryable(error.to_string())),
     };
     let mut client = EnrollmentServiceClient::new(connection.channel());
     let call = client.enroll(request.clone());
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
-        Ok(response) => Ok(response.map_err(|status| failed(&status))?.into_inner()),
-        Err(_elapsed) => Err(later(format!("{address} did not answer in time"))),
+        Ok(response) => Ok(response.map_err(|status| classify(&status))?.into_inner()),
+        Err(_elapsed) => Err(retryable(format!("{address} did not answer in time"))),
     }
 }
 
 /// Decides whether another attempt may succeed after this status. Repeating is safe: the same key gets the same certificate.
-fn failed(status: &Status) -> Failed {
+fn classify(status: &Status) -> AttemptError {
     let message = status.message().to_owned();
     if status.get_details_error_info().is_some_and(|info| info.metadata.contains_key(Joining::UNREACHABLE)) {
-        return Failed::Unreachable(message);
+        return AttemptError::Unreachable(message);
     }
     match status.code() {
         Code::Unavailable
@@ -240,11 +251,13 @@ fn failed(status: &Status) -> Failed {
         | Code::DeadlineExceeded
         | Code::Aborted
         | Code::Cancelled => {
-            let pause = status.get_details_retry_info().and_then(|info| info.retry_delay);
-            Failed::Later(message, pause)
+            let retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);
+            AttemptError::Retryable { message, retry_after }
         }
         // hyper's status for a broken connection.
-        Code::Unknown if std::error::Error::source(status).is_some() => Failed::Later(message, None),
+        Code::Unknown if std::error::Error::source(status).is_some() => {
+            AttemptError::Retryable { message, retry_after: None }
+        }
         Code::Ok
         | Code::Unknown
         | Code::InvalidArgument
@@ -256,7 +269,7 @@ fn failed(status: &Status) -> Failed {
         | Code::Unimplemented
         | Code::Internal
         | Code::DataLoss
-        | Code::Unauthenticated => Failed::Never(message),
+        | Code::Unauthenticated => AttemptError::Fatal(message),
     }
 }
 
@@ -321,9 +334,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_work_is_not_even_tried() {
+    async fn an_unfit_token_is_refused_before_any_attempt() {
         let (directory, good) = (tempfile::tempdir().unwrap(), token(nowhere()));
-        for (token, says) in [
+        for (token, expected) in [
             (
                 JoinToken { role: Role::Coordinator, ..good.clone() },
                 "the join token is for a coordinator, and this node is a worker (coordinator_mode: false)",
@@ -339,7 +352,7 @@ mod tests {
             ),
         ] {
             let error = failure(&token, directory.path()).await.to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     }

@@ -1,6 +1,6 @@
 //! Metrics of enrolments and renewals.
 
-use super::{refusal::Refusal, renew::WORDS, store::MAX_TOKENS};
+use super::{refusal::Refusal, renew::RESULT_LABELS, store::MAX_TOKENS};
 use p2p_identity::UnixTime;
 use p2p_telemetry::Metrics;
 use prometheus_client::{
@@ -22,7 +22,7 @@ pub(super) struct EnrolMetrics {
 
 impl EnrolMetrics {
     pub(super) fn register(metrics: &Metrics) -> Self {
-        let results = ["ok", "again", "renewed", "restored", "recovered"].into_iter().chain(Refusal::WORDS);
+        let results = ["ok", "again", "renewed", "restored", "recovered"].into_iter().chain(Refusal::LABELS);
         metrics.constant(
             "join_tokens_limit",
             "Maximum number of stored join tokens; expired ones are removed after a day",
@@ -56,11 +56,11 @@ impl CaMetrics {
         Self { expiry: metrics.create("coordinator_ca_certificate_expiry_timestamp_seconds", "Expiry of this coordinator's own CA, as Unix time; 0 on workers and on the first coordinator"), renewal: metrics.create("coordinator_ca_certificate_renewal_timestamp_seconds", "Time at which this coordinator's own CA is due for renewal, as Unix time") }
     }
 
-    pub(super) fn expires(&self, at: Option<UnixTime>) {
+    pub(super) fn set_expiry(&self, at: Option<UnixTime>) {
         self.expiry.set(timestamp(at));
     }
 
-    pub(super) fn renews(&self, at: Option<UnixTime>) {
+    pub(super) fn set_renewal_time(&self, at: Option<UnixTime>) {
         self.renewal.set(timestamp(at));
     }
 }
@@ -79,11 +79,11 @@ impl RenewalMetrics {
         Self(metrics.counters(
             "certificate_renewals",
             "Attempts to renew this node's certificate, by result",
-            WORDS.map(|result| Labels { result }),
+            RESULT_LABELS.map(|result| Labels { result }),
         ))
     }
 
-    /// Counts an attempt. `result` is a word of `How` or [`RenewError`](super::RenewError).
+    /// Counts an attempt. `result` is the label of a `RenewalKind` or a [`RenewError`](super::RenewError).
     pub fn count(&self, result: &'static str) {
         self.0.get_or_create(&Labels { result }).inc();
     }

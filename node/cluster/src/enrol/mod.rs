@@ -5,19 +5,20 @@
 //! | [`token`] | a join token as stored by its coordinator, and the rules for redeeming it |
 //! | [`store`] | all join tokens, durable in `identity_state.json` |
 //! | [`attempts`] | rate limits for enrolment attempts |
-//! | [`refusal`] | reasons for refusals: anonymous clients get the same answer for all, the operator sees each |
+//! | [`refusal`] | reasons for refusals: anonymous clients get one generic response, and the operator sees the reason |
 //! | [`coordinator`] | [`Enrolment`]: creates tokens, checks requests, dials new nodes back, issues certificates |
 //! | [`names`] | which of the requested names a certificate may contain |
 //! | [`mod@join`] | the new node's side: finds and verifies the coordinator, sends the request, installs the response |
-//! | [`renew`] [`mod@recover`] | a node's next certificate, before or after the present one expires |
+//! | [`renew`] [`mod@recover`] | a node's next certificate, before or after the current certificate expires |
 //! | [`reissue`] | reissuing the CAs of coordinators |
 //! | [`rotation`] | replacing the root without an outage |
+//! | `observed` | the newest certificate that a coordinator has observed of each worker |
 //! | `source` | reading a join token from an argument, a file or standard input |
 //!
 //! ```text
 //! p2pctl ── CreateJoinToken ──▶ Enrolment ──▶ TokenStore ──▶ identity_state.json (before the response)
 //! new node: token ─▶ TLS 1.3 to a pinned coordinator ─▶ Enroll ─▶ attempts ─▶ token ─▶ dial back ─▶ CA
-//!           └─ three files ◀── checked certificate ◀── answer ◀── identity_state.json (before the response)
+//!           └─ three files ◀── checked certificate ◀── response ◀── identity_state.json (before the response)
 //! ```
 //!
 //! A coordinator joins the same way, with a second request for its own CA below the root
@@ -31,12 +32,12 @@ pub mod coordinator;
 pub mod join;
 mod metrics;
 pub mod names;
+mod observed;
 pub mod recover;
 pub mod refusal;
 pub mod reissue;
 pub mod renew;
 pub mod rotation;
-mod sighting;
 mod source;
 pub mod store;
 pub mod token;

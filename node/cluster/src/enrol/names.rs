@@ -1,6 +1,6 @@
 //! The host names and addresses in a node's certificate, besides its SPIFFE id.
 //!
-//! Nodes verify each other by SPIFFE id and need none of them; curl, browsers and `p2pctl` do. A joining node gets the
+//! Nodes verify each other by SPIFFE id and need no such names; curl, browsers and `p2pctl` do. A joining node gets the
 //! names that it requests, unless they belong to another node: a worker must not be able to impersonate the coordinator
 //! to a client that verifies host names. From then on, the node keeps its names and cannot request more: claims of
 //! other members neither give a node names nor take any away.
@@ -15,7 +15,7 @@ pub(crate) const MAX_NAMES_LEN: usize = 2048;
 
 /// The names that belong to other nodes when a node requests a certificate.
 #[derive(Debug)]
-pub(crate) struct Names {
+pub(crate) struct TakenNames {
     /// The sender's address.
     pub from: IpAddr,
     /// The names of coordinators.
@@ -24,44 +24,51 @@ pub(crate) struct Names {
     pub workers: BTreeSet<San>,
 }
 
-impl Names {
-    /// Chooses the names of a joining node that was reached at the address `dialled`: that address, and those of
-    /// `asked` that are valid and belong to nobody else, without duplicates. Returns the rejected ones as well, for the
-    /// log.
-    pub(crate) fn choose(&self, dialled: IpAddr, asked: &[String]) -> (Vec<San>, Vec<String>) {
+/// The requested names of a joining node, sorted by whether its certificate gets them.
+#[derive(Debug)]
+pub(crate) struct ChosenNames {
+    pub accepted: Vec<San>,
+    /// For the log: at most [`MAX_NAMES`], and shortened.
+    pub rejected: Vec<String>,
+}
+
+impl TakenNames {
+    /// Chooses the names of a joining node that was reached at the address `dialled`: that address, and the `requested` names
+    /// that are valid and belong to no other node, without duplicates.
+    pub(crate) fn choose(&self, dialled: IpAddr, requested: &[String]) -> ChosenNames {
         let mut chosen = BTreeSet::new();
         let dialled = San::from(dialled);
         if self.may_be_dialled_at(&dialled) {
             chosen.insert(dialled);
         }
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut bytes = 0;
-        for text in asked {
+        for text in requested {
             if let Ok(name) = text.parse::<San>() {
                 if chosen.contains(&name) {
                     continue;
                 }
-                let is_free = is_local(&name) || !self.are_others(&name);
-                let has_room = chosen.len() < MAX_NAMES && bytes + text.len() <= MAX_NAMES_LEN;
-                if is_free && has_room {
+                let is_free = is_local(&name) || !self.is_taken(&name);
+                let fits = chosen.len() < MAX_NAMES && bytes + text.len() <= MAX_NAMES_LEN;
+                if is_free && fits {
                     bytes += text.len();
                     chosen.insert(name);
                     continue;
                 }
             }
-            if refused.len() < MAX_NAMES {
-                refused.push(text.chars().take(64).collect());
+            if rejected.len() < MAX_NAMES {
+                rejected.push(text.chars().take(64).collect());
             }
         }
-        (chosen.into_iter().collect(), refused)
+        ChosenNames { accepted: chosen.into_iter().collect(), rejected }
     }
 
-    /// Chooses the names for a reissued certificate: those in the present one, whoever else has them, and the sender's
-    /// address if it belongs to nobody else and there is room.
-    pub(crate) fn keep(&self, shown: &[San]) -> Vec<San> {
+    /// Chooses the names for a reissued certificate: the `current` names, even if another node has them, and the sender's
+    /// address if it belongs to no other node and fits.
+    pub(crate) fn choose_for_reissue(&self, current: &[San]) -> Vec<San> {
         let from = San::from(self.from);
-        let mut names = shown.to_vec();
-        if !names.contains(&from) && !self.are_others(&from) && names.len() < MAX_NAMES {
+        let mut names = current.to_vec();
+        if !names.contains(&from) && !self.is_taken(&from) && names.len() < MAX_NAMES {
             names.push(from);
         }
         names
@@ -74,7 +81,7 @@ impl Names {
     }
 
     /// Whether `name` belongs to another node.
-    fn are_others(&self, name: &San) -> bool {
+    fn is_taken(&self, name: &San) -> bool {
         self.coordinators.contains(name) || self.workers.contains(name)
     }
 }
@@ -97,19 +104,19 @@ mod tests {
         names.iter().map(|text| text.parse().unwrap()).collect()
     }
 
-    fn names(coordinators: &[&str], workers: &[&str]) -> Names {
-        Names { from: [192, 0, 2, 1].into(), coordinators: set(coordinators), workers: set(workers) }
+    fn names(coordinators: &[&str], workers: &[&str]) -> TakenNames {
+        TakenNames { from: [192, 0, 2, 1].into(), coordinators: set(coordinators), workers: set(workers) }
     }
 
-    fn chosen(names: &Names, asked: &[&str]) -> Vec<String> {
-        let asked: Vec<String> = asked.iter().map(ToString::to_string).collect();
-        names.choose(DIALLED.into(), &asked).0.iter().map(ToString::to_string).collect()
+    fn chosen(names: &TakenNames, requested: &[&str]) -> Vec<String> {
+        let requested: Vec<String> = requested.iter().map(ToString::to_string).collect();
+        names.choose(DIALLED.into(), &requested).accepted.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn what_is_no_name_or_somebody_elses_is_left_out() {
+    fn invalid_and_taken_names_are_rejected() {
         let names = names(&["coordinator-1", "bank.example", "localhost", "127.0.0.1"], &["w-2", "10.0.0.1"]);
-        let asked = [
+        let requested = [
             "w-1.example",
             "localhost",
             "127.0.0.1",
@@ -122,11 +129,11 @@ mod tests {
             "a b",
             "",
         ];
-        assert_eq!(chosen(&names, &asked), ["localhost", "w-1.example", "10.0.0.7", "127.0.0.1"]);
-        let asked: Vec<String> = asked.iter().map(ToString::to_string).collect();
-        let refused = names.choose(DIALLED.into(), &asked).1;
+        assert_eq!(chosen(&names, &requested), ["localhost", "w-1.example", "10.0.0.7", "127.0.0.1"]);
+        let requested: Vec<String> = requested.iter().map(ToString::to_string).collect();
+        let rejected = names.choose(DIALLED.into(), &requested).rejected;
         assert_eq!(
-            refused,
+            rejected,
             [
                 "coordinator-1.",
                 "w-2",
@@ -140,35 +147,35 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_dialled_at_an_address_of_other_workers_and_at_a_coordinators_if_it_asks_from_there() {
+    fn a_node_gets_a_coordinators_address_only_if_its_request_comes_from_there() {
         assert_eq!(chosen(&names(&[], &["10.0.0.7"]), &[]), ["10.0.0.7"]);
         let elsewhere = names(&["10.0.0.7"], &[]);
         assert!(chosen(&elsewhere, &["10.0.0.7"]).is_empty());
-        assert!(elsewhere.choose("::ffff:10.0.0.7".parse().unwrap(), &[]).0.is_empty());
-        let there = Names { from: "::ffff:10.0.0.7".parse().unwrap(), ..elsewhere };
+        assert!(elsewhere.choose("::ffff:10.0.0.7".parse().unwrap(), &[]).accepted.is_empty());
+        let there = TakenNames { from: "::ffff:10.0.0.7".parse().unwrap(), ..elsewhere };
         assert_eq!(chosen(&there, &[]), ["10.0.0.7"]);
     }
 
     #[test]
     fn names_stay_whoever_else_has_them_and_an_address_is_added_if_it_is_free() {
-        let shown: Vec<San> = set(&["shop.example", "10.0.0.7"]).into_iter().collect();
-        let with_new = [shown.clone(), vec!["192.0.2.1".parse().unwrap()]].concat();
+        let current: Vec<San> = set(&["shop.example", "10.0.0.7"]).into_iter().collect();
+        let with_new = [current.clone(), vec!["192.0.2.1".parse().unwrap()]].concat();
         let taken = ["shop.example", "10.0.0.7"];
-        assert_eq!(names(&taken, &taken).keep(&shown), with_new);
-        assert_eq!(names(&[], &[]).keep(&with_new), with_new);
-        assert_eq!(names(&["192.0.2.1"], &[]).keep(&shown), shown);
-        assert_eq!(names(&[], &["::ffff:192.0.2.1"]).keep(&shown), shown);
+        assert_eq!(names(&taken, &taken).choose_for_reissue(&current), with_new);
+        assert_eq!(names(&[], &[]).choose_for_reissue(&with_new), with_new);
+        assert_eq!(names(&["192.0.2.1"], &[]).choose_for_reissue(&current), current);
+        assert_eq!(names(&[], &["::ffff:192.0.2.1"]).choose_for_reissue(&current), current);
         let full: Vec<San> = (0..MAX_NAMES).map(|n| San::Dns(format!("{n}.example"))).collect();
-        assert_eq!(names(&[], &[]).keep(&full), full);
+        assert_eq!(names(&[], &[]).choose_for_reissue(&full), full);
     }
 
     #[test]
     fn names_are_bounded() {
         let hosts: Vec<String> = (0..100).map(|n| format!("{n}.{}.example", "x".repeat(60))).collect();
         let local: Vec<String> = (0..100).map(|n| format!("127.0.0.{n}")).collect();
-        for asked in [hosts, local] {
-            let (chosen, refused) = names(&[], &[]).choose(DIALLED.into(), &asked);
-            assert_eq!((chosen.len(), refused.len()), (MAX_NAMES, MAX_NAMES));
+        for requested in [hosts, local] {
+            let ChosenNames { accepted, rejected } = names(&[], &[]).choose(DIALLED.into(), &requested);
+            assert_eq!((accepted.len(), rejected.len()), (MAX_NAMES, MAX_NAMES));
         }
     }
 }

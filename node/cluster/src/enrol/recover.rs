@@ -5,7 +5,10 @@
 //! The connection is anonymous, since nobody accepts an expired certificate. The peer must be a node of the same
 //! cluster, and its response is checked like any other, so nothing secret is sent and nothing unverified is trusted.
 
-use super::renew::{Failed, How, RenewError, Renewal, Tries, issue_own, names, resolve_all, response_of};
+use super::renew::{
+    AttemptError, FailedAttempts, RenewError, Renewal, RenewalKind, issue_own, own_names, resolve_all,
+    response_of,
+};
 use p2p_auth::revocation::Live;
 use p2p_config::SeedAddress;
 use p2p_identity::{
@@ -16,34 +19,34 @@ use p2p_proto::v1::{RecoverRequest, enrollment_service_client::EnrollmentService
 use p2p_types::{Role, backoff::Backoff};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-/// The pause after the first round of addresses; doubles after each round.
+/// The delay after the first round of addresses; doubles after each round.
 const DELAY_MIN: Duration = Duration::from_secs(1);
-/// The maximum pause.
+/// The maximum delay.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Requests a new certificate to replace `expired`. If `expired` was issued under a clock that was behind, its kept predecessor
-/// is the newer one, and is tried first as the proof.
-pub(super) async fn ask(
+/// Requests a new certificate to replace `expired`. If `expired` was issued under a clock that was behind, its stored predecessor
+/// is the newer certificate, and is tried first as the proof.
+pub(super) async fn request_recovery(
     expired: &Arc<NodeIdentity>,
     files: &IdentityFiles,
     csr: &[u8],
     addresses: &[SocketAddr],
 ) -> Result<Enrolled, RenewError> {
-    let present = expired.clone();
+    let current = expired.clone();
     let files = files.clone();
-    if let Some(kept) =
-        tokio::task::spawn_blocking(move || kept::newer_than(&files, &present, UnixTime::now())).await?
+    if let Some(predecessor) =
+        tokio::task::spawn_blocking(move || kept::newer_than(&files, &current, UnixTime::now())).await?
     {
-        match ask_with(&kept, csr, addresses).await {
+        match request_with_proof(&predecessor, csr, addresses).await {
             Err(RenewError::Refused { .. }) => {}
             result => return result,
         }
     }
-    ask_with(expired, csr, addresses).await
+    request_with_proof(expired, csr, addresses).await
 }
 
-/// Asks each address in turn, with the key of `expired` as proof.
-async fn ask_with(
+/// Sends the recovery request to each address in turn, with the key of `expired` as proof.
+async fn request_with_proof(
     expired: &NodeIdentity,
     csr: &[u8],
     addresses: &[SocketAddr],
@@ -54,24 +57,24 @@ async fn ask_with(
         signature: expired.sign(&recovery_message(expired.cluster_id(), csr)).into(),
     };
     let config = expired.anonymous_client_config()?;
-    let mut tries = Tries::default();
+    let mut failures = FailedAttempts::default();
     for address in addresses {
-        match ask_one(*address, config.clone(), request.clone()).await {
+        match request_at(*address, config.clone(), request.clone()).await {
             Ok(enrolled) => return Ok(enrolled),
-            Err(failed) => tries.note(*address, failed),
+            Err(error) => failures.record(*address, error),
         }
     }
-    Err(tries.into_error())
+    Err(failures.into_error())
 }
 
-async fn ask_one(
+async fn request_at(
     address: SocketAddr,
     config: Arc<rustls::ClientConfig>,
     request: RecoverRequest,
-) -> Result<Enrolled, Failed> {
+) -> Result<Enrolled, AttemptError> {
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await;
     let dialled = dialled.unwrap_or(Err(DialError::Timeout { address }));
-    let connection = dialled.map_err(|error| Failed::Later(error.to_string()))?;
+    let connection = dialled.map_err(|error| AttemptError::Retryable(error.to_string()))?;
     response_of(address, EnrollmentServiceClient::new(connection.channel()).recover(request)).await
 }
 
@@ -84,7 +87,7 @@ pub struct Recovery {
     pub files: IdentityFiles,
     /// Addresses of possible coordinators.
     pub seeds: Vec<SeedAddress>,
-    /// Names for a coordinator's own certificate, in addition to those of the expired one.
+    /// Names for a coordinator's own certificate, in addition to the names in the expired certificate.
     pub names: Vec<San>,
     /// `enrolled_certificate_ttl`, for a coordinator's own certificate.
     pub ttl: Duration,
@@ -96,29 +99,30 @@ pub struct Recovery {
 /// # Errors
 ///
 /// If every coordinator refuses, or for errors that waiting does not resolve.
-pub async fn recover(recovery: Recovery) -> Result<How, RenewError> {
+pub async fn recover(recovery: Recovery) -> Result<RenewalKind, RenewError> {
     let Recovery { expired, files, seeds, names: configured, ttl } = recovery;
     let expired = Arc::new(expired);
     if expired.spiffe().role == Role::Coordinator {
-        let names = names(&expired, &configured);
-        let work = move || -> Result<How, RenewError> {
+        let names = own_names(&expired, &configured);
+        let work = move || -> Result<RenewalKind, RenewError> {
             let renewal = issue_own(&expired, &files, &names, ttl, UnixTime::now())?;
             Ok(renewal.install(&files, &expired, None, UnixTime::now())?)
         };
         return tokio::task::spawn_blocking(work).await?;
     }
     if seeds.is_empty() {
-        return Err(RenewError::Nobody);
+        return Err(RenewError::NoCoordinator);
     }
-    let (key_files, node) = (files.clone(), expired.spiffe().name.clone());
+    let key_files = files.clone();
+    let node = expired.spiffe().name.clone();
     let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&key_files, &node)).await??;
     let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
     let response = loop {
-        let pause = backoff.next_delay();
-        match ask(&expired, &files, key.csr(), &resolve_all(&seeds).await).await {
+        let delay = backoff.next_delay();
+        match request_recovery(&expired, &files, key.csr(), &resolve_all(&seeds).await).await {
             Ok(response) => break response,
-            Err(error @ (RenewError::Away { .. } | RenewError::Nobody)) => {
-                p2p_types::warn!(%error, pause_seconds = pause.as_secs(), "certificate not recovered yet; trying again");
+            Err(error @ (RenewError::Unreachable { .. } | RenewError::NoCoordinator)) => {
+                p2p_types::warn!(%error, pause_seconds = delay.as_secs(), "certificate not recovered yet; trying again");
             }
             Err(
                 error @ (RenewError::Refused { .. }
@@ -128,9 +132,9 @@ pub async fn recover(recovery: Recovery) -> Result<How, RenewError> {
                 | RenewError::Tls(_)),
             ) => return Err(error),
         }
-        tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
+        tokio::time::sleep(delay.mul_f64(rand::random_range(0.75..1.25))).await;
     };
-    let renewal = Renewal { key, response, how: How::Recovered };
+    let renewal = Renewal { key, response, how: RenewalKind::Recovered };
     let install = move || renewal.install(&files, &expired, None, UnixTime::now());
     Ok(tokio::task::spawn_blocking(install).await??)
 }

@@ -1,5 +1,5 @@
-//! Reasons for refusing an enrolment, renewal or recovery. A caller that does not prove to have a valid token is not
-//! told the reason.
+//! Reasons for refusing an enrolment, renewal or recovery. A caller that does not prove to have a valid token does not
+//! learn the reason.
 
 use p2p_config::format_duration;
 use p2p_identity::{CaError, InvalidCsr, TrustError};
@@ -10,9 +10,9 @@ use p2p_types::{NodeId, SpiffeId, grant::InvalidGrant};
 use std::{net::SocketAddr, time::Duration};
 
 /// The response to anonymous clients, whatever the reason.
-pub(crate) const ONE_RESPONSE: &str = "the join token is not valid";
+pub(crate) const GENERIC_RESPONSE: &str = "the join token is not valid";
 /// The response to callers that do not prove to have an expired certificate of this cluster.
-pub(crate) const ONE_RECOVERY_RESPONSE: &str =
+pub(crate) const GENERIC_RECOVERY_RESPONSE: &str =
     "the certificate and the signature do not prove membership in this cluster";
 
 /// Why no certificate was issued. A token can still be redeemed unless the variant says otherwise.
@@ -49,12 +49,14 @@ pub enum Refusal {
     #[error("{0}")]
     Malformed(String),
     /// The token is for another node.
-    #[error("the join token is for node {bound}, and this is {asked}; create one with --node {asked}")]
+    #[error(
+        "the join token is for node {bound}, and this is {requested}; create one with --node {requested}"
+    )]
     OtherNode {
         /// The node that the token is for.
         bound: NodeId,
         /// The requesting node.
-        asked: NodeId,
+        requested: NodeId,
     },
     /// Another node has the id.
     #[error(
@@ -74,7 +76,7 @@ pub enum Refusal {
     CoordinatorsId(NodeId),
     /// The address that the node advertises does not accept connections.
     #[error(
-        "the coordinator cannot reach this node at {address} ({why}); open the port to the other nodes, or set \
+        "the coordinator cannot reach this node at {address} ({reason}); open the port to the other nodes, or set \
          advertise_addresses to an address that they reach. Behind NAT, set outbound_only instead (p2pctl join --outbound-only). \
          The join token can still be used"
     )]
@@ -82,7 +84,7 @@ pub enum Refusal {
         /// The address.
         address: SocketAddr,
         /// The system's error.
-        why: String,
+        reason: String,
     },
     /// The certificate or the signature of a recovery request is not valid.
     #[error("the recovery request cannot be verified: {0}")]
@@ -94,13 +96,13 @@ pub enum Refusal {
     #[error(
         "the certificate of {spiffe} expired on {}, longer ago than recover_window ({}); join again with a token from \
          `p2pctl cluster join-token create --node {} --replace`",
-        Timestamp { seconds: i64::try_from(*ended).unwrap_or(i64::MAX), nanos: 0 }, format_duration(*window), spiffe.name
+        Timestamp { seconds: i64::try_from(*expired_at).unwrap_or(i64::MAX), nanos: 0 }, format_duration(*window), spiffe.name
     )]
     TooOld {
         /// The holder of the certificate.
         spiffe: SpiffeId,
         /// When it expired, Unix seconds.
-        ended: u64,
+        expired_at: u64,
         /// `recover_window`.
         window: Duration,
     },
@@ -113,7 +115,7 @@ pub enum Refusal {
     /// The certificate is not a worker's.
     #[error("{0} is not a worker: only workers renew here, and a coordinator issues its own certificate")]
     NoWorker(SpiffeId),
-    /// This node issues no certificates; the message names the nodes that do.
+    /// This node issues no certificates; the message names the coordinators that do.
     #[error("{0}")]
     NotHere(String),
     /// The node is evicted.
@@ -170,8 +172,8 @@ impl Refusal {
         }
     }
 
-    /// All values of [`Self::word`].
-    pub(crate) const WORDS: [&'static str; 21] = [
+    /// All values of [`Self::as_str`].
+    pub(crate) const LABELS: [&'static str; 21] = [
         "unknown",
         "wrong_secret",
         "used",
@@ -195,13 +197,13 @@ impl Refusal {
         "state",
     ];
 
-    /// The response to the caller. Only a caller that proved to have a valid token is told the reason.
+    /// The response to the caller. Only a caller that proved to have a valid token learns the reason.
     pub fn to_fault(&self) -> Fault {
         let reason = match self {
             Self::Unknown | Self::WrongSecret | Self::Used | Self::Expired | Self::Revoked => {
-                return Fault::new(Reason::Denied, ONE_RESPONSE);
+                return Fault::new(Reason::Denied, GENERIC_RESPONSE);
             }
-            Self::Untrusted(_) => return Fault::new(Reason::Denied, ONE_RECOVERY_RESPONSE),
+            Self::Untrusted(_) => return Fault::new(Reason::Denied, GENERIC_RECOVERY_RESPONSE),
             Self::TooMany { retry_after } => {
                 let mut fault = Fault::new(Reason::RateLimited, self.to_string());
                 fault.retry_after = Some(*retry_after);

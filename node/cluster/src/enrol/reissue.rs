@@ -1,9 +1,9 @@
 //! Reissuing a coordinator's own CA: the holder of the root does so when the CA is about to expire, and when another
-//! root becomes the issuing one.
+//! root becomes the issuing root.
 //!
 //! The coordinator proves possession of its CA with a certificate that the CA has just issued. It only gets the same
 //! key certified again under the same name, so there is nothing to gain by impersonating it: evicting the coordinator
-//! bans the new certificate just like the old one.
+//! bans the new certificate just like the old certificate.
 
 use super::{CaMetrics, coordinator::blocking};
 use p2p_gossip::engine::View;
@@ -20,10 +20,10 @@ use p2p_types::{NodeId, Role};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// The longest pause between two checks of the CA.
+/// The longest delay between two checks of the CA.
 const LOOK: Duration = Duration::from_secs(60 * 60);
-/// The longest pause after a failed attempt.
-const RETRY: Duration = Duration::from_secs(10);
+/// The longest delay after a failed attempt.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long to wait for a response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,7 +32,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct CaRenewer {
     /// This node's certificates.
     pub identity: Arc<IdentityStore>,
-    /// The trust bundle in force.
+    /// The current trust bundle.
     pub anchors: Arc<Anchors>,
     /// Connections to other nodes.
     pub pool: Arc<PeerPool>,
@@ -48,19 +48,19 @@ impl CaRenewer {
         let mut trust = self.anchors.subscribe();
         let this = Arc::new(self);
         loop {
-            let mut pause = match this.clone().reissue_if_due().await {
+            let mut delay = match this.clone().reissue_if_due().await {
                 Ok(()) => LOOK,
                 Err(error) => {
                     p2p_types::warn!(error, "this coordinator's own CA could not be reissued; trying again");
-                    RETRY
+                    RETRY_DELAY
                 }
             };
             // The checks become more frequent as the end of the CA approaches.
             if let Some(left) = this.time_left().await {
-                pause = pause.min(schedule::retry_delay(left, rand::random()));
+                delay = delay.min(schedule::retry_delay(left, rand::random()));
             }
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 changed = trust.changed() => {
                     if changed.is_err() {
                         return;
@@ -70,7 +70,7 @@ impl CaRenewer {
         }
     }
 
-    /// How long this coordinator's own CA remains valid; `None` if there is none, or it has expired.
+    /// How long this coordinator's own CA remains valid; `None` if this node has no own CA, or the CA has expired.
     async fn time_left(&self) -> Option<Duration> {
         let key = self.identity.files().ca_key.clone();
         let not_after = blocking(move || authority::issuer_not_after(&key)).await.ok().flatten()?;
@@ -78,25 +78,26 @@ impl CaRenewer {
         if left.is_zero() { None } else { Some(left) }
     }
 
-    /// Has the CA reissued, if that is due, by the first live coordinator that agrees.
+    /// If the CA is due, requests a new certificate for it from the live coordinators in turn, and installs the first response.
     async fn reissue_if_due(self: Arc<Self>) -> Result<(), String> {
-        let text = |fault: Fault| fault.to_string();
+        let to_message = |fault: Fault| fault.to_string();
         let this = self.clone();
-        let Some(own) = blocking(move || this.own_ca_if_due(UnixTime::now())).await.map_err(text)?? else {
+        let Some(own) = blocking(move || this.own_ca_if_due(UnixTime::now())).await.map_err(to_message)??
+        else {
             return Ok(());
         };
-        let mut last = "no other coordinator is alive".to_owned();
+        let mut last_error = "no other coordinator is alive".to_owned();
         for (node, address) in self.coordinators() {
-            match self.ask(&node, address, own.proof().to_vec()).await {
+            match self.request_reissue(&node, address, own.proof().to_vec()).await {
                 Ok(chain) => {
                     let this = self.clone();
                     let install = move || this.install(&own, &chain, UnixTime::now());
-                    return blocking(install).await.map_err(text)?;
+                    return blocking(install).await.map_err(to_message)?;
                 }
-                Err(why) => last = format!("{node}: {why}"),
+                Err(reason) => last_error = format!("{node}: {reason}"),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Our own CA with a proof of possession, if it should be reissued.
@@ -105,18 +106,18 @@ impl CaRenewer {
         let identity = self.identity.current();
         let own =
             OwnCa::load(self.identity.files(), identity.spiffe(), now).map_err(|error| error.to_string())?;
-        self.metrics.renews(own.as_ref().map(OwnCa::renewal_time));
+        self.metrics.set_renewal_time(own.as_ref().map(OwnCa::renewal_time));
         let Some(own) = own else { return Ok(None) };
         let is_due =
             own.is_old(now) || self.anchors.bundle().is_some_and(|bundle| own.is_below_another(&bundle, now));
         Ok(if is_due { Some(own) } else { None })
     }
 
-    /// Updates the metric. It must not depend on whether the CA can be used: an expired one cannot.
+    /// Updates the expiry metric. This does not load the CA, because an expired CA is unusable but must still be reported.
     fn report_expiry(&self) {
         let is_coordinator = self.identity.current().spiffe().role == Role::Coordinator;
         let not_after = authority::issuer_not_after(&self.identity.files().ca_key);
-        self.metrics.expires(if is_coordinator { not_after } else { None });
+        self.metrics.set_expiry(if is_coordinator { not_after } else { None });
     }
 
     /// The other coordinators that are alive, with their addresses.
@@ -129,8 +130,8 @@ impl CaRenewer {
         others.filter_map(|(node, member)| Some((node.clone(), member.address?))).collect()
     }
 
-    /// Asks the coordinator `node` to reissue the CA in `proof`. Returns the new chain.
-    async fn ask(
+    /// Requests a new certificate for the CA in `proof` from the coordinator `node`. Returns the new chain.
+    async fn request_reissue(
         &self,
         node: &NodeId,
         address: SocketAddr,
@@ -149,12 +150,12 @@ impl CaRenewer {
     fn install(&self, own: &OwnCa, chain: &[Vec<u8>], now: UnixTime) -> Result<(), String> {
         let files = self.identity.files();
         let bundle = self.anchors.bundle();
-        let issued = self.identity.rewrite(now, |present| {
-            authority::install(files, own, chain, &present.trust(), now)
+        let issued = self.identity.rewrite(now, |current| {
+            authority::install(files, own, chain, &current.trust(), now)
                 .map_err(|error| error.to_string())?;
             p2p_types::info!("this coordinator's own CA was reissued");
             let Some(bundle) = &bundle else { return Ok(()) };
-            reissue_own(files, present, bundle, now).map_err(|error| error.to_string())
+            reissue_own(files, current, bundle, now).map_err(|error| error.to_string())
         })?;
         self.report_expiry();
         if issued.map_err(|error| error.to_string())? == Reloaded::Replaced {

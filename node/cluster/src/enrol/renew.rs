@@ -1,4 +1,4 @@
-//! A running node's side of renewal: gets a new certificate before the present one expires, or afterwards if no
+//! A running node's side of renewal: gets a new certificate before the current certificate expires, or afterwards if no
 //! coordinator could be reached in time.
 //!
 //! ```text
@@ -30,17 +30,17 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of addresses to try in one attempt.
 const ADDRESSES_MAX: usize = 16;
 
-/// Why there is no new certificate. The present one stays in use; another attempt may succeed.
+/// Why there is no new certificate. The current certificate stays in use; another attempt may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     /// No coordinator is known.
     #[error("no coordinator is known; coordinator_addresses should name one")]
-    Nobody,
+    NoCoordinator,
     /// No coordinator that can issue certificates was reached.
-    #[error("no coordinator could renew it; the last try: {last}")]
-    Away {
+    #[error("no coordinator could renew it; the last try: {last_error}")]
+    Unreachable {
         /// The last error.
-        last: String,
+        last_error: String,
     },
     /// Every coordinator refused for good.
     #[error("the coordinator at {address} refused: {message}")]
@@ -74,7 +74,7 @@ impl RenewError {
     /// The label value in metrics.
     pub fn as_str(&self) -> &'static str {
         match self {
-            Self::Nobody | Self::Away { .. } => "unreachable",
+            Self::NoCoordinator | Self::Unreachable { .. } => "unreachable",
             Self::Refused { .. } => "refused",
             Self::Ca(_) => "ca",
             Self::Files(
@@ -105,14 +105,14 @@ impl RenewError {
 
 /// How a new certificate was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
-    /// From a coordinator before the old one expired, or from the node's own CA.
+pub enum RenewalKind {
+    /// From a coordinator before the old certificate expired, or from the node's own CA.
     Renewed,
-    /// From a coordinator, after the old one had expired.
+    /// From a coordinator, after the old certificate had expired.
     Recovered,
 }
 
-impl How {
+impl RenewalKind {
     /// The label value in metrics.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -122,8 +122,9 @@ impl How {
     }
 }
 
-/// Every value of [`How::word`] and [`RenewError::word`].
-pub(super) const WORDS: [&str; 7] = ["ok", "recovered", "unreachable", "refused", "invalid", "files", "ca"];
+/// Every value of [`RenewalKind::as_str`] and [`RenewError::as_str`].
+pub(super) const RESULT_LABELS: [&str; 7] =
+    ["ok", "recovered", "unreachable", "refused", "invalid", "files", "ca"];
 
 /// A new certificate that is not yet checked or written.
 #[derive(Debug)]
@@ -131,12 +132,12 @@ pub struct Renewal {
     pub(super) key: RenewalKey,
     pub(super) response: Enrolled,
     /// How it was obtained.
-    pub how: How,
+    pub how: RenewalKind,
 }
 
 impl Renewal {
-    /// Checks it against the `present` identity and replaces the files. With `root`, it must lead to that bundle's
-    /// issuing root. Blocks on the disk.
+    /// Checks the certificate against the `current` identity and replaces the files. With `root`, the certificate must lead to
+    /// that bundle's issuing root. Blocks on the disk.
     ///
     /// # Errors
     ///
@@ -144,11 +145,11 @@ impl Renewal {
     pub fn install(
         self,
         files: &IdentityFiles,
-        present: &NodeIdentity,
+        current: &NodeIdentity,
         root: Option<&Bundle>,
         now: UnixTime,
-    ) -> Result<How, EnrolledError> {
-        self.key.install(files, present, &self.response, root, now)?;
+    ) -> Result<RenewalKind, EnrolledError> {
+        self.key.install(files, current, &self.response, root, now)?;
         Ok(self.how)
     }
 }
@@ -156,15 +157,15 @@ impl Renewal {
 /// The parts that renewal needs.
 #[derive(Debug)]
 pub struct Renewer {
-    /// Its identity.
+    /// This node's certificates.
     pub identity: Arc<IdentityStore>,
-    /// Connections to others.
+    /// Connections to other nodes.
     pub pool: Arc<PeerPool>,
     /// The node's view of the cluster.
     pub view: watch::Receiver<Arc<View>>,
     /// Addresses to try when no coordinator is alive in the view.
     pub seeds: Vec<SeedAddress>,
-    /// Names for a coordinator's own certificate, in addition to those of the present one.
+    /// Names for a coordinator's own certificate, in addition to the names in the current certificate.
     pub names: Vec<San>,
     /// `enrolled_certificate_ttl`, for a coordinator's own certificate.
     pub ttl: Duration,
@@ -180,27 +181,28 @@ impl Renewer {
         let identity = self.identity.current();
         let files = self.identity.files().clone();
         if identity.spiffe().role == Role::Coordinator {
-            let names = names(&identity, &self.names);
+            let names = own_names(&identity, &self.names);
             let ttl = self.ttl;
-            let own = move || issue_own(&identity, &files, &names, ttl, UnixTime::now());
-            return tokio::task::spawn_blocking(own).await?;
+            let issue = move || issue_own(&identity, &files, &names, ttl, UnixTime::now());
+            return tokio::task::spawn_blocking(issue).await?;
         }
         let node = identity.spiffe().name.clone();
         let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&files, &node)).await??;
         let candidates = self.candidates().await;
         if !identity.certificate().is_in_time(UnixTime::now()) {
             let addresses: Vec<SocketAddr> = candidates.iter().map(|candidate| candidate.address).collect();
-            let response = recover::ask(&identity, self.identity.files(), key.csr(), &addresses).await?;
-            return Ok(Renewal { key, response, how: How::Recovered });
+            let response =
+                recover::request_recovery(&identity, self.identity.files(), key.csr(), &addresses).await?;
+            return Ok(Renewal { key, response, how: RenewalKind::Recovered });
         }
         let response = self.renew_at_any(candidates, key.csr()).await?;
-        Ok(Renewal { key, response, how: How::Renewed })
+        Ok(Renewal { key, response, how: RenewalKind::Renewed })
     }
 
-    /// Asks the `candidates` in turn, until one issues a certificate for `csr`.
+    /// Tries the `candidates` in turn, until a coordinator issues a certificate for `csr`.
     async fn renew_at_any(&self, candidates: Vec<Candidate>, csr: &[u8]) -> Result<Enrolled, RenewError> {
         let request = RenewRequest { csr: csr.to_vec().into() };
-        let mut tries = Tries::default();
+        let mut failures = FailedAttempts::default();
         for Candidate { node, address } in candidates {
             let dialled = match &node {
                 Some(node) => self.pool.get(node, address).await.map_err(|error| error.to_string()),
@@ -208,22 +210,22 @@ impl Renewer {
             };
             let response = match dialled {
                 Ok(connection) => renew_at(connection, request.clone()).await,
-                Err(why) => Err(Failed::Later(why)),
+                Err(message) => Err(AttemptError::Retryable(message)),
             };
             match response {
                 Ok(response) => return Ok(response),
-                Err(failed) => tries.note(address, failed),
+                Err(error) => failures.record(address, error),
             }
         }
-        Err(tries.into_error())
+        Err(failures.into_error())
     }
 
-    /// Whether the present certificate was issued by this coordinator: with its own CA, or with the root whose key it has.
-    fn issued_by(&self, coordinator: &NodeId) -> bool {
+    /// Whether the current certificate was issued by `coordinator`: with its own CA, or with the root whose key it has.
+    fn is_issued_by(&self, coordinator: &NodeId) -> bool {
         if let Some(issuer) = self.identity.current().chain_der().get(1).and_then(|ca| coordinator_of(ca)) {
             return issuer == *coordinator;
         }
-        // The root also signs the first certificate of a coordinator that joins, so the chain's length tells nothing.
+        // The root also signs the first certificate of a coordinator that joins, so the chain's length proves nothing.
         let member = self.view.borrow().members.get(coordinator).cloned();
         member.is_some_and(|member| {
             PeerCertificate::parse_chain(&member.records.node.certificate_chain)
@@ -238,10 +240,10 @@ impl Renewer {
             let first = rand::random_range(0..candidates.len());
             candidates.rotate_left(first);
         }
-        // The issuer of the present certificate comes first: evicting a coordinator bans everything that it issued, so
-        // it should not also issue for nodes that it never enrolled.
+        // The issuer of the current certificate comes first: evicting a coordinator bans everything that it issued, so
+        // a coordinator should not also issue for nodes that it never enrolled.
         candidates.sort_by_key(|candidate| {
-            let is_issuer = candidate.node.as_ref().is_some_and(|node| self.issued_by(node));
+            let is_issuer = candidate.node.as_ref().is_some_and(|node| self.is_issued_by(node));
             Reverse(is_issuer)
         });
         let mut known: BTreeSet<SocketAddr> = candidates.iter().map(|candidate| candidate.address).collect();
@@ -296,11 +298,11 @@ pub(super) fn issue_own(
     let certificate = ca.certify(&request, &proven_key(key.csr())?)?;
     let chain = std::iter::once(&certificate).chain(ca.chain()).map(|der| der.to_vec()).collect();
     let response = Enrolled { chain, roots: Vec::new(), ca_chain: Vec::new() };
-    Ok(Renewal { key, response, how: How::Renewed })
+    Ok(Renewal { key, response, how: RenewalKind::Renewed })
 }
 
-/// The names in the present certificate and those from the configuration.
-pub(super) fn names(identity: &NodeIdentity, configured: &[San]) -> Vec<San> {
+/// The names for a coordinator's own certificate: the names in its current certificate, and the `configured` names.
+pub(super) fn own_names(identity: &NodeIdentity, configured: &[San]) -> Vec<San> {
     let names: BTreeSet<&San> = identity.certificate().names.iter().chain(configured).collect();
     names.into_iter().cloned().collect()
 }
@@ -318,7 +320,7 @@ pub async fn resolve_all(seeds: &[SeedAddress]) -> Vec<SocketAddr> {
     addresses
 }
 
-async fn renew_at(connection: PeerConnection, request: RenewRequest) -> Result<Enrolled, Failed> {
+async fn renew_at(connection: PeerConnection, request: RenewRequest) -> Result<Enrolled, AttemptError> {
     response_of(connection.address, EnrollmentServiceClient::new(connection.channel()).renew(request)).await
 }
 
@@ -326,10 +328,11 @@ async fn renew_at(connection: PeerConnection, request: RenewRequest) -> Result<E
 pub(super) async fn response_of(
     address: SocketAddr,
     call: impl Future<Output = Result<tonic::Response<EnrollResponse>, Status>>,
-) -> Result<Enrolled, Failed> {
+) -> Result<Enrolled, AttemptError> {
     let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
-    let response = response.map_err(|_elapsed| Failed::Later(format!("{address} did not answer in time")))?;
-    let response = response.map_err(|status| failed(address, &status))?.into_inner();
+    let response =
+        response.map_err(|_elapsed| AttemptError::Retryable(format!("{address} did not answer in time")))?;
+    let response = response.map_err(|status| classify(address, &status))?.into_inner();
     let bytes = |list: Vec<bytes::Bytes>| list.into_iter().map(Vec::from).collect();
     Ok(Enrolled {
         chain: bytes(response.certificate_chain),
@@ -340,17 +343,17 @@ pub(super) async fn response_of(
 
 /// Why an attempt at one address failed.
 #[derive(Debug)]
-pub(super) enum Failed {
+pub(super) enum AttemptError {
     /// Another attempt may succeed, later or elsewhere.
-    Later(String),
+    Retryable(String),
     /// The coordinator identified the caller and refused.
     Denied(String),
 }
 
 /// Classifies the error of a coordinator: only `PermissionDenied` is final.
-fn failed(address: SocketAddr, status: &Status) -> Failed {
+fn classify(address: SocketAddr, status: &Status) -> AttemptError {
     match status.code() {
-        Code::PermissionDenied => Failed::Denied(status.message().to_owned()),
+        Code::PermissionDenied => AttemptError::Denied(status.message().to_owned()),
         Code::Ok
         | Code::Cancelled
         | Code::Unknown
@@ -366,33 +369,41 @@ fn failed(address: SocketAddr, status: &Status) -> Failed {
         | Code::Internal
         | Code::Unavailable
         | Code::DataLoss
-        | Code::Unauthenticated => Failed::Later(format!("{address}: {}", status.message())),
+        | Code::Unauthenticated => AttemptError::Retryable(format!("{address}: {}", status.message())),
     }
 }
 
 /// The failures at all addresses.
 #[derive(Debug, Default)]
-pub(super) struct Tries {
+pub(super) struct FailedAttempts {
     /// The last failure after which another attempt may succeed.
-    last: Option<String>,
-    /// The last refusal, with the address of its coordinator.
-    denied: Option<(SocketAddr, String)>,
+    last_retryable: Option<String>,
+    /// The last refusal by a coordinator.
+    last_denial: Option<Denial>,
 }
 
-impl Tries {
-    pub(super) fn note(&mut self, address: SocketAddr, failed: Failed) {
-        match failed {
-            Failed::Later(why) => self.last = Some(why),
-            Failed::Denied(why) => self.denied = Some((address, why)),
+#[derive(Debug)]
+struct Denial {
+    address: SocketAddr,
+    message: String,
+}
+
+impl FailedAttempts {
+    pub(super) fn record(&mut self, address: SocketAddr, error: AttemptError) {
+        match error {
+            AttemptError::Retryable(message) => self.last_retryable = Some(message),
+            AttemptError::Denied(message) => self.last_denial = Some(Denial { address, message }),
         }
     }
 
     /// A refusal is final only if no other coordinator might decide otherwise.
     pub(super) fn into_error(self) -> RenewError {
-        match (self.last, self.denied) {
-            (Some(last), _) => RenewError::Away { last },
-            (None, Some((address, message))) => RenewError::Refused { address, message },
-            (None, None) => RenewError::Nobody,
+        if let Some(last_error) = self.last_retryable {
+            return RenewError::Unreachable { last_error };
+        }
+        match self.last_denial {
+            Some(Denial { address, message }) => RenewError::Refused { address, message },
+            None => RenewError::NoCoordinator,
         }
     }
 }

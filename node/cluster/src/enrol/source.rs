@@ -19,7 +19,7 @@ pub enum JoinSource {
     Stdin,
 }
 
-/// Why no join token could be read. The text found is not repeated, since it may be a secret.
+/// Why no join token could be read. The error does not quote the text, since it may be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// Reading failed.
@@ -58,8 +58,8 @@ impl JoinSource {
     pub fn read(&self) -> Result<JoinToken, SourceError> {
         let text = match self {
             Self::Text(text) => Ok(text.clone()),
-            Self::File(path) => File::open(path).and_then(bounded),
-            Self::Stdin => bounded(io::stdin().lock()),
+            Self::File(path) => File::open(path).and_then(read_bounded),
+            Self::Stdin => read_bounded(io::stdin().lock()),
         };
         let text = text.map_err(|error| SourceError::Read { from: self.to_string(), error })?;
         text.trim().parse().map_err(|reason| SourceError::Invalid { from: self.to_string(), reason })
@@ -67,7 +67,7 @@ impl JoinSource {
 }
 
 /// Reads slightly more than the longest token, enough to detect a text that is too long.
-fn bounded(from: impl Read) -> io::Result<String> {
+fn read_bounded(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     p2p_types::text::reader(from).take(MAX_TOKEN_LEN as u64 + 64).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -1,9 +1,9 @@
-//! The state of enrolment: a coordinator's join tokens and the newest certificate of each node, durable before anyone
-//! is told; and where a joined node found its coordinator. Every call that changes something blocks on the disk.
+//! The state of enrolment: a coordinator's join tokens and the newest certificate of each node, durable before any
+//! response is sent; and where a joined node found its coordinator. Every call that changes something blocks on the disk.
 
 use super::{
-    sighting::Sightings,
-    token::{Newest, StoredToken, Use},
+    observed::ObservedCertificates,
+    token::{NewestCertificate, Redemption, StoredToken},
 };
 use p2p_auth::token::StoredSigner;
 use p2p_config::SeedAddress;
@@ -20,8 +20,8 @@ pub(crate) const MAX_USES: u32 = 1_000;
 /// How long an expired token is remembered, in seconds, so that the operator learns why it is refused. If the store is full,
 /// expired and revoked tokens are removed earlier.
 const REMEMBER_SECONDS: u64 = 24 * 60 * 60;
-/// The maximum number of nodes whose newest certificate is remembered; those that expire first are dropped.
-pub(crate) const MAX_SIGHTINGS: usize = 20_000;
+/// The maximum number of nodes whose newest certificate is remembered; the certificates that expire first are dropped.
+pub(crate) const MAX_TRACKED_NODES: usize = 20_000;
 /// The maximum size of all tokens once every use is recorded, in bytes; below the limit of a state file.
 const MAX_STATE_BYTES: usize = 48 * 1024 * 1024;
 /// The maximum size of a token, and of each of its uses, without the grant.
@@ -42,30 +42,36 @@ struct EnrolState {
     token_signers: Vec<StoredSigner>,
     /// The newest certificate issued to each node.
     #[serde(default)]
-    newest: BTreeMap<NodeId, Newest>,
-    #[serde(default)]
-    sightings: Sightings,
+    newest: BTreeMap<NodeId, NewestCertificate>,
+    /// The newest certificate observed of each worker, whoever issued it.
+    #[serde(default, rename = "sightings")]
+    observed_certificates: ObservedCertificates,
 }
 
 impl EnrolState {
     /// Stores `newest` for `node`, and returns the former entry. First drops the certificates that expired before
-    /// `forget_before` and, at the limit, the one that expires next.
-    fn remember(&mut self, node: &NodeId, newest: Newest, forget_before: u64) -> Option<Newest> {
+    /// `forget_before` and, at the limit, the certificate that expires next.
+    fn insert_newest(
+        &mut self,
+        node: &NodeId,
+        newest: NewestCertificate,
+        forget_before: u64,
+    ) -> Option<NewestCertificate> {
         self.newest.retain(|_, known| known.not_after >= forget_before);
-        if self.newest.len() >= MAX_SIGHTINGS
+        if self.newest.len() >= MAX_TRACKED_NODES
             && !self.newest.contains_key(node)
-            && let Some(first) = self.newest.iter().min_by_key(|(_, known)| known.not_after)
+            && let Some((next_to_expire, _)) = self.newest.iter().min_by_key(|(_, known)| known.not_after)
         {
-            let first = first.0.clone();
-            self.newest.remove(&first);
+            let next_to_expire = next_to_expire.clone();
+            self.newest.remove(&next_to_expire);
         }
         self.newest.insert(node.clone(), newest)
     }
 
-    /// Puts back the entry that `remember` has returned, after a failed save.
-    fn restore(&mut self, node: &NodeId, before: Option<Newest>) {
-        match before {
-            Some(before) => self.newest.insert(node.clone(), before),
+    /// Puts back the entry that `insert_newest` has returned, after a failed save.
+    fn restore_newest(&mut self, node: &NodeId, previous: Option<NewestCertificate>) {
+        match previous {
+            Some(previous) => self.newest.insert(node.clone(), previous),
             None => self.newest.remove(node),
         };
     }
@@ -74,7 +80,7 @@ impl EnrolState {
 /// Why a token was not stored or changed. The state is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
-    /// There is no room for more tokens.
+    /// The store has no capacity for more tokens.
     #[error(
         "this coordinator cannot store more join tokens (at most {MAX_TOKENS}, fewer if they have many uses); `p2pctl \
          cluster join-token revoke` makes room"
@@ -121,27 +127,31 @@ impl TokenStore {
 
     /// The token with that id. Always compares with all tokens, so that the time taken does not reveal which exist.
     pub(crate) fn find(&self, id: &TokenId) -> Option<&StoredToken> {
-        self.state
-            .join_tokens
-            .iter()
-            .fold(None, |found, token| if token.id == *id { Some(token) } else { found })
+        let mut matching = None;
+        for token in &self.state.join_tokens {
+            if token.id == *id {
+                matching = Some(token);
+            }
+        }
+        matching
     }
 
-    /// Stores a new token, after removing those that expired long ago. If the store is full, the oldest revoked and expired
-    /// ones make room. Used ones do not: a node that did not receive its certificate asks for it again.
+    /// Stores a new token, after removing the tokens that expired long ago. If the store is full, the oldest revoked and expired
+    /// tokens are removed. Used tokens stay: a node that did not receive its certificate requests it again.
     ///
     /// # Errors
     ///
     /// [`StoreError::Full`], or a failure to write.
     pub(crate) fn add(&mut self, token: StoredToken, now: UnixTime) -> Result<(), StoreError> {
-        let ended = |token: &StoredToken| token.expires_at.saturating_add(REMEMBER_SECONDS) < now.as_secs();
-        self.state.join_tokens.retain(|token| !ended(token));
+        let is_long_expired =
+            |token: &StoredToken| token.expires_at.saturating_add(REMEMBER_SECONDS) < now.as_secs();
+        self.state.join_tokens.retain(|token| !is_long_expired(token));
         let tokens = &mut self.state.join_tokens;
-        let mut bytes: usize = tokens.iter().chain([&token]).map(bytes_at_most).sum();
+        let mut bytes: usize = tokens.iter().chain([&token]).map(max_stored_bytes).sum();
         while tokens.len() >= MAX_TOKENS || bytes > MAX_STATE_BYTES {
             let is_void = |token: &StoredToken| token.revoked || token.expires_at < now.as_secs();
             let oldest = tokens.iter().position(is_void).ok_or(StoreError::Full)?;
-            bytes -= bytes_at_most(&tokens.remove(oldest));
+            bytes -= max_stored_bytes(&tokens.remove(oldest));
         }
         tokens.push(token);
         let saved = self.file.save(&self.state);
@@ -159,8 +169,8 @@ impl TokenStore {
     pub(crate) fn revoke(&mut self, id: &TokenId) -> Result<&StoredToken, StoreError> {
         let index = self.state.join_tokens.iter().position(|token| token.id == *id);
         let index = index.ok_or(StoreError::NotFound(*id))?;
-        let before = std::mem::replace(&mut self.state.join_tokens[index].revoked, true);
-        if !before && let Err(error) = self.file.save(&self.state) {
+        let was_revoked = std::mem::replace(&mut self.state.join_tokens[index].revoked, true);
+        if !was_revoked && let Err(error) = self.file.save(&self.state) {
             self.state.join_tokens[index].revoked = false;
             return Err(error.into());
         }
@@ -171,21 +181,21 @@ impl TokenStore {
     pub(super) fn record(
         &mut self,
         id: &TokenId,
-        redemption: Use,
-        newest: Newest,
+        redemption: Redemption,
+        newest: NewestCertificate,
         forget_before: u64,
     ) -> Result<(), PersistError> {
         let Some(index) = self.state.join_tokens.iter().position(|token| token.id == *id) else {
-            // The token was revoked in the meantime, and has made room for another one.
+            // The token was revoked in the meantime, and was removed for another token.
             return self.record_newest(&redemption.node_id, newest, forget_before);
         };
         let node = redemption.node_id.clone();
         self.state.join_tokens[index].used.push(redemption);
-        let before = self.state.remember(&node, newest, forget_before);
+        let previous = self.state.insert_newest(&node, newest, forget_before);
         let saved = self.file.save(&self.state);
         if saved.is_err() {
             self.state.join_tokens[index].used.pop();
-            self.state.restore(&node, before);
+            self.state.restore_newest(&node, previous);
         }
         saved
     }
@@ -194,33 +204,36 @@ impl TokenStore {
     pub(super) fn record_newest(
         &mut self,
         node: &NodeId,
-        newest: Newest,
+        newest: NewestCertificate,
         forget_before: u64,
     ) -> Result<(), PersistError> {
-        let before = self.state.remember(node, newest, forget_before);
+        let previous = self.state.insert_newest(node, newest, forget_before);
         let saved = self.file.save(&self.state);
         if saved.is_err() {
-            self.state.restore(node, before);
+            self.state.restore_newest(node, previous);
         }
         saved
     }
 
     /// The newest certificate that was issued to `node` here.
-    pub(super) fn newest(&self, node: &NodeId) -> Option<&Newest> {
+    pub(super) fn newest(&self, node: &NodeId) -> Option<&NewestCertificate> {
         self.state.newest.get(node)
     }
 
-    pub(super) fn sightings(&self) -> &Sightings {
-        &self.state.sightings
+    pub(super) fn observed_certificates(&self) -> &ObservedCertificates {
+        &self.state.observed_certificates
     }
 
-    pub(super) fn keep_sightings(&mut self, sightings: Sightings) -> Result<(), PersistError> {
-        self.state.sightings = sightings;
+    pub(super) fn save_observed_certificates(
+        &mut self,
+        observed_certificates: ObservedCertificates,
+    ) -> Result<(), PersistError> {
+        self.state.observed_certificates = observed_certificates;
         self.file.save(&self.state)
     }
 
     /// The redemptions of `node` among the stored tokens.
-    pub(super) fn issued_to<'a>(&'a self, node: &'a NodeId) -> impl Iterator<Item = &'a Use> {
+    pub(super) fn issued_to<'a>(&'a self, node: &'a NodeId) -> impl Iterator<Item = &'a Redemption> {
         self.state.join_tokens.iter().flat_map(|token| &token.used).filter(move |used| used.node_id == *node)
     }
 
@@ -235,9 +248,9 @@ impl TokenStore {
     }
 
     /// Replaces the keys that sign access tokens.
-    pub(super) fn keep_signers(&mut self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
-        let before = std::mem::replace(&mut self.state.token_signers, signers);
-        self.file.save(&self.state).inspect_err(|_| self.state.token_signers = before)
+    pub(super) fn save_signers(&mut self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
+        let previous = std::mem::replace(&mut self.state.token_signers, signers);
+        self.file.save(&self.state).inspect_err(|_| self.state.token_signers = previous)
     }
 
     /// The coordinators where this node joined, so that it finds its cluster again without the token.
@@ -252,13 +265,13 @@ impl TokenStore {
     /// If writing fails.
     pub fn remember_coordinators(&mut self, addresses: &[SeedAddress]) -> Result<(), PersistError> {
         let addresses = addresses.iter().map(ToString::to_string).collect();
-        let before = std::mem::replace(&mut self.state.coordinators, addresses);
-        self.file.save(&self.state).inspect_err(|_| self.state.coordinators = before)
+        let previous = std::mem::replace(&mut self.state.coordinators, addresses);
+        self.file.save(&self.state).inspect_err(|_| self.state.coordinators = previous)
     }
 }
 
 /// An upper bound of the size of `token` in the file, once all its uses are recorded.
-fn bytes_at_most(token: &StoredToken) -> usize {
+fn max_stored_bytes(token: &StoredToken) -> usize {
     let grant: usize = token.grant.iter().flatten().map(|glob| 2 * glob.len() + 16).sum();
     let uses = usize::try_from(token.uses).unwrap_or(usize::MAX);
     uses.saturating_mul(USE_BYTES.saturating_add(grant)).saturating_add(TOKEN_BYTES).saturating_add(grant)

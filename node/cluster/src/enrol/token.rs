@@ -38,7 +38,7 @@ pub(super) fn hash(bytes: &[u8]) -> Base64 {
     Base64(digest(&SHA256, bytes).as_ref().to_vec())
 }
 
-/// The stored hash of a token's secret. With a name pattern it differs, so that a token whose pattern is lost is refused
+/// The stored hash of a token's secret. With a name pattern the hash differs, so that a token whose pattern is lost is refused
 /// instead of admitting any name.
 pub(super) fn hash_secret(secret: &TokenSecret, has_pattern: bool) -> Base64 {
     let suffix = if has_pattern { "*" } else { "" };
@@ -50,7 +50,7 @@ pub(super) fn hash_secret(secret: &TokenSecret, has_pattern: bool) -> Base64 {
 
 /// One redemption of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Use {
+pub(super) struct Redemption {
     /// The node that joined.
     pub(super) node_id: NodeId,
     /// SHA-256 of the node's SubjectPublicKeyInfo.
@@ -69,7 +69,7 @@ pub(super) struct Use {
     unknown: Map<String, Value>,
 }
 
-impl Use {
+impl Redemption {
     pub(super) fn new(node_id: NodeId, public_key: &[u8], certificate: &[u8], not_after: UnixTime) -> Self {
         Self {
             node_id,
@@ -81,11 +81,17 @@ impl Use {
             unknown: Map::new(),
         }
     }
+
+    /// Adds the chain of the certificates and a coordinator's own CA.
+    pub(super) fn with_authority<C: AsRef<[u8]>>(self, chain: &[C], ca_certificate: Option<Vec<u8>>) -> Self {
+        let chain = chain.iter().map(|der| Base64(der.as_ref().to_vec())).collect();
+        Self { chain, ca_certificate: ca_certificate.map(Base64), ..self }
+    }
 }
 
 /// The newest certificate that was issued to a node, whether it joined or renewed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Newest {
+pub(super) struct NewestCertificate {
     /// SHA-256 of its SubjectPublicKeyInfo.
     pub(super) key_sha256: Base64,
     /// The first second of its validity, Unix time.
@@ -102,8 +108,8 @@ pub(super) struct Newest {
     unknown: Map<String, Value>,
 }
 
-impl Newest {
-    /// The relevant facts of a certificate.
+impl NewestCertificate {
+    /// The fields of `certificate` that are stored.
     pub(super) fn of(certificate: &PeerCertificate) -> Self {
         Self {
             key_sha256: hash(&certificate.public_key),
@@ -113,14 +119,6 @@ impl Newest {
             coordinator: certificate.spiffe.role == Role::Coordinator,
             unknown: Map::new(),
         }
-    }
-}
-
-impl Use {
-    /// Adds the chain of the certificates and a coordinator's own CA.
-    pub(super) fn with_authority<C: AsRef<[u8]>>(self, chain: &[C], ca_certificate: Option<Vec<u8>>) -> Self {
-        let chain = chain.iter().map(|der| Base64(der.as_ref().to_vec())).collect();
-        Self { chain, ca_certificate: ca_certificate.map(Base64), ..self }
     }
 }
 
@@ -152,7 +150,7 @@ pub(crate) struct StoredToken {
     pub created_by: String,
     /// Whether an admin revoked it.
     pub revoked: bool,
-    pub(super) used: Vec<Use>,
+    pub(super) used: Vec<Redemption>,
     /// Nodes that joined with it according to the revocation log, but are missing from `used` after a restore.
     #[serde(skip)]
     pub(super) lost_uses: Vec<String>,
@@ -177,24 +175,26 @@ mod role_label {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Redeemable {
     /// A new certificate.
-    Anew,
+    New,
     /// The certificates that this key received earlier.
-    Again(Box<Use>),
+    Repeat(Box<Redemption>),
 }
 
 /// A stand-in for the hash of unknown tokens, so that they cost an anonymous client the same time.
-const NOBODYS_HASH: [u8; 32] = [0; 32];
+const DUMMY_HASH: [u8; 32] = [0; 32];
 
-/// Checks the secret of a token. Takes the same time whatever it is, and even if the token is unknown.
+/// Checks the secret of a token. Takes the same time for any secret, and even if the token is unknown.
 pub(super) fn check_secret(token: Option<&StoredToken>, secret: &TokenSecret) -> Result<(), Refusal> {
-    let expected = token.map_or(NOBODYS_HASH.as_slice(), |token| &token.secret_sha256.0);
+    let expected = token.map_or(DUMMY_HASH.as_slice(), |token| &token.secret_sha256.0);
     let has_pattern = token.is_some_and(|token| token.node_pattern.is_some());
-    let equal = verify_slices_are_equal(expected, &hash_secret(secret, has_pattern).0).is_ok();
-    match (token, equal) {
-        (None, _) => Err(Refusal::Unknown),
-        (Some(_), false) => Err(Refusal::WrongSecret),
-        (Some(_), true) => Ok(()),
+    let is_equal = verify_slices_are_equal(expected, &hash_secret(secret, has_pattern).0).is_ok();
+    if token.is_none() {
+        return Err(Refusal::Unknown);
     }
+    if !is_equal {
+        return Err(Refusal::WrongSecret);
+    }
+    Ok(())
 }
 
 impl StoredToken {
@@ -226,10 +226,10 @@ impl StoredToken {
             return Err(Refusal::Expired);
         }
         let key = hash(public_key);
-        if let Some(again) = self.used.iter().find(|used| used.key_sha256 == key) {
-            return Ok(Redeemable::Again(Box::new(again.clone())));
+        if let Some(earlier_use) = self.used.iter().find(|used| used.key_sha256 == key) {
+            return Ok(Redeemable::Repeat(Box::new(earlier_use.clone())));
         }
-        if state == JoinTokenState::Used { Err(Refusal::Used) } else { Ok(Redeemable::Anew) }
+        if state == JoinTokenState::Used { Err(Refusal::Used) } else { Ok(Redeemable::New) }
     }
 
     /// The token's description for admins at `now`.

@@ -1,4 +1,4 @@
-//! What the task is told: by the handle, by the streams, and by the jobs that it has spawned.
+//! The commands to the gossip task. They come from the handle, from the streams, and from the jobs that the task has spawned.
 
 use super::{
     inbox::InboxPermit,
@@ -20,95 +20,78 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 /// A command to the task.
 #[derive(Debug)]
 pub(super) enum Command {
-    /// A stream that a peer has opened was accepted.
+    /// This node has accepted a stream that a peer has opened.
     Linked(Link),
     /// A dial of `node` has ended.
-    Dialled {
-        node: NodeId,
-        urgency: Urgency,
-        result: Result<Link, DialFailure>,
-    },
+    Dialled { node: NodeId, urgency: Urgency, result: Result<Link, DialFailure> },
     /// A node has responded at a seed or a remembered address.
-    SeedAnswered(PeerConnection),
+    SeedResponded(PeerConnection),
     /// A round of dials to seeds has ended.
     SeedsDone,
     /// This node has a new address.
     Moved(std::net::SocketAddr),
+    /// Replaces the seeds.
     SetSeeds(Vec<SeedAddress>),
-    AdoptPolicy {
-        revision: Arc<Revision>,
-        done: oneshot::Sender<()>,
-    },
+    /// Spreads a version of the policy without verifying it.
+    AdoptPolicy { revision: Arc<Revision>, done: oneshot::Sender<()> },
     /// A probe has found out whether the other process with this node's id still listens.
-    RivalProbed {
-        listens: bool,
-    },
+    DuplicateProbed { listens: bool },
+    /// A message has arrived on a stream.
     Received {
         peer: NodeId,
         message: Kind,
-        /// The message's share of the inbox, held until it is handled.
-        room: InboxPermit,
+        /// The message's share of the inbox, held until the message is handled.
+        permit: InboxPermit,
     },
     /// A message of a kind that only newer releases know.
     ReceivedUnknown,
+    /// The stream `id` with `peer` has ended.
     Unlinked {
         peer: NodeId,
         id: u64,
         /// Whether the stream ended for any reason but the peer closing it.
         broke: bool,
     },
-    Publish {
-        records: Box<OwnRecords>,
-        done: oneshot::Sender<Result<(), Refusal>>,
-    },
-    AnnounceLeaving {
-        done: oneshot::Sender<Result<(), Refusal>>,
-    },
-    Revoke {
-        what: Revoke,
-        done: Responder,
-    },
-    /// Asks for the revocations of other coordinators that this one must re-sign.
-    Orphaned {
-        left_behind: BTreeSet<NodeId>,
-        done: oneshot::Sender<Vec<Revocation>>,
-    },
-    Bans {
-        done: oneshot::Sender<p2p_gossip::revocation::Bans>,
-    },
+    /// Publishes this node's own records.
+    Publish { records: Box<OwnRecords>, done: oneshot::Sender<Result<(), Refusal>> },
+    /// Announces to the cluster that this node is shutting down.
+    AnnounceLeaving { done: oneshot::Sender<Result<(), Refusal>> },
+    /// Signs, enforces and stores a revocation.
+    Revoke { request: Revoke, done: RevokeResponder },
+    /// Requests the revocations of other coordinators that this coordinator must re-sign.
+    Orphaned { left_behind: BTreeSet<NodeId>, done: oneshot::Sender<Vec<Revocation>> },
+    /// Requests all statements about evictions and reassigned ids.
+    Bans { done: oneshot::Sender<p2p_gossip::revocation::Bans> },
     /// The write of a batch of revocations has ended.
     StoredRevocations {
-        made: Vec<Arc<RevocationSegment>>,
-        waiters: Vec<Responder>,
+        segments: Vec<Arc<RevocationSegment>>,
+        waiters: Vec<RevokeResponder>,
         result: Result<(), Fault>,
     },
+    /// Enforces the revocations that `peer` has pushed, and responds with a receipt.
     Enforce {
         peer: NodeId,
         segments: RevocationSegments,
         done: oneshot::Sender<Enforced>,
         /// The share of the inbox, as for [`Self::Received`]; `None` if no frame was received.
-        _room: Option<InboxPermit>,
+        _permit: Option<InboxPermit>,
     },
-    /// Asks for the evidence behind the state of `node`.
-    Why {
-        node: NodeId,
-        done: oneshot::Sender<Vec<Arc<Evidence>>>,
-    },
-    Watch {
-        done: oneshot::Sender<Watched>,
-    },
-    Leave {
-        done: oneshot::Sender<()>,
-    },
-    BundleTaken(BundleTaken),
+    /// Requests the evidence behind the state of `node`.
+    GetEvidence { node: NodeId, done: oneshot::Sender<Vec<Arc<Evidence>>> },
+    /// Subscribes to the evidence about all members.
+    Watch { done: oneshot::Sender<EvidenceWatch> },
+    /// Leaves the cluster, and ends the task.
+    Leave { done: oneshot::Sender<()> },
+    /// A received trust bundle has been accepted or refused.
+    BundleProcessed(BundleProcessed),
 }
 
 /// The retained evidence about members, and a subscription to everything that follows.
-pub(crate) type Watched = (Vec<Arc<Evidence>>, broadcast::Receiver<Arc<Evidence>>);
+pub(crate) type EvidenceWatch = (Vec<Arc<Evidence>>, broadcast::Receiver<Arc<Evidence>>);
 
 /// The outcome of a trust bundle that `peer` sent.
 #[derive(Debug)]
-pub(super) struct BundleTaken {
+pub(super) struct BundleProcessed {
     pub(super) peer: NodeId,
     pub(super) error: Option<String>,
 }
@@ -137,15 +120,16 @@ pub enum Revoke {
 /// The outcome of enforcing segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Enforced {
-    /// Whether all of them are in force.
+    /// Whether all segments were accepted and are enforced.
     pub all: bool,
-    /// How many connections were closed by that.
+    /// How many connections revocations have closed since the last receipt.
     pub connections_closed: u32,
 }
 
-pub(super) type Responder = oneshot::Sender<Result<Vec<Arc<RevocationSegment>>, Fault>>;
+/// Receives the result of a revocation: the signed segments of its batch, once they are on disk.
+pub(super) type RevokeResponder = oneshot::Sender<Result<Vec<Arc<RevocationSegment>>, Fault>>;
 
-/// The way to the task. Clones share its queue.
+/// Sends commands to the task. Clones share its queue.
 #[derive(Clone, Debug)]
 pub(super) struct Commands(mpsc::Sender<Command>);
 
@@ -155,7 +139,7 @@ impl Commands {
         (Self(sender), receiver)
     }
 
-    /// Waits for room in the queue. Returns false if the task has ended.
+    /// Waits for capacity in the queue. Returns false if the task has ended.
     pub(super) async fn send(&self, command: Command) -> bool {
         let is_sent = self.0.send(command).await.is_ok();
         if !is_sent {
@@ -166,7 +150,7 @@ impl Commands {
 }
 
 /// Responds to a command, whose sender may have given up.
-pub(super) fn answer<T>(to: oneshot::Sender<T>, value: T) {
+pub(super) fn respond<T>(to: oneshot::Sender<T>, value: T) {
     if to.send(value).is_err() {
         p2p_types::debug!("nobody is waiting for gossip's answer");
     }

@@ -10,8 +10,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 type Members = BTreeMap<NodeId, Arc<MemberView>>;
 
-/// Whether the peer `from` has only passed on the records of a member that is gone. Peers keep doing that after its certificate
-/// or its CA has ended, so the refusal is expected.
+/// Whether the peer `from` has only passed on the records of a member that is gone. Peers keep doing that after the member's
+/// certificate or CA has expired, so the refusal is expected.
 fn is_of_former_member(refusal: &Refusal, from: &NodeId, members: &Members) -> bool {
     let (Refusal::Untrusted { owner, .. } | Refusal::Evicted { owner }) = refusal else { return false };
     let is_gone = |member: &Arc<MemberView>| {
@@ -20,6 +20,7 @@ fn is_of_former_member(refusal: &Refusal, from: &NodeId, members: &Members) -> b
     owner != from && members.get(owner).is_none_or(is_gone)
 }
 
+/// Logs `event`. `throttle` limits the lines that a peer can cause.
 pub(super) fn log(event: &Event, members: &Members, throttle: &Throttle) {
     match event {
         Event::Member { node, from, to } => {
@@ -28,7 +29,9 @@ pub(super) fn log(event: &Event, members: &Members, throttle: &Throttle) {
         }
         Event::Evidence(evidence) => {
             let from = evidence.from.map_or("unknown", MemberState::as_str);
-            let (member, to, reason) = (&evidence.node, evidence.to.as_str(), &evidence.reason);
+            let member = &evidence.node;
+            let to = evidence.to.as_str();
+            let reason = &evidence.reason;
             match evidence.to {
                 MemberState::Suspect | MemberState::Down => {
                     p2p_types::info!(%member, from, to, %reason, "evidence about a member");

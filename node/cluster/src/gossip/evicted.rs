@@ -1,4 +1,5 @@
-//! Tells an eviction from a broken network. Nobody gossips with an evicted node, so only a TLS alert can say so.
+//! Distinguishes an eviction from a broken network. Nobody gossips with an evicted node, so only a TLS alert reveals the
+//! eviction.
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rustls::{AlertDescription, ClientConfig, client::Resumption};
@@ -10,8 +11,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of addresses that are tried.
 const ADDRESSES_MAX: usize = 8;
 
-/// Whether a node at one of the `addresses` refuses the certificate of `config` as revoked. Looking them up counts toward the
-/// timeout.
+/// Whether a node at one of the `addresses` refuses the certificate of `config` as revoked. The timeout includes
+/// resolving the addresses.
 pub(super) async fn is_refused(
     mut config: ClientConfig,
     addresses: impl Future<Output = Vec<SocketAddr>>,

@@ -16,20 +16,20 @@ use tokio::{
 
 /// How long after this node's start another host may still be booting.
 const BOOT_GRACE: Duration = Duration::from_secs(20);
-/// The longest pause between two updates, since time and retirements change the list without the view.
+/// The longest delay between two updates, since time and retirements change the list without the view.
 const UPDATE_DELAY: Duration = Duration::from_secs(2);
-/// The pause after an update is this long for each member, because each one reads and may write all of them.
+/// The delay after an update is this long for each member, because each update reads and may write all members.
 pub(super) const DELAY_PER_MEMBER: Duration = Duration::from_millis(50);
 
 /// The list, with the inputs from which it was last computed.
 #[derive(Debug)]
-struct Computed {
+struct ComputedList {
     expected: Expectations,
     view: Arc<View>,
     /// The version of the table of revocations.
-    revocations: u64,
+    revocations_version: u64,
     is_booting: bool,
-    /// The Unix times, in ms, for which the list holds.
+    /// The Unix times, in ms, during which the list stays valid.
     valid: Range<u64>,
 }
 
@@ -37,7 +37,7 @@ struct Computed {
 #[derive(Debug)]
 pub struct SharedExpectations {
     own: NodeId,
-    computed: Mutex<Computed>,
+    computed: Mutex<ComputedList>,
     started: Instant,
     view: watch::Receiver<Arc<View>>,
     revocations: Arc<Revocations>,
@@ -49,10 +49,10 @@ impl SharedExpectations {
         let saved = if setup.may_have_peers { setup.file.expected() } else { ExpectedMembers::new() };
         Arc::new(Self {
             own: setup.own.node.clone(),
-            computed: Mutex::new(Computed {
+            computed: Mutex::new(ComputedList {
                 expected: Expectations::new(saved, unix_ms()),
                 view: Arc::default(),
-                revocations: 0,
+                revocations_version: 0,
                 is_booting: true,
                 valid: 0..0,
             }),
@@ -67,45 +67,49 @@ impl SharedExpectations {
     pub fn set_absent_after(&self, time: Duration) {
         let mut computed = lock(&self.computed);
         computed.expected.absent_after = time;
+        // The empty range forces a recomputation.
         computed.valid = 0..0;
     }
 
-    /// Lets `read` use the present list, with the view that it follows.
+    /// Lets `read` use the current list, with the view that it follows.
     pub fn with<T>(&self, read: impl FnOnce(&Expectations, &View) -> T) -> T {
         let computed = self.current();
         read(&computed.expected, &computed.view)
     }
 
     /// Locks the list, and recomputes it after a change or a deadline.
-    fn current(&self) -> MutexGuard<'_, Computed> {
-        let mut last = lock(&self.computed);
+    fn current(&self) -> MutexGuard<'_, ComputedList> {
+        let mut computed = lock(&self.computed);
         let view = self.view.borrow().clone();
-        let revocations = self.revocations.version();
+        let revocations_version = self.revocations.version();
         let is_booting = self.started.elapsed() < BOOT_GRACE;
         let now = unix_ms();
-        if Arc::ptr_eq(&last.view, &view)
-            && last.revocations == revocations
-            && last.is_booting == is_booting
-            && last.valid.contains(&now)
+        if Arc::ptr_eq(&computed.view, &view)
+            && computed.revocations_version == revocations_version
+            && computed.is_booting == is_booting
+            && computed.valid.contains(&now)
         {
-            return last;
+            return computed;
         }
-        last.expected.follow(&view, now, |node, epoch| self.is_dismissed(node, epoch));
-        // Once the time for booting is over, a member that the view still lacks counts as down.
-        for node in last.expected.give_up(|node| !is_booting && !view.members.contains_key(node), now) {
+        computed.expected.follow(&view, now, |node, epoch| self.is_dismissed(node, epoch));
+        // Once the time for booting is over, a member that the view still lacks is treated as down.
+        for node in computed.expected.give_up(|node| !is_booting && !view.members.contains_key(node), now) {
             p2p_types::warn!(member = %node, "a member from before this node's start has not returned");
         }
-        last.valid = now..last.expected.next_deadline(now);
-        last.view = view;
-        last.revocations = revocations;
-        last.is_booting = is_booting;
-        last
+        computed.valid = now..computed.expected.next_deadline(now);
+        computed.view = view;
+        computed.revocations_version = revocations_version;
+        computed.is_booting = is_booting;
+        computed
     }
 
-    /// Whether a coordinator has retired or evicted this start of `node`. A stored log may only say that it is forgotten.
+    /// Whether a coordinator has retired or evicted this start of `node`. A stored revocation log may only record that the node
+    /// is forgotten.
     pub(crate) fn is_dismissed(&self, node: &NodeId, epoch: Epoch) -> bool {
-        let said = &self.revocations;
-        said.is_evicted(node) || said.is_retired(node, epoch) || said.is_forgotten(node, epoch)
+        let revocations = &self.revocations;
+        revocations.is_evicted(node)
+            || revocations.is_retired(node, epoch)
+            || revocations.is_forgotten(node, epoch)
     }
 
     pub(super) fn is_evicted(&self, node: &NodeId) -> bool {
@@ -124,7 +128,7 @@ impl SharedExpectations {
         view
     }
 
-    /// The expected members that the view lacks. Those without `down_since` may still be booting.
+    /// The expected members that the view lacks. Members without `down_since` may still be booting.
     pub fn absent(&self) -> ExpectedMembers {
         self.with(|expected, view| {
             expected.absent(view).map(|(node, member)| (node.clone(), member.clone())).collect()
@@ -136,7 +140,8 @@ impl SharedExpectations {
         let mut view = self.view.clone();
         loop {
             let members = u32::try_from(view.borrow_and_update().members.len()).unwrap_or(u32::MAX);
-            let is_saved = !self.with(|expected, _| expected.is_unsaved) || self.save().await;
+            let needs_save = self.with(|expected, _| expected.is_unsaved);
+            let is_saved = !needs_save || self.save().await;
             sleep(if is_saved { DELAY_PER_MEMBER * members } else { BOOT_GRACE }).await;
             timeout(UPDATE_DELAY, view.changed()).await.ok();
         }
@@ -152,7 +157,7 @@ impl SharedExpectations {
                 expected.to_save(&this.own)
             })
         };
-        let failure = super::memory::failure(tokio::task::spawn_blocking(save).await);
+        let failure = super::memory::save_error(tokio::task::spawn_blocking(save).await);
         if let Some(error) = &failure {
             lock(&self.computed).expected.is_unsaved = true;
             p2p_types::error!(error, "the expected members could not be saved");

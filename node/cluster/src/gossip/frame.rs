@@ -14,18 +14,19 @@ use prost::Message as _;
 /// An encoded message that is not framed yet: whether the frame is compressed depends on the peer.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    pub(super) word: &'static str,
+    /// The message's kind, as a label for metrics.
+    pub(super) label: &'static str,
     message: Bytes,
 }
 
 impl Outgoing {
     pub(super) fn of(kind: Kind) -> Self {
-        let word = kind_label(&kind);
-        Self { word, message: GossipMessage { kind: Some(kind) }.encode_to_vec().into() }
+        let label = kind_label(&kind);
+        Self { label, message: GossipMessage { kind: Some(kind) }.encode_to_vec().into() }
     }
 
     /// Frames the message, compressed if it is larger than `threshold`; `None` for peers without compression. With a
-    /// `history`, the frame must be the next one on that stream.
+    /// `history`, the frame must be the next frame on that stream.
     pub(super) fn seal(self, threshold: Option<usize>, history: Option<&mut History>) -> GossipFrame {
         match history {
             Some(history) => history.seal(self.message, threshold),
@@ -36,14 +37,14 @@ impl Outgoing {
 
 /// Why a received frame could not be decoded.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unreadable {
+pub(super) enum DecodeError {
     #[error(transparent)]
     Envelope(#[from] EnvelopeError),
     #[error(transparent)]
     Message(#[from] MessageError),
 }
 
-impl Unreadable {
+impl DecodeError {
     /// The label for metrics.
     pub(super) fn reason(&self) -> &'static str {
         match self {
@@ -57,7 +58,7 @@ impl Unreadable {
 pub(super) fn read(
     frame: GossipFrame,
     history: Option<&mut History>,
-) -> Result<(Option<Kind>, FrameSize), Unreadable> {
+) -> Result<(Option<Kind>, FrameSize), DecodeError> {
     let size = FrameSize::of(&frame);
     let message = match history {
         Some(history) => history.open(frame)?,

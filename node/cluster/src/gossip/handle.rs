@@ -1,7 +1,7 @@
 //! The handle to a node's gossip.
 
 use super::{
-    command::{Command, Commands, Watched},
+    command::{Command, Commands, EvidenceWatch},
     evicted,
     inbox::Inbox,
     link::LinkError,
@@ -25,7 +25,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_stream::StreamExt as _;
 use tonic::Streaming;
 
-/// What this node holds of the policy, and whether it may still expect one from a seed.
+/// The versions of the policy that this node has, and whether a seed may still send a policy.
 #[derive(Clone, Debug, Default)]
 pub struct PolicyStatus {
     /// The versions that gossip holds.
@@ -52,9 +52,11 @@ pub struct Gossip {
     pub(crate) saved_members: Arc<[p2p_persist::KnownMember]>,
     /// Whether this node is a worker that other nodes may trust.
     pub(super) is_meant_to_join: bool,
+    /// Whether a member has sent all its revocations since the start.
     pub(super) revocations_compared: watch::Receiver<bool>,
     pub(super) knows_members: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<PolicyStatus>,
+    /// Limits the log lines about refused streams.
     pub(super) refusal_lines: Arc<Throttle>,
 }
 
@@ -72,7 +74,7 @@ impl Gossip {
         self.view.clone()
     }
 
-    /// The coordinators of [`Self::view`], for watchers that no other member concerns. The result is never behind that view.
+    /// The coordinators of [`Self::view`], for watchers that need no other members. The result is never behind that view.
     pub fn coordinators(&self) -> watch::Receiver<Arc<View>> {
         self.coordinators.clone()
     }
@@ -107,15 +109,16 @@ impl Gossip {
         *self.duplicate_id_noticed.borrow()
     }
 
-    /// The members that this node has lately refused for their release, with that release, unless [`Self::view`] shows it.
+    /// The members that this node has lately refused for their release, with that release, except the members that [`Self::view`]
+    /// lists as too old or alive.
     pub fn refused_as_too_old(&self) -> BTreeMap<NodeId, String> {
         let view = self.view.borrow().clone();
-        let mut refused = self.streams.too_old.hidden_from(&view);
+        let mut refused = self.streams.too_old.missing_from(&view);
         refused.retain(|node, _| !self.expected_members.is_evicted(node));
         refused
     }
 
-    /// Whether a node refuses this one's certificate as revoked.
+    /// Whether a node refuses this node's certificate as revoked.
     pub async fn is_refused_as_evicted(&self) -> bool {
         let config = ClientConfig::clone(&self.pool.identity().current().peer_client_config());
         let view = self.view.borrow().clone();
@@ -135,24 +138,24 @@ impl Gossip {
 
     /// Spreads a version of the policy that needs no verification. [`Self::policy`] has it when this returns.
     pub(crate) async fn adopt_policy(&self, revision: Arc<Revision>) {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::AdoptPolicy { revision, done }).await;
-        answer.await.ok();
+        response.await.ok();
     }
 
     /// The evidence behind the state of `node`, oldest first; empty once gossip has ended.
     pub async fn why(&self, node: NodeId) -> Vec<Arc<Evidence>> {
-        let (done, answer) = oneshot::channel();
-        self.commands.send(Command::Why { node, done }).await;
-        answer.await.unwrap_or_default()
+        let (done, response) = oneshot::channel();
+        self.commands.send(Command::GetEvidence { node, done }).await;
+        response.await.unwrap_or_default()
     }
 
-    /// The retained evidence about all members, oldest first, and a subscription to what follows; `None` once gossip has
+    /// The retained evidence about all members, oldest first, and a subscription to later evidence; `None` once gossip has
     /// ended.
-    pub async fn watch(&self) -> Option<Watched> {
-        let (done, answer) = oneshot::channel();
+    pub async fn watch(&self) -> Option<EvidenceWatch> {
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::Watch { done }).await;
-        answer.await.ok()
+        response.await.ok()
     }
 
     /// Accepts a gossip stream that the node `peer` opened.
@@ -161,20 +164,20 @@ impl Gossip {
     ///
     /// When the two cannot gossip; the error names both sides.
     pub async fn accept(&self, peer: NodeId, frames: Streaming<GossipFrame>) -> Result<Accepted, LinkError> {
-        let known = self.view.borrow().members.get(&peer).map(|member| member.epoch);
+        let known_epoch = self.view.borrow().members.get(&peer).map(|member| member.epoch);
         let own = self.own.borrow().clone();
-        let accepted = self.streams.accept(peer.clone(), frames, &own, known).await;
-        let (link, answer) = accepted.inspect_err(|error| {
+        let accepted = self.streams.accept(peer.clone(), frames, &own, known_epoch).await;
+        let (link, outflow) = accepted.inspect_err(|error| {
             // A refused peer dials again and again.
             if let Some(count) = self.refusal_lines.admit((&peer, error.to_status().code())) {
                 p2p_types::warn!(%error, count, "gossip stream refused");
             }
-            self.inbox.metrics.refused("hello");
+            self.inbox.metrics.count_refusal("hello");
         })?;
         if !self.commands.send(Command::Linked(link)).await {
             return Err(LinkError::Stopped);
         }
-        Ok(answer.map(Ok))
+        Ok(outflow.map(Ok))
     }
 
     /// Publishes this node's own records: what it is and which services it offers.
@@ -183,9 +186,9 @@ impl Gossip {
     ///
     /// When every receiver would refuse the records.
     pub async fn publish(&self, records: OwnRecords) -> Result<(), Refusal> {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::Publish { records: Box::new(records), done }).await;
-        answer.await.unwrap_or(Ok(()))
+        response.await.unwrap_or(Ok(()))
     }
 
     /// The addresses by which this node finds its cluster.
@@ -193,7 +196,7 @@ impl Gossip {
         self.seeds.borrow().clone()
     }
 
-    /// Replaces the seeds, and dials the new ones. A stand-alone node ignores this.
+    /// Replaces the seeds, and dials the new seeds. A stand-alone node ignores this.
     pub async fn set_seeds(&self, seeds: Vec<SeedAddress>) {
         self.commands.send(Command::SetSeeds(seeds)).await;
     }
@@ -203,22 +206,22 @@ impl Gossip {
         self.commands.send(Command::Moved(address)).await;
     }
 
-    /// Tells the cluster that this node is shutting down.
+    /// Announces to the cluster that this node is shutting down.
     ///
     /// # Errors
     ///
     /// As [`Self::publish`].
     pub async fn announce_leaving(&self) -> Result<(), Refusal> {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::AnnounceLeaving { done }).await;
-        answer.await.unwrap_or(Ok(()))
+        response.await.unwrap_or(Ok(()))
     }
 
     /// Leaves the cluster and ends the task.
     pub async fn leave(&self) {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::Leave { done }).await;
-        if answer.await.is_err() {
+        if response.await.is_err() {
             p2p_types::debug!("gossip had stopped already");
         }
     }

@@ -1,4 +1,4 @@
-//! Limits on received gossip. What exceeds them waits at the peer, not here.
+//! Limits on received gossip. Frames that exceed the limits wait at the peer, not here.
 
 use super::metrics::GossipMetrics;
 use p2p_gossip::wire::MAX_FRAME;
@@ -12,7 +12,7 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Bytes of messages, decompressed, that may be decoding or waiting for the task, over all peers.
-const ROOM: usize = 64 * 1024 * 1024;
+const CAPACITY_BYTES: usize = 64 * 1024 * 1024;
 /// The minimum cost of a frame in its peer's time budget: 250 frames a second.
 const FRAME_TIME: Duration = Duration::from_millis(4);
 /// Bytes of messages, decompressed, that a peer may send per second.
@@ -24,18 +24,18 @@ const BURST: Duration = Duration::from_secs(8);
 #[derive(Clone, Debug)]
 pub(super) struct Inbox {
     pub(super) metrics: GossipMetrics,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     allowances: Arc<Mutex<HashMap<NodeId, Arc<Allowance>>>>,
     start: Instant,
 }
 
-/// Room for one message, released on drop.
+/// The inbox's capacity that one message takes, released on drop.
 pub(super) type InboxPermit = OwnedSemaphorePermit;
 
 impl Inbox {
     pub(super) fn new(metrics: GossipMetrics) -> Self {
-        let room = Arc::new(Semaphore::new(ROOM));
-        Self { metrics, room, allowances: Arc::default(), start: Instant::now() }
+        let capacity = Arc::new(Semaphore::new(CAPACITY_BYTES));
+        Self { metrics, capacity, allowances: Arc::default(), start: Instant::now() }
     }
 
     fn now(&self) -> MonotonicTime {
@@ -46,31 +46,32 @@ impl Inbox {
     pub(super) fn allowance(&self, peer: &NodeId) -> Arc<Allowance> {
         let now = self.now();
         let mut allowances = lock(&self.allowances);
-        // Keeps those of peers with a stream, and those still overdrawn: reopening a stream must not reset the budget.
+        // Keeps the budgets of peers with a stream, and the budgets that are not refilled yet: reopening a stream must not reset
+        // the budget.
         allowances.retain(|_, allowance| {
             Arc::strong_count(allowance) > 1 || !lock(&allowance.0).level(now).is_zero()
         });
         allowances.entry(peer.clone()).or_default().clone()
     }
 
-    /// Waits until `frame` may be decoded: until the peer's budget allows it and there is room among all messages.
-    pub(super) async fn room(
+    /// Waits until `frame` may be decoded: until the peer's budget allows it and the inbox has capacity.
+    pub(super) async fn reserve(
         &self,
         peer: &NodeId,
         allowance: &Allowance,
         frame: &GossipFrame,
     ) -> Option<InboxPermit> {
-        let said = usize::try_from(frame.uncompressed_length).unwrap_or(MAX_FRAME);
-        let bytes = frame.payload.len().max(said).min(MAX_FRAME);
+        let declared = usize::try_from(frame.uncompressed_length).unwrap_or(MAX_FRAME);
+        let bytes = frame.payload.len().max(declared).min(MAX_FRAME);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let wait = allowance.take(self.now(), bytes);
+        let wait = allowance.charge(self.now(), bytes);
         if !wait.is_zero() {
             p2p_types::debug!(peer.id = %peer, ?wait, "the peer sends more than its share; reading it more slowly");
             self.metrics.slowed.inc();
             tokio::time::sleep(wait).await;
         }
         // The semaphore is never closed.
-        self.room.clone().acquire_many_owned(bytes).await.ok()
+        self.capacity.clone().acquire_many_owned(bytes).await.ok()
     }
 }
 
@@ -80,7 +81,7 @@ pub(super) struct Allowance(Mutex<LeakyBucket>);
 
 impl Allowance {
     /// Charges a frame of `bytes` bytes. Returns how long to wait before decoding it.
-    fn take(&self, now: MonotonicTime, bytes: u32) -> Duration {
+    fn charge(&self, now: MonotonicTime, bytes: u32) -> Duration {
         let cost = FRAME_TIME.max(Duration::from_secs(1) * bytes / BYTES_PER_SECOND);
         lock(&self.0).add(now, cost).saturating_sub(BURST)
     }
@@ -94,17 +95,17 @@ mod tests {
     fn a_peer_may_send_much_at_once_and_little_for_ever() {
         let now = MonotonicTime::default();
         let frames = Allowance::default();
-        let at_once = (0..10_000).take_while(|_| frames.take(now, 100).is_zero()).count();
+        let at_once = (0..10_000).take_while(|_| frames.charge(now, 100).is_zero()).count();
         assert_eq!(at_once, 2_000);
         let later = now + Duration::from_secs(10);
-        let after = (0..10_000).take_while(|_| frames.take(later, 100).is_zero()).count();
+        let after = (0..10_000).take_while(|_| frames.charge(later, 100).is_zero()).count();
         assert!((1_990..=2_000).contains(&after), "{after}");
 
         let bytes = Allowance::default();
-        let at_once = (0..100).take_while(|_| bytes.take(now, BYTES_PER_SECOND).is_zero()).count();
+        let at_once = (0..100).take_while(|_| bytes.charge(now, BYTES_PER_SECOND).is_zero()).count();
         assert_eq!(at_once, 8);
         let frame = u32::try_from(MAX_FRAME).expect("small");
-        assert!(bytes.take(now, frame) <= Duration::from_secs(2), "a wait ends");
+        assert!(bytes.charge(now, frame) <= Duration::from_secs(2), "a wait ends");
     }
 
     #[tokio::test]
@@ -117,7 +118,7 @@ mod tests {
         drop(one);
         let two = inbox.allowance(&w2);
         assert_eq!(lock(&inbox.allowances).len(), 1, "forgotten with the last stream");
-        assert!(two.take(inbox.now(), BYTES_PER_SECOND).is_zero());
+        assert!(two.charge(inbox.now(), BYTES_PER_SECOND).is_zero());
         drop(two);
         drop(inbox.allowance(&w1));
         assert_eq!(lock(&inbox.allowances).len(), 2, "unless some of it was just used up");

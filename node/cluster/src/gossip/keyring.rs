@@ -21,16 +21,17 @@ impl Keyring for NodeKeyring {
     }
 
     fn verify(&self, chain: &[Bytes], message: &[u8], signature: &[u8]) -> Result<Signer, String> {
-        let (identity, now) = (self.0.current(), UnixTime::now());
+        let identity = self.0.current();
+        let now = UnixTime::now();
         let trust = identity.trust();
         let verified = match trust.verify_signed(chain, message, signature, now) {
-            // A banned node goes on running, and returns to the cluster with its present records once it is readmitted.
+            // A banned node goes on running, and returns to the cluster with its current records once it is readmitted.
             Err(TrustError::Banned(_)) if is_own(chain, &identity) => {
                 without_bans(&trust)?.verify_signed(chain, message, signature, now)
             }
             verified => verified,
         };
-        signer(verified)
+        to_signer(verified)
     }
 
     fn verify_at(
@@ -43,18 +44,18 @@ impl Keyring for NodeKeyring {
         let trust = self.0.current().trust();
         let at = UnixTime::since_unix_epoch(Duration::from_secs(unix_s));
         let verified = match trust.verify_signed(chain, message, signature, at) {
-            // Which statements of an evicted coordinator count is decided from all statements together, so that every node
+            // Which statements of an evicted coordinator are valid is decided from all statements together, so that every node
             // agrees in whatever order they arrive. Statements by others under certificates that its CA issued stay refused.
             Err(TrustError::Banned(_)) if names_only_its_holder(chain, trust.bans()) => {
                 without_bans(&trust)?.verify_signed(chain, message, signature, at)
             }
             verified => verified,
         };
-        signer(verified)
+        to_signer(verified)
     }
 }
 
-/// Whether a chain (leaf first, DER) is the one that this node presents.
+/// Whether a chain (leaf first, DER) is this node's own chain.
 fn is_own(chain: &[Bytes], identity: &NodeIdentity) -> bool {
     chain.iter().map(AsRef::as_ref).eq(identity.chain_der().iter().map(AsRef::<[u8]>::as_ref))
 }
@@ -64,7 +65,7 @@ fn without_bans(trust: &Trust) -> Result<Trust, String> {
     Trust::new(trust.cluster_id().clone(), trust.roots().to_vec()).map_err(|error| error.to_string())
 }
 
-fn signer(verified: Result<PeerCertificate, TrustError>) -> Result<Signer, String> {
+fn to_signer(verified: Result<PeerCertificate, TrustError>) -> Result<Signer, String> {
     let certificate = verified.map_err(|error| error.to_string())?;
     Ok(Signer {
         expires_at: i64::try_from(certificate.not_after.as_secs()).unwrap_or(i64::MAX),

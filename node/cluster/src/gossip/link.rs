@@ -1,4 +1,4 @@
-//! An open gossip stream as the task holds it, and why one could not be opened.
+//! An open gossip stream as the task holds it, and the errors of opening a stream.
 
 use super::outbox::Outbox;
 use p2p_gossip::{
@@ -35,12 +35,12 @@ pub enum LinkError {
         status: Status,
     },
     /// The connection broke.
-    #[error("the connection to {peer} broke: {why}")]
+    #[error("the connection to {peer} broke: {reason}")]
     Broken {
         /// The peer.
         peer: NodeId,
         /// The cause.
-        why: String,
+        reason: String,
     },
     /// This node's gossip has ended.
     #[error("this node is shutting down")]
@@ -66,28 +66,30 @@ pub(super) struct Link {
     pub(super) id: u64,
     pub(super) peer: Peer,
     pub(super) frames: Outbox,
-    /// What was compressed for the peer, if both ends keep that.
+    /// The compression history of the sent frames, if both ends keep a history.
     pub(super) history: Option<History>,
     /// How far the peer's clock was ahead of this node's, in seconds.
-    pub(super) ahead: Option<f64>,
+    pub(super) clock_skew: Option<f64>,
     /// Whether this side opened the stream, and therefore closes it when idle.
     pub(super) dialled: bool,
-    /// The relay through which this side opened it.
+    /// The relay through which this side opened the stream.
     pub(super) via: Option<NodeId>,
     /// Ends the reader when the link is dropped.
-    pub(super) _held: oneshot::Sender<()>,
+    pub(super) _drop_guard: oneshot::Sender<()>,
 }
 
 /// How a stream is dialled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Urgency {
-    /// Outside the budget, and not behind a dial within it.
+    /// At once: outside the budget of dials, and without waiting for a background dial.
     Urgent,
+    /// Within the budget of dials.
     Background,
     /// In the background, beside a stream that has fallen silent.
     Replacement,
 }
 
+/// Why a dial gave no link: the connection failed, or the stream on it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialFailure {
     #[error(transparent)]

@@ -14,12 +14,12 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The maximum number of members saved: more than a node needs to find one that answers.
+/// The maximum number of members saved: more than a node needs to find a member that responds.
 const MEMBERS_MAX: usize = 4096;
-/// How many of them may be forgotten ones.
+/// The maximum number of forgotten members among the saved members.
 const FORGOTTEN_MAX: usize = MEMBERS_MAX / 2;
 /// How long new members are collected before they are saved.
-const NEWS_DELAY: Duration = Duration::from_secs(1);
+const COLLECT_DELAY: Duration = Duration::from_secs(1);
 /// How long the address of a forgotten member is kept.
 const FORGOTTEN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
@@ -45,13 +45,13 @@ impl Memory {
         Self { on_lan, ..self }
     }
 
-    /// Saves the members at the interval `every` if they have changed, and soon after meeting a new one. Never returns.
-    pub async fn keep(self, every: Duration) {
+    /// Saves the members once per `interval` if they have changed, and soon after meeting a new member. Never returns.
+    pub async fn keep(self, interval: Duration) {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(every) => {}
-                () = self.new_member() => {}
-                true = self.new_on_lan() => {}
+                () = tokio::time::sleep(interval) => {}
+                () = self.wait_for_new_member() => {}
+                true = self.wait_for_new_lan_address() => {}
             }
             self.save().await;
         }
@@ -59,14 +59,14 @@ impl Memory {
 
     /// Waits until a member is alive at an address that is not saved, since a crash before the next save would leave only the
     /// seeds. Waits for ever while the view has more than [`FORGOTTEN_MAX`] members.
-    async fn new_member(&self) {
+    async fn wait_for_new_member(&self) {
         let mut view = self.view.clone();
         loop {
             let members = u32::try_from(view.borrow().members.len()).unwrap_or(u32::MAX);
-            tokio::time::sleep(NEWS_DELAY.max(super::expected_members::DELAY_PER_MEMBER * members)).await;
+            tokio::time::sleep(COLLECT_DELAY.max(super::expected_members::DELAY_PER_MEMBER * members)).await;
             let saved: HashSet<_> = self.file.members().iter().map(|member| member.address).collect();
-            let now = view.borrow_and_update().clone();
-            if now.members.len() <= FORGOTTEN_MAX && has_unsaved_member(&now, &self.own, &saved) {
+            let current = view.borrow_and_update().clone();
+            if current.members.len() <= FORGOTTEN_MAX && has_unsaved_member(&current, &self.own, &saved) {
                 return;
             }
             if view.changed().await.is_err() {
@@ -75,35 +75,40 @@ impl Memory {
         }
     }
 
-    /// Waits until a member is reached at a local address that is not saved. Returns `false` if none will be.
-    async fn new_on_lan(&self) -> bool {
-        tokio::time::sleep(NEWS_DELAY).await;
+    /// Waits until a member is reached at a local address that is not saved. Returns `false` if the local addresses will never
+    /// change.
+    async fn wait_for_new_lan_address(&self) -> bool {
+        tokio::time::sleep(COLLECT_DELAY).await;
         let saved = self.file.local_addresses();
-        let has_news =
+        let has_unsaved_address =
             |reached: &LocalAddresses| reached.iter().any(|(node, address)| saved.get(node) != Some(address));
-        self.on_lan.clone().wait_for(has_news).await.is_ok()
+        self.on_lan.clone().wait_for(has_unsaved_address).await.is_ok()
     }
 
     /// Saves the members now. A failure is only logged: the next save tries again, and the node still has its seeds.
     pub async fn save(&self) {
         let unix_s = since_epoch(SystemTime::now()).as_secs();
-        let Some(members) = known(&self.view.borrow(), &self.own, self.file.members(), unix_s) else {
+        let Some(members) = members_to_save(&self.view.borrow(), &self.own, self.file.members(), unix_s)
+        else {
             return;
         };
         let file = self.file.clone();
         let mut on_lan = still_on_lan(&self.view.borrow(), file.local_addresses());
         on_lan.extend(self.on_lan.borrow().clone());
+        // `|` does not short-circuit, so both lists are saved.
         let saved =
             tokio::task::spawn_blocking(move || Ok(file.remember(members)? | file.remember_local(on_lan)?))
                 .await;
-        if let Some(error) = failure(saved) {
+        if let Some(error) = save_error(saved) {
             p2p_types::error!(error, "the members could not be saved; trying again");
         }
     }
 }
 
 /// The error of a save that ran on a blocking thread, if it has failed.
-pub(super) fn failure(saved: Result<Result<bool, PersistError>, tokio::task::JoinError>) -> Option<String> {
+pub(super) fn save_error(
+    saved: Result<Result<bool, PersistError>, tokio::task::JoinError>,
+) -> Option<String> {
     match saved {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
@@ -122,9 +127,14 @@ fn still_on_lan(view: &View, mut saved: LocalAddresses) -> LocalAddresses {
     saved
 }
 
-/// The members worth dialling later, given those saved `before`. `None` while no other member is alive: the view then says
-/// nothing about the cluster, and an isolated node keeps what it has.
-fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Option<Vec<KnownMember>> {
+/// The members worth dialling later, given the members saved `before`. `None` while no other member is alive: the view then says
+/// nothing about the cluster, and an isolated node keeps its saved members.
+fn members_to_save(
+    view: &View,
+    own: &NodeId,
+    before: Vec<KnownMember>,
+    unix_s: u64,
+) -> Option<Vec<KnownMember>> {
     if !view.members.iter().any(|(node, member)| node != own && member.state == MemberState::Alive) {
         return None;
     }
@@ -137,14 +147,14 @@ fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Op
             forgotten.push(entry);
         }
     }
-    let mut known = still_looked_for(forgotten, unix_s);
+    let mut known = trim_forgotten(forgotten, unix_s);
     known.extend(present);
     known.truncate(MEMBERS_MAX);
     Some(known)
 }
 
-/// The entries from `before`, with the addresses that `view` shows in place of older ones. Only an eviction removes a member:
-/// one that has left may come back while this node is stopped, too.
+/// The entries from `before`, with the addresses from `view` in place of older addresses. Only an eviction removes a member:
+/// a member that has left may come back while this node is stopped, too.
 fn updated_entries(view: &View, own: &NodeId, before: Vec<KnownMember>) -> Vec<KnownMember> {
     let mut by_node: BTreeMap<NodeId, Vec<KnownMember>> = BTreeMap::new();
     for entry in before {
@@ -154,6 +164,7 @@ fn updated_entries(view: &View, own: &NodeId, before: Vec<KnownMember>) -> Vec<K
         if member.evicted {
             by_node.remove(node);
         } else if dialable_address(member).is_some() {
+            // The members divide the entries that are not reserved for forgotten members.
             let share = ((MEMBERS_MAX - FORGOTTEN_MAX) / view.members.len()).max(1);
             by_node.insert(node.clone(), entries_of(node, member, share));
         }
@@ -161,7 +172,7 @@ fn updated_entries(view: &View, own: &NodeId, before: Vec<KnownMember>) -> Vec<K
     by_node.into_values().flatten().collect()
 }
 
-/// One entry for each of a member's first `share` addresses. The preferred one comes last.
+/// One entry for each of a member's first `share` addresses. The preferred address comes last.
 fn entries_of(node: &NodeId, member: &MemberView, share: usize) -> Vec<KnownMember> {
     let addresses = member.addresses().into_iter().take(share).rev();
     addresses
@@ -170,7 +181,7 @@ fn entries_of(node: &NodeId, member: &MemberView, share: usize) -> Vec<KnownMemb
 }
 
 /// A forgotten member is looked for until [`FORGOTTEN_KEPT`] after the first save without it.
-fn still_looked_for(mut forgotten: Vec<KnownMember>, unix_s: u64) -> Vec<KnownMember> {
+fn trim_forgotten(mut forgotten: Vec<KnownMember>, unix_s: u64) -> Vec<KnownMember> {
     for entry in &mut forgotten {
         if entry.forgotten_at == 0 {
             entry.forgotten_at = unix_s;
@@ -243,7 +254,7 @@ mod tests {
     }
 
     fn saved(view: &View, before: &[KnownMember], unix_s: u64) -> Option<Vec<KnownMember>> {
-        known(view, &"own".parse().unwrap(), before.to_vec(), unix_s)
+        members_to_save(view, &"own".parse().unwrap(), before.to_vec(), unix_s)
     }
 
     fn names(known: &[KnownMember]) -> Vec<&str> {

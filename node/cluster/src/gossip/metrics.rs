@@ -39,7 +39,7 @@ pub(super) struct ReasonLabels {
 /// The network cost of gossip on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct GossipCost {
-    /// Pause between comparisons of records with a peer.
+    /// The delay between comparisons of records with a peer.
     pub interval: Duration,
     /// Bytes of encoded frames sent since the start.
     pub sent: u64,
@@ -72,7 +72,7 @@ pub(super) struct GossipMetrics {
 }
 
 /// Upper bounds of the histogram's buckets. Timestamps of revocations have a resolution of one second.
-const DELAYS: [Duration; 8] = [
+const REVOCATION_DELAY_BUCKETS: [Duration; 8] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
     Duration::from_secs(5),
@@ -169,7 +169,7 @@ impl GossipMetrics {
             "Limit on peers with a gossip stream (peer_connections_max)",
             links_max,
         );
-        let this = Self {
+        let registered = Self {
             members: metrics.create("members", "Members by state as this node sees them"),
             transitions: metrics.counters("member_transitions", "State changes of members by new state", states.clone()),
             frames: metrics.counters("gossip_frames", "Gossip frames by direction, kind and encoding", frames),
@@ -188,39 +188,40 @@ impl GossipMetrics {
             late: metrics.create("gossip_late_wakeups", "Times this node woke at least 0.1 s late and therefore suspected nobody; many mean that its host is too busy"),
             local_health: metrics.create("gossip_local_health", "Lifeguard's health score of this node: 0 is healthy; near 8, its own host or network is the problem, not its peers"),
             skew: metrics.create_in(Unit::Seconds, "clock_skew", "Median lead of other nodes' clocks over this node's clock; a node that is more than five minutes behind refuses new tokens"),
-            revocation_delay: Durations::new(&DELAYS),
+            revocation_delay: Durations::new(&REVOCATION_DELAY_BUCKETS),
         };
         metrics.register_in(
             Unit::Seconds,
             "revocation_delay",
             "Time from the signing of other nodes' revocations to their enforcement here, in whole seconds",
-            this.revocation_delay.clone(),
+            registered.revocation_delay.clone(),
         );
+        // Creates the series, so that they are exported before their first change.
         for state in &states {
-            drop(this.members.get_or_create(state));
+            drop(registered.members.get_or_create(state));
         }
         for direction in DIRECTIONS {
-            drop(this.bytes.get_or_create(&DirectionLabels { direction }));
-            drop(this.uncompressed_bytes.get_or_create(&DirectionLabels { direction }));
+            drop(registered.bytes.get_or_create(&DirectionLabels { direction }));
+            drop(registered.uncompressed_bytes.get_or_create(&DirectionLabels { direction }));
         }
-        this
+        registered
     }
 
-    /// Records for how long comparisons have found differences, how often the node has woken `late` in all, and its `local`
-    /// health score.
-    pub(super) fn health(&self, differs: Duration, late: u64, local: u8) {
-        self.differs.set(differs.as_secs_f64());
-        self.late.inc_by(late.saturating_sub(self.late.get()));
-        self.local_health.set(local.into());
+    /// Records for how long comparisons have found differences, how often the node has woken late since its start, and its
+    /// local health score.
+    pub(super) fn record_health(&self, differs_for: Duration, times_late: u64, local_health: u8) {
+        self.differs.set(differs_for.as_secs_f64());
+        self.late.inc_by(times_late.saturating_sub(self.late.get()));
+        self.local_health.set(local_health.into());
     }
 
-    pub(super) fn frame(&self, direction: &'static str, kind: &'static str, size: &FrameSize) {
+    pub(super) fn count_frame(&self, direction: &'static str, kind: &'static str, size: &FrameSize) {
         self.frames.get_or_create(&FrameLabels { direction, kind, encoding: size.encoding }).inc();
         self.bytes.get_or_create(&DirectionLabels { direction }).inc_by(size.wire as u64);
         self.uncompressed_bytes.get_or_create(&DirectionLabels { direction }).inc_by(size.plain as u64);
     }
 
-    pub(super) fn interval(&self, interval: Duration, load: f64) {
+    pub(super) fn record_interval(&self, interval: Duration, load: f64) {
         self.interval.set(interval.as_secs_f64());
         self.load.set(load);
     }
@@ -231,27 +232,28 @@ impl GossipMetrics {
         GossipCost { interval, sent: bytes("sent"), received: bytes("received") }
     }
 
-    pub(super) fn refused(&self, reason: &'static str) {
+    pub(super) fn count_refusal(&self, reason: &'static str) {
         self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 
     /// Moves a member from the gauge of its state `before` to that of its state `now`.
-    pub(super) fn member(&self, before: Option<&MemberView>, now: Option<&MemberView>) {
-        for (member, step) in [(now, 1), (before, -1)] {
-            if let Some(member) = member {
-                self.members.get_or_create(&StateLabels { state: member.state.as_str() }).inc_by(step);
-            }
+    pub(super) fn record_member_change(&self, before: Option<&MemberView>, now: Option<&MemberView>) {
+        if let Some(member) = now {
+            self.members.get_or_create(&StateLabels { state: member.state.as_str() }).inc();
+        }
+        if let Some(member) = before {
+            self.members.get_or_create(&StateLabels { state: member.state.as_str() }).dec();
         }
     }
 
-    pub(super) fn event(&self, event: &Event) {
+    pub(super) fn count_event(&self, event: &Event) {
         match event {
             Event::Member { to, .. } => {
                 self.transitions.get_or_create(&StateLabels { state: to.as_str() }).inc();
             }
-            Event::Refused { refusal, .. } => self.refused(refusal.reason()),
-            Event::RevocationsRefused { refusal, .. } => self.refused(refusal.reason()),
-            Event::NotGranted { .. } => self.refused("not_granted"),
+            Event::Refused { refusal, .. } => self.count_refusal(refusal.reason()),
+            Event::RevocationsRefused { refusal, .. } => self.count_refusal(refusal.reason()),
+            Event::NotGranted { .. } => self.count_refusal("not_granted"),
             Event::Evidence(evidence) => {
                 self.evidence.get_or_create(&ReasonLabels { reason: evidence.reason.as_str() }).inc();
             }

@@ -3,11 +3,11 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `handle` `revoke` `receipt` | the API for the rest of the node: view, publish, leave; revoke; confirm an eviction |
-//! | `setup` `command` | what the task is given at its start, and what it is told later |
+//! | `setup` `command` | what the task is given at its start, and the commands that it receives later |
 //! | `task` | the event loop: commands and time in, effects out |
-//! | `task/links` `task/seeds` `task/rival` | which streams are open, and whom to dial |
-//! | `task/revocations` `task/admins` `task/trust` | signing, persisting and enforcing revocations; those of admins; the trust bundle |
-//! | `task/backlog` `task/publisher` | states that wait to be verified; what the handle shows |
+//! | `task/links` `task/seeds` `task/duplicate` | which streams are open, and whom to dial |
+//! | `task/revocations` `task/admins` `task/trust` | signing, storing and enforcing revocations; revoked admins; the trust bundle |
+//! | `task/backlog` `task/publisher` | states that wait to be verified; the state that the handle exposes |
 //! | `stream` `link` | one gossip stream: hello, then frames both ways; its sending half |
 //! | `inbox` `outbox` | receive limits, per peer and in total; the bounded send queue of each peer |
 //! | `frame` | encoding and decoding of messages, with compression for peers that support it |
@@ -18,7 +18,7 @@
 //! | `too_old` | the members that were refused for their release |
 //! | `events` `metrics` `zones` `skew` | logging, metrics, metrics by zone, and clock skew |
 //!
-//! The map of [`p2p_gossip::engine`] tells the roll, which `expected_members` keeps, from the engine's other lists of members.
+//! The map of [`p2p_gossip::engine`] distinguishes the list in `expected_members` from the engine's other lists of members.
 //!
 //! ```text
 //! rpc::gossip (accepted streams) ┐                      ┌ watch: View → registry, gateway, rpc

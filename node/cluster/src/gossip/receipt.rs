@@ -1,4 +1,4 @@
-//! Eviction receipts: every live member is told of an eviction directly and confirms that it is in force.
+//! Eviction receipts: every live member is notified of an eviction directly, and confirms that it enforces the eviction.
 
 use super::{
     command::Revoke,
@@ -19,12 +19,12 @@ use p2p_types::NodeId;
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
-/// Timeout for all members together. Those that do not answer learn of the eviction by gossip.
+/// Timeout for all members together. Members that do not respond learn of the eviction by gossip.
 const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for dialling the members that an eviction cuts off, and for telling them. They may be a thief's, and stall.
+/// Timeout for dialling the members that an eviction cuts off, and for notifying them. An attacker may control them, and stall.
 const DEPENDANTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Members that are told concurrently.
-const AT_ONCE: usize = 64;
+/// The number of members that are notified concurrently.
+const CONCURRENCY: usize = 64;
 
 /// Confirmation of who enforces a revocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,26 +35,26 @@ pub struct Receipt {
     pub enforced: u32,
     /// Connections that they closed.
     pub connections_closed: u32,
-    /// Members that refused, could not be reached, did not answer in time, or are too old.
+    /// Members that refused, could not be reached, did not respond in time, or are too old.
     pub missing: Vec<NodeId>,
 }
 
 impl Receipt {
-    /// Counts the `result` of telling the `member` named `node`.
+    /// Counts the `result` of notifying the `member` named `node`.
     fn count(&mut self, node: NodeId, member: &MemberView, result: Result<EnforceReceipt, String>) {
         match result {
-            // It may confirm a kind of revocation that it only stores.
+            // An old release may confirm a kind of revocation that it stores but does not enforce.
             _ if member.is_too_old() => {
                 p2p_types::warn!(peer.id = %node, "a member is too old to confirm a revocation; upgrade it");
                 self.missing.push(node);
             }
-            Ok(answer) if !answer.in_force => {
+            Ok(response) if !response.in_force => {
                 p2p_types::warn!(peer.id = %node, "a member refused a revocation; its log says why");
                 self.missing.push(node);
             }
-            Ok(answer) => {
+            Ok(response) => {
                 self.enforced += 1;
-                self.connections_closed += answer.connections_closed;
+                self.connections_closed += response.connections_closed;
             }
             Err(error) => {
                 p2p_types::warn!(peer.id = %node, %error, "a member did not confirm a revocation; gossip will deliver it");
@@ -65,31 +65,31 @@ impl Receipt {
 }
 
 impl Gossip {
-    /// [`Self::revoke`] for an eviction that also bans `dependants`. Nobody gossips with them afterwards, so they are told over
-    /// connections from before the ban. Otherwise they would go on admitting the evicted node.
+    /// [`Self::revoke`] for an eviction that also bans `dependants`. Nobody gossips with them afterwards, so they are notified
+    /// over connections from before the ban. Otherwise they would go on admitting the evicted node.
     ///
     /// # Errors
     ///
     /// As [`Self::revoke`].
     pub async fn revoke_and_notify(
         &self,
-        what: Revoke,
+        request: Revoke,
         dependants: &[NodeId],
     ) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
         let view = self.view.borrow().clone();
         let addresses: Vec<_> =
             dependants.iter().filter_map(|node| view.members.get(node)?.address).collect();
         let config = self.pool.identity().current().peer_client_config();
-        // The ban closes all connections that the node has registered.
+        // The ban closes all connections that the node has registered, so these connections get a registry of their own.
         let exempt = Live::default();
         let connections: Vec<_> = stream::iter(addresses)
             .map(|address| p2p_peer::dial(address, config.clone(), &exempt))
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY)
             .take_until(sleep(DEPENDANTS_TIMEOUT))
             .filter_map(|dialled| std::future::ready(dialled.ok()))
             .collect()
             .await;
-        let segments = self.revoke(what).await?;
+        let segments = self.revoke(request).await?;
         let frame = frame_of(&segments);
         let sent = connections.iter().map(|connection| send(connection, &self.inbox.metrics, frame.clone()));
         tokio::time::timeout(DEPENDANTS_TIMEOUT, futures_util::future::join_all(sent)).await.ok();
@@ -97,33 +97,35 @@ impl Gossip {
         Ok(segments)
     }
 
-    /// Sends `segments` to every live member except `but`, and waits for their responses. `closed_here` is the number of
-    /// connections closed on this node.
+    /// Sends `segments` to every live member except the `excluded` members, and waits for their responses. `closed_here` is the
+    /// number of connections closed on this node.
     pub async fn enforce_everywhere(
         &self,
         segments: &[Arc<RevocationSegment>],
-        but: &BTreeSet<NodeId>,
+        excluded: &BTreeSet<NodeId>,
         closed_here: u32,
     ) -> Receipt {
         let own = self.own.borrow().node.clone();
-        let others = audience(&self.expected_members.view_without_retired(), &own, but);
+        let others = audience(&self.expected_members.view_without_retired(), &own, excluded);
         let mut missing: Vec<NodeId> = self.refused_as_too_old().into_keys().collect();
-        missing.retain(|node| !but.contains(node));
+        missing.retain(|node| !excluded.contains(node));
         let nodes = u32::try_from(1 + others.len() + missing.len()).unwrap_or(u32::MAX);
         let mut receipt = Receipt { nodes, enforced: 1, connections_closed: closed_here, missing };
         let frame = frame_of(segments);
         let deadline = tokio::time::Instant::now() + RECEIPTS_TIMEOUT;
-        let told = others.into_iter().map(|(node, member)| {
-            let (pool, metrics, frame) = (self.pool.clone(), self.inbox.metrics.clone(), frame.clone());
+        let notifications = others.into_iter().map(|(node, member)| {
+            let pool = self.pool.clone();
+            let metrics = self.inbox.metrics.clone();
+            let frame = frame.clone();
             async move {
-                let told = tell(&pool, &metrics, &node, member.address, frame);
-                let told = tokio::time::timeout_at(deadline, told).await;
-                let told = told.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned()));
-                (node, member, told)
+                let notification = notify(&pool, &metrics, &node, member.address, frame);
+                let result = tokio::time::timeout_at(deadline, notification).await;
+                let result = result.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned()));
+                (node, member, result)
             }
         });
-        let mut told = stream::iter(told).buffer_unordered(AT_ONCE);
-        while let Some((node, member, result)) = told.next().await {
+        let mut results = stream::iter(notifications).buffer_unordered(CONCURRENCY);
+        while let Some((node, member, result)) = results.next().await {
             receipt.count(node, &member, result);
         }
         receipt.missing.sort();
@@ -131,14 +133,14 @@ impl Gossip {
     }
 }
 
-/// The members that should confirm a revocation, except `own` and those in `but`.
-fn audience(view: &View, own: &NodeId, but: &BTreeSet<NodeId>) -> Vec<(NodeId, Arc<MemberView>)> {
+/// The members that should confirm a revocation, except `own` and the `excluded` members.
+fn audience(view: &View, own: &NodeId, excluded: &BTreeSet<NodeId>) -> Vec<(NodeId, Arc<MemberView>)> {
     let mut audience = Vec::new();
     for (node, member) in &view.members {
         // A member that is too old may seem down only because this node refuses it.
         let may_run =
             member.state == MemberState::Alive || (member.is_too_old() && member.state != MemberState::Left);
-        if may_run && !member.evicted && node != own && !but.contains(node) {
+        if may_run && !member.evicted && node != own && !excluded.contains(node) {
             audience.push((node.clone(), member.clone()));
         }
     }
@@ -151,7 +153,7 @@ fn frame_of(segments: &[Arc<RevocationSegment>]) -> GossipFrame {
 }
 
 /// Sends the revocations in `frame` to `node` over a pooled connection, and returns its receipt.
-async fn tell(
+async fn notify(
     pool: &Arc<PeerPool>,
     metrics: &GossipMetrics,
     node: &NodeId,
@@ -169,7 +171,7 @@ async fn send(
     frame: GossipFrame,
 ) -> Result<EnforceReceipt, String> {
     let mut client = GossipServiceClient::new(connection.channel());
-    metrics.frame("sent", "revocations", &FrameSize::of(&frame));
+    metrics.count_frame("sent", "revocations", &FrameSize::of(&frame));
     client.enforce(frame).await.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 

@@ -7,8 +7,9 @@ use p2p_types::MonotonicTime;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// The least and the longest pause between two searches of the view.
+/// The minimum delay between two searches of the view.
 const DELAY_MIN: Duration = Duration::from_millis(200);
+/// The maximum delay between two searches, if the view does not change.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
 impl Gossip {

@@ -21,13 +21,13 @@ impl Gossip {
     /// # Errors
     ///
     /// [`Reason::Precondition`] if this node is not a coordinator, [`Reason::Internal`] if the disk write fails.
-    pub async fn revoke(&self, what: Revoke) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
-        let (done, answer) = oneshot::channel();
-        self.commands.send(Command::Revoke { what, done }).await;
-        answer.await.unwrap_or_else(|_stopped| Err(stopped()))
+    pub async fn revoke(&self, request: Revoke) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
+        let (done, response) = oneshot::channel();
+        self.commands.send(Command::Revoke { request, done }).await;
+        response.await.unwrap_or_else(|_stopped| Err(stopped()))
     }
 
-    /// Waits until a member has sent all its revocations since this node's start, and they are in force. Returns false if
+    /// Waits until a member has sent all its revocations since this node's start, and they are enforced here. Returns false if
     /// gossip ends first.
     pub(crate) async fn revocations_compared(&self) -> bool {
         self.revocations_compared.clone().wait_for(|compared| *compared).await.is_ok()
@@ -40,9 +40,9 @@ impl Gossip {
     ///
     /// As [`Self::revoke`]. It can be repeated: revocations that are already re-signed are skipped.
     pub async fn inherit(&self, left_behind: &BTreeSet<NodeId>) -> Result<(), Fault> {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::Orphaned { left_behind: left_behind.clone(), done }).await;
-        let orphaned = answer.await.map_err(|_stopped| stopped())?;
+        let orphaned = response.await.map_err(|_stopped| stopped())?;
         for batch in orphaned.chunks(MAX_ENTRIES) {
             let signed = batch.iter().map(|entry| self.revoke(Revoke::Entry(entry.clone())));
             futures_util::future::try_join_all(signed).await?;
@@ -62,9 +62,9 @@ impl Gossip {
     ///
     /// [`Reason::ShuttingDown`].
     pub async fn bans(&self) -> Result<Bans, Fault> {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.commands.send(Command::Bans { done }).await;
-        answer.await.map_err(|_stopped| stopped())
+        response.await.map_err(|_stopped| stopped())
     }
 
     /// Enforces the segments in a frame from `peer` before returning. A coordinator pushes a new revocation this way, so that it
@@ -76,18 +76,18 @@ impl Gossip {
     pub async fn enforce_frame(&self, peer: NodeId, frame: GossipFrame) -> Result<Enforced, Fault> {
         // Reserve capacity in the inbox before the frame is decompressed, so that a waiting call holds no more than was sent.
         let allowance = self.inbox.allowance(&peer);
-        let room = self.inbox.room(&peer, &allowance, &frame).await.ok_or_else(stopped)?;
-        let refused = |reason: &'static str, why: String| {
-            self.inbox.metrics.refused(reason);
-            Fault::new(Reason::InvalidArgument, why)
+        let permit = self.inbox.reserve(&peer, &allowance, &frame).await.ok_or_else(stopped)?;
+        let refused = |reason: &'static str, message: String| {
+            self.inbox.metrics.count_refusal(reason);
+            Fault::new(Reason::InvalidArgument, message)
         };
-        let (message, size) =
+        let (decoded, size) =
             frame::read(frame, None).map_err(|error| refused(error.reason(), error.to_string()))?;
-        self.inbox.metrics.frame("received", message.as_ref().map_or("unknown", kind_label), &size);
-        let Some(Kind::Revocations(segments)) = message else {
+        self.inbox.metrics.count_frame("received", decoded.as_ref().map_or("unknown", kind_label), &size);
+        let Some(Kind::Revocations(segments)) = decoded else {
             return Err(refused("frame", "the frame holds no revocations".to_owned()));
         };
-        self.enforce(peer, segments, Some(room)).await
+        self.enforce(peer, segments, Some(permit)).await
     }
 
     /// Returns how many connections revocations have closed on this node since the last receipt, and resets that count.
@@ -103,23 +103,23 @@ impl Gossip {
     /// Obtains a receipt without revoking anything, by having the gossip task enforce an empty list of segments.
     ///
     /// The task owns the count of closed connections, and reports it only in receipts. It sends a receipt once all earlier
-    /// revocations are in force, so the count includes the connections that those have closed.
+    /// revocations are enforced, so the count includes the connections that these revocations have closed.
     async fn request_empty_receipt(&self) -> Result<Enforced, Fault> {
         let own = self.own.borrow().node.clone();
         self.enforce(own, RevocationSegments::default(), None).await
     }
 
-    /// Has the gossip task enforce the `segments` of `peer`, and returns its receipt. `room` is the memory that the segments take
-    /// in the inbox, and is freed when the task has handled them.
+    /// Has the gossip task enforce the `segments` of `peer`, and returns its receipt. `permit` is the memory that the segments
+    /// take in the inbox, and is freed when the task has handled them.
     async fn enforce(
         &self,
         peer: NodeId,
         segments: RevocationSegments,
-        room: Option<InboxPermit>,
+        permit: Option<InboxPermit>,
     ) -> Result<Enforced, Fault> {
-        let (done, answer) = oneshot::channel();
-        self.commands.send(Command::Enforce { peer, segments, done, _room: room }).await;
-        answer.await.map_err(|_stopped| stopped())
+        let (done, response) = oneshot::channel();
+        self.commands.send(Command::Enforce { peer, segments, done, _permit: permit }).await;
+        response.await.map_err(|_stopped| stopped())
     }
 }
 

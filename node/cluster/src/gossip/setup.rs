@@ -18,19 +18,19 @@ pub struct GossipSetup {
     pub own: LifeId,
     /// Certificates.
     pub identity: Arc<IdentityStore>,
-    /// The trust bundle in force.
+    /// The current trust bundle.
     pub anchors: Arc<Anchors>,
     /// Connections to other nodes.
     pub pool: Arc<PeerPool>,
     /// Addresses at which to look for other nodes.
     pub seeds: Vec<SeedAddress>,
-    /// Pause between digest exchanges.
+    /// The delay between digest exchanges.
     pub interval: IntervalSettings,
     /// Messages larger than this many bytes are compressed for peers that support it; `None` disables compression.
     pub compression: Option<usize>,
     /// The maximum number of peers with an open stream.
     pub links_max: usize,
-    /// Whether there may be other members. If so, the last addresses of lost ones are dialled like seeds: a sample in each
+    /// Whether there may be other members. If so, the last addresses of lost members are dialled like seeds: a sample in each
     /// round, which is smaller while live members are known.
     pub may_have_peers: bool,
     /// The file that stores the epoch, and the members' addresses.
@@ -42,12 +42,12 @@ pub struct GossipSetup {
 /// What gossip needs to enforce and persist revocations.
 #[derive(Debug)]
 pub struct Revoking {
-    /// The revocations in force.
+    /// The revocations that are enforced.
     pub table: Arc<Revocations>,
     /// Writes revocations to disk.
     pub writer: RevocationWriter,
-    /// What was on disk at the start.
+    /// The revocations that were on disk at the start.
     pub kept: StoredRevocations,
-    /// Pause between saves.
+    /// The delay between saves.
     pub autosave: Duration,
 }

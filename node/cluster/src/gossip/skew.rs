@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// How far a peer's clock is ahead of this node's, in seconds; `None` if its release does not send the time. Call it when the
 /// hello has just arrived: its time in transit is the error.
-pub(super) fn ahead(hello: &Hello) -> Option<f64> {
+pub(super) fn of_hello(hello: &Hello) -> Option<f64> {
     if hello.unix_ms == 0 {
         return None;
     }
@@ -32,10 +32,10 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_tells_how_far_its_clock_is_ahead() {
+    fn a_hello_gives_the_skew_of_its_clock() {
         let hello = |unix_ms| Hello { unix_ms, ..Hello::default() };
-        assert_eq!(ahead(&hello(0)), None);
-        let found = ahead(&hello(unix_ms() + 60_000)).expect("told");
-        assert!((55.0..=60.0).contains(&found), "{found}");
+        assert_eq!(of_hello(&hello(0)), None);
+        let skew = of_hello(&hello(unix_ms() + 60_000)).expect("the hello has a time");
+        assert!((55.0..=60.0).contains(&skew), "{skew}");
     }
 }

@@ -33,7 +33,7 @@ use tonic::{Code, Status, Streaming};
 
 /// How long a stream is still read after this side has dropped its link. By then the peer has usually ended it, too.
 const LINGER: Duration = Duration::from_secs(5);
-/// The memory for the histories of all streams. It has room for the neighbours in the largest cluster, but not for the hundreds
+/// The memory for the histories of all streams. It suffices for the neighbours in the largest cluster, but not for the hundreds
 /// of joiners that a seed may meet at once. Their frames are compressed one by one.
 const HISTORY_BYTES_MAX: usize = 1536 * 1024;
 
@@ -66,35 +66,35 @@ impl Streams {
         Self { cluster, inbox, commands, histories, too_old: TooOld::default() }
     }
 
-    /// Opens a stream over a dialled connection. `known` is the highest known epoch of the peer.
+    /// Opens a stream over a dialled connection. `known_epoch` is the highest known epoch of the peer.
     pub(super) async fn open(
         &self,
         connection: PeerConnection,
         own: &LifeId,
-        known: Option<Epoch>,
+        known_epoch: Option<Epoch>,
     ) -> Result<Link, LinkError> {
         let peer = connection.node.clone();
         // When the connection breaks, the status only says that the call was cancelled.
         let stream_error = |status: Status| match connection.why_broken() {
-            Some(why) => LinkError::Broken { peer: peer.clone(), why: why.to_owned() },
+            Some(reason) => LinkError::Broken { peer: peer.clone(), reason: reason.to_owned() },
             None => LinkError::Stream { peer: peer.clone(), status },
         };
         let mut history_permit = self.reserve_history();
-        let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
+        let (outbox, flow) = self.outbox_with_hello(own, known_epoch, history_permit.is_some())?;
         let mut client = GossipServiceClient::new(connection.channel()).max_decoding_message_size(MAX_FRAME);
         // A new connection is known to work, so a late response means that the peer is busy.
         let timeout =
             HELLO_TIMEOUT.max(CONNECTED_TIMEOUT.saturating_sub(connection.as_ref().opened().elapsed()));
-        let answer = tokio::time::timeout(timeout, client.exchange(flow))
+        let response = tokio::time::timeout(timeout, client.exchange(flow))
             .await
             .map_err(|_elapsed| LinkError::NoHello { peer: peer.clone() })?;
-        let mut frames = answer.map_err(stream_error)?.into_inner();
-        let theirs = self.read_hello(&peer, &mut frames).await?;
-        let agreed = self.negotiate(own, &peer, &theirs)?;
-        if !keeps_history(&theirs) {
+        let mut frames = response.map_err(stream_error)?.into_inner();
+        let peer_hello = self.read_hello(&peer, &mut frames).await?;
+        let agreed = self.negotiate(own, &peer, &peer_hello)?;
+        if !keeps_history(&peer_hello) {
             history_permit = None;
         }
-        Ok(self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, Some(connection)))
+        Ok(self.link(agreed, &peer_hello, Incoming { frames, history_permit }, outbox, Some(connection)))
     }
 
     /// Accepts a stream that `peer` opened: reads its hello and responds to it.
@@ -103,21 +103,28 @@ impl Streams {
         peer: NodeId,
         mut frames: Streaming<GossipFrame>,
         own: &LifeId,
-        known: Option<Epoch>,
+        known_epoch: Option<Epoch>,
     ) -> Result<(Link, Outflow), LinkError> {
-        let theirs = self.read_hello(&peer, &mut frames).await?;
-        let agreed = self.negotiate(own, &peer, &theirs)?;
-        let history_permit = if keeps_history(&theirs) { self.reserve_history() } else { None };
-        let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
-        Ok((self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, None), flow))
+        let peer_hello = self.read_hello(&peer, &mut frames).await?;
+        let agreed = self.negotiate(own, &peer, &peer_hello)?;
+        let history_permit = if keeps_history(&peer_hello) { self.reserve_history() } else { None };
+        let (outbox, flow) = self.outbox_with_hello(own, known_epoch, history_permit.is_some())?;
+        Ok((self.link(agreed, &peer_hello, Incoming { frames, history_permit }, outbox, None), flow))
     }
 
     /// Checks the hello of `peer`, and remembers whether its release is too old.
-    fn negotiate(&self, own: &LifeId, peer: &NodeId, theirs: &Hello) -> Result<engine::Peer, HelloMismatch> {
-        let agreed = engine::negotiate(&self.cluster, &own.node, peer, theirs);
+    fn negotiate(
+        &self,
+        own: &LifeId,
+        peer: &NodeId,
+        peer_hello: &Hello,
+    ) -> Result<engine::Peer, HelloMismatch> {
+        let agreed = engine::negotiate(&self.cluster, &own.node, peer, peer_hello);
         match &agreed {
-            Ok(_) => self.too_old.accepted(peer),
-            Err(HelloMismatch::TooOld { software, .. }) => self.too_old.refused(peer.clone(), software),
+            Ok(_) => self.too_old.forget(peer),
+            Err(HelloMismatch::TooOld { software, .. }) => {
+                self.too_old.record_refusal(peer.clone(), software)
+            }
             Err(_) => {}
         }
         agreed
@@ -129,19 +136,19 @@ impl Streams {
         self.histories.clone().try_acquire_owned().ok()
     }
 
-    /// Creates a send queue that begins with the hello. That is never compressed: what the peer can read is not known yet.
-    fn greet(
+    /// Creates a send queue that begins with the hello. The hello is never compressed: what the peer can read is not known yet.
+    fn outbox_with_hello(
         &self,
         own: &LifeId,
-        known: Option<Epoch>,
+        known_epoch: Option<Epoch>,
         offers_history: bool,
     ) -> Result<(Outbox, Outflow), LinkError> {
-        let mut hello = Hello { unix_ms: unix_ms(), ..engine::hello(&self.cluster, own, known) };
+        let mut hello = Hello { unix_ms: unix_ms(), ..engine::hello(&self.cluster, own, known_epoch) };
         if offers_history {
             hello.features.push(FEATURE_LZ4_HISTORY.to_owned());
         }
         let frame = Outgoing::of(Kind::Hello(hello)).seal(None, None);
-        self.inbox.metrics.frame("sent", "hello", &FrameSize::of(&frame));
+        self.inbox.metrics.count_frame("sent", "hello", &FrameSize::of(&frame));
         let (outbox, flow) = outbox();
         if !outbox.send(frame) {
             return Err(LinkError::Stopped);
@@ -160,7 +167,7 @@ impl Streams {
         let first = first.map_err(|status| LinkError::Stream { peer: peer.clone(), status })?;
         let Some(frame) = first else { return Err(no_hello()) };
         let Ok((Some(Kind::Hello(hello)), size)) = frame::read(frame, None) else { return Err(no_hello()) };
-        self.inbox.metrics.frame("received", "hello", &size);
+        self.inbox.metrics.count_frame("received", "hello", &size);
         Ok(hello)
     }
 
@@ -169,37 +176,46 @@ impl Streams {
     fn link(
         &self,
         peer: engine::Peer,
-        theirs: &Hello,
+        peer_hello: &Hello,
         incoming: Incoming,
         frames: Outbox,
         dialled: Option<PeerConnection>,
     ) -> Link {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let (held, let_go) = oneshot::channel();
+        let (drop_guard, link_dropped) = oneshot::channel();
         let is_dialled = dialled.is_some();
         let via = dialled.as_ref().and_then(PeerConnection::via).cloned();
         let history = incoming.history_permit.is_some().then(History::default);
-        tokio::spawn(self.clone().read(id, peer.identity.node.clone(), incoming, dialled, let_go));
-        Link { id, peer, frames, history, ahead: skew::ahead(theirs), dialled: is_dialled, via, _held: held }
+        tokio::spawn(self.clone().read(id, peer.identity.node.clone(), incoming, dialled, link_dropped));
+        Link {
+            id,
+            peer,
+            frames,
+            history,
+            clock_skew: skew::of_hello(peer_hello),
+            dialled: is_dialled,
+            via,
+            _drop_guard: drop_guard,
+        }
     }
 
     /// Reads frames until the stream ends. A frame that does not decode ends it: the peer is broken. On a dialled connection,
     /// so does a failure to reauthenticate it, or its replacement; the stream is then reopened over a new connection.
-    /// `dialled` is held throughout, so that the pool keeps the connection.
+    /// `link_dropped` completes when the link is dropped. `dialled` is held throughout, so that the pool keeps the connection.
     async fn read(
         self,
         id: u64,
         peer: NodeId,
         mut incoming: Incoming,
         dialled: Option<PeerConnection>,
-        let_go: oneshot::Receiver<()>,
+        link_dropped: oneshot::Receiver<()>,
     ) {
         let metrics = &self.inbox.metrics;
         let mut history = incoming.history_permit.is_some().then(History::default);
         let allowance = self.inbox.allowance(&peer);
         let mut abandoned = pin!(async {
             // The result is always an error, since the sender is only ever dropped.
-            let_go.await.ok();
+            link_dropped.await.ok();
             tokio::time::sleep(LINGER).await;
         });
         let mut expired = pin!(async {
@@ -221,7 +237,7 @@ impl Streams {
                 Ok(None) => break false,
                 Err(status) if status.code() == Code::OutOfRange => {
                     p2p_types::warn!(peer.id = %peer, error = %status, "gossip frame is too large; ending the stream");
-                    metrics.refused("too_large");
+                    metrics.count_refusal("too_large");
                     break true;
                 }
                 Err(status) => {
@@ -229,18 +245,18 @@ impl Streams {
                     break true;
                 }
             };
-            let Some(room) = self.inbox.room(&peer, &allowance, &frame).await else { return };
+            let Some(permit) = self.inbox.reserve(&peer, &allowance, &frame).await else { return };
             let (message, size) = match frame::read(frame, history.as_mut()) {
                 Ok(read) => read,
                 Err(error) => {
                     p2p_types::warn!(peer.id = %peer, %error, "gossip frame does not decode; ending the stream");
-                    metrics.refused(error.reason());
+                    metrics.count_refusal(error.reason());
                     break true;
                 }
             };
-            metrics.frame("received", message.as_ref().map_or("unknown", kind_label), &size);
+            metrics.count_frame("received", message.as_ref().map_or("unknown", kind_label), &size);
             let command = match message {
-                Some(message) => Command::Received { peer: peer.clone(), message, room },
+                Some(message) => Command::Received { peer: peer.clone(), message, permit },
                 None => Command::ReceivedUnknown,
             };
             if !self.commands.send(command).await {

@@ -20,13 +20,14 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The maximum number of zones that are shown by name: the largest. Members may publish any text as their zone.
+/// The maximum number of zones that get a label of their own; the largest zones are chosen. Members may publish any text as their
+/// zone.
 const ZONES_MAX: usize = 32;
-/// The label of all others.
+/// The label of all other zones.
 const OTHER: &str = "other";
 /// The maximum age of round-trip times. A node probes each of its neighbours several times a minute, and other members not at
-/// all, so older times say nothing about the present.
-const FRESH: Duration = Duration::from_mins(1);
+/// all, so older times say nothing about the current state.
+const RTT_AGE_MAX: Duration = Duration::from_mins(1);
 
 /// The collector. It computes the metrics when they are read, because round-trip times change without a new view.
 #[derive(Debug)]
@@ -41,7 +42,7 @@ pub(super) struct Zones {
 struct Zone {
     known: usize,
     alive: usize,
-    /// The present round-trip times to living ones, in seconds.
+    /// The recent round-trip times to live members, in seconds.
     round_trips: Vec<f64>,
 }
 
@@ -57,12 +58,13 @@ impl Zone {
 fn by_name(view: &View, now: MonotonicTime) -> BTreeMap<&str, Zone> {
     let mut zones = BTreeMap::<&str, Zone>::new();
     for member in view.members.values() {
-        let name = Some(member.records.node.zone.as_str()).filter(|name| is_zone(name));
-        let zone = zones.entry(name.unwrap_or(OTHER)).or_default();
+        let declared = member.records.node.zone.as_str();
+        let name = if is_zone(declared) { declared } else { OTHER };
+        let zone = zones.entry(name).or_default();
         zone.known += 1;
         if member.state == MemberState::Alive {
             zone.alive += 1;
-            zone.round_trips.extend(member.rtt.within(now, FRESH).map(|rtt| rtt.as_secs_f64()));
+            zone.round_trips.extend(member.rtt.within(now, RTT_AGE_MAX).map(|rtt| rtt.as_secs_f64()));
         }
     }
     let mut largest: Vec<_> = zones.iter().map(|(name, zone)| (Reverse(zone.known), *name)).collect();

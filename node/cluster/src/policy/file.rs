@@ -16,18 +16,18 @@ const NAME: &str = "policy.json";
 
 /// Encoded `SignedPolicy` messages, as base64.
 #[derive(Debug, Serialize, Deserialize)]
-struct Stored {
+struct StoredPolicy {
     policy: String,
     discarded: Option<String>,
-    /// Of `policy`. Its signature cannot show damage, because the root or the signer may no longer be trusted.
+    /// The checksum of `policy`. Its signature cannot reveal damage, because the root or the signer may no longer be trusted.
     sha256: String,
 }
 
 /// `policy.json` in the state directory.
 #[derive(Debug)]
 pub struct PolicyFile {
-    file: StateFile<Stored>,
-    stored: Option<Stored>,
+    file: StateFile<StoredPolicy>,
+    stored: Option<StoredPolicy>,
     /// Whether there was a policy, even if it cannot be read.
     pub(super) existed: bool,
     pub(super) directory: PathBuf,
@@ -35,14 +35,14 @@ pub struct PolicyFile {
 }
 
 impl PolicyFile {
-    /// Reads it. Blocks on the disk.
+    /// Reads the file. Blocks on the disk.
     ///
     /// # Errors
     ///
-    /// If it exists but the system does not let us read it.
+    /// If the file exists but the system does not let us read it.
     pub fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
         let (file, loaded) = StateFile::load(directory, NAME)?;
-        // A file that an earlier start has moved aside counts, or a second restart would open the node.
+        // A damaged file that an earlier start has moved aside still closes the node. Otherwise a second restart would open it.
         let entries = std::fs::read_dir(directory.path()).into_iter().flatten().flatten();
         let existed = entries.into_iter().any(|entry| entry.file_name().to_string_lossy().starts_with(NAME));
         let history = Mutex::new(History::load(directory)?);
@@ -55,21 +55,25 @@ impl PolicyFile {
         })
     }
 
-    /// Takes what was stored, if it is intact.
+    /// Takes the stored versions out of this struct. Returns no versions if the checksum does not match.
     pub(super) fn take(&mut self, keyring: &dyn Keyring) -> HeldPolicy {
         let decode = |text: &String| {
             let signed = SignedPolicy::decode(&*STANDARD.decode(text).ok()?).ok()?;
             Revision::decode(signed, keyring).ok().map(Arc::new)
         };
-        let stored = self.stored.take().filter(|stored| stored.sha256 == checksum(&stored.policy, keyring));
+        let Some(stored) = self.stored.take() else { return HeldPolicy::default() };
+        if stored.sha256 != checksum(&stored.policy, keyring) {
+            return HeldPolicy::default();
+        }
         HeldPolicy {
-            current: stored.as_ref().and_then(|stored| decode(&stored.policy)),
-            discarded: stored.as_ref().and_then(|stored| decode(stored.discarded.as_ref()?)),
+            current: decode(&stored.policy),
+            discarded: stored.discarded.as_ref().and_then(decode),
             ..HeldPolicy::default()
         }
     }
 
-    /// Durable when this returns. Blocks on the disk.
+    /// Stores the `current` version, and the version that was `discarded` in a conflict with it. Durable when this returns.
+    /// Blocks on the disk.
     pub(super) fn save(
         &self,
         current: &Revision,
@@ -78,7 +82,7 @@ impl PolicyFile {
     ) -> Result<(), PersistError> {
         let encode = |revision: &Revision| STANDARD.encode(revision.signed.encode_to_vec());
         let policy = encode(current);
-        self.file.save(&Stored {
+        self.file.save(&StoredPolicy {
             sha256: checksum(&policy, keyring),
             policy,
             discarded: discarded.map(encode),

@@ -26,12 +26,12 @@ struct Versions {
 }
 
 impl Versions {
-    /// Appends the version in `content`, after its previous document if this coordinator has missed that. Keeps the last
+    /// Appends the version in `content`, after its previous document if this coordinator has missed that document. Keeps the last
     /// [`VERSIONS_MAX`].
     fn add(&mut self, content: &PolicyContent) {
         let PolicyContent { version, applied_by, applied_at_ms, document, previous_document, .. } =
             content.clone();
-        // Known versions with this number or a higher one have lost in a partition.
+        // Known versions with this or a higher number were discarded in a conflict after a partition.
         self.versions.retain(|known| known.version < version);
         if !previous_document.is_empty()
             && self.versions.last().is_none_or(|last| last.document != previous_document)
@@ -49,27 +49,27 @@ impl Versions {
 #[derive(Debug)]
 pub(super) struct History {
     file: StateFile<Versions>,
-    kept: Versions,
+    stored: Versions,
 }
 
 impl History {
     /// Blocks on the disk.
     pub(super) fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
         let (file, loaded) = StateFile::load(directory, "policy_history.json")?;
-        Ok(Self { file, kept: Loaded::ok(loaded).unwrap_or_default() })
+        Ok(Self { file, stored: Loaded::ok(loaded).unwrap_or_default() })
     }
 
     /// The newest first.
     pub(super) fn versions(&self) -> Vec<Version> {
-        self.kept.versions.iter().rev().cloned().collect()
+        self.stored.versions.iter().rev().cloned().collect()
     }
 
-    /// Adds the version in force, unless it is known. Blocks on the disk.
+    /// Adds the current version, unless it is known. Blocks on the disk.
     pub(super) fn add(&mut self, content: &PolicyContent) {
-        let before = self.kept.clone();
-        self.kept.add(content);
-        if self.kept != before
-            && let Err(error) = self.file.save(&self.kept)
+        let before = self.stored.clone();
+        self.stored.add(content);
+        if self.stored != before
+            && let Err(error) = self.file.save(&self.stored)
         {
             p2p_types::warn!(%error, "the history of the policy could not be stored");
         }
@@ -82,14 +82,14 @@ mod tests {
 
     #[test]
     fn it_keeps_the_last_ten_and_the_one_before_a_gap() {
-        let mut kept = Versions::default();
+        let mut stored = Versions::default();
         for version in (1..=12).chain([12, 15]) {
             let (document, previous_document) = (version.to_string(), (version - 1).to_string());
-            kept.add(&PolicyContent { version, document, previous_document, ..PolicyContent::default() });
+            stored.add(&PolicyContent { version, document, previous_document, ..PolicyContent::default() });
         }
-        assert!(kept.versions.iter().all(|version| version.document == version.version.to_string()));
+        assert!(stored.versions.iter().all(|version| version.document == version.version.to_string()));
         assert_eq!(
-            Vec::from_iter(kept.versions.iter().map(|version| version.version)),
+            Vec::from_iter(stored.versions.iter().map(|version| version.version)),
             [5, 6, 7, 8, 9, 10, 11, 12, 14, 15]
         );
     }

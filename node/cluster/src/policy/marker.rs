@@ -13,12 +13,13 @@ use std::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marker {
     /// The version of the policy.
-    pub(super) held: u64,
-    /// The roots of its cluster. A marker of an earlier cluster on this host does not count.
+    #[serde(rename = "held")]
+    pub(super) version: u64,
+    /// The roots of its cluster. A marker of an earlier cluster on this host is ignored.
     pub(super) roots: Vec<RootPin>,
 }
 
-/// The places of the two copies.
+/// The paths of the two copies.
 #[derive(Clone, Debug)]
 pub(super) struct MarkerFiles(pub(super) [PathBuf; 2]);
 
@@ -43,7 +44,7 @@ impl MarkerFiles {
     }
 }
 
-/// The version in one copy; 0 if that is damaged, and `None` if it is missing or belongs to another cluster.
+/// The version in one copy; 0 if the copy is damaged, and `None` if it is missing or belongs to another cluster.
 fn read_copy(path: &Path, roots: &[RootPin]) -> Option<u64> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -52,13 +53,13 @@ fn read_copy(path: &Path, roots: &[RootPin]) -> Option<u64> {
     };
     let Ok(marker) = serde_json::from_slice::<Marker>(&bytes) else { return Some(0) };
     let is_of_this_cluster = marker.roots.iter().any(|root| roots.contains(root));
-    if is_of_this_cluster { Some(marker.held) } else { None }
+    if is_of_this_cluster { Some(marker.version) } else { None }
 }
 
 /// Writes one copy, unless it is up to date.
 fn write_copy(path: &Path, marker: &Marker) -> io::Result<()> {
     let bytes = serde_json::to_vec(marker)?;
-    if fs::read(path).is_ok_and(|known| known == bytes) {
+    if fs::read(path).is_ok_and(|existing| existing == bytes) {
         return Ok(());
     }
     let mut file = p2p_persist::owner::open_or_create(File::options().write(true).truncate(true), path)?;
@@ -71,12 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn either_copy_counts_even_if_damaged_but_only_in_its_cluster() {
+    fn either_copy_suffices_even_if_damaged_but_only_in_its_cluster() {
         let home = tempfile::tempdir().unwrap();
         let files = MarkerFiles::of(home.path(), &home.path().join("cert.pem"));
         assert_eq!(files.read(&[[1; 32]]), None);
         for lost in &files.0 {
-            files.write(&Marker { held: 7, roots: vec![[1; 32]] });
+            files.write(&Marker { version: 7, roots: vec![[1; 32]] });
             fs::remove_file(lost).unwrap();
             assert_eq!((files.read(&[[2; 32], [1; 32]]), files.read(&[[2; 32]])), (Some(7), None));
         }

@@ -1,10 +1,10 @@
-//! Keeps the cluster's policy in force at this node: gossip delivers versions, an [`Enforcer`] enforces them.
+//! Keeps this node on the cluster's current policy: gossip delivers versions, an [`Enforcer`] enforces them.
 //!
 //! ```text
 //! apply ─ check ─ sign ─ disk ─► gossip ─► every node: parse ─ enforce ─ disk ─ publish the stamp
 //! ```
 //!
-//! A node that may lack a policy closes its user services; [`Wait`] and `why_closed` say when.
+//! A node that may lack a policy closes its user services; [`Wait`] and `reason_to_close` say when.
 
 mod apply;
 mod file;
@@ -18,7 +18,7 @@ pub use history::Version;
 pub use review::Review;
 
 use crate::gossip::{Gossip, NodeKeyring, PolicyStatus};
-use apply::Verified;
+use apply::VerifiedSignature;
 use marker::{Marker, MarkerFiles};
 use p2p_auth::{PolicyState, revocation::Revocations};
 use p2p_gossip::{
@@ -38,32 +38,33 @@ use tokio::{
 
 /// How long a start waits for a seed that neither responds nor refuses.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node that serves without a policy goes on after it hears of the first one, which follows within milliseconds.
+/// How long a node that serves without a policy goes on after it learns that a first policy exists. The policy itself follows
+/// within milliseconds.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between checks of the signature, and between attempts to store the policy.
+/// The delay between checks of the signature, and between attempts to store the policy.
 const UPKEEP_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a node without a stored policy waits to hear whether its cluster has one.
+/// How long a node without a stored policy waits to learn whether its cluster has a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// It has no cluster.
+    /// The node does not wait: it has no cluster, or its wait is over.
     No,
     /// Until a member responds, or the seeds have failed or timed out.
     ForSeeds,
-    /// Until a member responds: it has just joined, so there is one.
+    /// Until a member responds: the node has just joined, so a member exists.
     ForMember,
 }
 
-/// What is in force at this node.
+/// Which policy this node enforces, or why its user services are closed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Standing {
-    /// The version that it enforces.
+    /// The version that the node enforces.
     pub enforced: Option<PolicyStamp>,
     /// Why its user services are closed, if they are.
     pub closed: Option<String>,
 }
 
-/// Puts a policy in force for calls.
+/// Applies a policy to calls.
 pub trait Enforcer: fmt::Debug + Send + Sync {
     /// Calls that begin after this returns follow `state`.
     fn enforce(&self, state: PolicyState);
@@ -77,8 +78,8 @@ pub struct PolicyStore {
     enforcer: Box<dyn Enforcer>,
     revocations: Arc<Revocations>,
     markers: MarkerFiles,
-    /// The version that this node held before its start, if it held one.
-    held_before: Option<u64>,
+    /// The version that this node had before its start, according to the markers.
+    version_before_start: Option<u64>,
     file: PolicyFile,
     /// The version on disk. Locked while the file is written, and for a whole apply.
     stored: Mutex<Option<PolicyStamp>>,
@@ -90,16 +91,16 @@ pub struct PolicyStore {
 /// What [`PolicyStore::run`] remembers from one round to the next.
 #[derive(Default)]
 struct RunState {
-    /// What gossip held in the last round.
-    seen: HeldPolicy,
+    /// The versions that gossip had in the last round.
+    previous: HeldPolicy,
     /// When the user services close, unless the policy arrives first.
     closes_at: Option<Instant>,
     /// Whether the last attempt to store the policy failed.
     store_failed: bool,
-    verified: Option<Verified>,
+    verified: Option<VerifiedSignature>,
 }
 
-/// Why user services are closed until a node has heard whether its cluster has a policy.
+/// Why user services are closed until a node has learned whether its cluster has a policy.
 const STARTING: &str = "it has not reached a member since its start";
 
 impl PolicyStore {
@@ -115,11 +116,12 @@ impl PolicyStore {
         let markers = MarkerFiles::of(&file.directory, &identity.files().cert);
         let files = markers.clone();
         let roots = identity.current().trust().pins();
-        let held_before = tokio::task::spawn_blocking(move || files.read(&roots)).await.unwrap_or(Some(0));
+        let version_before_start =
+            tokio::task::spawn_blocking(move || files.read(&roots)).await.unwrap_or(Some(0));
         let keyring = NodeKeyring(identity);
         let HeldPolicy { current, discarded, .. } = file.take(&keyring);
         let stored = Mutex::new(current.as_ref().map(|revision| revision.stamp.clone()));
-        // In this order, the engine finds the conflict again.
+        // The discarded version is adopted first, so that the engine detects the conflict between the two again.
         for revision in discarded.into_iter().chain(current) {
             gossip.adopt_policy(revision).await;
         }
@@ -135,7 +137,7 @@ impl PolicyStore {
             enforcer,
             revocations,
             markers,
-            held_before,
+            version_before_start,
             file,
             stored,
             standing,
@@ -144,7 +146,7 @@ impl PolicyStore {
         })
     }
 
-    /// What is in force, updated as it changes.
+    /// Which policy this node enforces, updated as it changes.
     pub fn standing(&self) -> watch::Receiver<Standing> {
         self.standing.subscribe()
     }
@@ -156,7 +158,7 @@ impl PolicyStore {
         tokio::time::timeout(CONTACT_TIMEOUT + UPKEEP_DELAY, known).await.ok();
     }
 
-    /// Follows gossip until that ends.
+    /// Enforces and stores the versions that gossip delivers, until gossip ends.
     pub async fn run(self: Arc<Self>, mut wait: Wait) {
         let mut view = self.gossip.view();
         let mut status = self.gossip.policy();
@@ -166,31 +168,34 @@ impl PolicyStore {
         loop {
             // The view is read first: gossip reports a policy before the members that it came with.
             let has_met_others = view.borrow_and_update().members.len() > 1;
-            let announcing = coordinators.borrow_and_update().clone();
-            let PolicyStatus { held, seeds_failed } = status.borrow_and_update().clone();
+            let known_coordinators = coordinators.borrow_and_update().clone();
+            let PolicyStatus { held: versions, seeds_failed } = status.borrow_and_update().clone();
 
             let gave_up = seeds_failed || started.elapsed() >= CONTACT_TIMEOUT;
             if has_met_others || (wait == Wait::ForSeeds && gave_up) {
                 wait = Wait::No;
             }
-            if let Some(refusal) = &held.refusal
-                && held.refusal != state.seen.refusal
+            if let Some(refusal) = &versions.refusal
+                && versions.refusal != state.previous.refusal
             {
                 p2p_types::warn!(%refusal, "a peer's policy was refused");
             }
-            match &held.current {
-                None => self.run_without_policy(self.why_closed(&held, &announcing, wait), &mut state),
-                Some(current) => self.run_with_policy(current, held.discarded.clone(), &mut state).await,
+            match &versions.current {
+                None => self.run_without_policy(
+                    self.reason_to_close(&versions, &known_coordinators, wait),
+                    &mut state,
+                ),
+                Some(current) => self.run_with_policy(current, versions.discarded.clone(), &mut state).await,
             }
 
-            let may_sign_again = held.current.is_some() && self.is_coordinator();
+            let may_sign_again = versions.current.is_some() && self.is_coordinator();
             let has_upkeep =
                 wait == Wait::ForSeeds || state.store_failed || state.closes_at.is_some() || may_sign_again;
-            state.seen = held;
+            state.previous = versions;
             let changed = tokio::select! {
                 changed = status.changed() => changed,
                 changed = view.changed(), if wait != Wait::No => changed,
-                changed = coordinators.changed(), if state.seen.current.is_none() => changed,
+                changed = coordinators.changed(), if state.previous.current.is_none() => changed,
                 () = sleep(UPKEEP_DELAY), if has_upkeep => Ok(()),
             };
             if changed.is_err() {
@@ -200,11 +205,11 @@ impl PolicyStore {
     }
 
     /// Closes the user services if there is a reason, and opens them otherwise. A node that already serves without a policy
-    /// first waits [`DELIVERY_TIMEOUT`] for it.
-    fn run_without_policy(&self, why_closed: Option<String>, state: &mut RunState) {
-        let Some(why) = why_closed else {
+    /// first waits [`DELIVERY_TIMEOUT`] for the policy.
+    fn run_without_policy(&self, reason_to_close: Option<String>, state: &mut RunState) {
+        let Some(reason) = reason_to_close else {
             state.closes_at = None;
-            self.put_in_force(None, PolicyState::Absent);
+            self.set_state(None, PolicyState::Absent);
             return;
         };
         let serves_without_policy = *self.standing.borrow() == Standing::default();
@@ -216,7 +221,7 @@ impl PolicyStore {
         } else {
             state.closes_at = None;
         }
-        self.put_in_force(None, PolicyState::Awaited(why));
+        self.set_state(None, PolicyState::Awaited(reason));
     }
 
     /// Enforces and stores `current`, and keeps its signature valid.
@@ -228,9 +233,9 @@ impl PolicyStore {
     ) {
         state.closes_at = None;
         // A version that is signed again has a new stamp, but the same digest.
-        let seen = state.seen.current.as_ref();
-        let has_new_content = seen.is_none_or(|seen| seen.stamp.digest != current.stamp.digest);
-        let has_new_stamp = seen.is_none_or(|seen| seen.stamp != current.stamp);
+        let previous = state.previous.current.as_ref();
+        let has_new_content = previous.is_none_or(|previous| previous.stamp.digest != current.stamp.digest);
+        let has_new_stamp = previous.is_none_or(|previous| previous.stamp != current.stamp);
 
         if has_new_content {
             self.enforce(current.clone()).await;
@@ -243,7 +248,7 @@ impl PolicyStore {
         }
         state.store_failed = stored.is_err();
         if has_new_stamp {
-            self.remember(current).await;
+            self.record_version(current).await;
         }
         self.sign_again(current, &mut state.verified).await;
     }
@@ -252,59 +257,56 @@ impl PolicyStore {
         self.keyring.0.current().spiffe().role == Role::Coordinator
     }
 
-    /// Why a node without a policy must not act as if the cluster had none. A worker's word does not count: it could close
-    /// all nodes.
-    fn why_closed(&self, held: &HeldPolicy, coordinators: &View, wait: Wait) -> Option<String> {
+    /// Why a node without a policy must not act as if the cluster had no policy; `None` if it may. Only coordinators'
+    /// announcements of a policy are trusted: a worker could close all nodes.
+    fn reason_to_close(&self, versions: &HeldPolicy, coordinators: &View, wait: Wait) -> Option<String> {
         let coordinators = coordinators.members.values().filter(|member| !member.evicted);
         let own = self.keyring.0.current().spiffe().clone();
-        let announced = coordinators
+        let is_announced = coordinators
             .filter(|member| member.records.signer.id != own)
             .any(|member| member.records.node.policy.is_some());
-        let why = if self.file.existed {
+        let reason = if self.file.existed {
             "policy.json was damaged, and no member has sent the policy yet"
-        } else if self.held_before.is_some() {
+        } else if self.version_before_start.is_some() {
             "it has held one, but policy.json is missing, and no member has sent the policy yet"
-        } else if held.orphaned {
+        } else if versions.orphaned {
             "its signer is evicted, and no other coordinator has signed it yet"
-        } else if announced {
+        } else if is_announced {
             "no member has sent it with a valid signature yet"
         } else if wait != Wait::No {
             STARTING
         } else {
             return None;
         };
-        Some(why.to_owned())
+        Some(reason.to_owned())
     }
 
-    /// Puts `revision` in force, or closes the user services if this release cannot read it.
+    /// Enforces `revision`, or closes the user services if this release cannot read it.
     async fn enforce(&self, revision: Arc<Revision>) {
         let stamp = revision.stamp.clone();
         let node = self.keyring.0.current().spiffe().clone();
-        let by = revision.content.applied_by.clone();
+        let applied_by = revision.content.applied_by.clone();
         let parse = move || p2p_config::policy::parse(&revision.content.document);
         let parsed = match tokio::task::spawn_blocking(parse).await {
-            Ok(parsed) => parsed.map_err(|mistakes| mistakes.to_string()),
+            Ok(parsed) => parsed.map_err(|errors| errors.to_string()),
             Err(error) => Err(error.to_string()),
         };
         match parsed {
             Ok(document) => {
-                p2p_types::info!(version = stamp.version, by, "policy in force");
-                self.put_in_force(
-                    Some(stamp),
-                    PolicyState::Active { policy: Arc::new(document.policy), node },
-                );
+                p2p_types::info!(version = stamp.version, by = applied_by, "policy in force");
+                self.set_state(Some(stamp), PolicyState::Active { policy: Arc::new(document.policy), node });
             }
             Err(error) => {
-                let why = format!("this release cannot read version {}: {error}", stamp.version);
-                self.put_in_force(None, PolicyState::Awaited(why));
+                let reason = format!("this release cannot read version {}: {error}", stamp.version);
+                self.set_state(None, PolicyState::Awaited(reason));
             }
         }
     }
 
     /// Passes `state` to the enforcer, and publishes the new standing, unless that is unchanged. `enforced` is the version in
     /// `state`.
-    fn put_in_force(&self, enforced: Option<PolicyStamp>, state: PolicyState) {
-        let closed = if let PolicyState::Awaited(why) = &state { Some(why.clone()) } else { None };
+    fn set_state(&self, enforced: Option<PolicyStamp>, state: PolicyState) {
+        let closed = if let PolicyState::Awaited(reason) = &state { Some(reason.clone()) } else { None };
         let standing = Standing { enforced, closed };
         self.closed.set(standing.closed.is_some().into());
         if *self.standing.borrow() == standing {
@@ -321,17 +323,17 @@ impl PolicyStore {
     }
 
     /// Writes the markers that prove that this node has held `revision`, and adds it to a coordinator's history.
-    async fn remember(self: &Arc<Self>, revision: &Arc<Revision>) {
+    async fn record_version(self: &Arc<Self>, revision: &Arc<Revision>) {
         let store = self.clone();
         let revision = revision.clone();
-        let note = move || {
+        let write = move || {
             let roots = store.keyring.0.current().trust().pins();
-            store.markers.write(&Marker { held: revision.content.version, roots });
+            store.markers.write(&Marker { version: revision.content.version, roots });
             if store.is_coordinator() {
                 lock(&store.file.history).add(&revision.content);
             }
         };
-        tokio::task::spawn_blocking(note).await.ok();
+        tokio::task::spawn_blocking(write).await.ok();
     }
 
     /// The last versions that this coordinator has held, the newest first.

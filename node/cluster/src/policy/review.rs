@@ -1,4 +1,4 @@
-//! Judges a document as the successor of the policy in force.
+//! Judges a document as the successor of the current policy.
 
 use super::{PolicyStore, STARTING};
 use p2p_config::policy::{self, Document, ValidationErrors, providers};
@@ -12,16 +12,16 @@ use std::{collections::BTreeMap, sync::Arc};
 /// The maximum number of entries that a refusal proposes, and of excluded providers that are warned of.
 const LISTED_MAX: usize = 20;
 
-/// A document without mistakes of its own.
+/// The review of a document that has no validation errors of its own.
 #[derive(Debug)]
 pub struct Review {
-    /// What it says.
+    /// The parsed document.
     pub document: Document,
-    /// Why it may not replace the policy in force.
+    /// Why the document may not replace the current policy.
     pub refusal: Option<String>,
-    /// The services that it newly names without an entry of `providers`.
+    /// The services that the document newly names without an entry of `providers`.
     pub uncovered: Vec<UncoveredService>,
-    /// What it changes for providers.
+    /// What the document changes for providers.
     pub warnings: Vec<String>,
 }
 
@@ -34,51 +34,51 @@ struct Announcement {
 type Announcements = BTreeMap<NodeId, Announcement>;
 
 impl PolicyStore {
-    /// Reads `text` as the successor of `held`. A rollback and the restoration of a lost policy are never refused for what
+    /// Reads `text` as the successor of `current`. A rollback and the restoration of a lost policy are never refused for what
     /// an earlier release accepted.
     ///
     /// # Errors
     ///
-    /// For mistakes and failing tests.
+    /// For validation errors and failing tests.
     pub async fn review(
         self: &Arc<Self>,
         text: String,
-        held: Option<Arc<Revision>>,
+        current: Option<Arc<Revision>>,
     ) -> Result<Review, Fault> {
-        let is_kept = self.is_kept(&text, held.as_deref()).await;
+        let is_earlier_version = self.is_earlier_version(&text, current.as_deref()).await;
         let is_restored = self.lacks_policy();
         let members = self.announcements();
         let read = move || -> Result<Review, ValidationErrors> {
-            let document = if is_kept { policy::parse(&text) } else { policy::review(&text) }?;
-            let before = held.and_then(|held| policy::parse(&held.content.document).ok()).unwrap_or_default();
+            let document = if is_earlier_version { policy::parse(&text) } else { policy::review(&text) }?;
+            let before =
+                current.and_then(|current| policy::parse(&current.content.document).ok()).unwrap_or_default();
             Ok(compare(document, &before.policy, &members))
         };
         let review = tokio::task::spawn_blocking(read).await.map_err(Fault::internal)?;
-        let mut review =
-            review.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
-        if is_kept || is_restored {
+        let mut review = review.map_err(|errors| Fault::new(Reason::InvalidArgument, errors.to_string()))?;
+        if is_earlier_version || is_restored {
             review.refusal = None;
         }
         Ok(review)
     }
 
     /// Whether `text` is the document of an earlier version.
-    async fn is_kept(self: &Arc<Self>, text: &str, held: Option<&Revision>) -> bool {
+    async fn is_earlier_version(self: &Arc<Self>, text: &str, current: Option<&Revision>) -> bool {
         if text.is_empty() {
             return false;
         }
-        if held.is_some_and(|held| held.content.previous_document == text) {
+        if current.is_some_and(|current| current.content.previous_document == text) {
             return true;
         }
         self.history().await.iter().any(|version| version.document == text)
     }
 
-    /// Whether this node knows that its cluster has had a policy, and has none in force.
+    /// Whether this node knows that its cluster has had a policy, and enforces no policy.
     fn lacks_policy(&self) -> bool {
-        self.standing.borrow().closed.as_deref().is_some_and(|why| why != STARTING)
+        self.standing.borrow().closed.as_deref().is_some_and(|reason| reason != STARTING)
     }
 
-    /// The members that may serve again, also those that are down or have not been seen since this node started.
+    /// The members that may serve again, including the members that are down or have not been seen since this node started.
     fn announcements(&self) -> Announcements {
         let expected_members = self.gossip.expected_members();
         let mut members = Announcements::new();
@@ -95,24 +95,26 @@ impl PolicyStore {
     }
 }
 
+/// Reviews `document` against the policy `before` it, and against the services that the `members` announce.
 fn compare(document: Document, before: &Policy, members: &Announcements) -> Review {
     let required = providers::required(&document.policy, before);
     let uncovered: Vec<_> = required.iter().map(|service| with_announcers(service, members)).collect();
-    let mut mistakes = document.new_shared_users(before);
+    let mut errors = document.new_shared_users(before);
     if !uncovered.is_empty() {
-        mistakes.push(lines_to_paste(&uncovered));
+        errors.push(lines_to_paste(&uncovered));
     }
     // Patterns that cross, such as `web-*` and `*-1`, add up only on a member that matches both.
     let surplus = |node: &NodeId| policy::surplus_listener(&document.policy.listeners, node.as_str());
-    if let Some((line, why)) = members.keys().find_map(surplus) {
-        mistakes.push(format!("line {line}: {why}"));
+    if let Some((line, reason)) = members.keys().find_map(surplus) {
+        errors.push(format!("line {line}: {reason}"));
     }
-    let refusal = if mistakes.is_empty() { None } else { Some(mistakes.join("\n")) };
+    let refusal = if errors.is_empty() { None } else { Some(errors.join("\n")) };
     let mut warnings = providers::warnings(&document.policy, Some(before));
     warnings.extend(newly_excluded(&document.policy, before, members));
     Review { document, refusal, uncovered, warnings }
 }
 
+/// `service`, with the members that announce it.
 fn with_announcers(service: &ServiceName, members: &Announcements) -> UncoveredService {
     let mut uncovered = UncoveredService { name: service.to_string(), ..UncoveredService::default() };
     for (node, member) in members {

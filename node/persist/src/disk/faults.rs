@@ -14,7 +14,7 @@ pub enum Fault {
     Once,
     /// One write stores half of its bytes, then fails.
     TornOnce,
-    /// All steps fail from one on, the first being a torn write: the process, or the disk, is gone.
+    /// This step and all later steps fail, and writes are torn: the process, or the disk, is gone.
     Gone,
 }
 
@@ -23,47 +23,53 @@ impl Fault {
     pub const ALL: [Self; 3] = [Self::Once, Self::TornOnce, Self::Gone];
 }
 
+/// A fault that is yet to occur, or that persists.
+#[derive(Clone, Copy)]
+struct Plan {
+    /// The number of steps that still succeed.
+    passing: usize,
+    fault: Fault,
+}
+
 thread_local! {
-    /// The number of steps that still succeed, and the failure after them.
-    static PLAN: Cell<Option<(usize, Fault)>> = const { Cell::new(None) };
+    static PLAN: Cell<Option<Plan>> = const { Cell::new(None) };
 }
 
-/// Runs `work` with `fault` after `passing` successful steps. Returns whether the fault occurred.
+/// Runs `work` with `fault` after `passing` successful steps. Returns the result of `work`, and whether the fault occurred.
 pub fn with<T>(passing: usize, fault: Fault, work: impl FnOnce() -> T) -> (T, bool) {
-    PLAN.set(Some((passing, fault)));
-    let done = work();
-    let left = PLAN.replace(None);
-    let met = match fault {
-        Fault::Once | Fault::TornOnce => left.is_none(),
-        Fault::Gone => left.is_some_and(|(passing, _)| passing == 0),
+    PLAN.set(Some(Plan { passing, fault }));
+    let result = work();
+    let remaining = PLAN.replace(None);
+    let occurred = match fault {
+        Fault::Once | Fault::TornOnce => remaining.is_none(),
+        Fault::Gone => remaining.is_some_and(|plan| plan.passing == 0),
     };
-    (done, met)
+    (result, occurred)
 }
 
-/// The failure of the next step, if any.
+/// Advances the plan by one step, and returns the fault of that step, if any.
 fn next() -> Option<Fault> {
-    match PLAN.get() {
-        None => None,
-        Some((0, fault @ (Fault::Once | Fault::TornOnce))) => {
-            PLAN.set(None);
-            Some(fault)
-        }
-        Some((0, Fault::Gone)) => Some(Fault::Gone),
-        Some((passing, fault)) => {
-            PLAN.set(Some((passing - 1, fault)));
-            None
-        }
+    let Plan { passing, fault } = PLAN.get()?;
+    if passing > 0 {
+        PLAN.set(Some(Plan { passing: passing - 1, fault }));
+        return None;
     }
+    if fault != Fault::Gone {
+        PLAN.set(None);
+    }
+    Some(fault)
 }
 
 fn error() -> io::Error {
     io::Error::from(io::ErrorKind::StorageFull)
 }
 
+/// Called before a step other than a write. Fails if the plan says so.
 pub(super) fn step() -> io::Result<()> {
-    next().map_or(Ok(()), |_| Err(error()))
+    if next().is_some() { Err(error()) } else { Ok(()) }
 }
 
+/// Called before a write. Fails if the plan says so, for a torn write after writing half of `bytes`.
 pub(super) fn write(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     match next() {
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! The operations that change the disk. This whole module uses them, so that tests can make each one fail.
+//! The operations that change the disk. The whole crate uses them, so that tests can make each operation fail.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod faults;
@@ -32,7 +32,7 @@ pub(super) fn write(file: &mut File, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Truncates `file` to `len` bytes, and continues writing there.
-pub(super) fn cut(file: &mut File, len: u64) -> io::Result<()> {
+pub(super) fn truncate(file: &mut File, len: u64) -> io::Result<()> {
     #[cfg(any(test, feature = "testing"))]
     faults::step()?;
     file.set_len(len)?;

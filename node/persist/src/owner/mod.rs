@@ -1,7 +1,8 @@
-//! What root's node does in the directories of other users.
+//! File operations for a node that runs as root ("root's node") in the directories of other users.
 //!
-//! Files that it creates belong to the owner of their directory, so that the unit's user can open them afterwards. That owner can
-//! put links there at any moment, so it changes nothing through one. For any other process, these functions are those of `std`.
+//! Files that such a node creates belong to the owner of their directory, so that the unit's user can open them afterwards. That
+//! owner can put links there at any moment, so the node changes nothing through a link. For any other process, these functions
+//! are those of `std`.
 
 mod pinned;
 
@@ -17,7 +18,8 @@ use std::{
 
 static IS_ROOTS_NODE: AtomicBool = AtomicBool::new(false);
 
-/// Applies this to the process. `p2pctl` does not, since an admin's key must stay root's.
+/// Enables the rules of this module for the process, if it runs as root on Linux. `p2pctl` does not call this, since an admin's
+/// key must stay root's.
 pub fn follow_directories() {
     IS_ROOTS_NODE.store(cfg!(target_os = "linux") && rustix::process::geteuid().is_root(), Ordering::Relaxed);
 }
@@ -37,7 +39,7 @@ pub fn create_new(options: &OpenOptions, path: &Path) -> io::Result<File> {
 
 fn create_at(options: &OpenOptions, path: &Pinned) -> io::Result<File> {
     let file = options.clone().create_new(true).open(path)?;
-    give(&file, path);
+    chown_to_directory_owner(&file, path);
     Ok(file)
 }
 
@@ -51,10 +53,12 @@ pub fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
     if !is_roots_node() || path.exists() {
         return DirBuilder::new().recursive(true).mode(mode).create(path);
     }
-    path.parent().map(|parent| create_directories(parent, mode)).transpose()?;
+    if let Some(parent) = path.parent() {
+        create_directories(parent, mode)?;
+    }
     let pinned = Pinned::new(&path)?;
     match DirBuilder::new().mode(mode).create(&pinned) {
-        Ok(()) => give(&pinned.open_directory()?, &pinned),
+        Ok(()) => chown_to_directory_owner(&pinned.open_directory()?, &pinned),
         // Another thread was faster, or the path ends in `..`.
         Err(_) if path.is_dir() => {}
         Err(error) => return Err(error),
@@ -62,14 +66,15 @@ pub fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
     Ok(())
 }
 
-fn give(file: &File, path: &Pinned) {
+/// Gives a new file to the owner of its directory, if this is root's node and another user owns the directory.
+fn chown_to_directory_owner(file: &File, path: &Pinned) {
     if let Some(directory) = path.foreign_directory() {
         // Some file systems have no owners.
         fchown(file, Some(directory.uid()), Some(directory.gid())).ok();
     }
 }
 
-/// Opens a file, or creates it. One that exists keeps its owner.
+/// Opens a file, or creates it. An existing file keeps its owner.
 ///
 /// # Errors
 ///
@@ -87,10 +92,13 @@ pub fn open_or_create(options: &OpenOptions, path: &Path) -> io::Result<File> {
 
 /// Fails if [`open_or_create`] would refuse a link at or above `path`. Changes nothing.
 pub fn check_links(path: &Path) -> io::Result<()> {
-    let check = || Pinned::new(path)?.follow_roots_links()?.unless_linked();
-    let error = is_roots_node().then(check).and_then(Result::err);
-    let no_file = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
-    error.filter(|error| !no_file.contains(&error.kind())).map_or(Ok(()), Err)
+    if !is_roots_node() {
+        return Ok(());
+    }
+    let check = || Pinned::new(path)?.follow_roots_links()?.handle_unless_linked();
+    let Err(error) = check() else { return Ok(()) };
+    let is_missing = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
+    if is_missing { Ok(()) } else { Err(error) }
 }
 
 /// Renames a file, as [`fs::rename`] does.

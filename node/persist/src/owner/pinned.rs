@@ -46,6 +46,7 @@ impl Pinned {
         Self::below(Handle::root()?, &std::path::absolute(path)?)
     }
 
+    /// Looks up the directory of `path`, beginning at the directory `start`.
     fn below(start: Handle, path: &Path) -> io::Result<Self> {
         let mut components = path.components();
         let name = components.next_back().ok_or(io::ErrorKind::InvalidInput)?;
@@ -67,12 +68,11 @@ impl Pinned {
     /// The target, if this is a link that root has made in a directory of its own, such as /dev/stdout.
     pub(super) fn follow_roots_links(mut self) -> io::Result<Self> {
         for _ in 0..LINKS_MAX {
-            let is_roots = |handle: &Handle| {
-                handle.metadata.is_symlink() && handle.metadata.uid() == 0 && !handle.is_in_proc()
-            };
-            let link =
-                self.handle().ok().filter(|handle| is_roots(handle) && self.foreign_directory().is_none());
-            let Some(link) = link else { return Ok(self) };
+            let Ok(link) = self.handle() else { return Ok(self) };
+            let is_roots_link = link.metadata.is_symlink() && link.metadata.uid() == 0 && !link.is_in_proc();
+            if !is_roots_link || self.foreign_directory().is_some() {
+                return Ok(self);
+            }
             let directory = self.directory.ok_or(io::ErrorKind::Unsupported)?;
             self = Self::below(directory, &link.target()?)?;
         }
@@ -81,17 +81,17 @@ impl Pinned {
 
     /// Opens the file, unless it is a link that another user may have made.
     pub(super) fn open_existing(&self, options: &OpenOptions) -> io::Result<File> {
-        let file = self.unless_linked()?;
+        let file = self.handle_unless_linked()?;
         options.open(file.path())
     }
 
-    /// The file, unless it is such a link.
-    pub(super) fn unless_linked(&self) -> io::Result<Handle> {
+    /// The file's handle. Fails if the file is a symbolic or hard link that another user may have made.
+    pub(super) fn handle_unless_linked(&self) -> io::Result<Handle> {
         let file = self.handle()?;
         if file.metadata.is_symlink() && !file.is_in_proc() {
             return Err(file.refusal("a symbolic link that another user may have made"));
         }
-        // By its name, because a link that was removed meanwhile no longer counts for the handle.
+        // The link count is read by name: if the name was removed meanwhile, the handle's count would no longer include it.
         let named = fs::symlink_metadata(self)?;
         let is_only_name = named.ino() == file.metadata.ino() && (named.nlink() == 1 || named.is_dir());
         if self.foreign_directory().is_some() && !is_only_name {
@@ -127,7 +127,7 @@ impl Handle {
         Ok(Self { metadata: file.metadata()?, file, name, is_fixed })
     }
 
-    /// A path that leads to it, whatever other users do. It needs /proc only below their directories.
+    /// A path that leads to this file, whatever other users do. The path goes through /proc only below their directories.
     fn path(&self) -> PathBuf {
         if self.is_fixed {
             self.name.clone()
@@ -136,12 +136,14 @@ impl Handle {
         }
     }
 
+    /// Opens the entry `name` of this directory, without following a link.
     fn child(&self, name: &Path) -> io::Result<Self> {
-        let is_roots_alone = self.metadata.uid() == 0 && self.metadata.mode() & 0o022 == 0;
-        Self::open(&self.path().join(name), self.name.join(name), self.is_fixed && is_roots_alone)
+        let is_writable_only_by_root = self.metadata.uid() == 0 && self.metadata.mode() & 0o022 == 0;
+        Self::open(&self.path().join(name), self.name.join(name), self.is_fixed && is_writable_only_by_root)
     }
 
-    /// Follows `path` from this directory. Like systemd-tmpfiles, it follows a user's link only to that user's directory.
+    /// Follows `path` from this directory. Like systemd-tmpfiles, it follows a user's link only to that user's directory. `links`
+    /// counts the links that were followed.
     fn walk(mut self, path: &Path, links: &mut usize) -> io::Result<Self> {
         for component in path.components() {
             let next = self.child(component.as_ref())?;
@@ -154,26 +156,28 @@ impl Handle {
                 return Err(rustix::io::Errno::LOOP.into());
             }
             self = self.walk(&next.target()?, links)?;
-            if ![0, self.metadata.uid()].contains(&next.metadata.uid()) {
+            let link_owner = next.metadata.uid();
+            if link_owner != 0 && link_owner != self.metadata.uid() {
                 return Err(next.refusal("a user's symbolic link to a directory of another owner"));
             }
         }
         Ok(self)
     }
 
+    /// The target of this symbolic link.
     fn target(&self) -> io::Result<PathBuf> {
         Ok(std::ffi::OsString::from_vec(readlinkat(&self.file, "", Vec::new())?.into_bytes()).into())
     }
 
-    /// Links there are the kernel's, and may lead to a pipe, which has no path.
+    /// Whether this file is in /proc. Links there are the kernel's, and may lead to a pipe, which has no path.
     fn is_in_proc(&self) -> bool {
         self.is_fixed && self.name.starts_with("/proc") && !self.name.iter().any(|part| part == "..")
     }
 
-    fn refusal(&self, what: &str) -> io::Error {
+    fn refusal(&self, description: &str) -> io::Error {
         let name = self.name.display();
         io::Error::other(format!(
-            "{name} is {what}, and root writes nothing through it; run the node as that user, or replace the link with a copy"
+            "{name} is {description}, and root writes nothing through it; run the node as that user, or replace the link with a copy"
         ))
     }
 }

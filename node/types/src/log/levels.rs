@@ -11,11 +11,17 @@ const OTHER_NAMES: [(&str, &[&str]); 5] = [
 
 /// `filter`, with tracing's names for its levels.
 pub fn standard_levels(filter: &str) -> String {
-    let standard = |directive: &str| {
-        let (target, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
-        let is_named = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(level));
-        let found = OTHER_NAMES.iter().find(|(_, names)| is_named(names));
-        format!("{target}{}", found.map_or(level, |(standard, _)| standard))
-    };
-    filter.split(',').map(str::trim).map(standard).collect::<Vec<_>>().join(",")
+    filter.split(',').map(str::trim).map(standard_directive).collect::<Vec<_>>().join(",")
+}
+
+/// One directive of a filter, `LEVEL` or `TARGET=LEVEL`, with tracing's name for its level.
+fn standard_directive(directive: &str) -> String {
+    let level_start = directive.rfind('=').map_or(0, |at| at + 1);
+    let (target, level) = directive.split_at(level_start);
+    for (standard, other_names) in OTHER_NAMES {
+        if other_names.iter().any(|name| name.eq_ignore_ascii_case(level)) {
+            return format!("{target}{standard}");
+        }
+    }
+    directive.to_owned()
 }

@@ -13,7 +13,7 @@ pub use tracing;
 
 /// The path of a module in its log target, below `p2p_node`.
 pub const fn public_path(module: &str) -> &str {
-    // Crates of several modules come first; any other is named after its only one.
+    // Crates of several modules come first; any other crate is named after its only module.
     const PREFIXES: [&str; 4] = ["p2p_cluster::", "p2p_proxy::", "p2p_types::", "p2p_"];
     let mut index = 0;
     while index < PREFIXES.len() {

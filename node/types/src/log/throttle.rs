@@ -21,13 +21,13 @@ pub struct Throttle(Mutex<BTreeMap<u64, Cause>>);
 
 #[derive(Debug)]
 struct Cause {
-    logged: Instant,
-    seen: Instant,
+    logged_at: Instant,
+    occurred_at: Instant,
     suppressed: u64,
 }
 
 impl Throttle {
-    /// A throttle that has seen nothing.
+    /// A throttle without any causes.
     pub const fn new() -> Self {
         Self(Mutex::new(BTreeMap::new()))
     }
@@ -40,16 +40,17 @@ impl Throttle {
     fn admit_at(&self, now: Instant, key: u64) -> Option<u64> {
         let mut causes = lock(&self.0);
         if let Some(cause) = causes.get_mut(&key) {
-            if now - cause.seen < QUIET_PERIOD && now - cause.logged < REPEAT_INTERVAL {
-                cause.seen = now;
+            if now - cause.occurred_at < QUIET_PERIOD && now - cause.logged_at < REPEAT_INTERVAL {
+                cause.occurred_at = now;
                 cause.suppressed += 1;
                 return None;
             }
         } else if causes.len() == MAX_CAUSES {
-            let (&stale, _) = causes.iter().find(|(_, cause)| now - cause.logged >= QUIET_PERIOD)?;
+            // If every cause was logged recently, the new cause is not logged.
+            let (&stale, _) = causes.iter().find(|(_, cause)| now - cause.logged_at >= QUIET_PERIOD)?;
             causes.remove(&stale);
         }
-        let previous = causes.insert(key, Cause { logged: now, seen: now, suppressed: 0 });
+        let previous = causes.insert(key, Cause { logged_at: now, occurred_at: now, suppressed: 0 });
         Some(previous.map_or(0, |cause| cause.suppressed) + 1)
     }
 }

@@ -29,7 +29,7 @@ pub struct NewToken {
     pub grant: Option<Grant>,
     /// How long it can be redeemed; zero for the default of one hour.
     pub ttl: Duration,
-    /// How many nodes may redeem it; 0 counts as 1.
+    /// How many nodes may redeem it; 0 means 1.
     pub uses: u32,
     /// Whether it may take over the id of a node whose certificate is still valid.
     pub replace: bool,
@@ -78,7 +78,7 @@ impl Enrolment {
     /// [`Reason::Precondition`] if there is no usable CA, [`Reason::InvalidArgument`] for invalid properties.
     pub async fn create(self: &Arc<Self>, new: NewToken) -> Result<(JoinToken, JoinTokenInfo), Fault> {
         let this = self.clone();
-        blocking(move || this.create_now(new, None, UnixTime::now())).await?
+        blocking(move || this.create_blocking(new, None, UnixTime::now())).await?
     }
 
     /// Like [`Self::create`], for workers whose names match `pattern`, in which `*` stands for any text. They may reuse
@@ -101,11 +101,11 @@ impl Enrolment {
         }
         let this = self.clone();
         let pattern = pattern.to_owned();
-        blocking(move || this.create_now(new, Some(pattern), UnixTime::now())).await?
+        blocking(move || this.create_blocking(new, Some(pattern), UnixTime::now())).await?
     }
 
-    /// Checks, makes and stores a token. Blocks on the disk.
-    fn create_now(
+    /// Checks, creates and stores a token. Blocks on the disk.
+    fn create_blocking(
         &self,
         mut new: NewToken,
         node_pattern: Option<String>,
@@ -113,14 +113,14 @@ impl Enrolment {
     ) -> Result<(JoinToken, JoinTokenInfo), Fault> {
         let identity = self.identity.current();
         let own = &identity.spiffe().name;
-        let ca = self.authority.ca(now).map_err(|why| self.not_here(&why))?;
+        let ca = self.authority.ca(now).map_err(|error| self.not_an_issuer(&error))?;
         if new.role == Role::Coordinator {
-            ca.check_cas_below().map_err(|why| {
-                Fault::new(Reason::Precondition, format!("{own} cannot admit coordinators: {why}"))
+            ca.check_cas_below().map_err(|message| {
+                Fault::new(Reason::Precondition, format!("{own} cannot admit coordinators: {message}"))
             })?;
         }
         new.fill_in_defaults();
-        new.check().map_err(|why| Fault::new(Reason::InvalidArgument, why))?;
+        new.check().map_err(|message| Fault::new(Reason::InvalidArgument, message))?;
 
         let expires = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + new.ttl);
         let token = JoinToken {
@@ -157,16 +157,16 @@ impl Enrolment {
         Ok((token, info))
     }
 
-    /// The addresses at which the bearer of a token finds this coordinator, `own`: those advertised at the start, or the
-    /// present one if the node has moved since.
+    /// The addresses at which the bearer of a token finds this coordinator, `own`: the addresses advertised at the start, or the
+    /// current address if the node has moved since.
     fn addresses_for_token(&self, own: &NodeId) -> Vec<SeedAddress> {
         let seed =
             |address: &SocketAddr| SeedAddress { host: SeedHost::Ip(address.ip()), port: address.port() };
-        let present = self.view.borrow().members.get(own).and_then(|member| member.address);
-        if let Some(present) = present
-            && !self.advertised.contains(&present)
+        let current = self.view.borrow().members.get(own).and_then(|member| member.address);
+        if let Some(current) = current
+            && !self.advertised.contains(&current)
         {
-            return vec![seed(&present)];
+            return vec![seed(&current)];
         }
         self.advertised.iter().take(MAX_ADDRESSES).map(seed).collect()
     }
@@ -175,12 +175,12 @@ impl Enrolment {
     ///
     /// # Errors
     ///
-    /// [`Reason::Precondition`] on a node that creates none.
+    /// [`Reason::Precondition`] on a node that creates no tokens.
     pub async fn list(self: &Arc<Self>) -> Result<Vec<JoinTokenInfo>, Fault> {
         let this = self.clone();
         blocking(move || {
             let now = UnixTime::now();
-            this.authority.ca(now).map_err(|why| this.not_here(&why))?;
+            this.authority.ca(now).map_err(|error| this.not_an_issuer(&error))?;
             Ok(this.store().tokens().iter().map(|token| this.replication.merged(token).info(now)).collect())
         })
         .await?
@@ -190,14 +190,14 @@ impl Enrolment {
     ///
     /// # Errors
     ///
-    /// [`Reason::NotFound`], or [`Reason::Precondition`] on a node that creates none.
-    pub async fn revoke(self: &Arc<Self>, id: TokenId, by: SpiffeId) -> Result<JoinTokenInfo, Fault> {
+    /// [`Reason::NotFound`], or [`Reason::Precondition`] on a node that creates no tokens.
+    pub async fn revoke(self: &Arc<Self>, id: TokenId, admin: SpiffeId) -> Result<JoinTokenInfo, Fault> {
         let this = self.clone();
         let info = blocking(move || -> Result<_, Fault> {
             let now = UnixTime::now();
-            this.authority.ca(now).map_err(|why| this.not_here(&why))?;
+            this.authority.ca(now).map_err(|error| this.not_an_issuer(&error))?;
             let info = this.replication.merged(this.store().revoke(&id).map_err(store_fault)?).info(now);
-            p2p_types::info!(token.id = %id, by = %by, "join token revoked");
+            p2p_types::info!(token.id = %id, by = %admin, "join token revoked");
             Ok(info)
         })
         .await??;
@@ -205,9 +205,9 @@ impl Enrolment {
         Ok(info)
     }
 
-    /// The error of a node that creates no tokens, which names the nodes that do.
-    pub(super) fn not_here(&self, why: &CaError) -> Fault {
-        not_coordinator(self.identity.current().spiffe(), why, &self.view.borrow())
+    /// The error of a node that creates no tokens, which names the coordinators that do.
+    pub(super) fn not_an_issuer(&self, error: &CaError) -> Fault {
+        not_coordinator(self.identity.current().spiffe(), error, &self.view.borrow())
     }
 }
 

@@ -1,6 +1,6 @@
 //! This coordinator's CA, and the CAs that it certifies for other coordinators.
 
-use super::super::{refusal::Refusal, token::Use};
+use super::super::{refusal::Refusal, token::Redemption};
 use p2p_identity::{
     Ca, CaError, IdentityStore, InvalidCsr, PeerCertificate, UnixTime, ca_key_of, coordinator_of, proven_key,
     trust::Usage,
@@ -51,16 +51,16 @@ impl Authority {
         root.certify_coordinator(ttl, self.identity.current().cluster_id(), node, key, now)
     }
 
-    /// Certifies the CA of `coordinator` again, for the key that `proof` shows it to hold. Returns the chain.
+    /// Certifies the CA of `coordinator` again, for the key whose possession `proof` proves. Returns the chain.
     pub(super) fn reissue(
         &self,
         coordinator: &SpiffeId,
         proof: &[Vec<u8>],
         now: UnixTime,
     ) -> Result<Vec<Vec<u8>>, Fault> {
-        let key = self
-            .proven_ca_key(coordinator, proof, now)
-            .map_err(|why| Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {why}")))?;
+        let key = self.proven_ca_key(coordinator, proof, now).map_err(|message| {
+            Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {message}"))
+        })?;
         let ca = self.ca(now).map_err(|error| {
             Fault::new(Reason::Precondition, format!("this node has no usable CA: {error}"))
         })?;
@@ -81,13 +81,13 @@ impl Authority {
         const SOMEBODY_ELSES: &str = "the certificate or its CA belongs to somebody else";
         let identity = self.identity.current();
         let peer = identity.trust().verify(proof, Usage::Server, now).map_err(|error| error.to_string())?;
-        // Exactly these two: a path through another CA would prove nothing about this one.
+        // A longer chain could lead through another CA, which would prove nothing about the coordinator's CA.
         let [leaf, ca] = proof else {
             return Err("a proof consists of a certificate and the CA that issued it".to_owned());
         };
         let is_own_leaf = peer.spiffe == *coordinator && coordinator.role == Role::Coordinator;
         let is_own_ca = coordinator_of(ca).as_ref() == Some(&coordinator.name);
-        // The verified path must lead through this CA. A voucher that the leaf itself names does not show that.
+        // The verified path must lead through this CA. A voucher that the leaf itself names does not prove that.
         let leads_through_ca = peer.vouchers.contains(&coordinator.name)
             && PeerCertificate::parse(leaf).is_ok_and(|leaf| leaf.vouchers.is_empty());
         if !(is_own_leaf && is_own_ca && leads_through_ca) {
@@ -103,22 +103,22 @@ pub(super) fn ca_key(role: Role, ca_csr: &[u8], node_key: &[u8]) -> Result<Optio
         return Ok(None);
     }
     if ca_csr.is_empty() {
-        let what = "a joining coordinator must also request its own CA, and this request does not: the node runs with \
+        let message = "a joining coordinator must also request its own CA, and this request does not: the node runs with \
                     coordinator_mode: false";
-        return Err(Refusal::Malformed(what.to_owned()));
+        return Err(Refusal::Malformed(message.to_owned()));
     }
     let key = proven_key(ca_csr).map_err(|error: InvalidCsr| {
         Refusal::Malformed(format!("the request for the coordinator's own CA: {error}"))
     })?;
     if key == node_key {
-        let what = "the key of the coordinator's own CA must differ from the node's";
-        return Err(Refusal::Malformed(what.to_owned()));
+        let message = "the key of the coordinator's own CA must differ from the node's";
+        return Err(Refusal::Malformed(message.to_owned()));
     }
     Ok(Some(key))
 }
 
-/// Fails if a repeated request has a different CA key than the first one: the token is then used up.
-pub(super) fn check_same(before: &Use, ca_key: Option<&[u8]>) -> Result<(), Refusal> {
-    let given = before.ca_certificate.as_ref().and_then(|der| ca_key_of(&der.0));
-    if given.as_deref() == ca_key { Ok(()) } else { Err(Refusal::Used) }
+/// Fails if a repeated request has a different CA key than the first request: the token is then used up.
+pub(super) fn check_same_ca_key(earlier_use: &Redemption, ca_key: Option<&[u8]>) -> Result<(), Refusal> {
+    let earlier_key = earlier_use.ca_certificate.as_ref().and_then(|der| ca_key_of(&der.0));
+    if earlier_key.as_deref() == ca_key { Ok(()) } else { Err(Refusal::Used) }
 }

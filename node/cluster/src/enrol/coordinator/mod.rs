@@ -1,5 +1,6 @@
 //! The coordinator's side. `admin` creates join tokens, `redeem` and `reuse` issue a node's first certificate, and `reissue` its
-//! later ones. The other files hold the state that those consult: the CA, the revocation log, and the workers' certificates.
+//! later certificates. The other files hold the state that issuing consults: the CA, the revocation log, and the workers'
+//! certificates.
 
 mod admin;
 mod authority;
@@ -15,8 +16,8 @@ pub use redeem::Request;
 pub use reissue::{RecoverRequest, RenewRequest};
 
 use super::{
-    RenewError, attempts::Attempts, metrics::EnrolMetrics, names::Names, refusal::Refusal,
-    sighting::Sighting, store::TokenStore,
+    RenewError, attempts::AttemptLimiter, metrics::EnrolMetrics, names::TakenNames,
+    observed::ObservedCertificate, refusal::Refusal, store::TokenStore,
 };
 use crate::gossip::Gossip;
 use p2p_auth::{
@@ -43,7 +44,7 @@ use tokio::sync::{Semaphore, watch};
 
 /// The maximum number of new nodes that are dialled at once.
 const DIAL_BACKS_MAX: usize = 64;
-/// The minimum pause between saves of the workers' newest certificates.
+/// The minimum delay between saves of the workers' newest certificates.
 const SAVE_DELAY: Duration = Duration::from_millis(200);
 
 /// The policy for certificates issued to nodes.
@@ -87,13 +88,13 @@ pub struct Enrolment {
     hand_over: Box<HandOver>,
     /// Held while a token is redeemed, so that of two concurrent requests with one token, the second does not void the
     /// certificate of the first.
-    alone: Mutex<()>,
-    attempts: Mutex<Attempts>,
+    redeem_lock: Mutex<()>,
+    attempts: Mutex<AttemptLimiter>,
     dial_backs: Semaphore,
     authority: authority::Authority,
     replication: replicate::Replication,
     workers: rollback::Workers,
-    refused: Mutex<refused::RefusedRenewals>,
+    refused_renewals: Mutex<refused::RefusedRenewals>,
     metrics: EnrolMetrics,
 }
 
@@ -113,18 +114,18 @@ impl Enrolment {
             workers: rollback::Workers::new(
                 issuing.identity.clone(),
                 issuing.view.clone(),
-                issuing.store.sightings().clone(),
+                issuing.store.observed_certificates().clone(),
             ),
             identity: issuing.identity,
             store: Mutex::new(issuing.store),
-            refused: Mutex::default(),
+            refused_renewals: Mutex::default(),
             view: issuing.view,
             advertised: issuing.advertised,
             policy: issuing.policy,
             revocations: issuing.revocations,
             hand_over: issuing.hand_over,
-            alone: Mutex::default(),
-            attempts: Mutex::new(Attempts::new(Instant::now())),
+            redeem_lock: Mutex::default(),
+            attempts: Mutex::new(AttemptLimiter::new(Instant::now())),
             dial_backs: Semaphore::new(DIAL_BACKS_MAX),
             metrics,
         };
@@ -140,7 +141,7 @@ impl Enrolment {
             return;
         }
         let stored_tokens = self.replication.start(gossip.clone(), &self.store(), knows_members);
-        // A crash or an older release may have left a token's entries out of the log. The missing ones are appended once a
+        // A crash or an older release may have left a token's entries out of the log. The missing entries are appended once a
         // member has sent its copy of the log.
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -154,7 +155,7 @@ impl Enrolment {
         tokio::spawn(watch_workers(Arc::downgrade(self), self.view.clone()));
     }
 
-    /// Sets the lifetime of the CAs that this node issues to other coordinators. Only the first call counts.
+    /// Sets the lifetime of the CAs that this node issues to other coordinators. Later calls have no effect.
     pub fn set_coordinator_ca_ttl(&self, ttl: Duration) {
         self.authority.set_coordinator_ca_ttl(ttl);
     }
@@ -175,23 +176,23 @@ impl Enrolment {
 
     /// The newest certificate of the worker `node` that is known here, for another coordinator.
     pub fn newest_certificate(&self, node: &NodeId) -> GetNewestCertificateResponse {
-        self.workers.sighting(node).map(Sighting::report).unwrap_or_default()
+        self.workers.observed_certificate(node).map(ObservedCertificate::into_report).unwrap_or_default()
     }
 
-    /// The last start of a worker that was seen here, which may be from before this coordinator's own.
+    /// The last epoch of the worker `node` that this coordinator has observed, possibly before its own restart.
     pub fn last_epoch(&self, node: &NodeId) -> Option<Epoch> {
-        self.workers.sighting(node)?.epoch
+        self.workers.observed_certificate(node)?.epoch
     }
 
     /// Remembers why this node could not renew its current certificate.
     pub fn record_own_failure(&self, error: &RenewError) {
-        lock(&self.refused).record_own(error, &self.identity.current());
+        lock(&self.refused_renewals).record_own(error, &self.identity.current());
     }
 
     /// The nodes that are known not to get a new certificate, with the reasons.
     pub fn refused_renewals(&self) -> Vec<(NodeId, String)> {
         let view = self.view.borrow().clone();
-        lock(&self.refused).list(&self.identity.current(), &view, &self.revocations)
+        lock(&self.refused_renewals).list(&self.identity.current(), &view, &self.revocations)
     }
 
     /// Appends the uses and the revocation of the token `id` to the revocation log, unless the log has them.
@@ -209,26 +210,26 @@ impl Enrolment {
         self.metrics.tokens.set(i64::try_from(self.store().tokens().len()).unwrap_or(i64::MAX));
     }
 
-    fn attempts(&self) -> MutexGuard<'_, Attempts> {
+    fn attempts(&self) -> MutexGuard<'_, AttemptLimiter> {
         lock(&self.attempts)
     }
 
     /// Charges one attempt to `from`.
     fn charge(&self, from: IpAddr) -> Result<(), Refusal> {
-        let charged = self.attempts().take(from, Instant::now());
+        let charged = self.attempts().charge(from, Instant::now());
         charged.map_err(|retry_after| Refusal::TooMany { retry_after })
     }
 
     /// Fails if no certificate may be issued to `node`, whether by enrolment, renewal or recovery.
-    fn may_issue(&self, node: &NodeId) -> Result<(), Refusal> {
-        match self.revocations.is_evicted(node) {
-            true => Err(Refusal::Evicted { node: node.clone() }),
-            false => Ok(()),
+    fn check_not_evicted(&self, node: &NodeId) -> Result<(), Refusal> {
+        if self.revocations.is_evicted(node) {
+            return Err(Refusal::Evicted { node: node.clone() });
         }
+        Ok(())
     }
 
     /// The certificate that `node` publishes, if known here.
-    fn published(&self, node: &NodeId) -> Option<PeerCertificate> {
+    fn published_certificate(&self, node: &NodeId) -> Option<PeerCertificate> {
         certificate_of(self.view.borrow().members.get(node)?)
     }
 
@@ -238,22 +239,25 @@ impl Enrolment {
     }
 
     /// The names that belong to other nodes when `node` requests a certificate at `now` from the address `from`.
-    fn names(&self, identity: &NodeIdentity, node: &NodeId, from: IpAddr, now: UnixTime) -> Names {
+    fn taken_names(&self, identity: &NodeIdentity, node: &NodeId, from: IpAddr, now: UnixTime) -> TakenNames {
         let own = identity.certificate().names.iter().cloned().collect();
-        let mut names = Names { from, coordinators: own, workers: BTreeSet::new() };
+        let mut names = TakenNames { from, coordinators: own, workers: BTreeSet::new() };
         let view = self.view.borrow().clone();
-        let others = view.members.iter().filter(|(other, member)| *other != node && has_names(member, now));
+        let others = view.members.iter().filter(|(other, member)| *other != node && owns_names(member, now));
         for (other, member) in others {
             let record = &member.records.node;
             let addresses = record.addresses.iter().filter_map(|text| text.parse().ok());
             let addresses = addresses.map(|address: SocketAddr| San::from(address.ip()));
-            let known = addresses.chain([San::Dns(other.to_string())]);
+            let ids_and_addresses = addresses.chain([San::Dns(other.to_string())]);
             if member.role() == Role::Coordinator {
                 let leaf = record.certificate_chain.first();
                 let certificate = leaf.and_then(|leaf| PeerCertificate::parse(leaf).ok());
-                names.coordinators.extend(known.chain(certificate.into_iter().flat_map(|leaf| leaf.names)));
+                names.coordinators.extend(ids_and_addresses);
+                if let Some(certificate) = certificate {
+                    names.coordinators.extend(certificate.names);
+                }
             } else {
-                names.workers.extend(known);
+                names.workers.extend(ids_and_addresses);
             }
         }
         names
@@ -268,25 +272,31 @@ impl Enrolment {
 
 /// Records and saves what workers publish, until gossip ends.
 async fn watch_workers(enrolment: Weak<Enrolment>, view: watch::Receiver<Arc<View>>) {
-    tokio::join!(record_sightings(enrolment.clone(), view.clone()), save_sightings(enrolment, view));
+    tokio::join!(
+        record_observed_certificates(enrolment.clone(), view.clone()),
+        save_observed_certificates(enrolment, view)
+    );
 }
 
-/// Reads every view, also while a save waits for the disk: the next one may no longer have a worker's newest certificate.
-async fn record_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
+/// Reads every view, also while a save waits for the disk: the next view may no longer have a worker's newest certificate.
+async fn record_observed_certificates(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
     while view.changed().await.is_ok() {
         let Some(this) = enrolment.upgrade() else { return };
         this.workers.record_published();
     }
 }
 
-/// Saves the sightings when they have changed, at most once in [`SAVE_DELAY`].
-async fn save_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
+/// Saves the observed certificates when they have changed, at most once in [`SAVE_DELAY`].
+async fn save_observed_certificates(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
     while view.changed().await.is_ok() {
         let Some(this) = enrolment.upgrade() else { return };
-        let Some(sightings) = this.workers.take_unsaved(this.forget_before(UnixTime::now())) else {
+        let Some(observed_certificates) = this.workers.take_unsaved(this.forget_before(UnixTime::now()))
+        else {
             continue;
         };
-        if let Ok(Err(error)) = blocking(move || this.store().keep_sightings(sightings)).await {
+        if let Ok(Err(error)) =
+            blocking(move || this.store().save_observed_certificates(observed_certificates)).await
+        {
             p2p_types::warn!(%error, "the workers' newest certificates could not be saved");
         }
         tokio::time::sleep(SAVE_DELAY).await;
@@ -300,7 +310,7 @@ impl KeepSigners for Enrolment {
     }
 
     fn keep_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
-        self.store().keep_signers(signers)
+        self.store().save_signers(signers)
     }
 }
 
@@ -309,26 +319,27 @@ fn certificate_of(member: &MemberView) -> Option<PeerCertificate> {
     PeerCertificate::parse(member.records.node.certificate_chain.first()?).ok()
 }
 
-/// Whether a member is currently in the cluster. Evicted ones count as down.
-fn is_there(member: &MemberView) -> bool {
+/// Whether a member is currently in the cluster. The state of an evicted member is down.
+fn is_present(member: &MemberView) -> bool {
     match member.state {
         MemberState::Alive | MemberState::Suspect => true,
         MemberState::Down | MemberState::Left | MemberState::Unspecified => false,
     }
 }
 
-/// Whether a member is present, or can return with its current certificate.
+/// Whether a member still holds its id: it is present, or can return with its current certificate.
 fn holds_id(member: &MemberView, now: UnixTime) -> bool {
-    is_there(member) || u64::try_from(member.records.signer.expires_at).is_ok_and(|end| end >= now.as_secs())
+    is_present(member)
+        || u64::try_from(member.records.signer.expires_at).is_ok_and(|expires_at| expires_at >= now.as_secs())
 }
 
-/// Whether a member still owns its names. Those of an absent worker are free. A coordinator may return at any moment,
+/// Whether a member still owns its names. The names of an absent worker are free. A coordinator may return at any moment,
 /// and nobody must be able to impersonate it then, so its names are free only once it is evicted or its certificate has
 /// expired.
-fn has_names(member: &MemberView, now: UnixTime) -> bool {
+fn owns_names(member: &MemberView, now: UnixTime) -> bool {
     match member.role() {
         Role::Coordinator => !member.evicted && holds_id(member, now),
-        Role::Worker | Role::Admin | Role::TokenSigner => is_there(member),
+        Role::Worker | Role::Admin | Role::TokenSigner => is_present(member),
     }
 }
 
@@ -340,12 +351,12 @@ fn certify(
     public_key: &[u8],
 ) -> Result<(Vec<u8>, PeerCertificate), CaError> {
     let certificate = ca.certify_since(request, held_since, public_key)?.to_vec();
-    let said = PeerCertificate::parse(&certificate)?;
-    Ok((certificate, said))
+    let parsed = PeerCertificate::parse(&certificate)?;
+    Ok((certificate, parsed))
 }
 
 /// Text from an untrusted peer, shortened and cleaned for a log line.
-fn shown(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     text.chars().take(64).filter(|c| !c.is_control()).collect()
 }
 

@@ -1,10 +1,11 @@
 //! Redeeming a join token: verifies the request, dials the node back, then issues and records the certificate.
 
-use super::{Enrolment, authority, blocking, certify, holds_id, reuse, shown};
+use super::{Enrolment, authority, blocking, certify, holds_id, reuse, sanitize};
 use crate::enrol::{
+    names::ChosenNames,
     refusal::Refusal,
     store::TokenStore,
-    token::{Base64, Newest, Redeemable, StoredToken, Use, check_secret, hash},
+    token::{Base64, NewestCertificate, Redeemable, Redemption, StoredToken, check_secret, hash},
 };
 use p2p_config::AdvertiseAddress;
 use p2p_identity::{Enrolled, LeafRequest, TokenId, TokenSecret, UnixTime, Validity, proven_key};
@@ -22,8 +23,8 @@ use std::{
 
 /// How long to wait for a connection to the new node.
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How far in the future an id may be obtained. A clock may once have been wrong by years, but if a stolen coordinator
-/// announces the end of time, the id must remain free for later holders.
+/// The limit on how far in the future a certificate's `held_since` may lie. A clock may once have been wrong by years, but if a
+/// stolen coordinator announces the end of time, the id must remain free for later holders.
 const AHEAD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// An enrolment request as received.
@@ -33,15 +34,15 @@ pub struct Request {
     pub from: IpAddr,
     /// Whether another node forwarded it.
     pub forwarded: bool,
-    /// Should be a [`TokenId`].
+    /// A [`TokenId`], not validated yet.
     pub token_id: Vec<u8>,
-    /// Should be a [`TokenSecret`].
+    /// A [`TokenSecret`], not validated yet.
     pub secret: Vec<u8>,
     /// PKCS #10, DER.
     pub csr: Vec<u8>,
-    /// Should be a node id.
+    /// A node id, not validated yet.
     pub node_id: String,
-    /// Should be `ip:port`.
+    /// `ip:port`, not validated yet.
     pub advertise_address: String,
     /// Names for the certificate.
     pub sans: Vec<String>,
@@ -50,7 +51,7 @@ pub struct Request {
 }
 
 /// A verified request.
-pub(super) struct Proven {
+pub(super) struct VerifiedRequest {
     token: TokenId,
     public_key: Vec<u8>,
     /// The public key for a coordinator's own CA.
@@ -62,19 +63,26 @@ pub(super) struct Proven {
 }
 
 /// What follows the verification of a request.
-pub(super) enum Step {
+pub(super) enum NextStep {
     /// The key has redeemed the token before, and gets the same certificate.
-    Again(Box<Use>),
+    Repeat(Box<Redemption>),
     /// The node gets a certificate if it can be reached.
-    DialBack(Proven),
+    DialBack(VerifiedRequest),
 }
 
-/// Whether a joining node may have the id that it asks for.
+/// Whether a joining node may have the id that it requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Free {
-    Yes,
+enum IdAvailability {
+    Free,
     /// Only if [`reuse::check_reusable`] agrees.
-    IfReusable,
+    FreeIfReusable,
+}
+
+/// A successful enrolment.
+struct Admission {
+    enrolled: Enrolled,
+    /// The result in metrics and logs: `ok`, or `again` for a key that has redeemed the token before.
+    label: &'static str,
 }
 
 impl Enrolment {
@@ -85,13 +93,13 @@ impl Enrolment {
     /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
     pub async fn enrol(self: &Arc<Self>, request: Request) -> Result<Enrolled, Refusal> {
         let from = request.from;
-        let node = shown(&request.node_id);
+        let node = sanitize(&request.node_id);
         let token = token_id(&request).map(|id| id.to_string()).unwrap_or_default();
         let result = self.enrol_charged(request).await;
         match &result {
-            Ok((_, word)) => {
-                self.metrics.count(word);
-                p2p_types::info!(peer.address = %from, member = node, token.id = token, result = word, "node enrolled");
+            Ok(Admission { label, .. }) => {
+                self.metrics.count(label);
+                p2p_types::info!(peer.address = %from, member = node, token.id = token, result = label, "node enrolled");
             }
             Err(refusal) => {
                 self.metrics.count(refusal.as_str());
@@ -101,20 +109,20 @@ impl Enrolment {
                 );
             }
         }
-        result.map(|(enrolled, _)| enrolled)
+        result.map(|admission| admission.enrolled)
     }
 
-    /// Whether the workers that join with the token `id` are ephemeral; `None` if it is not known.
+    /// Whether the workers that join with the token `id` are ephemeral; `None` if the token is unknown.
     pub async fn admits_ephemeral(self: &Arc<Self>, id: TokenId) -> Option<bool> {
         let this = self.clone();
         blocking(move || Some(this.store().find(&id)?.node_pattern.is_some())).await.ok()?
     }
 
-    /// Tells the bearer of a token whether it would replace the key of a node.
+    /// Checks, for the bearer of a token, whether redeeming the token would replace the key of a node.
     ///
     /// # Errors
     ///
-    /// The token is unknown or its secret is wrong, which counts against `from` like a failed enrolment.
+    /// The token is unknown or its secret is wrong, which is charged to `from` like a failed enrolment.
     pub async fn check_token(
         self: &Arc<Self>,
         from: IpAddr,
@@ -130,74 +138,76 @@ impl Enrolment {
                 && !token.joined.contains(&request.node_id))
         };
         let would_replace = blocking(check).await.map_err(|_| Refusal::Interrupted)??;
-        self.attempts().give_back(from);
+        self.attempts().refund(from);
         Ok(CheckJoinTokenResponse { would_replace })
     }
 
-    /// The token with this `id` and `secret`. It takes the same time whatever they are.
+    /// The token with this `id` and `secret`. The lookup takes the same time for any id and secret.
     fn authenticate(&self, store: &TokenStore, id: &[u8], secret: &[u8]) -> Result<StoredToken, Refusal> {
-        let found = id.try_into().ok().and_then(|id| store.find(&TokenId::new(id)));
-        check_secret(found, &TokenSecret::new(secret.try_into().unwrap_or([0; 32])))?;
-        Ok(self.replication.merged(found.ok_or(Refusal::Unknown)?))
+        let stored = id.try_into().ok().and_then(|id| store.find(&TokenId::new(id)));
+        check_secret(stored, &TokenSecret::new(secret.try_into().unwrap_or([0; 32])))?;
+        Ok(self.replication.merged(stored.ok_or(Refusal::Unknown)?))
     }
 
     /// Enrols within the rate limit: the sender is charged one attempt, and gets it back on success.
-    async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
+    async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<Admission, Refusal> {
         let from = request.from;
         self.charge(from)?;
-        let enrolled = self.enrol_proven(request).await?;
-        self.attempts().give_back(from);
-        Ok(enrolled)
+        let admission = self.verify_and_issue(request).await?;
+        self.attempts().refund(from);
+        Ok(admission)
     }
 
-    /// Verifies the request, dials the node back, and issues its certificate. Also returns the result as a word for metrics and
-    /// logs: `ok`, or `again` for a key that has redeemed the token before.
-    async fn enrol_proven(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
+    /// Verifies the request, dials the node back, and issues its certificate.
+    async fn verify_and_issue(self: &Arc<Self>, request: Request) -> Result<Admission, Refusal> {
         if request.forwarded {
             return Err(Refusal::Forwarded);
         }
         let this = self.clone();
-        let proving = request.clone();
-        let step = blocking(move || this.prove(&proving, UnixTime::now()));
-        let proven = match step.await.map_err(|_| Refusal::Interrupted)?? {
-            Step::Again(before) => return Ok((self.respond(*before), "again")),
-            Step::DialBack(proven) => proven,
+        let request_copy = request.clone();
+        let step = blocking(move || this.verify_request(&request_copy, UnixTime::now()));
+        let verified = match step.await.map_err(|_| Refusal::Interrupted)?? {
+            NextStep::Repeat(earlier_use) => {
+                return Ok(Admission { enrolled: self.respond(*earlier_use), label: "again" });
+            }
+            NextStep::DialBack(verified) => verified,
         };
-        let token = proven.token;
+        let token = verified.token;
         self.replication.catch_up(token).await?;
-        // Members that are down enter the view some seconds after the live ones.
-        if proven.has_pattern || self.view.borrow().members.len() > 1 {
+        // Members that are down enter the view some seconds after the live members.
+        if verified.has_pattern || self.view.borrow().members.len() > 1 {
             self.replication.await_members().await;
         }
-        if proven.address != OUTBOUND_ONLY {
-            self.dial_back(proven.address).await?;
+        if verified.address != OUTBOUND_ONLY {
+            self.dial_back(verified.address).await?;
         }
         let this = self.clone();
         // A task, so that a use is replicated even if the caller disconnects.
         let issued = tokio::spawn(async move {
             let issuer = this.clone();
-            let issued = blocking(move || issuer.issue(&proven, &request, UnixTime::now())).await;
+            let issued = blocking(move || issuer.issue(&verified, &request, UnixTime::now())).await;
             this.replicate(token).await;
             issued.map_err(|_| Refusal::Interrupted)?
         });
         let issued = issued.await.map_err(|_| Refusal::Interrupted)??;
-        Ok((self.respond(issued), "ok"))
+        Ok(Admission { enrolled: self.respond(issued), label: "ok" })
     }
 
-    /// The chains of a redemption, with the roots that are trusted now.
-    fn respond(&self, given: Use) -> Enrolled {
+    /// The response to a redemption: its certificate chains, with the roots that are trusted now.
+    fn respond(&self, redemption: Redemption) -> Enrolled {
         let trust = self.identity.current().trust();
-        let below =
-            |first: Base64| std::iter::once(first).chain(given.chain.clone()).map(|der| der.0).collect();
+        let chain_of =
+            |leaf: Base64| std::iter::once(leaf).chain(redemption.chain.clone()).map(|der| der.0).collect();
         Enrolled {
-            chain: below(given.certificate),
+            chain: chain_of(redemption.certificate),
             roots: trust.roots().iter().map(|root| root.to_vec()).collect(),
-            ca_chain: given.ca_certificate.map(below).unwrap_or_default(),
+            ca_chain: redemption.ca_certificate.map(chain_of).unwrap_or_default(),
         }
     }
 
-    /// Checks everything that does not require dialling. Up to the secret, every request costs the same work.
-    pub(super) fn prove(&self, request: &Request, now: UnixTime) -> Result<Step, Refusal> {
+    /// Checks everything that does not require dialling. Until the secret is checked, every request costs the same work, so that
+    /// timing reveals nothing about tokens.
+    pub(super) fn verify_request(&self, request: &Request, now: UnixTime) -> Result<NextStep, Refusal> {
         let csr = proven_key(&request.csr);
         let store = self.store();
         let token = &self.authenticate(&store, &request.token_id, &request.secret)?;
@@ -213,23 +223,30 @@ impl Enrolment {
             Err(error) => return Err(error.into()),
         };
         let redeemable = token.redeem(&public_key, now)?;
-        let node = node_for(token, &request.node_id)?;
-        self.may_join(token, &node)?;
+        let node = requested_node(token, &request.node_id)?;
+        self.check_may_join(token, &node)?;
         let ca_key = authority::ca_key(token.role, &request.ca_csr, &public_key)?;
-        if let Redeemable::Again(before) = redeemable {
-            authority::check_same(&before, ca_key.as_deref())?;
-            return Ok(Step::Again(before));
+        if let Redeemable::Repeat(earlier_use) = redeemable {
+            authority::check_same_ca_key(&earlier_use, ca_key.as_deref())?;
+            return Ok(NextStep::Repeat(earlier_use));
         }
         self.check_free(&store, token, &node, &public_key, now)?;
-        let address = advertised(&request.advertise_address)?;
+        let address = parse_advertised(&request.advertise_address)?;
         let has_pattern = token.node_pattern.is_some();
-        Ok(Step::DialBack(Proven { token: token.id, public_key, ca_key, node, address, has_pattern }))
+        Ok(NextStep::DialBack(VerifiedRequest {
+            token: token.id,
+            public_key,
+            ca_key,
+            node,
+            address,
+            has_pattern,
+        }))
     }
 
-    /// Fails if no certificate may be issued to `node`. An evicted node's id is handed over only by a token that names
+    /// Fails if `node` is evicted. An evicted node's id is handed over only by a token that names
     /// it: a token for several nodes, found on a stolen host, must not bring that host back.
-    fn may_join(&self, token: &StoredToken, node: &NodeId) -> Result<(), Refusal> {
-        if hands_over(token) && token.node_id.is_some() { Ok(()) } else { self.may_issue(node) }
+    fn check_may_join(&self, token: &StoredToken, node: &NodeId) -> Result<(), Refusal> {
+        if hands_over(token) && token.node_id.is_some() { Ok(()) } else { self.check_not_evicted(node) }
     }
 
     /// Fails if somebody else has the id, unless the token hands it over. A coordinator's id is never handed to a worker.
@@ -240,47 +257,47 @@ impl Enrolment {
         node: &NodeId,
         public_key: &[u8],
         now: UnixTime,
-    ) -> Result<Free, Refusal> {
+    ) -> Result<IdAvailability, Refusal> {
         let taken = |holder: String| Err(Refusal::NodeIdTaken { node: node.clone(), holder });
         let view = self.view.borrow().clone();
         let member = view.members.get(node);
         let is_own = *node == self.identity.current().spiffe().name;
-        let is_coordinators = member.is_some_and(|member| member.role() == Role::Coordinator);
-        if is_own || (token.role != Role::Coordinator && is_coordinators) {
+        let belongs_to_coordinator = member.is_some_and(|member| member.role() == Role::Coordinator);
+        if is_own || (token.role != Role::Coordinator && belongs_to_coordinator) {
             return Err(Refusal::CoordinatorsId(node.clone()));
         }
         // With a pattern, `check_reusable` decides once the view is up to date.
         if token.node_pattern.is_some() {
-            return Ok(Free::IfReusable);
+            return Ok(IdAvailability::FreeIfReusable);
         }
         if token.replace {
-            return Ok(Free::Yes);
+            return Ok(IdAvailability::Free);
         }
         if token.role == Role::Worker && reuse::is_forgotten(self, node, &view) {
-            return Ok(Free::IfReusable);
+            return Ok(IdAvailability::FreeIfReusable);
         }
         if let Some(member) = member
             && holds_id(member, now)
         {
-            let until = until(member.records.signer.expires_at);
+            let until = timestamp(member.records.signer.expires_at);
             return taken(format!(
                 "a member that is {} has a certificate until {until}",
                 member.state.as_str()
             ));
         }
-        if let Some(not_after) = self.end_of_other_key(store, node, public_key, now) {
-            let until = until(i64::try_from(not_after).unwrap_or(i64::MAX));
+        if let Some(not_after) = self.expiry_of_other_key(store, node, public_key, now) {
+            let until = timestamp(i64::try_from(not_after).unwrap_or(i64::MAX));
             return taken(format!("a node that joined with another key has a certificate until {until}"));
         }
         if self.replication.is_cut_off_from(node, &view) {
             return taken(reuse::CUT_OFF.to_owned());
         }
-        Ok(Free::Yes)
+        Ok(IdAvailability::Free)
     }
 
-    /// The end, in Unix seconds, of a valid certificate of `node` for another key than `public_key`, if one was issued or seen
-    /// here.
-    fn end_of_other_key(
+    /// The expiry, in Unix seconds, of a valid certificate of `node` for another key than `public_key`, if this coordinator has
+    /// issued or observed such a certificate.
+    fn expiry_of_other_key(
         &self,
         store: &TokenStore,
         node: &NodeId,
@@ -288,28 +305,29 @@ impl Enrolment {
         now: UnixTime,
     ) -> Option<u64> {
         let key = hash(public_key);
-        let is_in_the_way = |holder: &Base64, not_after: u64| not_after >= now.as_secs() && *holder != key;
+        let is_valid_for_other_key =
+            |holder: &Base64, not_after: u64| not_after >= now.as_secs() && *holder != key;
         for used in store.issued_to(node) {
-            if is_in_the_way(&used.key_sha256, used.not_after) {
+            if is_valid_for_other_key(&used.key_sha256, used.not_after) {
                 return Some(used.not_after);
             }
         }
         if let Some(newest) = store.newest(node)
-            && is_in_the_way(&newest.key_sha256, newest.not_after)
+            && is_valid_for_other_key(&newest.key_sha256, newest.not_after)
         {
             return Some(newest.not_after);
         }
-        if let Some(seen) = self.workers.sighting(node)
-            && is_in_the_way(&seen.key_sha256, seen.not_after)
+        if let Some(observed) = self.workers.observed_certificate(node)
+            && is_valid_for_other_key(&observed.key_sha256, observed.not_after)
         {
-            return Some(seen.not_after);
+            return Some(observed.not_after);
         }
         None
     }
 
     /// Fails if the address that the new node advertises does not accept connections.
     async fn dial_back(&self, address: SocketAddr) -> Result<(), Refusal> {
-        let unreachable = |why: String| Refusal::Unreachable { address, why };
+        let unreachable = |reason: String| Refusal::Unreachable { address, reason };
         let _permit = self.dial_backs.acquire().await.map_err(|_| Refusal::Interrupted)?;
         match tokio::time::timeout(DIAL_BACK_TIMEOUT, p2p_transport::connect::dial(address)).await {
             Ok(Ok(_stream)) => Ok(()),
@@ -319,58 +337,66 @@ impl Enrolment {
     }
 
     /// Issues and records the certificate. The token is checked again, since others may have used it up in the meantime.
-    fn issue(&self, proven: &Proven, asked: &Request, now: UnixTime) -> Result<Use, Refusal> {
-        let _alone = lock(&self.alone);
+    fn issue(
+        &self,
+        verified: &VerifiedRequest,
+        request: &Request,
+        now: UnixTime,
+    ) -> Result<Redemption, Refusal> {
+        let _redeeming = lock(&self.redeem_lock);
         let identity = self.identity.current();
-        let names = self.names(&identity, &proven.node, asked.from, now);
+        let names = self.taken_names(&identity, &verified.node, request.from, now);
         let ca = self.authority.ca(now)?;
         let store = self.store();
-        let token = &self.replication.merged(store.find(&proven.token).ok_or(Refusal::Unknown)?);
-        self.may_join(token, &proven.node)?;
-        if let Redeemable::Again(before) = token.redeem(&proven.public_key, now)? {
-            authority::check_same(&before, proven.ca_key.as_deref())?;
-            return Ok(*before);
+        let token = &self.replication.merged(store.find(&verified.token).ok_or(Refusal::Unknown)?);
+        self.check_may_join(token, &verified.node)?;
+        if let Redeemable::Repeat(earlier_use) = token.redeem(&verified.public_key, now)? {
+            authority::check_same_ca_key(&earlier_use, verified.ca_key.as_deref())?;
+            return Ok(*earlier_use);
         }
-        let free = self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
+        let availability = self.check_free(&store, token, &verified.node, &verified.public_key, now)?;
         let mut hands_over = hands_over(token);
-        if !hands_over && free == Free::IfReusable {
-            hands_over = reuse::check_reusable(self, &store, &proven.node, now)? == reuse::Name::HadHolder;
+        if !hands_over && availability == IdAvailability::FreeIfReusable {
+            hands_over =
+                reuse::check_reusable(self, &store, &verified.node, now)? == reuse::NameHistory::HadHolder;
         }
 
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
-        let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
+        let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, verified.node.clone());
         // An outbound-only node was not dialled, so its certificate gets the loopback address instead.
-        let dialled = if proven.address == OUTBOUND_ONLY {
+        let dialled = if verified.address == OUTBOUND_ONLY {
             std::net::Ipv4Addr::LOCALHOST.into()
         } else {
-            proven.address.ip()
+            verified.address.ip()
         };
-        let (sans, left_out) = names.choose(dialled, &asked.sans);
-        if !left_out.is_empty() {
-            p2p_types::warn!(member = %proven.node, names = ?left_out, "names left out of the certificate: not valid, or another node's");
+        let ChosenNames { accepted: sans, rejected } = names.choose(dialled, &request.sans);
+        if !rejected.is_empty() {
+            p2p_types::warn!(member = %verified.node, names = ?rejected, "names left out of the certificate: not valid, or another node's");
         }
         let validity = Validity::lasting(now, self.policy.ttl);
-        let held_since = self.held_since(&proven.node, hands_over, now);
+        let held_since = self.held_since(&verified.node, hands_over, now);
+        // A certificate without `held_since` says that its holder obtained the id at `not_before`.
         let held_since = if held_since > validity.not_before { Some(held_since) } else { None };
-        // A coordinator vouches for itself, as in the certificates that it will issue to itself. So members can tell that it
+        // A coordinator vouches for itself, as in the certificates that it will issue to itself. So members know that it
         // holds no root.
-        let vouchers = if token.role == Role::Coordinator { vec![proven.node.clone()] } else { Vec::new() };
-        let request = LeafRequest { spiffe, sans, grant, vouchers, validity };
-        let (certificate, said) = certify(&ca, &request, held_since, &proven.public_key)?;
-        let own_ca = match &proven.ca_key {
-            Some(key) => Some(self.authority.certify_coordinator(&ca, &proven.node, key, now)?.to_vec()),
+        let vouchers = if token.role == Role::Coordinator { vec![verified.node.clone()] } else { Vec::new() };
+        let leaf = LeafRequest { spiffe, sans, grant, vouchers, validity };
+        let (certificate, parsed) = certify(&ca, &leaf, held_since, &verified.public_key)?;
+        let own_ca = match &verified.ca_key {
+            Some(key) => Some(self.authority.certify_coordinator(&ca, &verified.node, key, now)?.to_vec()),
             None => None,
         };
 
-        let redemption = Use::new(proven.node.clone(), &proven.public_key, &certificate, said.not_after)
-            .with_authority(ca.chain(), own_ca);
-        // Released during the handover, since others that wait for the store could hold up gossip.
+        let redemption =
+            Redemption::new(verified.node.clone(), &verified.public_key, &certificate, parsed.not_after)
+                .with_authority(ca.chain(), own_ca);
+        // The store is released during the handover, since threads that wait for the store could hold up gossip.
         drop(store);
         if hands_over {
-            (self.hand_over)(&proven.node, said.held_since.as_secs()).map_err(Refusal::HandOver)?;
+            (self.hand_over)(&verified.node, parsed.held_since.as_secs()).map_err(Refusal::HandOver)?;
         }
-        let newest = Newest::of(&said);
-        self.store().record(&proven.token, redemption.clone(), newest, self.forget_before(now))?;
+        let newest = NewestCertificate::of(&parsed);
+        self.store().record(&verified.token, redemption.clone(), newest, self.forget_before(now))?;
         Ok(redemption)
     }
 
@@ -379,7 +405,7 @@ impl Enrolment {
     fn held_since(&self, node: &NodeId, hands_over: bool, now: UnixTime) -> UnixTime {
         let announced = self.identity.bans().held_since(node);
         let earliest = if hands_over {
-            let holder = self.published(node).map_or(0, |holder| holder.held_since.as_secs());
+            let holder = self.published_certificate(node).map_or(0, |holder| holder.held_since.as_secs());
             holder.max(announced).saturating_add(1)
         } else {
             announced
@@ -399,27 +425,29 @@ fn token_id(request: &Request) -> Option<TokenId> {
     request.token_id.as_slice().try_into().ok().map(TokenId::new)
 }
 
-/// Parses the id that a node has `asked` for. Fails if the token is for another node, or its pattern does not match.
-fn node_for(token: &StoredToken, asked: &str) -> Result<NodeId, Refusal> {
-    let malformed = |error| Refusal::Malformed(format!("the node id {:?} is invalid: {error}", shown(asked)));
-    let asked: NodeId = asked.parse().map_err(malformed)?;
+/// Parses the id that a node has `requested`. Fails if the token is for another node, or its pattern does not match.
+fn requested_node(token: &StoredToken, requested: &str) -> Result<NodeId, Refusal> {
+    let malformed =
+        |error| Refusal::Malformed(format!("the node id {:?} is invalid: {error}", sanitize(requested)));
+    let requested: NodeId = requested.parse().map_err(malformed)?;
     if let Some(pattern) = &token.node_pattern
-        && !pattern.parse::<NameGlob>().is_ok_and(|glob| glob.matches(asked.as_str()))
+        && !pattern.parse::<NameGlob>().is_ok_and(|glob| glob.matches(requested.as_str()))
     {
         return Err(Refusal::Malformed(format!(
-            "the join token is for nodes named {pattern}, and this is {asked}"
+            "the join token is for nodes named {pattern}, and this is {requested}"
         )));
     }
     match &token.node_id {
-        Some(bound) if *bound != asked => Err(Refusal::OtherNode { bound: bound.clone(), asked }),
-        Some(_) | None => Ok(asked),
+        Some(bound) if *bound != requested => Err(Refusal::OtherNode { bound: bound.clone(), requested }),
+        Some(_) | None => Ok(requested),
     }
 }
 
 /// Parses the address that a joining node advertises, which must be fit to dial or be `OUTBOUND_ONLY`.
-fn advertised(text: &str) -> Result<SocketAddr, Refusal> {
-    let malformed =
-        |why: String| Refusal::Malformed(format!("the address {:?} cannot be dialled: {why}", shown(text)));
+fn parse_advertised(text: &str) -> Result<SocketAddr, Refusal> {
+    let malformed = |reason: String| {
+        Refusal::Malformed(format!("the address {:?} cannot be dialled: {reason}", sanitize(text)))
+    };
     let address: SocketAddr =
         text.parse().map_err(|_| malformed("it is not of the form ip:port".to_owned()))?;
     if address == OUTBOUND_ONLY {
@@ -429,6 +457,6 @@ fn advertised(text: &str) -> Result<SocketAddr, Refusal> {
     checked.map(|_| address).map_err(|error| malformed(error.to_string()))
 }
 
-fn until(seconds: i64) -> Timestamp {
+fn timestamp(seconds: i64) -> Timestamp {
     Timestamp { seconds, nanos: 0 }
 }

@@ -5,9 +5,9 @@
 
 use super::{Enrolment, blocking, certify, lock};
 use crate::enrol::{
+    observed::ObservedCertificate,
     refusal::Refusal,
-    sighting::Sighting,
-    token::{Base64, Newest, hash},
+    token::{Base64, NewestCertificate, hash},
 };
 use p2p_identity::{
     CaError, Enrolled, LeafRequest, PeerCertificate, TrustError, UnixTime, Validity, proven_key,
@@ -23,7 +23,7 @@ pub struct RenewRequest {
     pub from: IpAddr,
     /// Whether another node forwarded it.
     pub forwarded: bool,
-    /// The client certificate of the connection, verified when that was opened.
+    /// The client certificate of the connection, verified when the connection was opened.
     pub presented: Option<Arc<PeerCertificate>>,
     /// PKCS #10, DER.
     pub csr: Vec<u8>,
@@ -36,24 +36,25 @@ pub struct RecoverRequest {
     pub from: IpAddr,
     /// Whether another node forwarded it.
     pub forwarded: bool,
-    /// Should be an expired certificate of this cluster, DER, and its intermediates.
+    /// An expired certificate of this cluster and its intermediates, DER; not verified yet.
     pub chain: Vec<Vec<u8>>,
     /// PKCS #10, DER.
     pub csr: Vec<u8>,
-    /// Should be made over [`recovery_message`] with the expired certificate's key.
+    /// A signature over [`recovery_message`] with the expired certificate's key; not verified yet.
     pub signature: Vec<u8>,
 }
 
-/// What is known of a key that the same holder obtained after the one that it presents.
+/// What is known of a key that the same holder obtained after the presented key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NewerKey {
+    /// A host may still be running with the newer key.
     MayBeInUse,
     /// The host was restored from a snapshot, and has lost the certificates that start until this Unix time.
     Lost(u64),
 }
 
 impl Enrolment {
-    /// Renews the certificate of the node that asks. Calls `on_restored` if the node gets a certificate although it has lost a
+    /// Renews the certificate of the requesting node. Calls `on_restored` if the node gets a certificate although it has lost a
     /// newer key.
     ///
     /// # Errors
@@ -68,22 +69,22 @@ impl Enrolment {
         let presented = request.presented.as_deref();
         let attempt = |newer_key| {
             let request = request.clone();
-            move |this: &Self| this.renew_now(&request, newer_key, now)
+            move |this: &Self| this.renew_blocking(&request, newer_key, now)
         };
-        let mut word = "renewed";
-        let mut result = self.issue_anew(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
+        let mut label = "renewed";
+        let mut result = self.charge_and_issue(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
         // A host that was restored from a snapshot presents a superseded key, and gets a second attempt if the newer key is
         // lost.
         if let (Err(Refusal::Superseded(_)), Some(presented)) = (&result, presented)
-            && let Some(until) = self.workers.lost_by(presented).await
+            && let Some(until) = self.workers.lost_until(presented).await
         {
-            word = "restored";
+            label = "restored";
             result = self
-                .issue_anew(request.from, None, attempt(NewerKey::Lost(until)))
+                .charge_and_issue(request.from, None, attempt(NewerKey::Lost(until)))
                 .await
                 .inspect(|_| on_restored());
         }
-        self.conclude(word, request.from, presented, result)
+        self.report_result(label, request.from, presented, result)
     }
 
     /// Issues a new certificate to a node whose certificate has expired.
@@ -93,17 +94,20 @@ impl Enrolment {
     /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
     pub async fn recover(self: &Arc<Self>, request: RecoverRequest) -> Result<Enrolled, Refusal> {
         let from = request.from;
-        // The certificate is only parsed here; `recover_now` verifies it.
-        let named = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
+        // The certificate is only parsed here; `recover_blocking` verifies it.
+        let unverified = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
         let result = self
-            .issue_anew(from, named.as_ref(), move |this| this.recover_now(&request, UnixTime::now()))
+            .charge_and_issue(from, unverified.as_ref(), move |this| {
+                this.recover_blocking(&request, UnixTime::now())
+            })
             .await;
-        self.conclude("recovered", from, named.as_ref(), result)
+        self.report_result("recovered", from, unverified.as_ref(), result)
     }
 
-    /// Runs `work` on a blocking thread, after asking the other coordinators for the newest certificate of the node in
-    /// `consult_about`. Charges an attempt even for a request that succeeds: nobody needs many, and each waits for the disk.
-    async fn issue_anew(
+    /// Runs `work` on a blocking thread, after querying the other coordinators for the newest certificate of the node in
+    /// `consult_about`. Charges an attempt even for a request that succeeds: no node needs many requests, and each request waits
+    /// for the disk.
+    async fn charge_and_issue(
         self: &Arc<Self>,
         from: IpAddr,
         consult_about: Option<&PeerCertificate>,
@@ -117,11 +121,11 @@ impl Enrolment {
         blocking(move || work(&this)).await.map_err(|_| Refusal::Interrupted)?
     }
 
-    /// Counts and logs the `result` of a renewal or recovery, and builds the response. `word` is the label of a success. A
+    /// Counts and logs the `result` of a renewal or recovery, and builds the response. `label` names a success. A
     /// refusal that needs an operator is also remembered for `p2pctl doctor`.
-    fn conclude(
+    fn report_result(
         &self,
-        word: &'static str,
+        label: &'static str,
         from: IpAddr,
         presented: Option<&PeerCertificate>,
         result: Result<Vec<Vec<u8>>, Refusal>,
@@ -129,8 +133,8 @@ impl Enrolment {
         let node = presented.map(|certificate| certificate.spiffe.to_string()).unwrap_or_default();
         match result {
             Ok(chain) => {
-                self.metrics.count(word);
-                p2p_types::info!(peer.address = %from, member = node, result = word, "certificate reissued");
+                self.metrics.count(label);
+                p2p_types::info!(peer.address = %from, member = node, result = label, "certificate reissued");
                 let trust = self.identity.current().trust();
                 let roots = trust.roots().iter().map(|root| root.to_vec()).collect();
                 Ok(Enrolled { chain, roots, ca_chain: Vec::new() })
@@ -138,11 +142,11 @@ impl Enrolment {
             Err(refusal) => {
                 self.metrics.count(refusal.as_str());
                 if let Some(presented) = presented {
-                    let seen = self
+                    let observed_not_before = self
                         .workers
-                        .sighting(&presented.spiffe.name)
-                        .map_or(0, |sighting| sighting.not_before);
-                    lock(&self.refused).note(presented, &refusal, seen);
+                        .observed_certificate(&presented.spiffe.name)
+                        .map_or(0, |observed| observed.not_before);
+                    lock(&self.refused_renewals).record(presented, &refusal, observed_not_before);
                 }
                 p2p_types::warn!(
                     peer.address = %from, member = node, reason = refusal.as_str(), error = %refusal,
@@ -154,7 +158,7 @@ impl Enrolment {
     }
 
     /// Checks that the connection's certificate is still valid, and reissues it for the requested key. Blocks on the disk.
-    pub(super) fn renew_now(
+    pub(super) fn renew_blocking(
         &self,
         request: &RenewRequest,
         newer_key: NewerKey,
@@ -173,7 +177,7 @@ impl Enrolment {
 
     /// Checks the request's signature and `recover_window`, and reissues the old certificate for the new key. Blocks on the
     /// disk.
-    pub(super) fn recover_now(
+    pub(super) fn recover_blocking(
         &self,
         request: &RecoverRequest,
         now: UnixTime,
@@ -185,7 +189,7 @@ impl Enrolment {
         let trust = self.identity.current().trust();
         let message = recovery_message(trust.cluster_id(), &request.csr);
         let presented = match trust.verify_signed(&request.chain, &message, &request.signature, now) {
-            // Still valid by this node's clock, and no weaker a proof for that.
+            // The certificate is still valid by this node's clock, which makes it no weaker a proof.
             Ok(certificate) => certificate,
             Err(TrustError::Expired(certificate) | TrustError::NotYetValid(certificate)) => *certificate,
             Err(
@@ -203,8 +207,8 @@ impl Enrolment {
         };
         let window = self.policy.recover_window;
         if presented.not_after.as_secs().saturating_add(window.as_secs()) < now.as_secs() {
-            let ended = presented.not_after.as_secs();
-            return Err(Refusal::TooOld { spiffe: presented.spiffe, ended, window });
+            let expired_at = presented.not_after.as_secs();
+            return Err(Refusal::TooOld { spiffe: presented.spiffe, expired_at, window });
         }
         self.reissue(&presented, &public_key, request.from, NewerKey::MayBeInUse, now)
     }
@@ -220,31 +224,31 @@ impl Enrolment {
     ) -> Result<Vec<Vec<u8>>, Refusal> {
         let identity = self.identity.current();
         if identity.spiffe().role != Role::Coordinator {
-            let why = CaError::NotCa(identity.spiffe().to_string());
-            return Err(Refusal::NotHere(self.not_here(&why).message));
+            let error = CaError::NotCa(identity.spiffe().to_string());
+            return Err(Refusal::NotHere(self.not_an_issuer(&error).message));
         }
         let node = &presented.spiffe.name;
         if presented.spiffe.role != Role::Worker {
             return Err(Refusal::NoWorker(presented.spiffe.clone()));
         }
-        self.may_issue(node)?;
+        self.check_not_evicted(node)?;
         let ca = self.authority.ca(now)?;
-        let names = self.names(&identity, node, from, now);
+        let names = self.taken_names(&identity, node, from, now);
         let mut store = self.store();
         self.check_newest(store.newest(node), presented, public_key, newer_key)?;
         let request = LeafRequest {
             spiffe: presented.spiffe.clone(),
-            sans: names.keep(&presented.names),
+            sans: names.choose_for_reissue(&presented.names),
             grant: presented.grant.clone(),
-            // Evicting any of them also bans this certificate, wherever it was issued.
+            // Evicting any of the vouchers also bans this certificate, wherever it was issued.
             vouchers: presented.vouchers.clone(),
             validity: Validity::lasting(now, self.policy.ttl),
         };
         // Keeps the time at which the id was obtained, so that a former holder cannot regain it by renewing at a
-        // coordinator that has not heard of the handover yet.
-        let (certificate, said) = certify(&ca, &request, Some(presented.held_since), public_key)?;
-        store.record_newest(node, Newest::of(&said), self.forget_before(now))?;
-        self.workers.record_unpublished(node, Sighting::of(&said, &[]));
+        // coordinator that has not learned of the handover yet.
+        let (certificate, parsed) = certify(&ca, &request, Some(presented.held_since), public_key)?;
+        store.record_newest(node, NewestCertificate::of(&parsed), self.forget_before(now))?;
+        self.workers.record_unpublished(node, ObservedCertificate::of(&parsed, &[]));
         Ok(std::iter::once(certificate).chain(ca.chain().iter().map(|der| der.to_vec())).collect())
     }
 
@@ -252,23 +256,25 @@ impl Enrolment {
     /// holder was replaced, or runs on a copy of old files.
     fn check_newest(
         &self,
-        issued: Option<&Newest>,
+        issued: Option<&NewestCertificate>,
         presented: &PeerCertificate,
         public_key: &[u8],
         newer_key: NewerKey,
     ) -> Result<(), Refusal> {
         let node = &presented.spiffe.name;
-        let published = self.published(node).map(|certificate| Newest::of(&certificate));
-        let claim = Claim {
+        let published =
+            self.published_certificate(node).map(|certificate| NewestCertificate::of(&certificate));
+        let claim = HolderClaim {
             presented,
-            keys: [hash(&presented.public_key), hash(public_key)],
-            handed_over: self.identity.bans().held_since(node),
+            key_hashes: [hash(&presented.public_key), hash(public_key)],
+            handed_over_at: self.identity.bans().held_since(node),
             newer_key,
         };
-        // Between two hosts that each obtained the name, the operator decides by stopping one.
-        if let Some(seen) = self.workers.sighting(node)
-            && seen.held_since == presented.held_since.as_secs()
-            && claim.is_superseded_by(&seen.key_sha256, seen.not_before, seen.held_since)
+        // An observed certificate supersedes only certificates of the same holder. If two hosts have each obtained the name, the
+        // operator decides between them by stopping one.
+        if let Some(observed) = self.workers.observed_certificate(node)
+            && observed.held_since == presented.held_since.as_secs()
+            && claim.is_superseded_by(&observed.key_sha256, observed.not_before, observed.held_since)
         {
             return Err(Refusal::Superseded(node.clone()));
         }
@@ -281,28 +287,28 @@ impl Enrolment {
     }
 }
 
-/// A host's claim to be the present holder of its id.
-struct Claim<'a> {
+/// A host's claim to be the current holder of its id.
+struct HolderClaim<'a> {
     presented: &'a PeerCertificate,
     /// The hashes of the presented key and of the requesting key.
-    keys: [Base64; 2],
+    key_hashes: [Base64; 2],
     /// When the id was last handed over, in Unix seconds.
-    handed_over: u64,
+    handed_over_at: u64,
     newer_key: NewerKey,
 }
 
-impl Claim<'_> {
+impl HolderClaim<'_> {
     /// Whether another certificate of the id, with this `key` and these Unix times, defeats the claim.
     fn is_superseded_by(&self, key: &Base64, not_before: u64, held_since: u64) -> bool {
         if not_before <= self.presented.not_before.as_secs() {
             return false;
         }
         // A former holder may have renewed its certificate before the handover was known.
-        if held_since < self.handed_over {
+        if held_since < self.handed_over_at {
             return false;
         }
         // The host has this key, so only the response to an earlier request was lost.
-        if self.keys.contains(key) {
+        if self.key_hashes.contains(key) {
             return false;
         }
         match self.newer_key {

@@ -7,7 +7,7 @@ use crate::{
     enrol::{
         refusal::Refusal,
         store::TokenStore,
-        token::{StoredToken, Use},
+        token::{Redemption, StoredToken},
     },
     gossip::{Gossip, Revoke},
 };
@@ -28,11 +28,11 @@ use tokio::time::{Instant, timeout_at};
 /// How long after its start a coordinator waits for a member's revocations. All members may be gone for good, so the wait
 /// ends before a joining node gives up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait of a coordinator that knows no member: long enough for those that joined after a snapshot to dial it.
-const CATCH_UP_TIMEOUT_ALONE: Duration = Duration::from_secs(6);
+/// [`CATCH_UP_TIMEOUT`] for a coordinator that knows no member: long enough for members that joined after a snapshot to dial it.
+const CATCH_UP_TIMEOUT_NO_MEMBERS: Duration = Duration::from_secs(6);
 /// How often a coordinator that has just started checks whether it knows the members.
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
-/// After this time, a coordinator would have forgotten the members that it has not heard of since its start.
+/// After this time, a coordinator would have forgotten the members that it has not heard from since its start.
 const ALONE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many characters of a key's hash an entry has, so that the longest node id fits beside them.
 const KEY_CHARS: usize = 22;
@@ -41,16 +41,16 @@ const REVOKED: &str = "revoked";
 pub(super) struct Replication {
     revocations: Arc<Revocations>,
     /// Set on a coordinator.
-    start: OnceLock<Start>,
+    start: OnceLock<StartState>,
 }
 
 /// What a coordinator knew at its start.
-struct Start {
+struct StartState {
     gossip: Gossip,
     /// The tokens that were read from disk, whose state may be out of date.
-    loaded: BTreeSet<TokenId>,
+    loaded_tokens: BTreeSet<TokenId>,
     /// The members before this start.
-    saved: BTreeSet<NodeId>,
+    saved_names: BTreeSet<NodeId>,
     started: Instant,
     /// When requests stop waiting for the members and their revocations.
     catch_up_deadline: Instant,
@@ -63,18 +63,20 @@ impl Replication {
 
     /// Records the tokens and members that are known from disk, and begins the time for catching up. Returns those tokens.
     pub(super) fn start(&self, gossip: Gossip, store: &TokenStore, knows_members: bool) -> BTreeSet<TokenId> {
-        let loaded = store.tokens().iter().map(|token| token.id).collect();
-        let timeout = if knows_members { CATCH_UP_TIMEOUT } else { CATCH_UP_TIMEOUT_ALONE };
-        let dialled = gossip.saved_members.iter().map(|member| &member.node_id);
-        let saved = store.sightings().names().chain(dialled).cloned().collect();
+        let loaded_tokens = store.tokens().iter().map(|token| token.id).collect();
+        let timeout = if knows_members { CATCH_UP_TIMEOUT } else { CATCH_UP_TIMEOUT_NO_MEMBERS };
+        let saved_members = gossip.saved_members.iter().map(|member| &member.node_id);
+        let saved_names = store.observed_certificates().names().chain(saved_members).cloned().collect();
         let started = Instant::now();
-        let start = Start { gossip, loaded, saved, started, catch_up_deadline: started + timeout };
-        self.start.get_or_init(|| start).loaded.clone()
+        let start =
+            StartState { gossip, loaded_tokens, saved_names, started, catch_up_deadline: started + timeout };
+        self.start.get_or_init(|| start).loaded_tokens.clone()
     }
 
-    /// Waits until the token's state is up to date. A start cannot tell whether the disk was restored.
+    /// Waits until the token's state is up to date. This applies after every start, since a coordinator cannot know whether its
+    /// disk was restored.
     pub(super) async fn catch_up(&self, id: TokenId) -> Result<(), Refusal> {
-        let Some(start) = self.start.get().filter(|start| start.loaded.contains(&id)) else {
+        let Some(start) = self.start.get().filter(|start| start.loaded_tokens.contains(&id)) else {
             return Ok(());
         };
         match timeout_at(start.catch_up_deadline, start.gossip.revocations_compared()).await {
@@ -87,7 +89,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Waits, after a start, until the view says which names are in use.
+    /// Waits, after a start, until the view has all members, so that it is known which names are in use.
     pub(super) async fn await_members(&self) {
         let Some(start) = self.start.get() else { return };
         while !self.has_complete_view() && Instant::now() < start.catch_up_deadline {
@@ -103,40 +105,36 @@ impl Replication {
     }
 
     /// Whether `node` was a member before this start, and the view has none of the members of that time; never after
-    /// [`ALONE_AFTER`]. Hosts that have joined meanwhile do not count, since they know no more than this coordinator.
+    /// [`ALONE_AFTER`]. Hosts that have joined meanwhile are ignored, since they know no more than this coordinator.
     pub(super) fn is_cut_off_from(&self, node: &NodeId, view: &View) -> bool {
-        self.start.get().is_some_and(|start| {
-            start.saved.contains(node)
-                && !is_long_ago(start.catch_up_deadline)
-                && !start.saved.iter().any(|saved| view.members.contains_key(saved))
-        })
+        let Some(start) = self.start.get() else { return false };
+        start.saved_names.contains(node)
+            && !is_long_ago(start.catch_up_deadline)
+            && !start.saved_names.iter().any(|saved| view.members.contains_key(saved))
     }
 
     /// Whether `node` may have been a member within the last `period`, before this start.
     pub(super) fn was_member_within(&self, node: &NodeId, period: Duration) -> bool {
-        self.start.get().is_some_and(|start| {
-            let was_purged = start
-                .gossip
-                .saved_members
-                .iter()
-                .any(|saved| saved.node_id == *node && saved.forgotten_at != 0);
-            start.saved.contains(node) && !was_purged && start.started.elapsed() < period
-        })
+        let Some(start) = self.start.get() else { return false };
+        let saved_members = &start.gossip.saved_members;
+        let was_purged = saved_members.iter().any(|saved| saved.node_id == *node && saved.forgotten_at != 0);
+        start.saved_names.contains(node) && !was_purged && start.started.elapsed() < period
     }
 
     pub(super) fn gossip(&self) -> Option<&Gossip> {
         self.start.get().map(|start| &start.gossip)
     }
 
-    /// The token, with what only the revocation log knows of it.
+    /// The token, with the uses and the revocation that only the revocation log has.
     pub(super) fn merged(&self, token: &StoredToken) -> StoredToken {
         let mut entries = self.revocations.join_token_entries(&prefix(token));
         let revoked = entries.remove(REVOKED) || token.revoked;
         for used in &token.used {
             entries.remove(&use_entry(used));
         }
+        // Each remaining entry is `KEY NODE`, for a use that the store has lost.
         let lost_uses =
-            entries.iter().filter_map(|entry| Some(super::shown(entry.split_once(' ')?.1))).collect();
+            entries.iter().filter_map(|entry| Some(super::sanitize(entry.split_once(' ')?.1))).collect();
         StoredToken { revoked, lost_uses, ..token.clone() }
     }
 
@@ -156,15 +154,19 @@ impl Replication {
         }
     }
 
-    /// What the revocation log lacks of a token.
+    /// The entries for the token `id` that the revocation log lacks. An expired token needs no entries.
     pub(super) fn missing_entries(&self, store: &TokenStore, id: TokenId, now: UnixTime) -> Vec<Revocation> {
         let Some(token) = store.find(&id).filter(|token| token.expires_at >= now.as_secs()) else {
             return Vec::new();
         };
         let prefix = prefix(token);
         let logged = self.revocations.join_token_entries(&prefix);
-        let entries = token.used.iter().map(use_entry).chain(token.revoked.then(|| REVOKED.to_owned()));
+        let mut entries: Vec<String> = token.used.iter().map(use_entry).collect();
+        if token.revoked {
+            entries.push(REVOKED.to_owned());
+        }
         entries
+            .into_iter()
             .filter(|entry| !logged.contains(entry))
             .map(|entry| Revocation {
                 expires_at: token.expires_at,
@@ -174,8 +176,9 @@ impl Replication {
     }
 }
 
-fn is_long_ago(start: Instant) -> bool {
-    start.elapsed() >= ALONE_AFTER
+/// Whether [`ALONE_AFTER`] has passed since `time`.
+fn is_long_ago(time: Instant) -> bool {
+    time.elapsed() >= ALONE_AFTER
 }
 
 /// The text with which all log entries of `token` begin.
@@ -184,7 +187,7 @@ fn prefix(token: &StoredToken) -> String {
 }
 
 /// The log entry of a use, without its prefix: the start of the key's hash, and the node.
-fn use_entry(used: &Use) -> String {
+fn use_entry(used: &Redemption) -> String {
     format!("{:.KEY_CHARS$} {}", String::from(used.key_sha256.clone()), used.node_id)
 }
 

@@ -1,6 +1,6 @@
 //! When a join token with a name pattern may give a worker's name to a new host.
 
-use super::{Enrolment, certificate_of, is_there};
+use super::{Enrolment, certificate_of, is_present};
 use crate::enrol::{refusal::Refusal, store::TokenStore};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_identity::{UnixTime, Validity};
@@ -13,6 +13,7 @@ const RESERVED_FOR: Duration = Duration::from_secs(10 * 60);
 /// Members that vanish within this time of each other may be behind the same partition.
 const SAME_OUTAGE: Duration = Duration::from_secs(60);
 
+/// The reason why a name is refused while this coordinator's view may be incomplete.
 pub(super) const CUT_OFF: &str =
     "it has had a holder, and this coordinator is not in contact with the cluster";
 
@@ -28,12 +29,13 @@ pub(super) fn is_forgotten(enrolment: &Enrolment, node: &NodeId, view: &View) ->
     epoch.is_some_and(|epoch| enrolment.revocations.is_forgotten(node, epoch))
 }
 
-/// The past of a name that a new host may take.
+/// Whether a name that a new host may take was used before.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Name {
+pub(super) enum NameHistory {
     /// No host has had the name.
     New,
-    /// The certificates of the former holder must be voided. Every node stores that for good, so a new name must not cause it.
+    /// The certificates of the former holder must be voided. Every node stores such a handover for good, so a new name must not
+    /// cause a handover.
     HadHolder,
 }
 
@@ -43,7 +45,7 @@ pub(super) fn check_reusable(
     store: &TokenStore,
     node: &NodeId,
     now: UnixTime,
-) -> Result<Name, Refusal> {
+) -> Result<NameHistory, Refusal> {
     let taken = |holder: String| Refusal::NodeIdTaken { node: node.clone(), holder };
     let newest = store.newest(node);
     if newest.is_some_and(|newest| newest.coordinator) {
@@ -52,20 +54,20 @@ pub(super) fn check_reusable(
     let view = enrolment.view.borrow().clone();
     let member = view.members.get(node).map(|member| &**member);
     // When the name was last given to a host, in Unix seconds; 0 if that is not known.
-    let assigned =
+    let assigned_at =
         enrolment.identity.bans().held_since(node).max(newest.map_or(0, |newest| newest.held_since));
 
-    // An admin's word that the holder is gone needs no check.
+    // If an admin has declared the holder gone, that needs no check.
     if !is_forgotten(enrolment, node, &view) {
-        let name = check_holder_gone(enrolment, store, &view, node, assigned, now).map_err(taken)?;
-        if name == Name::New {
-            return Ok(Name::New);
+        let history = check_holder_gone(enrolment, store, &view, node, assigned_at, now).map_err(taken)?;
+        if history == NameHistory::New {
+            return Ok(NameHistory::New);
         }
     }
-    if is_about_to_start(enrolment, node, member, assigned, now) {
+    if is_about_to_start(enrolment, node, member, assigned_at, now) {
         return Err(taken("another host has just joined with it".to_owned()));
     }
-    Ok(Name::HadHolder)
+    Ok(NameHistory::HadHolder)
 }
 
 /// Fails, with the reason, if a holder of the name `node` may still be running, or is expected back.
@@ -74,19 +76,19 @@ fn check_holder_gone(
     store: &TokenStore,
     view: &View,
     node: &NodeId,
-    assigned: u64,
+    assigned_at: u64,
     now: UnixTime,
-) -> Result<Name, String> {
+) -> Result<NameHistory, String> {
     let member = view.members.get(node).map(|member| &**member);
-    let is_present = member.is_some_and(is_there);
-    if !is_present && is_kept_for_permanent_holder(enrolment, store, node) {
+    let is_absent = !member.is_some_and(is_present);
+    if is_absent && is_reserved_for_permanent_holder(enrolment, store, node) {
         return Err(format!(
             "its holder is permanent, and is expected back until `p2pctl cluster forget {node}`"
         ));
     }
-    let Some(holder) = member else { return check_unlisted(enrolment, store, view, node, assigned) };
+    let Some(holder) = member else { return check_unlisted(enrolment, store, view, node, assigned_at) };
     check_departed(view, node, holder, now)?;
-    Ok(Name::HadHolder)
+    Ok(NameHistory::HadHolder)
 }
 
 /// Fails, with the reason, if a host that the view lacks may still hold the name `node`.
@@ -95,11 +97,11 @@ fn check_unlisted(
     store: &TokenStore,
     view: &View,
     node: &NodeId,
-    assigned: u64,
-) -> Result<Name, String> {
+    assigned_at: u64,
+) -> Result<NameHistory, String> {
     let replication = &enrolment.replication;
-    if enrolment.workers.sighting(node).is_some_and(|seen| seen.has_left) {
-        return Ok(Name::HadHolder);
+    if enrolment.workers.observed_certificate(node).is_some_and(|observed| observed.has_left) {
+        return Ok(NameHistory::HadHolder);
     }
     // The name is that of a saved member, and none of the saved members is in the view.
     if replication.is_cut_off_from(node, view) {
@@ -109,39 +111,42 @@ fn check_unlisted(
     if replication.was_member_within(node, RESERVED_FOR) {
         return Err("its holder was a member before this coordinator's recent start".to_owned());
     }
-    if assigned == 0 && store.newest(node).is_none() && enrolment.workers.sighting(node).is_none() {
-        return Ok(Name::New);
+    if assigned_at == 0
+        && store.newest(node).is_none()
+        && enrolment.workers.observed_certificate(node).is_none()
+    {
+        return Ok(NameHistory::New);
     }
     // The name has had a holder, and its absence from an incomplete view proves nothing.
     if !replication.has_complete_view() {
         return Err(CUT_OFF.to_owned());
     }
-    Ok(Name::HadHolder)
+    Ok(NameHistory::HadHolder)
 }
 
-/// Whether the name was `assigned` within [`RESERVED_FOR`] to a host that has not published its certificate yet.
+/// Whether the name was assigned within [`RESERVED_FOR`] to a host that has not published its certificate yet.
 fn is_about_to_start(
     enrolment: &Enrolment,
     node: &NodeId,
     member: Option<&MemberView>,
-    assigned: u64,
+    assigned_at: u64,
     now: UnixTime,
 ) -> bool {
     let published = match member.and_then(certificate_of) {
         Some(certificate) => certificate.held_since.as_secs(),
-        None => enrolment.workers.sighting(node).map_or(0, |seen| seen.held_since),
+        None => enrolment.workers.observed_certificate(node).map_or(0, |observed| observed.held_since),
     };
-    // `assigned` is backdated like the start of a certificate, so `now` is backdated alike.
+    // `assigned_at` is backdated like the start of a certificate, so `now` is backdated alike.
     let backdated_now = Validity::lasting(now, enrolment.policy.ttl).not_before.as_secs();
-    let assigned_ago = backdated_now.saturating_sub(assigned);
-    published < assigned && assigned_ago < RESERVED_FOR.as_secs()
+    let assigned_ago = backdated_now.saturating_sub(assigned_at);
+    published < assigned_at && assigned_ago < RESERVED_FOR.as_secs()
 }
 
 /// Whether `node` is expected, and known to be permanent.
 ///
 /// `is_permanent` is not enough, since a worker may only assume it. A worker sets `keeps_name` if its configuration says
-/// `ephemeral = false`, or says nothing and it has joined as permanent.
-fn is_kept_for_permanent_holder(enrolment: &Enrolment, store: &TokenStore, node: &NodeId) -> bool {
+/// `ephemeral = false`, or lacks that key and the worker has joined as permanent.
+fn is_reserved_for_permanent_holder(enrolment: &Enrolment, store: &TokenStore, node: &NodeId) -> bool {
     let Some(gossip) = enrolment.replication.gossip() else { return false };
     let has_joined_by_name = has_joined_by_name(store, node);
     gossip.expected_members().with(|expected_members, _| {
@@ -154,14 +159,15 @@ fn is_kept_for_permanent_holder(enrolment: &Enrolment, store: &TokenStore, node:
 fn has_joined_by_name(store: &TokenStore, node: &NodeId) -> bool {
     let uses = store.tokens().iter().flat_map(|token| token.used.iter().map(move |used| (used, token)));
     let last_join = uses.filter(|(used, _)| used.node_id == *node).max_by_key(|(used, _)| used.not_after);
-    last_join.is_some_and(|(_, token)| token.node_pattern.is_none())
+    let Some((_, token)) = last_join else { return false };
+    token.node_pattern.is_none()
 }
 
 /// Fails, with the reason, if the `holder` that the view lists may still be running, or may return soon.
 fn check_departed(view: &View, node: &NodeId, holder: &MemberView, now: UnixTime) -> Result<(), String> {
     let state = holder.state.as_str();
     let absent_seconds = now.as_secs().saturating_sub(holder.since_unix_ms / 1000);
-    if is_there(holder) {
+    if is_present(holder) {
         Err(format!("its holder is {state}"))
     } else if holder.state != MemberState::Left && absent_seconds < RESERVED_FOR.as_secs() {
         Err(format!("its holder has been down for less than {} minutes", RESERVED_FOR.as_secs() / 60))
@@ -173,14 +179,14 @@ fn check_departed(view: &View, node: &NodeId, holder: &MemberView, now: UnixTime
 }
 
 /// Whether the holder may be running in a part of the cluster that is at least as large as this one. Hosts that vanished
-/// at other times do not count, since a day of autoscaling can leave more of them than there are live members.
+/// at other times are ignored, since a day of autoscaling can leave more of them than there are live members.
 fn may_be_cut_off(view: &View, node: &NodeId, holder: &MemberView) -> bool {
     let alive = view.count(MemberState::Alive);
     let is_lost = |member: &MemberView| match member.state {
         MemberState::Suspect => true,
         MemberState::Down => {
             Duration::from_millis(member.since_unix_ms.abs_diff(holder.since_unix_ms)) <= SAME_OUTAGE
-                // A coordinator that is left alone also counts all members that went down after the holder.
+                // A coordinator that is the only live member also includes all members that went down after the holder.
                 || (alive <= 1 && member.since_unix_ms > holder.since_unix_ms)
         }
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => false,

@@ -1,8 +1,8 @@
-//! Workers that present a superseded key: tells a host that was restored from a snapshot from a copy of its old files.
-//! Silence proves nothing, since the original may only be restarting.
+//! Workers that present a superseded key: distinguishes a host that was restored from a snapshot from a host that runs on a copy
+//! of old files. Silence proves nothing, since the original may only be restarting.
 
-use super::{is_there, replicate::Replication};
-use crate::enrol::sighting::{Sighting, Sightings};
+use super::{is_present, replicate::Replication};
+use crate::enrol::observed::{ObservedCertificate, ObservedCertificates};
 use futures_util::future::join_all;
 use p2p_auth::revocation::Live;
 use p2p_gossip::engine::View;
@@ -17,21 +17,21 @@ use std::{
 };
 use tokio::{sync::watch, time::timeout};
 
-/// The timeout of each step: meeting the members, asking coordinators, dialling the worker. A worker waits for all three.
+/// The timeout of each step: waiting for the members, querying coordinators, dialling the worker. A worker waits for all three.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The newest certificate of each worker that this coordinator has seen.
+/// The newest certificate of each worker that this coordinator has observed.
 pub(super) struct Workers {
     identity: Arc<IdentityStore>,
     view: watch::Receiver<Arc<View>>,
-    observed: Mutex<Observed>,
+    observations: Mutex<Observations>,
 }
 
 #[derive(Default)]
-struct Observed {
-    /// The last view whose certificates were noted.
+struct Observations {
+    /// The last view whose certificates were recorded.
     view: Arc<View>,
-    sightings: Sightings,
+    certificates: ObservedCertificates,
     is_unsaved: bool,
 }
 
@@ -39,66 +39,79 @@ impl Workers {
     pub(super) fn new(
         identity: Arc<IdentityStore>,
         view: watch::Receiver<Arc<View>>,
-        sightings: Sightings,
+        certificates: ObservedCertificates,
     ) -> Self {
-        Self { identity, view, observed: Mutex::new(Observed { sightings, ..Observed::default() }) }
+        Self {
+            identity,
+            view,
+            observations: Mutex::new(Observations { certificates, ..Observations::default() }),
+        }
     }
 
-    /// Locks the sightings, after noting the certificates that workers have published since the last access. So the sightings
-    /// are never behind a view that the caller has seen.
-    fn observed(&self) -> MutexGuard<'_, Observed> {
-        let mut observed = lock(&self.observed);
+    /// Locks the observations, after recording the certificates that workers have published since the last access. So the
+    /// observations are never behind a view that the caller has seen.
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        let mut observations = lock(&self.observations);
         let view = self.view.borrow().clone();
-        let before = std::mem::replace(&mut observed.view, view.clone());
+        let before = std::mem::replace(&mut observations.view, view.clone());
         for change in view.changes(&before) {
             let Some(member) = change.now.filter(|member| member.role() == Role::Worker) else { continue };
             let record = &member.records.node;
-            if change.before.is_none_or(|before| !Arc::ptr_eq(&before.records, &member.records))
+            let has_new_records =
+                change.before.is_none_or(|before| !Arc::ptr_eq(&before.records, &member.records));
+            if has_new_records
                 && let Ok(certificate) = PeerCertificate::parse_chain(&record.certificate_chain)
             {
-                let seen = Sighting {
+                let observed = ObservedCertificate {
                     epoch: Some(member.epoch),
                     has_left: record.leaving,
-                    ..Sighting::of(&certificate, &record.addresses)
+                    ..ObservedCertificate::of(&certificate, &record.addresses)
                 };
-                observed.is_unsaved |= observed.sightings.record(change.node, seen, self.identity.bans());
+                observations.is_unsaved |=
+                    observations.certificates.record(change.node, observed, self.identity.bans());
             }
         }
-        observed
+        observations
     }
 
-    /// Records the certificates that workers publish in the present view.
+    /// Records the certificates that workers publish in the current view.
     pub(super) fn record_published(&self) {
-        drop(self.observed());
+        drop(self.observations());
     }
 
-    /// The sightings, if they have changed since the last call, without those that expired before `forget_before`.
-    pub(super) fn take_unsaved(&self, forget_before: u64) -> Option<Sightings> {
-        let mut observed = self.observed();
-        std::mem::take(&mut observed.is_unsaved).then(|| {
-            observed.sightings.trim(forget_before);
-            observed.sightings.clone()
-        })
-    }
-
-    pub(super) fn sighting(&self, node: &NodeId) -> Option<Sighting> {
-        self.observed().sightings.get(node, self.identity.bans()).cloned()
-    }
-
-    /// Records a certificate that was issued here or reported by another coordinator. A known sighting of the same key is
-    /// replaced only if the worker has not published it here, and `seen` has addresses.
-    pub(super) fn record_unpublished(&self, node: &NodeId, seen: Sighting) {
-        let bans = self.identity.bans();
-        let mut observed = self.observed();
-        let known = observed.sightings.get(node, bans);
-        if known.is_none_or(|known| {
-            known.key_sha256 != seen.key_sha256 || (known.epoch.is_none() && !seen.addresses.is_empty())
-        }) {
-            observed.is_unsaved |= observed.sightings.record(node, seen, bans);
+    /// The observed certificates, if they have changed since the last call, without the certificates that expired before
+    /// `forget_before`.
+    pub(super) fn take_unsaved(&self, forget_before: u64) -> Option<ObservedCertificates> {
+        let mut observations = self.observations();
+        if !observations.is_unsaved {
+            return None;
         }
+        observations.is_unsaved = false;
+        observations.certificates.trim(forget_before);
+        Some(observations.certificates.clone())
     }
 
-    /// Asks the other coordinators, since this one may have missed a renewal. There is no quorum, so none has to respond.
+    pub(super) fn observed_certificate(&self, node: &NodeId) -> Option<ObservedCertificate> {
+        self.observations().certificates.get(node, self.identity.bans()).cloned()
+    }
+
+    /// Records a certificate that was issued here or reported by another coordinator. A known certificate of the same key is
+    /// replaced only if the worker has not published it here, and `observed` has addresses.
+    pub(super) fn record_unpublished(&self, node: &NodeId, observed: ObservedCertificate) {
+        let bans = self.identity.bans();
+        let mut observations = self.observations();
+        if let Some(known) = observations.certificates.get(node, bans) {
+            let is_other_key = known.key_sha256 != observed.key_sha256;
+            let adds_addresses = known.epoch.is_none() && !observed.addresses.is_empty();
+            if !is_other_key && !adds_addresses {
+                return;
+            }
+        }
+        observations.is_unsaved |= observations.certificates.record(node, observed, bans);
+    }
+
+    /// Fetches the newest certificate of `node` from the other coordinators, since this coordinator may have missed a renewal.
+    /// There is no quorum, so no coordinator has to respond.
     pub(super) async fn consult(&self, replication: &Replication, node: &NodeId) {
         let Some(gossip) = replication.gossip() else { return };
         timeout(STEP_TIMEOUT, replication.await_members()).await.ok();
@@ -106,49 +119,57 @@ impl Workers {
         let coordinators = gossip.coordinators().borrow().clone();
         let mut requests = Vec::new();
         for (other, member) in &coordinators.members {
-            if let Some(address) = member.address.filter(|_| is_there(member) && *other != own) {
-                requests.push(timeout(STEP_TIMEOUT, ask(gossip.pool(), other, address, node)));
+            if let Some(address) = member.address
+                && is_present(member)
+                && *other != own
+            {
+                requests.push(timeout(STEP_TIMEOUT, fetch_newest(gossip.pool(), other, address, node)));
             }
         }
-        for seen in join_all(requests).await.into_iter().flatten().flatten() {
-            self.record_unpublished(node, seen);
+        for response in join_all(requests).await {
+            let Ok(Some(observed)) = response else { continue };
+            self.record_unpublished(node, observed);
         }
     }
 
-    /// Checks whether the host with the `presented` certificate has lost the newest one of its name, and returns the Unix time
-    /// at which that begins. The newest is lost if the presented key responds at one of its addresses, and no other key of that
-    /// name responds at any.
-    pub(super) async fn lost_by(&self, presented: &PeerCertificate) -> Option<u64> {
-        let newest = self.sighting(&presented.spiffe.name)?;
+    /// Checks whether the host with the `presented` certificate has lost the newest certificate of its name, and if so returns
+    /// the `not_before` of the lost certificate. The newest certificate is lost if the presented key responds at one of its
+    /// addresses, and no other key of that name responds at any.
+    pub(super) async fn lost_until(&self, presented: &PeerCertificate) -> Option<u64> {
+        let newest = self.observed_certificate(&presented.spiffe.name)?;
         let own = self.identity.current();
-        let shown = join_all(newest.addresses.iter().map(|address| certificate_at(*address, &own))).await;
-        let mut shown = shown
-            .into_iter()
-            .flatten()
-            .filter(|certificate| certificate.spiffe == presented.spiffe)
-            .peekable();
-        (shown.peek().is_some() && shown.all(|certificate| certificate.public_key == presented.public_key))
-            .then_some(newest.not_before)
+        let responses = join_all(newest.addresses.iter().map(|address| certificate_at(*address, &own))).await;
+        let mut presented_key_responds = false;
+        for certificate in responses.into_iter().flatten() {
+            if certificate.spiffe != presented.spiffe {
+                continue;
+            }
+            if certificate.public_key != presented.public_key {
+                return None;
+            }
+            presented_key_responds = true;
+        }
+        presented_key_responds.then_some(newest.not_before)
     }
 }
 
-/// Asks another `coordinator` for the newest certificate of the worker `node`.
-async fn ask(
+/// Fetches the newest certificate of the worker `node` from another `coordinator`.
+async fn fetch_newest(
     pool: &Arc<PeerPool>,
     coordinator: &NodeId,
     address: SocketAddr,
     node: &NodeId,
-) -> Option<Sighting> {
+) -> Option<ObservedCertificate> {
     let connection = pool.get(coordinator, address).await.ok()?;
     let request = GetNewestCertificateRequest { node_id: node.to_string() };
     let response =
         TrustServiceClient::new(connection.channel()).get_newest_certificate(request).await.ok()?;
-    Sighting::reported_by(coordinator, response.get_ref())
+    ObservedCertificate::reported_by(coordinator, response.get_ref())
 }
 
-/// The certificate that the node at `address` shows in a new handshake.
+/// The certificate that the node at `address` presents in a new handshake.
 async fn certificate_at(address: SocketAddr, own: &NodeIdentity) -> Option<PeerCertificate> {
-    // A pooled connection or a resumed session could show a certificate from before a renewal.
+    // A pooled connection or a resumed session could present a certificate from before a renewal.
     let config = own.anonymous_client_config().ok()?;
     let connection = timeout(STEP_TIMEOUT, dial(address, config, &Live::default())).await.ok()?.ok()?;
     connection.peer_certificate().cloned()

@@ -6,8 +6,8 @@
 //! done        bundle n+2 {new}        the old root is dropped; its key is kept under another name
 //! ```
 //!
-//! Present coordinators sign their revocations again below the new root. This coordinator takes over those of absent
-//! ones before the old root is dropped, since nodes that join later could not verify the old signatures.
+//! Coordinators that are present sign their revocations again below the new root. This coordinator takes over the revocations of
+//! absent coordinators before the old root is dropped, since nodes that join later could not verify the old signatures.
 //!
 //! Each call advances the rotation as far as possible and returns the members that it waits for. Progress is stored on
 //! disk (`ca_rotation.json`), so a call that was interrupted can be repeated, even after a restart. Members that were
@@ -39,7 +39,7 @@ use tokio::sync::watch;
 
 /// How long to wait for a member that was seen, in seconds: 30 days.
 const REMEMBER_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// How long a step may take before that is a finding, in seconds.
+/// How long a step may take before the rotation is reported as stalled, in seconds.
 const STALLED_SECONDS: u64 = 24 * 60 * 60;
 /// The maximum number of members to wait for.
 const MAX_WAITED_FOR: usize = 16_384;
@@ -48,12 +48,12 @@ const FILE: &str = "ca_rotation.json";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct RotationState {
-    running: Option<Running>,
+    running: Option<RunningRotation>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Running {
-    step: Step,
+struct RunningRotation {
+    step: Phase,
     /// The serial of the first bundle.
     serial: u64,
     old_root: String,
@@ -69,7 +69,7 @@ struct Running {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Step {
+enum Phase {
     Spreading,
     Reissuing,
 }
@@ -82,7 +82,7 @@ struct StoredProgress {
 }
 
 impl StoredProgress {
-    fn save(&mut self, running: Option<Running>) -> Result<(), PersistError> {
+    fn save(&mut self, running: Option<RunningRotation>) -> Result<(), PersistError> {
         let state = RotationState { running };
         self.file.save(&state)?;
         self.state = state;
@@ -141,13 +141,13 @@ impl From<p2p_identity::bundle::BundleError> for RotationError {
 pub enum Action {
     /// Only report the status.
     Look,
-    /// Continue one that was started.
+    /// Continue a rotation that was started.
     GoOn,
-    /// Continue one, or start one.
+    /// Continue a rotation, or start a new one.
     Begin,
 }
 
-/// Takes over the revocations of coordinators that are gone or are named here. Blocks until that is on disk.
+/// Takes over the revocations of coordinators that are gone or are in the given set. Blocks until that is on disk.
 pub(crate) type Inherit = dyn Fn(&BTreeSet<NodeId>) -> Result<(), Fault> + Send + Sync;
 
 /// The rotation of this coordinator's root.
@@ -157,12 +157,12 @@ pub struct Rotation {
     view: watch::Receiver<Arc<View>>,
     expected_members: OnceLock<Arc<SharedExpectations>>,
     inherit: Box<Inherit>,
-    kept: Mutex<StoredProgress>,
+    progress: Mutex<StoredProgress>,
 }
 
 impl fmt::Debug for Rotation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rotation").field("kept", &self.kept).finish_non_exhaustive()
+        f.debug_struct("Rotation").field("kept", &self.progress).finish_non_exhaustive()
     }
 }
 
@@ -199,11 +199,12 @@ impl Rotation {
         view: watch::Receiver<Arc<View>>,
         inherit: Box<Inherit>,
     ) -> Arc<Self> {
-        let kept = Mutex::new(file.0);
-        Arc::new(Self { identity, anchors, view, expected_members: OnceLock::new(), inherit, kept })
+        let RotationFile(stored) = file;
+        let progress = Mutex::new(stored);
+        Arc::new(Self { identity, anchors, view, expected_members: OnceLock::new(), inherit, progress })
     }
 
-    /// Also waits for the members that `expected_members` misses: after a restart, the view may lack one that is down.
+    /// Also waits for the members that `expected_members` misses: after a restart, the view may lack a member that is down.
     pub fn follow(&self, expected_members: Arc<SharedExpectations>) {
         self.expected_members.get_or_init(|| expected_members);
     }
@@ -229,10 +230,10 @@ impl Rotation {
         forced: BTreeSet<NodeId>,
     ) -> Result<RotateCaStatus, Fault> {
         let this = self.clone();
-        let run = move || this.run_now(action, &forced, UnixTime::now());
-        let done = tokio::task::spawn_blocking(run).await;
-        let done = done.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
-        done.map_err(|error| {
+        let run = move || this.run_blocking(action, &forced, UnixTime::now());
+        let result = tokio::task::spawn_blocking(run).await;
+        let result = result.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
+        result.map_err(|error| {
             p2p_types::warn!(%error, "the CA's rotation cannot continue");
             match &error {
                 RotationError::NoCoordinator(_) => {
@@ -246,15 +247,16 @@ impl Rotation {
         })
     }
 
-    /// Whether a rotation has not advanced for a day. One that is taking a step just now has.
+    /// Whether a rotation has not advanced for a day. While the lock is held, the rotation is taking a step, and so is not
+    /// stalled.
     pub fn is_stalled(&self, now: UnixTime) -> bool {
-        let Ok(kept) = self.kept.try_lock() else { return false };
-        let Some(running) = &kept.state.running else { return false };
+        let Ok(progress) = self.progress.try_lock() else { return false };
+        let Some(running) = &progress.state.running else { return false };
         now.as_secs().saturating_sub(running.advanced_at) >= STALLED_SECONDS
     }
 
     /// Carries out `action`, and returns the status after it. Blocks on the disk.
-    fn run_now(
+    fn run_blocking(
         &self,
         action: Action,
         forced: &BTreeSet<NodeId>,
@@ -264,21 +266,21 @@ impl Rotation {
         if identity.spiffe().role != Role::Coordinator {
             return Err(RotationError::NoCoordinator(identity.spiffe().name.clone()));
         }
-        let mut kept = lock(&self.kept);
+        let mut progress = lock(&self.progress);
         if action == Action::Begin {
-            if let Some(node) = forced.iter().find(|node| !self.is_known(node, &kept.state)) {
+            if let Some(node) = forced.iter().find(|node| !self.is_known(node, &progress.state)) {
                 return Err(RotationError::Unknown(node.clone()));
             }
-            if kept.state.running.is_none() {
-                self.begin(&mut kept, identity.cluster_id(), now)?;
+            if progress.state.running.is_none() {
+                self.start(&mut progress, identity.cluster_id(), now)?;
             }
         }
-        let Some(mut running) = kept.state.running.clone() else { return Ok(self.status(None, forced)) };
+        let Some(mut running) = progress.state.running.clone() else { return Ok(self.status(None, forced)) };
         if action == Action::Look {
-            self.review(&mut running, now)?;
+            self.update_readiness(&mut running, now)?;
             return Ok(self.status(Some(&running), forced));
         }
-        self.advance(&mut kept, running, forced, now)
+        self.advance(&mut progress, running, forced, now)
     }
 
     /// Whether `node` is or was a member, so that an admin may leave it behind.
@@ -290,16 +292,16 @@ impl Rotation {
             || self.view.borrow().members.contains_key(node)
     }
 
-    /// Stages a new root, and stores that a rotation has begun.
-    fn begin(
+    /// Stages a new root, and stores that a rotation has started.
+    fn start(
         &self,
-        kept: &mut StoredProgress,
+        progress: &mut StoredProgress,
         cluster: &ClusterId,
         now: UnixTime,
     ) -> Result<(), RotationError> {
         let staged = files::stage(self.identity.files(), cluster, now)?;
-        let running = Running {
-            step: Step::Spreading,
+        let running = RunningRotation {
+            step: Phase::Spreading,
             serial: self.anchors.serial() + 1,
             old_root: staged.old,
             new_root: staged.new,
@@ -307,51 +309,51 @@ impl Rotation {
             advanced_at: now.as_secs(),
             unknown: Map::new(),
         };
-        kept.save(Some(running))?;
+        progress.save(Some(running))?;
         p2p_types::info!(serial = self.anchors.serial() + 1, "rotation of the CA begun");
         Ok(())
     }
 
-    /// Takes the remaining steps, until one has to wait for a member that is not `forced`.
+    /// Takes the remaining steps, until a step has to wait for a member that is not `forced`.
     fn advance(
         &self,
-        kept: &mut StoredProgress,
-        mut running: Running,
+        progress: &mut StoredProgress,
+        mut running: RunningRotation,
         forced: &BTreeSet<NodeId>,
         now: UnixTime,
     ) -> Result<RotateCaStatus, RotationError> {
-        if running.step == Step::Spreading {
-            self.put_in_force(&running, Roots::OldAndNew, now)?;
-            self.review(&mut running, now)?;
-            if waits(&running, forced) {
-                kept.save(Some(running.clone()))?;
+        if running.step == Phase::Spreading {
+            self.adopt_bundle(&running, Roots::OldAndNew, now)?;
+            self.update_readiness(&mut running, now)?;
+            if is_waiting(&running, forced) {
+                progress.save(Some(running.clone()))?;
                 return Ok(self.status(Some(&running), forced));
             }
-            running.step = Step::Reissuing;
+            running.step = Phase::Reissuing;
             running.advanced_at = now.as_secs();
             running.waiting_for.clear();
-            kept.save(Some(running.clone()))?;
+            progress.save(Some(running.clone()))?;
             p2p_types::info!("every member trusts the new root; it issues from now on");
         }
 
         self.reissue(&running, now)?;
-        self.review(&mut running, now)?;
-        if waits(&running, forced) {
-            kept.save(Some(running.clone()))?;
+        self.update_readiness(&mut running, now)?;
+        if is_waiting(&running, forced) {
+            progress.save(Some(running.clone()))?;
             return Ok(self.status(Some(&running), forced));
         }
 
         (self.inherit)(forced).map_err(RotationError::Inherit)?;
-        self.put_in_force(&running, Roots::OnlyNew, now)?;
-        kept.save(None)?;
+        self.adopt_bundle(&running, Roots::OnlyNew, now)?;
+        progress.save(None)?;
         p2p_types::info!(serial = self.anchors.serial(), "rotation of the CA done; the old root is dropped");
         Ok(RotateCaStatus { step: RotationStep::Done.into(), ..self.status(None, forced) })
     }
 
-    /// Makes the new root the issuing one, and reissues this coordinator's certificate.
-    fn reissue(&self, running: &Running, now: UnixTime) -> Result<(), RotationError> {
+    /// Makes the new root the issuing root, and reissues this coordinator's certificate.
+    fn reissue(&self, running: &RunningRotation, now: UnixTime) -> Result<(), RotationError> {
         files::switch(self.identity.files(), running.serial)?;
-        self.put_in_force(running, Roots::NewAndOld, now)?;
+        self.adopt_bundle(running, Roots::NewAndOld, now)?;
         if let Some(bundle) = self.anchors.bundle() {
             let files = self.identity.files();
             let issued = self.identity.rewrite(now, |own| files::reissue_own(files, own, &bundle, now))?;
@@ -363,31 +365,36 @@ impl Rotation {
     }
 
     /// Updates which members have yet to complete the current step.
-    fn review(&self, running: &mut Running, now: UnixTime) -> Result<(), RotationError> {
+    fn update_readiness(&self, running: &mut RunningRotation, now: UnixTime) -> Result<(), RotationError> {
         let identity = self.identity.current();
         let own = &identity.spiffe().name;
-        if running.step == Step::Spreading {
+        if running.step == Phase::Spreading {
             let serial = running.serial;
             self.update_waiting_for(running, now, |node, member| {
                 node == own || member.records.node.bundle_serial >= serial
             });
             return Ok(());
         }
-        let root = der(&running.new_root)?;
+        let root = parse_root(&running.new_root)?;
         let cluster = identity.cluster_id().clone();
         self.update_waiting_for(running, now, |node, member| {
             let record = &member.records.node;
             // Token signers must be below the new root as well, or their tokens would become invalid with the old one.
-            let signers = record.token_signers.iter().all(|signer| {
+            let are_signers_ready = record.token_signers.iter().all(|signer| {
                 leads_to_for(&signer.certificate_chain, &cluster, &root, Usage::TokenSigning, now)
             });
-            signers && (node == own || leads_to(&record.certificate_chain, &cluster, &root, now))
+            are_signers_ready && (node == own || leads_to(&record.certificate_chain, &cluster, &root, now))
         });
         Ok(())
     }
 
-    /// Signs and adopts the bundle of this rotation that has these `roots`, unless it is already in force.
-    fn put_in_force(&self, running: &Running, roots: Roots, now: UnixTime) -> Result<(), RotationError> {
+    /// Signs and adopts the bundle of this rotation that has these `roots`, unless that bundle or a later one is already adopted.
+    fn adopt_bundle(
+        &self,
+        running: &RunningRotation,
+        roots: Roots,
+        now: UnixTime,
+    ) -> Result<(), RotationError> {
         let serial = match roots {
             Roots::OldAndNew => running.serial,
             Roots::NewAndOld => running.serial + 1,
@@ -410,14 +417,15 @@ impl Rotation {
         Ok(())
     }
 
-    /// Updates the list of members to wait for: those that were seen and are not `ready`.
+    /// Updates the list of members to wait for: the known members for which `is_ready` is false.
     fn update_waiting_for(
         &self,
-        running: &mut Running,
+        running: &mut RunningRotation,
         now: UnixTime,
-        ready: impl Fn(&NodeId, &MemberView) -> bool,
+        is_ready: impl Fn(&NodeId, &MemberView) -> bool,
     ) {
-        // A member that has returned since its retirement is added again below.
+        // Epoch 0 precedes every start, so any retirement of the node matches. A member that has returned since its retirement is
+        // added again below.
         running.waiting_for.retain(|node, _| !self.is_dismissed(node, Epoch(0)));
         // Absent members are read before the view, so that a member that returns meanwhile is in one of the two.
         for (node, member) in self.absent() {
@@ -434,28 +442,30 @@ impl Rotation {
             let is_gone = expectations::is_gone(member);
             let is_retired =
                 expectations::has_retired(member) || (is_gone && self.is_dismissed(node, member.epoch));
-            if member.evicted || is_retired || ready(node, member) {
+            if member.evicted || is_retired || is_ready(node, member) {
                 running.waiting_for.remove(node);
             } else if running.waiting_for.len() < MAX_WAITED_FOR {
-                let seen = if is_gone { member.since_unix_ms / 1000 } else { now.as_secs() };
+                let last_seen = if is_gone { member.since_unix_ms / 1000 } else { now.as_secs() };
                 // The time of an ephemeral member is backdated, so that it ends after `member_absent_after`.
-                let early = if expectations::is_ephemeral(member) {
+                let backdated_by = if expectations::is_ephemeral(member) {
                     REMEMBER_SECONDS.saturating_sub(absent_after)
                 } else {
                     0
                 };
-                running.waiting_for.insert(node.clone(), seen.saturating_sub(early));
+                running.waiting_for.insert(node.clone(), last_seen.saturating_sub(backdated_by));
             }
         }
-        running.waiting_for.retain(|_, seen| seen.saturating_add(REMEMBER_SECONDS) >= now.as_secs());
+        running
+            .waiting_for
+            .retain(|_, last_seen| last_seen.saturating_add(REMEMBER_SECONDS) >= now.as_secs());
     }
 
-    /// The report for the admin: the step, the members that hold it up, and which of those are away.
-    fn status(&self, running: Option<&Running>, forced: &BTreeSet<NodeId>) -> RotateCaStatus {
+    /// The report for the admin: the step, the members that hold it up, and which of these members are away.
+    fn status(&self, running: Option<&RunningRotation>, forced: &BTreeSet<NodeId>) -> RotateCaStatus {
         let step = match running.map(|running| running.step) {
             None => RotationStep::Idle,
-            Some(Step::Spreading) => RotationStep::Spreading,
-            Some(Step::Reissuing) => RotationStep::Reissuing,
+            Some(Phase::Spreading) => RotationStep::Spreading,
+            Some(Phase::Reissuing) => RotationStep::Reissuing,
         };
         let view = self.view.borrow().clone();
         let mut waiting_for = Vec::new();
@@ -473,13 +483,14 @@ impl Rotation {
 }
 
 /// Whether the current step waits for a member that is not `forced`.
-fn waits(running: &Running, forced: &BTreeSet<NodeId>) -> bool {
+fn is_waiting(running: &RunningRotation, forced: &BTreeSet<NodeId>) -> bool {
     running.waiting_for.keys().any(|node| !forced.contains(node))
 }
 
-fn der(cert_pem: &str) -> Result<CertificateDer<'static>, RotationError> {
-    let all = pem::certificates(cert_pem.as_bytes()).map_err(p2p_identity::CaError::from);
-    Ok(all.map_err(StepError::from)?.swap_remove(0))
+/// The first certificate in `cert_pem`.
+fn parse_root(cert_pem: &str) -> Result<CertificateDer<'static>, RotationError> {
+    let certificates = pem::certificates(cert_pem.as_bytes()).map_err(p2p_identity::CaError::from);
+    Ok(certificates.map_err(StepError::from)?.swap_remove(0))
 }
 
 #[cfg(test)]

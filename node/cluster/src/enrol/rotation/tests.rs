@@ -86,7 +86,7 @@ impl Rig {
     }
 
     /// Shows members in the view: name, serial of their bundle, and the issuer of their certificate.
-    fn shows(&self, members: &[(&str, u64, &Ca)]) {
+    fn set_members(&self, members: &[(&str, u64, &Ca)]) {
         let view = members.iter().map(|(name, serial, ca)| {
             let spiffe = SpiffeId::new("shop".parse().unwrap(), Role::Worker, name.parse().unwrap());
             let validity = Validity::days(UnixTime::now(), 30).unwrap();
@@ -132,18 +132,18 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
     let old = rig.ca();
     assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Idle, vec![], 0));
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Idle, vec![], 0), "nothing begins by itself");
-    rig.shows(&[("a", 0, &old), ("b", 0, &old)]);
+    rig.set_members(&[("a", 0, &old), ("b", 0, &old)]);
     let waiting = |nodes: &[&str]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(rig.run(Action::Begin, &[]).await, (RotationStep::Spreading, waiting(&["a", "b"]), 1));
     assert_eq!((rig.roots(), rig.ca().cert_pem()), (2, old.cert_pem()), "the old root issues");
 
     let rig = rig.restart();
-    rig.shows(&[("a", 1, &old), ("b", 0, &old)]);
+    rig.set_members(&[("a", 1, &old), ("b", 0, &old)]);
     assert_eq!(rig.run(Action::Begin, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
     // Members that the view has forgotten are still waited for.
-    rig.shows(&[("a", 1, &old)]);
+    rig.set_members(&[("a", 1, &old)]);
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
-    rig.shows(&[("a", 1, &old), ("b", 1, &old)]);
+    rig.set_members(&[("a", 1, &old), ("b", 1, &old)]);
     assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Spreading, vec![], 1));
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Reissuing, waiting(&["a", "b"]), 2));
     let new = rig.ca();
@@ -153,7 +153,7 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
     assert!(!p2p_identity::needs_reissue(&own, &bundle, UnixTime::now()), "its own certificate is new");
 
     let rig = rig.restart();
-    rig.shows(&[("a", 2, &new), ("b", 2, &old)]);
+    rig.set_members(&[("a", 2, &new), ("b", 2, &old)]);
     assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
     assert_eq!(
@@ -168,7 +168,7 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
     // And the next one.
     let rig = rig.restart();
     assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Idle, vec![], 3));
-    rig.shows(&[]);
+    rig.set_members(&[]);
     assert_eq!(rig.run(Action::Begin, &[]).await, (RotationStep::Done, vec![], 6));
     assert_ne!(rig.ca().cert_pem(), new.cert_pem());
 }
@@ -179,7 +179,7 @@ async fn the_old_root_stays_until_what_others_have_revoked_is_signed_here() {
         Err(Fault::new(Reason::TooLarge, format!("no room for what {} revoked", left_behind.len())))
     };
     let rig = rig().restart_with(Box::new(full));
-    rig.shows(&[("gone", 0, &rig.ca())]);
+    rig.set_members(&[("gone", 0, &rig.ca())]);
     let forced = BTreeSet::from(["gone".parse().unwrap()]);
     let fault = rig.rotation.run(Action::Begin, forced).await.unwrap_err();
     assert!(fault.message.ends_with("no room for what 1 revoked"), "{fault}");
@@ -207,12 +207,12 @@ async fn an_absent_member_holds_up_a_rotation_for_a_month() {
     let start = UnixTime::now().as_secs();
     let step = |rig: &Rig, action, seconds| {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(start + seconds));
-        rig.rotation.run_now(action, &BTreeSet::new(), now).unwrap().step()
+        rig.rotation.run_blocking(action, &BTreeSet::new(), now).unwrap().step()
     };
     let rig = rig();
-    rig.shows(&[("gone", 0, &rig.ca())]);
+    rig.set_members(&[("gone", 0, &rig.ca())]);
     assert_eq!(step(&rig, Action::Begin, 0), RotationStep::Spreading);
-    rig.shows(&[]);
+    rig.set_members(&[]);
     let rig = rig.restart();
     assert_eq!(step(&rig, Action::GoOn, REMEMBER_SECONDS), RotationStep::Spreading);
     assert_eq!(step(&rig, Action::GoOn, REMEMBER_SECONDS + 1), RotationStep::Done);
@@ -247,12 +247,12 @@ fn a_rotation_is_stalled_after_a_day_without_a_step() {
     let now = UnixTime::now();
     let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + seconds));
     assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS)));
-    rig.shows(&[("w", 0, &rig.ca())]);
-    rig.rotation.run_now(Action::Begin, &BTreeSet::new(), now).unwrap();
-    rig.rotation.run_now(Action::GoOn, &BTreeSet::new(), after(60)).unwrap();
+    rig.set_members(&[("w", 0, &rig.ca())]);
+    rig.rotation.run_blocking(Action::Begin, &BTreeSet::new(), now).unwrap();
+    rig.rotation.run_blocking(Action::GoOn, &BTreeSet::new(), after(60)).unwrap();
     let rig = rig.restart();
     assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS - 1)));
     assert!(rig.rotation.is_stalled(after(STALLED_SECONDS)));
-    rig.rotation.run_now(Action::GoOn, &["w".parse().unwrap()].into(), now).unwrap();
+    rig.rotation.run_blocking(Action::GoOn, &["w".parse().unwrap()].into(), now).unwrap();
     assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS)));
 }

@@ -1,4 +1,4 @@
-//! Revocations of admins. They count only if the root has certified their signer: otherwise a stolen coordinator that has
+//! Revocations of admins. They are valid only if the root has certified their signer: otherwise a stolen coordinator that has
 //! joined could lock out everybody who can evict it.
 
 use p2p_auth::has_joined;
@@ -12,18 +12,21 @@ use std::collections::BTreeMap;
 /// For each admin, the Unix time before which its certificates are void.
 #[derive(Debug, Default)]
 pub(super) struct RevokedAdmins {
+    /// The revocations by any coordinator.
     all: BTreeMap<NodeId, u64>,
+    /// The revocations that this node has signed.
     signed_here: BTreeMap<NodeId, u64>,
 }
 
 impl RevokedAdmins {
-    /// Records the revocations of admins in a verified `segment`, and returns whether it has any that count. `own` is this
+    /// Records the revocations of admins in a verified `segment`, and returns whether it has any valid ones. `own` is this
     /// node.
     pub(super) fn add(&mut self, segment: &RevocationSegment, own: &NodeId) -> bool {
         let body = RevocationBody::decode(&*segment.body).unwrap_or_default();
         let mut has_revoked = false;
         for notice in body.entries.iter().filter_map(Notice::of) {
             let Notice::RevokeAdmin(name, before) = notice else { continue };
+            // The signer is checked once, at the first revocation of an admin.
             if !has_revoked && !may_revoke_admins(&segment.certificate_chain) {
                 return false;
             }
@@ -42,7 +45,7 @@ impl RevokedAdmins {
         &self.all
     }
 
-    /// The revocations that are in force at `unix_s`, and that only other coordinators have signed.
+    /// The revocations that have taken effect by `unix_s`, and that only other coordinators have signed.
     pub(super) fn unsigned(&self, unix_s: u64) -> Vec<Notice> {
         let mut unsigned = Vec::new();
         for (name, before) in &self.all {
@@ -55,13 +58,13 @@ impl RevokedAdmins {
     }
 }
 
-/// Of several revocations of one admin, the latest time counts.
+/// Of several revocations of one admin, the latest time applies.
 fn void_before(admins: &mut BTreeMap<NodeId, u64>, name: &NodeId, before: u64) {
     let known = admins.entry(name.clone()).or_default();
     *known = before.max(*known);
 }
 
-/// Only a coordinator that the root has certified, and not one that has joined, may revoke admins.
+/// Only a coordinator that the root has certified, and not a coordinator that has joined, may revoke admins.
 pub(super) fn may_revoke_admins(chain: &[impl AsRef<[u8]>]) -> bool {
     PeerCertificate::parse_chain(chain)
         .is_ok_and(|certificate| certificate.spiffe.role == Role::Coordinator && !has_joined(&certificate))
@@ -104,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn a_coordinator_countersigns_only_what_others_have_put_in_force() {
+    fn a_coordinator_countersigns_only_effective_revocations_by_others() {
         let unsigned = |own: &str, unix_s| {
             let mut admins = RevokedAdmins::default();
             admins.add(&segment(&[], 90), &own.parse().unwrap());
             admins.unsigned(unix_s).len()
         };
         assert_eq!(unsigned("c1", 90), 1);
-        assert_eq!(unsigned("c1", 89), 0, "not in force yet");
+        assert_eq!(unsigned("c1", 89), 0, "not effective yet");
         assert_eq!(unsigned("c2", 90), 0, "signed here");
     }
 }

@@ -8,25 +8,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// States that are verified between two looks at the other messages. The engine takes a response of a few for news rather than
-/// a snapshot, so no slice is cut shorter than half of this.
+/// The number of states that are verified before other messages get a turn. The engine treats a response with few states as
+/// an update rather than a snapshot, so no slice is cut shorter than half of this.
 const SLICE: usize = 16;
 /// The maximum number of messages. Their bytes are limited by the inbox.
 const MESSAGES_MAX: usize = 1024;
 /// How long the view is held back at most.
 const VIEW_HOLD: Duration = Duration::from_millis(200);
 
-/// A message that waits, and holds its room in the inbox meanwhile.
+/// A message that waits, and holds its share of the inbox meanwhile.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedMessage {
     peer: NodeId,
     message: Kind,
-    room: InboxPermit,
+    permit: InboxPermit,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    messages: VecDeque<Waiting>,
+    messages: VecDeque<QueuedMessage>,
     /// When a message last found the backlog empty.
     since: Option<Instant>,
 }
@@ -45,20 +45,21 @@ impl Backlog {
         !self.is_empty() && self.since.is_some_and(|since| since.elapsed() < VIEW_HOLD)
     }
 
-    /// Whether `message` has to wait here: it has states, or its effect depends on those that wait.
-    pub(super) fn takes(&self, message: &Kind) -> bool {
-        let depends = matches!(
+    /// Whether `message` has to wait here: it has states, or its effect depends on the states that wait.
+    pub(super) fn must_queue(&self, message: &Kind) -> bool {
+        let has_states = matches!(message, Kind::States(owners) if !owners.states.is_empty());
+        let depends_on_states = matches!(
             message,
             Kind::States(_) | Kind::Digest(_) | Kind::StatesRequest(_) | Kind::MemberList(_)
         );
-        matches!(message, Kind::States(it) if !it.states.is_empty()) || (depends && !self.is_empty())
+        has_states || (depends_on_states && !self.is_empty())
     }
 
-    pub(super) fn push(&mut self, peer: NodeId, message: Kind, room: InboxPermit) {
+    pub(super) fn push(&mut self, peer: NodeId, message: Kind, permit: InboxPermit) {
         if self.is_empty() {
             self.since = Some(Instant::now());
         }
-        self.messages.push_back(Waiting { peer, message, room });
+        self.messages.push_back(QueuedMessage { peer, message, permit });
     }
 
     /// Takes the oldest messages or parts of them, with about [`SLICE`] states in all.
@@ -66,7 +67,7 @@ impl Backlog {
         let mut slice = Vec::new();
         let mut taken = 0;
         while taken < SLICE
-            && let Some(Waiting { peer, message, room }) = self.messages.pop_front()
+            && let Some(QueuedMessage { peer, message, permit }) = self.messages.pop_front()
         {
             let Kind::States(mut whole) = message else {
                 slice.push((peer, message));
@@ -77,12 +78,12 @@ impl Backlog {
                 slice.push((peer, Kind::States(whole)));
                 continue;
             }
-            // The rest keeps the message's place, its versions and its room.
+            // The rest keeps the message's position in the queue, its versions and its permit.
             let states = whole.states.drain(..SLICE).collect();
             let part = OwnerStates { states, answer: whole.answer, versions: Vec::new() };
             taken += SLICE;
             slice.push((peer.clone(), Kind::States(part)));
-            self.messages.push_front(Waiting { peer, message: Kind::States(whole), room });
+            self.messages.push_front(QueuedMessage { peer, message: Kind::States(whole), permit });
         }
         slice
     }
@@ -96,29 +97,30 @@ mod tests {
     use tokio::sync::Semaphore;
 
     #[test]
-    fn states_come_in_order_in_short_slices_and_hold_their_room_until_then() {
+    fn states_come_in_order_in_short_slices_and_hold_their_permit_until_then() {
         for count in 1..100_u8 {
-            let (room, mut backlog) = (Arc::new(Semaphore::new(1)), Backlog::default());
+            let capacity = Arc::new(Semaphore::new(1));
+            let mut backlog = Backlog::default();
             let state = |number| OwnerState { manifest: vec![number].into(), ..OwnerState::default() };
             let states: Vec<_> = (0..count).map(state).collect();
             let message = OwnerStates { states: states.clone(), answer: true, versions: Vec::new() };
             backlog.push(
                 "w1".parse().unwrap(),
                 Kind::States(message),
-                room.clone().try_acquire_owned().unwrap(),
+                capacity.clone().try_acquire_owned().unwrap(),
             );
             let mut taken = Vec::new();
             while !backlog.is_empty() {
-                assert_eq!(room.available_permits(), 0);
-                assert!(backlog.takes(&Kind::Digest(Default::default())));
-                assert!(!backlog.takes(&Kind::Membership(Default::default())));
+                assert_eq!(capacity.available_permits(), 0);
+                assert!(backlog.must_queue(&Kind::Digest(Default::default())));
+                assert!(!backlog.must_queue(&Kind::Membership(Default::default())));
                 let [(_, Kind::States(part))] = <[_; 1]>::try_from(backlog.take_slice()).unwrap() else {
                     panic!("no states")
                 };
                 assert!(part.answer && (states.len().min(SLICE / 2)..2 * SLICE).contains(&part.states.len()));
                 taken.extend(part.states);
             }
-            assert_eq!((taken, room.available_permits()), (states, 1));
+            assert_eq!((taken, capacity.available_permits()), (states, 1));
         }
     }
 }

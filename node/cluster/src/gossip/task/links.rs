@@ -25,17 +25,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The maximum number of streams with one peer. There is one each way when both sides dial at once.
+/// The maximum number of streams with one peer. There is a stream each way when both sides dial at once.
 const LINKS_PER_PEER: usize = 3;
 /// How long an idle stream stays open. Peers in an active view are probed more often than that.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Pause between checks for idle streams.
+/// The delay between checks for idle streams.
 const IDLE_DELAY: Duration = Duration::from_secs(15);
-/// Pause between introductions to a seed that has not responded. It may be busy with hundreds of them.
+/// The delay between introductions to a seed that has not responded. The seed may be busy with hundreds of introductions.
 const INTRODUCTION_DELAY: Duration = Duration::from_secs(10);
-/// Pause between searches for outbound-only peers on this node's own network.
+/// The delay between searches for outbound-only peers on this node's own network.
 const LAN_DELAY: Duration = Duration::from_secs(1);
-/// Pause between dials of a peer whose release is too old. It accepts each stream, dials back, and logs the refusal.
+/// The delay between dials of a peer whose release is too old. Such a peer accepts each stream, dials back, and logs the refusal.
 const TOO_OLD_DELAY: Duration = Duration::from_secs(30);
 
 /// The streams with one peer.
@@ -66,7 +66,7 @@ enum Replacement {
 impl PeerLinks {
     fn close_replaced(&mut self, replacement: Replacement) {
         match replacement {
-            // The peer may be replacing a stream, too, so those that it has opened stay.
+            // The peer may be replacing a stream, too, so the streams that the peer has opened stay.
             Replacement::Opened => self.links.retain(|link| !link.dialled),
             Replacement::Failed => self.links.clear(),
             Replacement::Unneeded => {}
@@ -78,10 +78,13 @@ pub(super) struct Links {
     open: HashMap<NodeId, PeerLinks>,
     /// The dials in progress.
     dialling: HashSet<(NodeId, Urgency)>,
-    /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
-    estranged: HashSet<NodeId>,
-    idle_at: Instant,
-    lan_at: Instant,
+    /// The peers whose refusal to gossip has been logged as a warning, until a stream with them opens. Bounded by the number of
+    /// members.
+    refusing_peers: HashSet<NodeId>,
+    /// When [`Self::close_idle`] is due.
+    next_idle_check: Instant,
+    /// When [`Self::prefer_lan`] is due.
+    next_lan_check: Instant,
     is_leaving: bool,
     peers_max: usize,
     compression: Option<usize>,
@@ -102,9 +105,9 @@ impl Links {
         Self {
             open: HashMap::new(),
             dialling: HashSet::new(),
-            estranged: HashSet::new(),
-            idle_at: Instant::now(),
-            lan_at: Instant::now(),
+            refusing_peers: HashSet::new(),
+            next_idle_check: Instant::now(),
+            next_lan_check: Instant::now(),
             is_leaving: false,
             peers_max: setup.links_max,
             compression: setup.compression,
@@ -121,7 +124,7 @@ impl Links {
         self.open.keys()
     }
 
-    /// Introduces this node to a seed that has answered at `address`.
+    /// Introduces this node to a seed that has responded at `address`.
     pub(super) fn introduce(
         &mut self,
         engine: &mut Engine,
@@ -156,24 +159,29 @@ impl Links {
 
     /// Drops what is remembered of a node that is no longer a member.
     pub(super) fn forget(&mut self, node: &NodeId) {
-        self.estranged.remove(node);
+        self.refusing_peers.remove(node);
     }
 
-    pub(super) fn linked(&mut self, engine: &mut Engine, now: MonotonicTime, link: Link) {
+    /// Stores a stream that has opened, and reports its peer to the engine as connected.
+    pub(super) fn add_link(&mut self, engine: &mut Engine, now: MonotonicTime, link: Link) {
         let node = link.peer.identity.node.clone();
         if engine.is_banned(&node) {
             return engine.dial_failed(now, &node);
         }
-        // A dial can end after `leave_relay` has run. Its stream would keep the relay from stopping.
+        // A dial can end after `close_via_relay` has run. Its stream would keep the relay from stopping.
         let relay = link.via.as_ref().and_then(|relay| engine.members().get(relay));
         if relay.is_some_and(|relay| relay.state == MemberState::Left) {
             return engine.dial_failed(now, &node);
         }
         p2p_types::debug!(peer.id = %node, peer.address = %link.peer.identity.address, "gossip stream open");
-        self.estranged.remove(&node);
-        self.make_room(&node);
+        self.refusing_peers.remove(&node);
+        self.evict_if_full(&node);
         let peer = link.peer.clone();
-        if link.ahead.is_some_and(|ahead| ahead.abs() <= p2p_gossip::revocation::MAX_SKEW.as_secs_f64()) {
+        // A peer whose clock agrees with this node's is evidence that this node's clock is right.
+        if link
+            .clock_skew
+            .is_some_and(|seconds| seconds.abs() <= p2p_gossip::revocation::MAX_SKEW.as_secs_f64())
+        {
             engine.confirm_clock(now, p2p_identity::UnixTime::now().as_secs());
         }
         let entry = self.open.entry(node.clone()).or_default();
@@ -185,15 +193,15 @@ impl Links {
         if entry.links.len() > LINKS_PER_PEER {
             entry.links.pop_front();
         }
-        let clocks = self.open.values().filter_map(|entry| entry.links.back()?.ahead);
+        let clocks = self.open.values().filter_map(|entry| entry.links.back()?.clock_skew);
         self.metrics.skew.set(skew::median(clocks.collect()));
-        // The peer's hello.
+        // The peer's hello has bypassed the engine, but is part of its load.
         engine.received_elsewhere();
         engine.connected(now, &peer);
     }
 
     /// Closes the streams of the least recently used peer if there are too many.
-    fn make_room(&mut self, newcomer: &NodeId) {
+    fn evict_if_full(&mut self, newcomer: &NodeId) {
         if self.open.len() < self.peers_max || self.open.contains_key(newcomer) {
             return;
         }
@@ -204,13 +212,13 @@ impl Links {
     }
 
     /// Closes all streams with `node`.
-    pub(super) fn hang_up(&mut self, node: &NodeId) {
+    pub(super) fn close(&mut self, node: &NodeId) {
         self.open.remove(node);
     }
 
     /// Closes the streams through a relay that has left, whose stop would wait for them. The pool cannot name them all: it has
-    /// forgotten a connection whose other end heard of the stop first, and sent a GOAWAY.
-    pub(super) fn leave_relay(&mut self, relay: &NodeId) {
+    /// forgotten a connection whose other end learned of the stop first, and sent a GOAWAY.
+    pub(super) fn close_via_relay(&mut self, relay: &NodeId) {
         self.open.retain(|_, entry| {
             entry.links.retain(|link| link.via.as_ref() != Some(relay));
             !entry.links.is_empty()
@@ -218,35 +226,35 @@ impl Links {
     }
 
     /// Records that a frame has arrived from `peer`.
-    pub(super) fn heard(&mut self, peer: &NodeId) {
+    pub(super) fn record_activity(&mut self, peer: &NodeId) {
         if let Some(entry) = self.open.get_mut(peer) {
             entry.introduced = None;
             entry.last_used = Instant::now();
         }
     }
 
-    /// Closes idle streams that this side opened, such as those with members that have left the active view or were only
+    /// Closes idle streams that this side opened, such as streams with members that have left the active view or were only
     /// contacted once.
     pub(super) fn close_idle(&mut self) {
         let now = Instant::now();
-        if now < self.idle_at {
+        if now < self.next_idle_check {
             return;
         }
-        self.idle_at = now + IDLE_DELAY;
+        self.next_idle_check = now + IDLE_DELAY;
         for entry in self.open.values_mut().filter(|entry| now.duration_since(entry.last_used) >= IDLE_MAX) {
             entry.links.retain(|link| !link.dialled);
         }
         self.open.retain(|_, entry| !entry.links.is_empty());
     }
 
-    /// Opens a direct stream to outbound-only peers on this node's own network. The one that such a peer has opened may lead
+    /// Opens a direct stream to outbound-only peers on this node's own network. The stream that such a peer has opened may lead
     /// through a relay, and end with the uplink.
     pub(super) fn prefer_lan(&mut self, engine: &mut Engine, moment: MonotonicTime) {
         let now = Instant::now();
-        if now < self.lan_at || self.is_leaving {
+        if now < self.next_lan_check || self.is_leaving {
             return;
         }
-        self.lan_at = now + LAN_DELAY;
+        self.next_lan_check = now + LAN_DELAY;
         let mut due = Vec::new();
         for (node, entry) in &self.open {
             // Without this condition, the two ends would keep an idle stream open for each other.
@@ -270,7 +278,8 @@ impl Links {
         }
     }
 
-    pub(super) fn unlinked(
+    /// Removes the stream `id` with `peer`, which has ended. `broke` is false if the peer has closed it.
+    pub(super) fn remove_link(
         &mut self,
         engine: &mut Engine,
         now: MonotonicTime,
@@ -285,7 +294,7 @@ impl Links {
         }
         self.open.remove(peer);
         // If the last stream of a live member broke, dial at once: a refused connection is evidence. If the peer closed the
-        // stream, it did so to make room for others; dialling again would evict another peer, which would do the same.
+        // stream, it did so to free a slot for another node; dialling again would evict another peer, which would do the same.
         if !broke || self.is_leaving {
             return;
         }
@@ -318,7 +327,7 @@ impl Links {
         if may_dial {
             engine.record_message(now, &to);
             if engine.is_stream_silent(now, &to) {
-                // A copy goes over the stream that replaces this one.
+                // A copy goes over the stream that replaces the silent stream.
                 engine.send_after_dial(now, to.clone(), address, message.clone());
             }
         }
@@ -332,25 +341,27 @@ impl Links {
         entry.last_used = Instant::now();
         // A stream may break before its link is stored; the next frame then dials anew.
         while entry.links.pop_back_if(|link| link.frames.is_closed()).is_some() {}
-        let sent = match entry.links.back_mut().map(|link| (link.frames.room(Instant::now()), link)) {
-            Some((Capacity::Free, link)) => {
-                let word = outgoing.word;
-                let threshold = if link.peer.lz4 { self.compression } else { None };
-                // From here on, a frame is lost only with its stream.
-                let frame = outgoing.seal(threshold, link.history.as_mut());
-                self.metrics.frame("sent", word, &FrameSize::of(&frame));
-                link.frames.send(frame)
+        let mut sent = false;
+        if let Some(link) = entry.links.back_mut() {
+            match link.frames.check_capacity(Instant::now()) {
+                Capacity::Free => {
+                    let label = outgoing.label;
+                    let threshold = if link.peer.lz4 { self.compression } else { None };
+                    // From here on, a frame is lost only with its stream.
+                    let frame = outgoing.seal(threshold, link.history.as_mut());
+                    self.metrics.count_frame("sent", label, &FrameSize::of(&frame));
+                    sent = link.frames.send(frame);
+                }
+                Capacity::Stalled => {
+                    p2p_types::warn!(peer.id = %to, "the peer has stopped reading gossip; closing its connections");
+                    self.metrics.count_refusal("stalled");
+                    entry.links.clear();
+                    // Closing the connections frees their queues.
+                    self.live.close_of(to);
+                }
+                Capacity::Full => {}
             }
-            Some((Capacity::Stalled, _)) => {
-                p2p_types::warn!(peer.id = %to, "the peer has stopped reading gossip; closing its connections");
-                self.metrics.refused("stalled");
-                entry.links.clear();
-                // That frees their queues.
-                self.live.close_of(to);
-                false
-            }
-            Some((Capacity::Full, _)) | None => false,
-        };
+        }
         if entry.links.is_empty() {
             self.open.remove(to);
         }
@@ -371,18 +382,18 @@ impl Links {
             return;
         }
         engine.dial_begun(now, node.clone(), address);
-        self.start(engine, Dial { node, address, seeks_relay: true }, Urgency::Urgent);
+        self.spawn_dial(engine, Dial { node, address, seeks_relay: true }, Urgency::Urgent);
     }
 
-    /// Starts the dials for which the budget has room.
+    /// Starts the dials that the budget allows.
     pub(super) fn dial_within_budget(&mut self, engine: &mut Engine, now: MonotonicTime) {
         while let Some(dial) = engine.next_dial(now) {
             if self.is_leaving || self.was_just_refused(&dial.node) {
                 engine.dial_failed(now, &dial.node);
             } else if self.open.contains_key(&dial.node) {
-                self.start(engine, dial, Urgency::Replacement);
+                self.spawn_dial(engine, dial, Urgency::Replacement);
             } else {
-                self.start(engine, dial, Urgency::Background);
+                self.spawn_dial(engine, dial, Urgency::Background);
             }
         }
     }
@@ -391,12 +402,13 @@ impl Links {
         self.streams.too_old.was_refused_within(node, TOO_OLD_DELAY)
     }
 
-    fn start(&mut self, engine: &Engine, Dial { node, address, seeks_relay }: Dial, urgency: Urgency) {
+    /// Spawns a dial, unless the same kind of dial of `node` is in progress. It ends with [`Command::Dialled`].
+    fn spawn_dial(&mut self, engine: &Engine, Dial { node, address, seeks_relay }: Dial, urgency: Urgency) {
         if !self.dialling.insert((node.clone(), urgency)) {
             return;
         }
         let own = engine.own().clone();
-        let known = engine.known_epoch(&node);
+        let known_epoch = engine.known_epoch(&node);
         let pool = self.pool.clone();
         let streams = self.streams.clone();
         let commands = self.commands.clone();
@@ -411,9 +423,9 @@ impl Links {
             let result = match connection {
                 Err(error) => Err(DialFailure::Dial(error)),
                 Ok(connection) => {
-                    let opened = streams.open(connection.clone(), &own, known).await;
+                    let opened = streams.open(connection.clone(), &own, known_epoch).await;
                     if matches!(opened, Err(LinkError::NoHello { .. })) {
-                        // It may have died while it was idle.
+                        // The pooled connection may have died while it was idle.
                         pool.discard(&connection);
                     }
                     opened.map_err(DialFailure::Link)
@@ -424,7 +436,7 @@ impl Links {
     }
 
     /// Handles the end of a dial. A replacement also closes the streams that it replaces.
-    pub(super) fn dialled(
+    pub(super) fn finish_dial(
         &mut self,
         engine: &mut Engine,
         now: MonotonicTime,
@@ -447,7 +459,7 @@ impl Links {
             self.open.retain(|_, entry| !entry.links.is_empty());
         }
         match result {
-            Ok(link) => self.linked(engine, now, link),
+            Ok(link) => self.add_link(engine, now, link),
             Err(failure) => {
                 engine.dial_failed(now, node);
                 self.report_failure(node, &failure);
@@ -463,7 +475,7 @@ impl Links {
     /// Counts and logs a failed dial.
     fn report_failure(&mut self, node: &NodeId, failure: &DialFailure) {
         if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
-            self.metrics.refused("hello");
+            self.metrics.count_refusal("hello");
         }
         if let DialFailure::Link(LinkError::Mismatch(error @ HelloMismatch::TooOld { .. })) = failure {
             p2p_types::warn!(peer.id = %node, %error, "gossip stream refused");
@@ -475,8 +487,8 @@ impl Links {
                 p2p_types::debug!(peer.id = %node, error = %failure, "peer not available");
                 return;
             }
-            // The peer has answered, but will not gossip with this node. That does not resolve itself, so it gets one warning.
-            if self.estranged.insert(node.clone()) {
+            // The peer has responded, but will not gossip with this node. That does not resolve itself, so it gets one warning.
+            if self.refusing_peers.insert(node.clone()) {
                 p2p_types::warn!(peer.id = %node, %error, "the peer does not gossip with this node");
                 return;
             }
@@ -497,8 +509,8 @@ mod tests {
         let life = Life { node, epoch: Epoch(1), generation: 0, instance: 0, address: OUTBOUND_ONLY };
         let peer = Peer { identity: life.into(), protocol: 1, known_epoch: None, lz4: false };
         let (frames, _) = outbox();
-        let (_held, _) = tokio::sync::oneshot::channel();
-        Link { id: 0, peer, frames, history: None, ahead: None, dialled, via: None, _held }
+        let (_drop_guard, _) = tokio::sync::oneshot::channel();
+        Link { id: 0, peer, frames, history: None, clock_skew: None, dialled, via: None, _drop_guard }
     }
 
     /// Of a stream that this node has dialled and one that it has accepted, whether each that remains was dialled.

@@ -3,15 +3,15 @@
 mod admins;
 mod backlog;
 mod clock;
+mod duplicate;
 mod links;
 mod publisher;
 mod revocations;
-mod rival;
 mod seeds;
 mod trust;
 
 use super::{
-    command::{Command, Commands, answer},
+    command::{Command, Commands, respond},
     events::log,
     handle::Gossip,
     inbox::Inbox,
@@ -23,6 +23,7 @@ use super::{
 };
 use backlog::Backlog;
 use clock::Clock;
+use duplicate::DuplicateProbe;
 use links::Links;
 use p2p_gossip::engine::{Effect, Engine, EngineConfig, FrameError};
 use p2p_identity::Anchors;
@@ -34,7 +35,6 @@ use p2p_types::{Epoch, MonotonicTime, NodeId, Role, address::OUTBOUND_ONLY, unix
 use publisher::Publisher;
 use rand::SeedableRng as _;
 use revocations::Enforcer;
-use rival::RivalProbe;
 use seeds::Seeds;
 use std::{sync::Arc, time::Instant};
 use tokio::sync::{mpsc, oneshot};
@@ -42,7 +42,7 @@ use trust::Bundles;
 
 /// Commands that may wait for the task. When the queue is full, stream readers wait, which slows down their peers.
 const COMMANDS: usize = 1024;
-/// Commands handled before timers run: all that are waiting, so that no probe fails whose answer is already queued.
+/// Commands handled before timers run: all that are waiting, so that no probe fails whose response is already queued.
 const BATCH: usize = COMMANDS;
 
 /// Starts the task.
@@ -70,7 +70,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         backlog: Backlog::default(),
         links: Links::new(&setup, streams.clone(), commands.clone(), metrics.clone()),
         seeds: Seeds::new(&setup, published.coordinators.clone(), commands.clone()),
-        rival: RivalProbe::default(),
+        duplicate_probe: DuplicateProbe::default(),
         bundles: Bundles::new(anchors.clone(), commands.clone(), metrics.clone()),
         publisher,
         file: setup.file.clone(),
@@ -103,7 +103,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
             "this worker has no coordinator_addresses, and stays alone until another node dials it"
         );
     }
-    // The stored revocations must be in force before the first call is served.
+    // The stored revocations must be enforced before the first call is served.
     task.enforcer.load(&mut task.engine);
     (gossip, tokio::spawn(task.run(receiver, anchors, pool)))
 }
@@ -114,7 +114,7 @@ struct Task {
     backlog: Backlog,
     links: Links,
     seeds: Seeds,
-    rival: RivalProbe,
+    duplicate_probe: DuplicateProbe,
     bundles: Bundles,
     enforcer: Enforcer,
     publisher: Publisher,
@@ -149,23 +149,23 @@ impl Task {
                 }
                 Ok(node) = relinks.recv() => {
                     // The next message dials anew.
-                    self.links.hang_up(&node);
+                    self.links.close(&node);
                     None
                 }
                 () = tokio::time::sleep_until(wake.into()) => None,
                 // While states wait to be verified, the loop goes on at once, but lets the streams' tasks run first.
                 () = tokio::task::yield_now(), if !self.backlog.is_empty() => None,
             };
-            let left = match command {
+            let leave_waiter = match command {
                 Some(first) => self.handle_batch(first, &mut commands),
                 None => None,
             };
             self.verify_slice();
             self.advance();
-            if let Some(done) = left {
+            if let Some(done) = leave_waiter {
                 self.links.close_all();
                 self.enforcer.save(&mut self.engine).await;
-                return answer(done, ());
+                return respond(done, ());
             }
         }
     }
@@ -186,14 +186,14 @@ impl Task {
         first: Command,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Option<oneshot::Sender<()>> {
-        let mut left = self.handle(first);
+        let mut leave_waiter = self.handle(first);
         for _ in 0..BATCH {
             let Ok(command) = commands.try_recv() else { break };
             if let Some(done) = self.handle(command) {
-                left = Some(done);
+                leave_waiter = Some(done);
             }
         }
-        left
+        leave_waiter
     }
 
     /// Handles one command. Returns the waiter if the task is to end.
@@ -201,11 +201,11 @@ impl Task {
         let now = self.clock.now();
         let engine = &mut self.engine;
         match command {
-            Command::Linked(link) => self.links.linked(engine, now, link),
+            Command::Linked(link) => self.links.add_link(engine, now, link),
             Command::Dialled { node, urgency, result } => {
-                self.links.dialled(engine, now, &node, urgency, result)
+                self.links.finish_dial(engine, now, &node, urgency, result)
             }
-            Command::SeedAnswered(connection) => self.seed_answered(&connection),
+            Command::SeedResponded(connection) => self.seed_responded(&connection),
             Command::SeedsDone => self.seeds.round_ended(),
             Command::SetSeeds(seeds) => self.seeds.replace(engine, seeds),
             Command::Moved(address) => {
@@ -214,56 +214,57 @@ impl Task {
             }
             Command::AdoptPolicy { revision, done } => {
                 engine.adopt_policy(revision);
-                self.show_policy();
-                answer(done, ());
+                self.publish_policy();
+                respond(done, ());
             }
-            Command::RivalProbed { listens } => {
-                self.rival.finished();
+            Command::DuplicateProbed { listens } => {
+                self.duplicate_probe.finished();
                 if !listens {
                     engine.rival_stopped(now);
                 }
             }
-            Command::BundleTaken(taken) => self.bundles.taken(&taken),
+            Command::BundleProcessed(outcome) => self.bundles.finish(&outcome),
             Command::ReceivedUnknown => engine.received_elsewhere(),
             Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {
                 engine.received_elsewhere();
-                self.bundles.received(peer, bundle);
+                self.bundles.receive(peer, bundle);
             }
-            Command::Received { peer, message, room } if self.backlog.takes(&message) => {
+            Command::Received { peer, message, permit } if self.backlog.must_queue(&message) => {
                 while self.backlog.is_full() {
                     self.verify_slice();
                 }
-                self.backlog.push(peer, message, room);
+                self.backlog.push(peer, message, permit);
             }
             Command::Received { peer, message, .. } => self.receive(&peer, message),
-            Command::Unlinked { peer, id, broke } => self.links.unlinked(engine, now, &peer, id, broke),
+            Command::Unlinked { peer, id, broke } => self.links.remove_link(engine, now, &peer, id, broke),
             Command::Publish { records, done } => {
-                answer(done, engine.publish(now, unix_ms(), *records));
+                respond(done, engine.publish(now, unix_ms(), *records));
             }
             Command::AnnounceLeaving { done } => {
-                // Nobody could tell an outbound-only node that the provider or relay of a held call is back.
+                // An outbound-only node keeps dialling, since nobody could notify it that the provider or relay of a held call is
+                // back.
                 if engine.own().address != OUTBOUND_ONLY {
                     self.stop_dialling();
                 }
-                answer(done, self.engine.announce_leaving(now, unix_ms()));
+                respond(done, self.engine.announce_leaving(now, unix_ms()));
             }
-            Command::Revoke { what, done } => self.enforcer.revoke(engine, what, done),
+            Command::Revoke { request, done } => self.enforcer.revoke(engine, request, done),
             Command::Orphaned { left_behind, done } => {
-                answer(done, engine.orphaned_revocations(&left_behind));
+                respond(done, engine.orphaned_revocations(&left_behind));
             }
-            Command::Bans { done } => answer(done, engine.bans().clone()),
-            Command::StoredRevocations { made, waiters, result } => {
-                self.enforcer.kept(engine, made, waiters, result)
+            Command::Bans { done } => respond(done, engine.bans().clone()),
+            Command::StoredRevocations { segments, waiters, result } => {
+                self.enforcer.batch_stored(engine, segments, waiters, result)
             }
             Command::Enforce { peer, segments, done, .. } => {
-                let all = engine.enforce(now, unix_ms(), &peer, segments).unwrap_or_else(|error| {
-                    self.refused(&peer, &error);
+                let all_accepted = engine.enforce(now, unix_ms(), &peer, segments).unwrap_or_else(|error| {
+                    self.report_refusal(&peer, &error);
                     false
                 });
-                self.enforcer.owe_receipt(done, all);
+                self.enforcer.owe_receipt(done, all_accepted);
             }
-            Command::Why { node, done } => answer(done, engine.evidence(&node)),
-            Command::Watch { done } => answer(done, (engine.timeline(), self.publisher.follow_evidence())),
+            Command::GetEvidence { node, done } => respond(done, engine.evidence(&node)),
+            Command::Watch { done } => respond(done, (engine.timeline(), self.publisher.follow_evidence())),
             Command::Leave { done } => {
                 self.stop_dialling();
                 self.engine.leave(now);
@@ -274,11 +275,11 @@ impl Task {
     }
 
     /// Introduces the node that has responded at a seed, unless that is this node itself.
-    fn seed_answered(&mut self, connection: &PeerConnection) {
+    fn seed_responded(&mut self, connection: &PeerConnection) {
         if connection.node == self.engine.own().node {
             return;
         }
-        self.seeds.answered();
+        self.seeds.record_response();
         self.links.introduce(&mut self.engine, self.clock.now(), &connection.node, connection.address);
     }
 
@@ -295,13 +296,13 @@ impl Task {
     }
 
     fn receive(&mut self, peer: &NodeId, message: Kind) {
-        self.links.heard(peer);
+        self.links.record_activity(peer);
         if let Err(error) = self.engine.receive(self.clock.now(), unix_ms(), peer, message) {
-            self.refused(peer, &error);
+            self.report_refusal(peer, &error);
         }
     }
 
-    /// Runs due timers, carries out the engine's effects, and shows the result.
+    /// Runs due timers, carries out the engine's effects, and publishes the result.
     fn advance(&mut self) {
         let now = self.clock.now();
         self.bundles.repair(&self.engine, &mut self.links);
@@ -317,25 +318,25 @@ impl Task {
         self.links.close_idle();
         self.links.prefer_lan(&mut self.engine, now);
         if let Some(address) = self.engine.rival(self.clock.now()) {
-            self.rival.start(address, &self.commands);
+            self.duplicate_probe.start(address, &self.commands);
         }
         self.seeds.redial_coordinators(&self.engine);
         while let Some(event) = self.engine.next_event() {
-            self.metrics.event(&event);
+            self.metrics.count_event(&event);
             log(&event, self.engine.members(), &self.warnings);
-            self.publisher.show_event(event);
+            self.publisher.publish_event(event);
         }
-        self.show_policy();
+        self.publish_policy();
         if !self.backlog.holds_view() {
-            self.publisher.show_view(&mut self.engine, &mut self.links, &self.metrics);
+            self.publisher.publish_view(&mut self.engine, &mut self.links, &self.metrics);
         }
         let engine = &self.engine;
         if self.backlog.is_empty() {
-            self.publisher.show_progress(engine);
+            self.publisher.publish_progress(engine);
         }
-        self.publisher.show_own(engine);
-        self.metrics.interval(engine.interval(), engine.load());
-        self.metrics.health(engine.differs_for(now), engine.times_late(), engine.local_health());
+        self.publisher.publish_own(engine);
+        self.metrics.record_interval(engine.interval(), engine.load());
+        self.metrics.record_health(engine.differs_for(now), engine.times_late(), engine.local_health());
         self.metrics.links.set(i64::try_from(self.links.peers().len()).unwrap_or(i64::MAX));
     }
 
@@ -345,24 +346,25 @@ impl Task {
                 self.links.send(&mut self.engine, now, to, address, message)
             }
             Effect::DialSeeds => self.seeds.dial(&self.engine),
-            Effect::PersistEpoch(epoch) => self.persist(epoch),
+            Effect::PersistEpoch(epoch) => self.persist_epoch(epoch),
             Effect::Revoked { segment, entries, signed_at } => {
-                self.enforcer.revoked(segment, &entries, signed_at)
+                self.enforcer.enforce_segment(segment, &entries, signed_at)
             }
             Effect::Banned(banned) => {
-                banned.iter().for_each(|node| self.links.hang_up(node));
-                self.enforcer.banned(&mut self.engine, banned);
+                banned.iter().for_each(|node| self.links.close(node));
+                self.enforcer.enforce_bans(&mut self.engine, banned);
             }
         }
     }
 
-    fn show_policy(&self) {
-        self.publisher.show_policy(&self.engine, self.seeds.has_dialled() && self.links.is_empty());
+    fn publish_policy(&self) {
+        let seeds_failed = self.seeds.has_dialled() && self.links.is_empty();
+        self.publisher.publish_policy(&self.engine, seeds_failed);
     }
 
-    /// Reports a refused frame of `peer`. Every one is counted, but warnings are rate-limited so that no peer can fill the log.
-    fn refused(&mut self, peer: &NodeId, error: &FrameError) {
-        self.metrics.refused(error.reason());
+    /// Reports a refused frame of `peer`. Every frame is counted, but warnings are rate-limited so that no peer can fill the log.
+    fn report_refusal(&mut self, peer: &NodeId, error: &FrameError) {
+        self.metrics.count_refusal(error.reason());
         // Frames are still in flight when a member is evicted.
         if !matches!(error, FrameError::Evicted(_))
             && let Some(count) = self.warnings.admit((peer, std::mem::discriminant(error)))
@@ -373,7 +375,7 @@ impl Task {
         }
     }
 
-    fn persist(&self, epoch: Epoch) {
+    fn persist_epoch(&self, epoch: Epoch) {
         if let Err(error) = self.file.raise(epoch) {
             p2p_types::error!(%error, %epoch, "the new epoch could not be stored; a restart may have to raise it again");
         }

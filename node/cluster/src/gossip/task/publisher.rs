@@ -1,4 +1,4 @@
-//! What the task shows to the rest of the node: the view, the policy, this node's life, and evidence about members.
+//! What the task publishes to the rest of the node: the view, the policy, this node's life, and evidence about members.
 
 use super::{clock::Clock, links::Links};
 use crate::gossip::{PolicyStatus, metrics::GossipMetrics};
@@ -14,11 +14,11 @@ use std::{
 };
 use tokio::sync::{broadcast, watch};
 
-/// Minimum pause between published views, so that watchers run less often while many members change at once.
+/// The minimum delay between published views, so that watchers run less often while many members change at once.
 const VIEW_DELAY: Duration = Duration::from_millis(20);
 /// The interval between views while members keep changing.
 const VIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// Evidence that may wait for a subscriber; a slower one is told how much it missed.
+/// Evidence that may wait for a subscriber; a slower subscriber learns how much it has missed.
 const EVIDENCE_QUEUE: usize = 1024;
 
 /// The receiving ends, for the handle.
@@ -41,8 +41,9 @@ pub(super) struct Publisher {
     policy: watch::Sender<PolicyStatus>,
     evidence: broadcast::Sender<Arc<Evidence>>,
     /// When the view may next be published.
-    show_at: Instant,
-    views: Throttle,
+    next_view_at: Instant,
+    /// Spaces the views [`VIEW_INTERVAL`] apart while members keep changing.
+    view_throttle: Throttle,
     clock: Clock,
 }
 
@@ -56,8 +57,8 @@ impl Publisher {
             knows_members: watch::Sender::default(),
             policy: watch::Sender::default(),
             evidence: broadcast::Sender::new(EVIDENCE_QUEUE),
-            show_at: Instant::now(),
-            views: Throttle::new(VIEW_INTERVAL),
+            next_view_at: Instant::now(),
+            view_throttle: Throttle::new(VIEW_INTERVAL),
             clock,
         }
     }
@@ -77,12 +78,13 @@ impl Publisher {
         self.evidence.subscribe()
     }
 
-    /// When [`Self::show_view`] is due.
+    /// When [`Self::publish_view`] is due.
     pub(super) fn next_deadline(&self, engine: &Engine) -> Option<Instant> {
-        engine.view_changed().then_some(self.show_at)
+        engine.view_changed().then_some(self.next_view_at)
     }
 
-    pub(super) fn show_event(&self, event: Event) {
+    /// Passes on the events that the rest of the node follows: a duplicate of this node's id, and evidence about members.
+    pub(super) fn publish_event(&self, event: Event) {
         if event == Event::DuplicateNode {
             self.duplicate_id_noticed.send_replace(Some(SystemTime::now()));
         }
@@ -94,58 +96,58 @@ impl Publisher {
     }
 
     /// `seeds_failed` says that all seeds have been dialled in vain.
-    pub(super) fn show_policy(&self, engine: &Engine, seeds_failed: bool) {
-        self.policy.send_if_modified(|shown| {
-            if shown.held == *engine.policy() && shown.seeds_failed == seeds_failed {
+    pub(super) fn publish_policy(&self, engine: &Engine, seeds_failed: bool) {
+        self.policy.send_if_modified(|published| {
+            if published.held == *engine.policy() && published.seeds_failed == seeds_failed {
                 return false;
             }
-            *shown = PolicyStatus { held: engine.policy().clone(), seeds_failed };
+            *published = PolicyStatus { held: engine.policy().clone(), seeds_failed };
             true
         });
     }
 
-    pub(super) fn show_own(&self, engine: &Engine) {
+    pub(super) fn publish_own(&self, engine: &Engine) {
         let own = engine.own();
-        self.own.send_if_modified(|known| {
-            let changed = known != own;
-            known.clone_from(own);
+        self.own.send_if_modified(|published| {
+            let changed = published != own;
+            published.clone_from(own);
             changed
         });
     }
 
-    /// Shows whether the published view has caught up with the cluster. Call it only while no states wait.
-    pub(super) fn show_progress(&self, engine: &Engine) {
+    /// Publishes whether the published view has caught up with the cluster. Call it only while no states wait.
+    pub(super) fn publish_progress(&self, engine: &Engine) {
         if !*self.knows_members.borrow() && !engine.view_changed() {
             self.knows_members.send_replace(engine.knows_members());
         }
     }
 
-    /// Publishes the view if it has changed and the pause is over.
-    pub(super) fn show_view(&mut self, engine: &mut Engine, links: &mut Links, metrics: &GossipMetrics) {
+    /// Publishes the view if it has changed and its delay is over.
+    pub(super) fn publish_view(&mut self, engine: &mut Engine, links: &mut Links, metrics: &GossipMetrics) {
         let now = Instant::now();
         if self.next_deadline(engine).is_none_or(|due| now < due) {
             return;
         }
-        self.views.count(self.clock.now());
-        self.show_at = (now + VIEW_DELAY).max(self.clock.instant(self.views.due()));
+        self.view_throttle.count(self.clock.now());
+        self.next_view_at = (now + VIEW_DELAY).max(self.clock.instant(self.view_throttle.due()));
         let view = engine.view().clone();
         let before = self.view.borrow().clone();
         for change in view.changes(&before) {
-            metrics.member(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
+            metrics.record_member_change(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
             let has_left = change.now.is_some_and(|member| member.state == MemberState::Left);
             if has_left && *change.node != engine.own().node {
-                links.leave_relay(change.node);
+                links.close_via_relay(change.node);
             }
             if change.now.is_none() {
                 links.forget(change.node);
             }
-            self.show_coordinator(change.node, change.before, change.now);
+            self.publish_coordinator(change.node, change.before, change.now);
         }
         self.view.send_replace(view);
     }
 
-    /// Updates the view of coordinators if `node` is one, or was one.
-    fn show_coordinator(
+    /// Updates the view of coordinators if `node` is or was a coordinator.
+    fn publish_coordinator(
         &self,
         node: &NodeId,
         before: Option<&Arc<MemberView>>,

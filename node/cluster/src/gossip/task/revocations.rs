@@ -8,7 +8,7 @@ use super::{
     clock::Clock,
 };
 use crate::gossip::{
-    command::{Command, Commands, Enforced, Responder, Revoke, answer},
+    command::{Command, Commands, Enforced, Revoke, RevokeResponder, respond},
     metrics::GossipMetrics,
     setup::{GossipSetup, Revoking},
 };
@@ -34,29 +34,39 @@ use tokio::sync::{
 /// Revocations that may wait while the previous batch is written to disk; more are refused.
 const WAITING_MAX: usize = 8 * MAX_ENTRIES;
 
-/// The number of batches after which the log is folded early. Each is a segment, and the log also needs room for the full
-/// segments of earlier folds, and for those that a peer gets before the fold.
+/// The number of batches after which the log's small segments are folded into larger segments early. Each batch is a segment, and
+/// the log also needs capacity for the full segments of earlier folds, and for the segments that a peer gets before the fold.
 const TIDY_AFTER: usize = MAX_SEGMENTS / 4;
 
-/// Delay of a save that finds a batch being written.
+/// The delay of a save that finds a batch being written.
 const BUSY_DELAY: Duration = Duration::from_millis(100);
 
 /// The requests that wait, and the state of writing.
 #[derive(Debug, Default)]
 struct Batches {
-    waiting: Vec<(Revoke, Responder)>,
+    /// The requests for the next batch.
+    waiting: Vec<(Revoke, RevokeResponder)>,
+    /// Whether a batch is being written.
     writing: bool,
     /// Whether something was enforced or dropped since the last save.
     dirty: bool,
     /// The result of the last save, until it has been read.
     saving: Option<oneshot::Receiver<Result<(), PersistError>>>,
+    /// When [`Enforcer::tidy`] is due; `None` for at once.
     tidy_at: Option<MonotonicTime>,
     /// Batches written since the last tidying.
-    written: usize,
+    batches_since_tidy: usize,
     /// Connections closed since the last receipt.
-    closed: usize,
-    /// Callers waiting for a receipt, and whether all their segments were accepted.
-    receipts: Vec<(oneshot::Sender<Enforced>, bool)>,
+    connections_closed: usize,
+    receipts: Vec<PendingReceipt>,
+}
+
+/// A caller that waits for a receipt.
+#[derive(Debug)]
+struct PendingReceipt {
+    done: oneshot::Sender<Enforced>,
+    /// Whether all of the caller's segments were accepted.
+    all_accepted: bool,
 }
 
 impl Batches {
@@ -66,7 +76,7 @@ impl Batches {
         let failed = match saving.try_recv() {
             Err(TryRecvError::Empty) => return false,
             Ok(saved) => saved.is_err(),
-            // The keeper's queue was full.
+            // The writer's queue was full.
             Err(TryRecvError::Closed) => true,
         };
         self.saving = None;
@@ -74,6 +84,7 @@ impl Batches {
     }
 }
 
+/// Signs, enforces and stores revocations for the gossip task.
 pub(super) struct Enforcer {
     batches: Batches,
     admins: RevokedAdmins,
@@ -112,13 +123,12 @@ impl Enforcer {
 
     /// Restores the revocations from disk without verifying them again: only this user can write there.
     pub(super) fn load(&mut self, engine: &mut Engine) {
-        let StoredRevocations { segments: kept, positions, incomplete } =
-            std::mem::take(&mut self.revoking.kept);
+        let StoredRevocations { segments, positions, incomplete } = std::mem::take(&mut self.revoking.kept);
         engine.load_revocation_positions(&positions);
         if incomplete {
             engine.miss_revocations();
         }
-        let (entries, refused) = engine.load_revocations(kept);
+        let (entries, refused) = engine.load_revocations(segments);
         for refusal in refused {
             p2p_types::error!(error = %refusal, "skipped revocations on disk");
         }
@@ -131,22 +141,22 @@ impl Enforcer {
             self.revoke_admins(&segment);
         }
         let banned = engine.banned().clone();
-        self.banned(engine, banned);
+        self.enforce_bans(engine, banned);
         self.batches.dirty = true;
     }
 
-    /// Queues a revocation for the next batch. `done` is answered once that is on disk.
-    pub(super) fn revoke(&mut self, engine: &mut Engine, what: Revoke, done: Responder) {
-        if let Err(fault) = self.check_request(engine, &what) {
-            return answer(done, Err(fault));
+    /// Queues a revocation for the next batch. `done` gets its response once the batch is on disk.
+    pub(super) fn revoke(&mut self, engine: &mut Engine, request: Revoke, done: RevokeResponder) {
+        if let Err(fault) = self.check_request(engine, &request) {
+            return respond(done, Err(fault));
         }
-        self.batches.waiting.push((what, done));
+        self.batches.waiting.push((request, done));
         self.write_batch(engine);
     }
 
     /// Refuses a request if this node is no coordinator, if it hands over an evicted id that may be a coordinator's, or if too
-    /// many wait already.
-    fn check_request(&self, engine: &Engine, what: &Revoke) -> Result<(), Fault> {
+    /// many requests wait already.
+    fn check_request(&self, engine: &Engine, request: &Revoke) -> Result<(), Fault> {
         let identity = self.identity.current();
         if identity.spiffe().role != Role::Coordinator {
             return Err(Fault::new(
@@ -154,15 +164,15 @@ impl Enforcer {
                 format!("{} is not a coordinator", identity.spiffe().name),
             ));
         }
-        if let Revoke::HandOver { node, .. } = what
+        if let Revoke::HandOver { node, .. } = request
             && engine.is_banned(node)
             && !engine.bans().was_worker(node)
         {
-            let why = format!(
+            let message = format!(
                 "{node} was evicted as a coordinator, or while unknown: certificates issued by its CA would be valid again. \
                  Choose another node_id; if it was never a coordinator, `p2pctl cluster readmit {node}` first"
             );
-            return Err(Fault::new(Reason::Precondition, why));
+            return Err(Fault::new(Reason::Precondition, message));
         }
         if self.batches.waiting.len() >= WAITING_MAX {
             return Err(Fault::new(
@@ -179,55 +189,57 @@ impl Enforcer {
             return;
         }
         let count = self.batches.waiting.len().min(MAX_ENTRIES);
-        let (asked, waiters): (Vec<Revoke>, Vec<Responder>) = self.batches.waiting.drain(..count).unzip();
+        let (requests, waiters): (Vec<Revoke>, Vec<RevokeResponder>) =
+            self.batches.waiting.drain(..count).unzip();
         let now = unix_ms();
-        let entries: Vec<Revocation> = asked.into_iter().map(|what| entry(engine, what, now)).collect();
+        let entries: Vec<Revocation> =
+            requests.into_iter().map(|request| log_entry(engine, request, now)).collect();
         let chain = self.chain();
-        let made = match engine.revoke(now, entries.clone(), &chain) {
-            Ok(made) => made,
+        let segments = match engine.revoke(now, entries.clone(), &chain) {
+            Ok(segments) => segments,
             Err(refusal) => {
                 let fault = Fault::new(Reason::InvalidArgument, refusal.to_string());
                 for done in waiters {
-                    answer(done, Err(fault.clone()));
+                    respond(done, Err(fault.clone()));
                 }
                 return self.write_batch(engine);
             }
         };
-        self.batches.closed += self.revoking.table.apply(&entries);
-        for segment in &made {
-            self.batches.closed += self.revoke_admins(segment);
+        self.batches.connections_closed += self.revoking.table.apply(&entries);
+        for segment in &segments {
+            self.batches.connections_closed += self.revoke_admins(segment);
         }
         self.batches.writing = true;
-        let kept = self.revoking.writer.keep(made.clone());
+        let stored = self.revoking.writer.keep(segments.clone());
         let commands = self.commands.clone();
         tokio::spawn(async move {
-            let result = match kept.await {
-                Ok(result) => result.map_err(|error| not_kept(&error)),
+            let result = match stored.await {
+                Ok(result) => result.map_err(|error| not_stored(&error)),
                 Err(_dropped) => Err(Fault::new(Reason::Internal, "the disk cannot keep up; retry")),
             };
-            commands.send(Command::StoredRevocations { made, waiters, result }).await;
+            commands.send(Command::StoredRevocations { segments, waiters, result }).await;
         });
     }
 
-    /// Handles the result of writing a batch. Even if that failed, the batch is in force here and sent to others; the
+    /// Handles the result of writing a batch. Even if that failed, the batch is enforced here and sent to others; the
     /// callers get the error.
-    pub(super) fn kept(
+    pub(super) fn batch_stored(
         &mut self,
         engine: &mut Engine,
-        made: Vec<Arc<RevocationSegment>>,
-        waiters: Vec<Responder>,
+        segments: Vec<Arc<RevocationSegment>>,
+        waiters: Vec<RevokeResponder>,
         result: Result<(), Fault>,
     ) {
         self.batches.writing = false;
         self.batches.dirty = true;
         let now = self.clock.now();
-        engine.push_revocations(now, made.clone());
-        let result = result.map(|()| made);
+        engine.push_revocations(now, segments.clone());
+        let result = result.map(|()| segments);
         for done in waiters {
-            answer(done, result.clone());
+            respond(done, result.clone());
         }
-        self.batches.written += 1;
-        if self.batches.written >= TIDY_AFTER {
+        self.batches.batches_since_tidy += 1;
+        if self.batches.batches_since_tidy >= TIDY_AFTER {
             self.tidy_soon();
         }
         // In a burst, this is the only moment at which no batch is being written.
@@ -235,19 +247,19 @@ impl Enforcer {
         self.write_batch(engine);
     }
 
-    /// Responds to `done` with the next [`Self::give_receipts`]. `all` says whether all of its segments were accepted.
-    pub(super) fn owe_receipt(&mut self, done: oneshot::Sender<Enforced>, all: bool) {
-        self.batches.receipts.push((done, all));
+    /// Responds to `done` with the next [`Self::give_receipts`]. `all_accepted` is passed on in the receipt.
+    pub(super) fn owe_receipt(&mut self, done: oneshot::Sender<Enforced>, all_accepted: bool) {
+        self.batches.receipts.push(PendingReceipt { done, all_accepted });
     }
 
     /// Enforces another coordinator's revocations at once; they are written to disk soon after.
-    pub(super) fn revoked(
+    pub(super) fn enforce_segment(
         &mut self,
         segment: Arc<RevocationSegment>,
         entries: &[Revocation],
         signed_at: u64,
     ) {
-        self.batches.closed += self.revoking.table.apply(entries) + self.revoke_admins(&segment);
+        self.batches.connections_closed += self.revoking.table.apply(entries) + self.revoke_admins(&segment);
         // Revocations signed before this start could not arrive sooner. The epoch is the time of the start, or later.
         if !entries.is_empty() && signed_at.saturating_mul(1000) >= self.own.epoch.0 {
             self.metrics
@@ -260,7 +272,7 @@ impl Enforcer {
 
     /// Enforces the new set of `banned` nodes and the handovers of ids: refuses their certificates, closes their connections,
     /// and has the records of each reassigned id verified again.
-    pub(super) fn banned(&mut self, engine: &mut Engine, banned: BTreeSet<NodeId>) {
+    pub(super) fn enforce_bans(&mut self, engine: &mut Engine, banned: BTreeSet<NodeId>) {
         for node in &banned {
             self.pool.let_go(node);
         }
@@ -268,21 +280,24 @@ impl Enforcer {
         self.identity.bans().set(banned.clone());
         let held_since = engine.bans().held_since().clone();
         let before = self.identity.bans().hand_over(held_since.clone());
-        self.batches.closed += self.revoking.table.set_banned(banned);
-        self.batches.closed += self.revoking.table.close_former(&held_since);
-        for (node, _) in held_since.iter().filter(|(node, since)| before.get(*node) != Some(*since)) {
-            engine.verify_again(node);
+        self.batches.connections_closed += self.revoking.table.set_banned(banned);
+        self.batches.connections_closed += self.revoking.table.close_former(&held_since);
+        for (node, since) in &held_since {
+            if before.get(node) != Some(since) {
+                engine.verify_again(node);
+            }
         }
     }
 
-    /// Answers the callers that wait for their segments to be in force.
+    /// Responds to the callers that wait for their segments to be enforced.
     pub(super) fn give_receipts(&mut self) {
         if self.batches.receipts.is_empty() {
             return;
         }
-        let connections_closed = u32::try_from(std::mem::take(&mut self.batches.closed)).unwrap_or(u32::MAX);
-        for (done, all) in self.batches.receipts.drain(..) {
-            answer(done, Enforced { all, connections_closed });
+        let connections_closed =
+            u32::try_from(std::mem::take(&mut self.batches.connections_closed)).unwrap_or(u32::MAX);
+        for PendingReceipt { done, all_accepted } in self.batches.receipts.drain(..) {
+            respond(done, Enforced { all: all_accepted, connections_closed });
         }
     }
 
@@ -297,24 +312,24 @@ impl Enforcer {
             return;
         }
         self.batches.tidy_at = Some(now + self.revoking.autosave);
-        self.batches.written = 0;
+        self.batches.batches_since_tidy = 0;
         let unix_ms = unix_ms();
         let identity = self.identity.current();
         engine.doubt_clock(now, unix_ms / 1000);
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
-        let in_time = identity.certificate().is_in_time(UnixTime::now());
+        let is_clock_plausible = identity.certificate().is_in_time(UnixTime::now());
         let chain = if identity.spiffe().role == Role::Coordinator { Some(self.chain()) } else { None };
-        let changed = in_time && engine.tidy_revocations(now, unix_ms, chain.as_deref());
+        let changed = is_clock_plausible && engine.tidy_revocations(now, unix_ms, chain.as_deref());
         // A failed save is retried even if nothing has changed since.
         let failed = self.batches.take_save_failure();
         if changed || self.batches.dirty || failed {
-            if in_time {
+            if is_clock_plausible {
                 self.revoking.table.expire(engine.lived_until(now, unix_ms / 1000));
             }
             self.batches.dirty = false;
-            self.batches.saving = Some(self.revoking.writer.save(self.everything(engine)));
+            self.batches.saving = Some(self.revoking.writer.save(self.snapshot(engine)));
         }
-        if in_time {
+        if is_clock_plausible {
             self.countersign_admins(engine, unix_ms / 1000);
         }
     }
@@ -332,12 +347,12 @@ impl Enforcer {
 
     /// Saves everything before shutdown.
     pub(super) async fn save(&mut self, engine: &mut Engine) {
-        if self.revoking.writer.save(self.everything(engine)).await.is_err() {
+        if self.revoking.writer.save(self.snapshot(engine)).await.is_err() {
             p2p_types::warn!("could not save revocations; the next start reads them from the journal");
         }
     }
 
-    fn everything(&self, engine: &Engine) -> Everything {
+    fn snapshot(&self, engine: &Engine) -> Everything {
         Everything {
             segments: engine.revocation_segments(),
             positions: engine.revocation_positions(),
@@ -345,11 +360,11 @@ impl Enforcer {
         }
     }
 
-    /// Publishes whether a peer has sent all its revocations. Those replace any that were lost on disk, so the table is
-    /// complete again.
+    /// Publishes whether a peer has sent all its revocations. They replace any revocations that were lost on disk, so the table
+    /// is complete again.
     pub(super) fn record_comparison(&mut self, engine: &Engine) {
         let compared = engine.has_compared_revocations();
-        self.compared.send_if_modified(|shown| std::mem::replace(shown, compared) != compared);
+        self.compared.send_if_modified(|published| std::mem::replace(published, compared) != compared);
         let table = &self.revoking.table;
         if table.is_incomplete() && compared {
             table.set_incomplete(false);
@@ -370,13 +385,15 @@ impl Enforcer {
         self.revoking.table.close_admins(self.admins.all())
     }
 
-    /// Signs the revocations of admins that only other coordinators have signed. Such a signature stops counting when its root
+    /// Signs the revocations of admins that only other coordinators have signed. Such a signature becomes invalid when its root
     /// is dropped, or its signer's name goes to a coordinator that joins.
     fn countersign_admins(&mut self, engine: &mut Engine, unix_s: u64) {
         let unsigned = self.admins.unsigned(unix_s);
         if !unsigned.is_empty() && may_revoke_admins(self.identity.current().chain_der()) {
             for notice in unsigned {
-                self.revoke(engine, Revoke::Entry(notice.entry(unix_s)), oneshot::channel().0);
+                // Nobody waits for the result.
+                let (done, _) = oneshot::channel();
+                self.revoke(engine, Revoke::Entry(notice.entry(unix_s)), done);
             }
         }
     }
@@ -388,8 +405,8 @@ impl Enforcer {
 }
 
 /// The log entry for a request at `now`, in Unix ms. A handover is a readmission that also has `held_since`.
-fn entry(engine: &Engine, what: Revoke, now: u64) -> Revocation {
-    let (node, readmitted, held_since) = match what {
+fn log_entry(engine: &Engine, request: Revoke, now: u64) -> Revocation {
+    let (node, readmitted, held_since) = match request {
         Revoke::Entry(entry) => return entry,
         Revoke::Node { node, readmit } => (node, readmit, 0),
         Revoke::HandOver { node, held_since } => (node, true, held_since),
@@ -406,7 +423,7 @@ fn entry(engine: &Engine, what: Revoke, now: u64) -> Revocation {
     Revocation { expires_at: 0, what: Some(What::Node(eviction)) }
 }
 
-fn not_kept(error: &PersistError) -> Fault {
+fn not_stored(error: &PersistError) -> Fault {
     Fault::new(
         Reason::Internal,
         format!(
@@ -421,11 +438,11 @@ mod tests {
 
     /// Otherwise an idle node would keep rewriting all revocations to disk.
     #[test]
-    fn what_is_on_disk_is_not_saved_again() {
+    fn only_a_failed_save_is_repeated() {
         let (done, saving) = oneshot::channel();
         let mut batches = Batches { saving: Some(saving), ..Batches::default() };
         assert!(!batches.take_save_failure(), "it is under way");
-        done.send(Ok(())).expect("heard");
+        done.send(Ok(())).expect("the receiver exists");
         assert!(!batches.take_save_failure() && !batches.take_save_failure());
         let (refused, saving) = oneshot::channel();
         batches.saving = Some(saving);

@@ -27,22 +27,23 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Addresses dialled concurrently, so that a silent one does not hold up the others.
-const AT_ONCE: usize = 8;
-/// Recent addresses, and forgotten ones, dialled per round while no live member is known; otherwise it is one.
-const REMEMBERED: usize = 16;
-/// Pause between rounds while a coordinator is absent.
+/// The number of addresses dialled concurrently, so that a silent address does not hold up the others.
+const CONCURRENCY: usize = 8;
+/// How many saved addresses of each kind a round dials while no live member is known. Otherwise a round dials one of each kind.
+const ISOLATED_SAMPLE_SIZE: usize = 16;
+/// The delay between rounds while a coordinator is absent.
 const REDIAL_DELAY: Duration = Duration::from_secs(1);
 /// How many members dial that often: few, so that a large cluster does not flood a coordinator that returns.
 const REDIALLING_MEMBERS: usize = 3;
 
-/// An address, or a name that resolves to some, to dial.
+/// An address or a host name to dial.
 enum SeedTarget {
     Seed {
         seed: SeedAddress,
         /// Whether a failure is logged as a warning.
         warns: bool,
     },
+    /// The saved address of a member.
     Remembered(SocketAddr),
     /// An outbound-only member that was reached on this node's own network.
     OnLan(NodeId, SocketAddr),
@@ -52,18 +53,18 @@ enum SeedTarget {
 type InProgress = Arc<Mutex<HashSet<SocketAddr>>>;
 
 /// One round of dials.
-struct Round {
+struct DialRound {
     pool: Arc<PeerPool>,
     commands: Commands,
     /// Addresses of live members.
-    reached: HashSet<SocketAddr>,
+    live_addresses: HashSet<SocketAddr>,
     in_progress: InProgress,
 }
 
 pub(super) struct Seeds {
     addresses: watch::Sender<Vec<SeedAddress>>,
-    /// Seeds that were already warned about. Cleared when one answers.
-    complaints: HashSet<String>,
+    /// Seeds that were already warned about. Cleared when a seed responds.
+    warned_seeds: HashSet<String>,
     in_progress: InProgress,
     is_dialling: bool,
     has_dialled: bool,
@@ -85,7 +86,7 @@ impl Seeds {
     ) -> Self {
         Self {
             addresses: watch::Sender::new(setup.seeds.clone()),
-            complaints: HashSet::new(),
+            warned_seeds: HashSet::new(),
             in_progress: InProgress::default(),
             is_dialling: false,
             has_dialled: false,
@@ -115,8 +116,8 @@ impl Seeds {
     }
 
     /// Records that another node has responded at one of the addresses.
-    pub(super) fn answered(&mut self) {
-        self.complaints.clear();
+    pub(super) fn record_response(&mut self) {
+        self.warned_seeds.clear();
     }
 
     pub(super) fn round_ended(&mut self) {
@@ -136,13 +137,13 @@ impl Seeds {
 
     /// Dials the seeds and some remembered addresses, except where a live member is.
     pub(super) fn dial(&mut self, engine: &Engine) {
-        let reached = live_addresses(engine);
-        let is_alone =
+        let live_addresses = addresses_of_live_members(engine);
+        let is_isolated =
             !engine.members().iter().any(|(node, member)| *node != engine.own().node && is_alive(member));
-        let remembered = self.sample_remembered(engine, &reached, is_alone);
-        let on_lan = self.sample_on_lan(engine, is_alone);
-        let has_places = !self.addresses.borrow().is_empty() || !remembered.is_empty() || !on_lan.is_empty();
-        if self.is_dialling || self.is_leaving || !has_places {
+        let remembered = self.sample_remembered(engine, &live_addresses, is_isolated);
+        let on_lan = self.sample_on_lan(engine, is_isolated);
+        let has_targets = !self.addresses.borrow().is_empty() || !remembered.is_empty() || !on_lan.is_empty();
+        if self.is_dialling || self.is_leaving || !has_targets {
             return;
         }
 
@@ -150,30 +151,30 @@ impl Seeds {
         let is_planned = self.is_coordinator_restarting();
         for seed in self.addresses.borrow().iter().cloned() {
             // A seed is warned about only once, and not during a planned restart.
-            let warns = !is_planned && self.complaints.insert(seed.to_string());
+            let warns = !is_planned && self.warned_seeds.insert(seed.to_string());
             targets.push(SeedTarget::Seed { seed, warns });
         }
-        // Local addresses come before those that may be silent for want of an uplink.
+        // Local addresses come before the addresses that may be silent without an uplink.
         targets.extend(on_lan);
         targets.extend(remembered.into_iter().map(SeedTarget::Remembered));
-        self.start_round(targets, reached);
+        self.start_round(targets, live_addresses);
     }
 
     /// Draws the saved addresses to dial in this round. Nodes take turns at that, unless a coordinator is absent.
     fn sample_remembered(
         &self,
         engine: &Engine,
-        reached: &HashSet<SocketAddr>,
-        is_alone: bool,
+        live_addresses: &HashSet<SocketAddr>,
+        is_isolated: bool,
     ) -> Vec<SocketAddr> {
         let saved = if self.may_have_peers { self.file.members() } else { Vec::new() };
         let mut recent = Vec::new();
         let mut forgotten = Vec::new();
         for known in saved {
             let member = engine.members().get(&known.node_id);
-            let is_there =
+            let is_alive_there =
                 member.is_some_and(|member| is_alive(member) && member.addresses().contains(&known.address));
-            if is_there {
+            if is_alive_there {
                 continue;
             }
             if known.forgotten_at == 0 {
@@ -185,46 +186,46 @@ impl Seeds {
         let others_alive =
             engine.members().values().filter(|member| is_alive(member)).count().saturating_sub(1);
         let mut sample = Vec::new();
-        // The two are sampled apart, so that many members that are long gone do not crowd out the recent ones.
+        // The two kinds are sampled apart, so that many members that are long gone do not crowd out the recent members.
         for addresses in [recent, forgotten] {
             if self.is_coordinator_absent()
                 || takes_turn_for_lost(addresses.len(), others_alive, &mut rand::rng())
             {
-                sample.extend(sample_lost(addresses.into_iter(), reached, is_alone));
+                sample.extend(sample_lost(addresses.into_iter(), live_addresses, is_isolated));
             }
         }
         sample
     }
 
     /// Draws the members to dial in this round that were reached on this node's own network, and are not alive.
-    fn sample_on_lan(&self, engine: &Engine, is_alone: bool) -> Vec<SeedTarget> {
+    fn sample_on_lan(&self, engine: &Engine, is_isolated: bool) -> Vec<SeedTarget> {
         if !self.may_have_peers {
             return Vec::new();
         }
         let mut saved = self.file.local_addresses();
         saved.retain(|node, _| !engine.members().get(node).is_some_and(|member| is_alive(member)));
-        let sample = saved.into_iter().sample(&mut rand::rng(), sample_size(is_alone));
+        let sample = saved.into_iter().sample(&mut rand::rng(), sample_size(is_isolated));
         sample.into_iter().map(|(node, address)| SeedTarget::OnLan(node, address)).collect()
     }
 
     /// Dials the `targets` in another task, which reports the end of the round.
-    fn start_round(&mut self, targets: Vec<SeedTarget>, reached: HashSet<SocketAddr>) {
+    fn start_round(&mut self, targets: Vec<SeedTarget>, live_addresses: HashSet<SocketAddr>) {
         self.is_dialling = true;
-        let round = Round {
+        let round = DialRound {
             pool: self.pool.clone(),
             commands: self.commands.clone(),
-            reached,
+            live_addresses,
             in_progress: self.in_progress.clone(),
         };
         tokio::spawn(async move {
             let round = &round;
-            stream::iter(targets).for_each_concurrent(AT_ONCE, |target| round.look_at(target)).await;
+            stream::iter(targets).for_each_concurrent(CONCURRENCY, |target| round.dial_target(target)).await;
             round.commands.send(Command::SeedsDone).await;
         });
     }
 
     /// Dials more often while a coordinator is absent. Restored from a snapshot, it may know no member's address, and it waits
-    /// only briefly to hear which of its join tokens are void.
+    /// only briefly to learn which of its join tokens are void.
     pub(super) fn redial_coordinators(&mut self, engine: &Engine) {
         let now = Instant::now();
         if now < self.redial_at {
@@ -239,12 +240,12 @@ impl Seeds {
     /// Whether a coordinator that is not evicted cannot serve, or a node that may have peers knows no coordinator.
     fn is_coordinator_absent(&self) -> bool {
         let known = self.coordinators.borrow();
-        // An office that has restarted without its uplink knows none.
+        // The nodes of an office that has restarted without its uplink know no coordinator.
         (self.may_have_peers && known.members.is_empty())
             || known.members.values().any(|member| !member.may_serve() && !member.evicted)
     }
 
-    /// Whether a coordinator has just stopped in order, and may be back in a moment.
+    /// Whether a coordinator has just stopped gracefully, and may be back in a moment.
     fn is_coordinator_restarting(&self) -> bool {
         let known = self.coordinators.borrow();
         known
@@ -259,7 +260,7 @@ fn is_alive(member: &MemberView) -> bool {
 }
 
 /// The addresses that need no dial, because this node or a live member is there.
-fn live_addresses(engine: &Engine) -> HashSet<SocketAddr> {
+fn addresses_of_live_members(engine: &Engine) -> HashSet<SocketAddr> {
     let mut addresses = HashSet::from([engine.own().address]);
     for member in engine.members().values().filter(|member| is_alive(member)) {
         if member.role() == Role::Coordinator {
@@ -272,7 +273,8 @@ fn live_addresses(engine: &Engine) -> HashSet<SocketAddr> {
     addresses
 }
 
-/// The first [`REDIALLING_MEMBERS`] that serve, by their ids, look for an absent coordinator. So does a node that is leaving.
+/// Whether this node looks for an absent coordinator: it is among the first [`REDIALLING_MEMBERS`] serving members by id, or it
+/// is leaving.
 fn is_among_redialling(engine: &Engine) -> bool {
     let own = &engine.own().node;
     let is_leaving = engine.members().get(own).is_some_and(|member| !member.serves());
@@ -281,23 +283,23 @@ fn is_among_redialling(engine: &Engine) -> bool {
 }
 
 /// How many saved addresses of one kind a round dials.
-fn sample_size(is_alone: bool) -> usize {
-    if is_alone { REMEMBERED } else { 1 }
+fn sample_size(is_isolated: bool) -> usize {
+    if is_isolated { ISOLATED_SAMPLE_SIZE } else { 1 }
 }
 
 /// A random sample of the `remembered` addresses without a live member.
 fn sample_lost(
     remembered: impl Iterator<Item = SocketAddr>,
-    reached: &HashSet<SocketAddr>,
-    is_alone: bool,
+    live_addresses: &HashSet<SocketAddr>,
+    is_isolated: bool,
 ) -> Vec<SocketAddr> {
-    let lost: Vec<SocketAddr> = remembered.filter(|address| !reached.contains(address)).collect();
-    lost.sample(&mut rand::rng(), sample_size(is_alone)).copied().collect()
+    let lost: Vec<SocketAddr> = remembered.filter(|address| !live_addresses.contains(address)).collect();
+    lost.sample(&mut rand::rng(), sample_size(is_isolated)).copied().collect()
 }
 
-impl Round {
+impl DialRound {
     /// Dials `target`. A response goes to the task, and a failure to the log.
-    async fn look_at(&self, target: SeedTarget) {
+    async fn dial_target(&self, target: SeedTarget) {
         match target {
             SeedTarget::Seed { seed, warns } => {
                 for address in resolve(&seed).await {
@@ -317,7 +319,7 @@ impl Round {
             }
             SeedTarget::OnLan(node, address) => match self.pool.get_on_lan(&node, address).await {
                 Ok(connection) => {
-                    self.commands.send(Command::SeedAnswered(connection)).await;
+                    self.commands.send(Command::SeedResponded(connection)).await;
                 }
                 Err(error) => {
                     p2p_types::debug!(peer.id = %node, %error, "no answer at a member's local address")
@@ -326,10 +328,10 @@ impl Round {
         }
     }
 
-    /// Dials one address, unless a live member is there, and reports who answered to the task. A slow handshake outlives its
-    /// round: a seed that hundreds join at once would otherwise work only on handshakes that they have given up.
+    /// Dials one address, unless a live member is there, and reports the node that has responded to the task. A slow handshake
+    /// outlives its round: a seed that hundreds join at once would otherwise work only on handshakes that they have given up.
     async fn dial(&self, address: SocketAddr) -> Result<(), DialError> {
-        if self.reached.contains(&address) || !lock(&self.in_progress).insert(address) {
+        if self.live_addresses.contains(&address) || !lock(&self.in_progress).insert(address) {
             return Ok(());
         }
         let pool = self.pool.clone();
@@ -338,7 +340,7 @@ impl Round {
         let dial = tokio::spawn(async move {
             let dialled = pool.get_any_in_background(address).await;
             lock(&in_progress).remove(&address);
-            commands.send(Command::SeedAnswered(dialled?)).await;
+            commands.send(Command::SeedResponded(dialled?)).await;
             Ok(())
         });
         match tokio::time::timeout(DIAL_TIMEOUT, dial).await {
@@ -353,13 +355,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_knows_others_still_looks_for_a_member_that_was_lost() {
+    fn a_node_with_live_peers_still_looks_for_a_lost_member() {
         let at = |port| SocketAddr::from(([10, 0, 0, 1], port));
-        let reached: HashSet<SocketAddr> = (1..40).map(at).collect();
+        let live_addresses: HashSet<SocketAddr> = (1..40).map(at).collect();
         let remembered = || (1..41).map(at);
-        assert_eq!(sample_lost(remembered(), &reached, false), [at(40)]);
+        assert_eq!(sample_lost(remembered(), &live_addresses, false), [at(40)]);
         assert_eq!(sample_lost(remembered(), &HashSet::new(), false).len(), 1);
-        assert_eq!(sample_lost(remembered(), &HashSet::new(), true).len(), REMEMBERED);
-        assert!(sample_lost(remembered().take(39), &reached, true).is_empty());
+        assert_eq!(sample_lost(remembered(), &HashSet::new(), true).len(), ISOLATED_SAMPLE_SIZE);
+        assert!(sample_lost(remembered().take(39), &live_addresses, true).is_empty());
     }
 }

@@ -1,11 +1,11 @@
 //! Distribution of the trust bundle: to all connected peers when it changes, and to peers that lag behind.
 //!
-//! It bypasses the engine: it is a single small message that only a root's key can sign, and every node that has verified it
-//! passes it on.
+//! The bundle bypasses the engine: it is a single small message that only a root's key can sign, and every node that has verified
+//! it passes it on.
 
 use super::links::Links;
 use crate::gossip::{
-    command::{BundleTaken, Command, Commands},
+    command::{BundleProcessed, Command, Commands},
     frame::Outgoing,
     metrics::GossipMetrics,
 };
@@ -19,25 +19,32 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause between checks for peers without the current bundle.
+/// The delay between checks for peers without the current bundle.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of peers that are sent the bundle again per check.
-const REPAIR_AT_ONCE: usize = 16;
+const REPAIR_PEERS_MAX: usize = 16;
 
 pub(super) struct Bundles {
     anchors: Arc<Anchors>,
     commands: Commands,
     metrics: GossipMetrics,
     /// Whether a received bundle is being processed.
-    is_taking: bool,
+    is_processing: bool,
     /// Why the last received bundle was refused, if it was.
-    refusal: Option<String>,
+    last_refusal: Option<String>,
     repair_at: Instant,
 }
 
 impl Bundles {
     pub(super) fn new(anchors: Arc<Anchors>, commands: Commands, metrics: GossipMetrics) -> Self {
-        Self { anchors, commands, metrics, is_taking: false, refusal: None, repair_at: Instant::now() }
+        Self {
+            anchors,
+            commands,
+            metrics,
+            is_processing: false,
+            last_refusal: None,
+            repair_at: Instant::now(),
+        }
     }
 
     /// When [`Self::repair`] is due.
@@ -61,7 +68,7 @@ impl Bundles {
         let lags = |node: &&NodeId| {
             engine.members().get(*node).is_some_and(|member| member.records.node.bundle_serial < serial)
         };
-        let lagging: Vec<NodeId> = links.peers().filter(lags).take(REPAIR_AT_ONCE).cloned().collect();
+        let lagging: Vec<NodeId> = links.peers().filter(lags).take(REPAIR_PEERS_MAX).cloned().collect();
         self.send(links, &lagging);
     }
 
@@ -73,35 +80,36 @@ impl Bundles {
         }
     }
 
-    /// Processes a bundle that `peer` sent in another task, since it may have to be written to disk. One at a time: a bundle
-    /// that arrives in the meantime is dropped, and will be resent.
-    pub(super) fn received(&mut self, peer: NodeId, bundle: TrustBundle) {
-        if self.is_taking {
+    /// Verifies and adopts a bundle from `peer`. That runs in another task, since the bundle may have to be written to disk. One
+    /// at a time: a bundle that arrives in the meantime is dropped, and will be resent.
+    pub(super) fn receive(&mut self, peer: NodeId, bundle: TrustBundle) {
+        if self.is_processing {
             return;
         }
-        self.is_taking = true;
-        let (anchors, commands) = (self.anchors.clone(), self.commands.clone());
+        self.is_processing = true;
+        let anchors = self.anchors.clone();
+        let commands = self.commands.clone();
         tokio::spawn(async move {
-            let taken = tokio::task::spawn_blocking(move || anchors.accept(&bundle, UnixTime::now())).await;
-            let error = match taken {
+            let outcome = tokio::task::spawn_blocking(move || anchors.accept(&bundle, UnixTime::now())).await;
+            let error = match outcome {
                 Ok(Ok(_)) => None,
                 Ok(Err(error)) => Some(error.to_string()),
                 Err(_) => Some("this node is shutting down".to_owned()),
             };
-            commands.send(Command::BundleTaken(BundleTaken { peer, error })).await;
+            commands.send(Command::BundleProcessed(BundleProcessed { peer, error })).await;
         });
     }
 
     /// Ends the processing of a received bundle, and reports a refusal.
-    pub(super) fn taken(&mut self, taken: &BundleTaken) {
-        self.is_taking = false;
-        if let Some(error) = &taken.error {
-            self.metrics.refused("trust_bundle");
+    pub(super) fn finish(&mut self, outcome: &BundleProcessed) {
+        self.is_processing = false;
+        if let Some(error) = &outcome.error {
+            self.metrics.count_refusal("trust_bundle");
             // The peer resends the bundle until it is accepted, so one warning is enough.
-            if self.refusal.as_ref() != Some(error) {
-                p2p_types::warn!(peer.id = %taken.peer, error, "trust bundle refused");
+            if self.last_refusal.as_ref() != Some(error) {
+                p2p_types::warn!(peer.id = %outcome.peer, error, "trust bundle refused");
             }
         }
-        self.refusal.clone_from(&taken.error);
+        self.last_refusal.clone_from(&outcome.error);
     }
 }

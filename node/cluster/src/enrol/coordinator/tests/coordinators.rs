@@ -63,8 +63,8 @@ async fn a_ca_is_for_coordinators_with_two_keys_only() {
 #[tokio::test]
 async fn a_coordinators_id_is_handed_to_a_coordinator_only() {
     let rig = rig().await;
-    let seen = seen(Role::Coordinator, MemberState::Down, i64::MAX);
-    rig.view.send_replace(Arc::new(View::from_iter([("new".parse().unwrap(), seen)])));
+    let member = member_view(Role::Coordinator, MemberState::Down, i64::MAX);
+    rig.view.send_replace(Arc::new(View::from_iter([("new".parse().unwrap(), member)])));
     let ask = async |new: NewToken| {
         let request = Request { ca_csr: csr(&key()), ..rig.request(&rig.token(new).await, &key()) };
         rig.enrolment.enrol(request).await.map_err(|refusal| refusal.as_str())

@@ -132,7 +132,7 @@ fn key() -> KeyPair {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
-fn seen(role: Role, state: MemberState, expires_at: i64) -> MemberView {
+fn member_view(role: Role, state: MemberState, expires_at: i64) -> MemberView {
     let id = SpiffeId::new("shop".parse().unwrap(), role, "new".parse().unwrap());
     let records = RecordView {
         node: NodeRecord::default(),
@@ -153,7 +153,7 @@ fn seen(role: Role, state: MemberState, expires_at: i64) -> MemberView {
 }
 
 #[tokio::test]
-async fn a_token_gives_one_key_the_certificate_it_names_however_often_it_asks() {
+async fn a_token_gives_one_key_the_same_certificate_on_every_request() {
     let rig = rig().await;
     let token = rig.token(NewToken { grant: Some(Grant::parse(&["demo.*"]).unwrap()), ..plain() }).await;
     let (first, second) = (key(), key());
@@ -196,7 +196,7 @@ async fn a_restart_forgets_neither_tokens_nor_uses_and_no_secret_is_on_disk() {
 }
 
 #[tokio::test]
-async fn strangers_get_one_answer_and_the_operator_each_reason() {
+async fn anonymous_clients_get_one_response_and_the_operator_each_reason() {
     let rig = rig().await;
     let (valid, used) = (rig.token(plain()).await, rig.token(plain()).await);
     let revoked = rig.token(plain()).await;
@@ -210,7 +210,7 @@ async fn strangers_get_one_answer_and_the_operator_each_reason() {
     while UnixTime::now() <= expired.expires {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    for (request, word) in [
+    for (request, label) in [
         (rig.request(&unknown, &key()), "unknown"),
         (rig.request(&wrong, &key()), "wrong_secret"),
         (rig.request(&used, &key()), "used"),
@@ -223,7 +223,7 @@ async fn strangers_get_one_answer_and_the_operator_each_reason() {
         (Request { node_id: "../x".into(), ..rig.request(&wrong, &key()) }, "wrong_secret"),
     ] {
         let refusal = rig.enrolment.enrol(request).await.expect_err("refused");
-        assert_eq!(refusal.as_str(), word);
+        assert_eq!(refusal.as_str(), label);
         let fault = refusal.to_fault();
         assert_eq!((fault.reason, fault.message.as_str()), (Reason::Denied, "the join token is not valid"));
     }
@@ -262,19 +262,19 @@ async fn a_members_id_is_taken_while_it_lives_or_its_certificate_does() {
     let rig = rig().await;
     let (token, now) = (rig.token(plain()).await, i64::try_from(UnixTime::now().as_secs()).unwrap());
     let replace = rig.token(NewToken { replace: true, ..plain() }).await;
-    let show = |role, state, expires_at| {
-        let member = ("new".parse().unwrap(), seen(role, state, expires_at));
+    let set_member = |role, state, expires_at| {
+        let member = ("new".parse().unwrap(), member_view(role, state, expires_at));
         rig.view.send_replace(Arc::new(View::from_iter([member])));
     };
     for (state, expires_at) in [(MemberState::Alive, now - 9), (MemberState::Down, now + 999)] {
-        show(Role::Worker, state, expires_at);
+        set_member(Role::Worker, state, expires_at);
         assert_eq!(rig.refused(rig.request(&token, &key())).await, "node_id_taken");
     }
-    show(Role::Coordinator, MemberState::Down, now - 9);
+    set_member(Role::Coordinator, MemberState::Down, now - 9);
     assert_eq!(rig.refused(rig.request(&replace, &key())).await, "node_id_taken", "a coordinator's id");
-    show(Role::Worker, MemberState::Alive, now + 999);
+    set_member(Role::Worker, MemberState::Alive, now + 999);
     assert!(rig.enrolment.enrol(rig.request(&replace, &key())).await.is_ok());
-    show(Role::Worker, MemberState::Down, now - 9);
+    set_member(Role::Worker, MemberState::Down, now - 9);
     assert_eq!(
         rig.refused(rig.request(&token, &key())).await,
         "node_id_taken",
@@ -338,10 +338,10 @@ async fn attempts_are_limited_and_successes_cost_nothing() {
     let token = rig.token(NewToken { uses: 1, ..plain() }).await;
     let key = key();
     let wrong = JoinToken { secret: TokenSecret::new([1; 32]), ..token.clone() };
-    for _ in 0..super::super::attempts::PER_ADDRESS {
+    for _ in 0..super::super::attempts::ADDRESS_BURST {
         assert!(rig.enrolment.enrol(rig.request(&token, &key)).await.is_ok());
     }
-    for _ in 0..super::super::attempts::PER_ADDRESS {
+    for _ in 0..super::super::attempts::ADDRESS_BURST {
         rig.refused(rig.request(&wrong, &key)).await;
     }
     let fault = rig.enrolment.enrol(rig.request(&token, &key)).await.unwrap_err().to_fault();
@@ -376,7 +376,7 @@ async fn only_a_coordinator_with_its_ca_makes_tokens_and_only_within_bounds() {
 
     let Rig { enrolment, view, directory, .. } = rig;
     drop(enrolment);
-    let mut coordinator = seen(Role::Coordinator, MemberState::Alive, i64::MAX);
+    let mut coordinator = member_view(Role::Coordinator, MemberState::Alive, i64::MAX);
     let record = NodeRecord { addresses: vec!["10.0.0.1:8001".into()], ..NodeRecord::default() };
     coordinator.records = Arc::new(RecordView { node: record, ..coordinator.records.as_ref().clone() });
     view.send_replace(Arc::new(View::from_iter([("c".parse().unwrap(), coordinator)])));
@@ -410,14 +410,14 @@ async fn tokens_are_bounded_and_those_that_ended_make_room() {
         unknown: serde_json::Map::new(),
     };
     let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-    let mut kept = 0;
+    let mut stored_count = 0;
     let full = loop {
-        match store.add(token(kept, MAX_USES, 1000), at(0)) {
-            Ok(()) => kept += 1,
+        match store.add(token(stored_count, MAX_USES, 1000), at(0)) {
+            Ok(()) => stored_count += 1,
             Err(error) => break error,
         }
     };
-    assert!(matches!(full, StoreError::Full) && kept > 5, "{kept}");
+    assert!(matches!(full, StoreError::Full) && stored_count > 5, "{stored_count}");
     assert!(store.add(token(100, 1, 1000), at(1000)).is_ok(), "a small one fits");
     for revoked in [2, 3] {
         store.revoke(&TokenId::new([revoked; 16])).unwrap();

@@ -8,11 +8,11 @@ async fn shared_token(rig: &Rig) -> JoinToken {
 }
 
 /// Shows workers with the minutes that they have been in their state. The first one is `new`.
-fn show_workers(rig: &Rig, workers: &[(MemberState, u64)]) {
+fn set_workers(rig: &Rig, workers: &[(MemberState, u64)]) {
     let members = workers.iter().enumerate().map(|(index, (state, minutes))| {
         let name = if index == 0 { "new".to_owned() } else { format!("w-{index}") };
         let since_unix_ms = (UnixTime::now().as_secs() - minutes * 60) * 1000;
-        (name.parse().unwrap(), MemberView { since_unix_ms, ..seen(Role::Worker, *state, i64::MAX) })
+        (name.parse().unwrap(), MemberView { since_unix_ms, ..member_view(Role::Worker, *state, i64::MAX) })
     });
     rig.view.send_replace(Arc::new(members.collect()));
 }
@@ -36,7 +36,7 @@ async fn a_name_is_reused_once_its_holder_has_left_or_is_long_down() {
     ];
     for (workers, is_reused) in cases {
         let rig = rig().await;
-        show_workers(&rig, workers);
+        set_workers(&rig, workers);
         let result = rig.enrolment.enrol(rig.request(&shared_token(&rig).await, &key())).await;
         assert_eq!(result.is_ok(), is_reused, "{workers:?}");
         assert_eq!(is_handed_over(&rig), is_reused, "{workers:?}");
@@ -52,7 +52,7 @@ async fn a_refusal_says_why_the_holder_keeps_its_name() {
     ];
     for (workers, says) in cases {
         let rig = rig().await;
-        show_workers(&rig, workers);
+        set_workers(&rig, workers);
         let refusal = rig.enrolment.enrol(rig.request(&shared_token(&rig).await, &key())).await.unwrap_err();
         assert!(refusal.to_string().contains(says), "{refusal}");
     }
@@ -62,7 +62,7 @@ async fn a_refusal_says_why_the_holder_keeps_its_name() {
 async fn a_host_that_has_just_joined_keeps_a_reused_name() {
     let rig = rig().await;
     let token = shared_token(&rig).await;
-    show_workers(&rig, &[(Left, 0)]);
+    set_workers(&rig, &[(Left, 0)]);
     rig.enrolment.enrol(rig.request(&token, &key())).await.unwrap();
     let refusal = rig.enrolment.enrol(rig.request(&token, &key())).await.unwrap_err();
     assert!(refusal.to_string().contains("another host has just joined with it"), "{refusal}");
@@ -73,7 +73,7 @@ async fn only_one_of_two_hosts_gets_a_name_and_a_new_name_voids_nothing() {
     for workers in [vec![], vec![(Left, 0)]] {
         let rig = rig().await;
         let token = shared_token(&rig).await;
-        show_workers(&rig, &workers);
+        set_workers(&rig, &workers);
         let join = || rig.enrolment.enrol(rig.request(&token, &key()));
         let (first, second) = tokio::join!(join(), join());
         assert_ne!(first.is_ok(), second.is_ok());
@@ -86,7 +86,7 @@ async fn a_pattern_admits_no_other_name_and_none_of_a_coordinator() {
     let rig = rig().await;
     let request = rig.request(&shared_token(&rig).await, &key());
     assert_eq!(rig.refused(Request { node_id: "db-1".into(), ..request.clone() }).await, "malformed");
-    let coordinator = ("new".parse().unwrap(), seen(Role::Coordinator, Left, 0));
+    let coordinator = ("new".parse().unwrap(), member_view(Role::Coordinator, Left, 0));
     rig.view.send_replace(Arc::new(View::from_iter([coordinator])));
     assert_eq!(rig.refused(request).await, "node_id_taken");
     for (new, pattern) in [

@@ -73,7 +73,7 @@ impl Rig {
     ) -> Result<PeerCertificate, &'static str> {
         let issued = self
             .enrolment
-            .renew_now(request, NewerKey::MayBeInUse, now)
+            .renew_blocking(request, NewerKey::MayBeInUse, now)
             .map_err(|refusal| refusal.as_str())?;
         Ok(PeerCertificate::parse(&issued[0]).unwrap())
     }
@@ -83,7 +83,7 @@ impl Rig {
         request: &RecoverRequest,
         now: UnixTime,
     ) -> Result<PeerCertificate, &'static str> {
-        let issued = self.enrolment.recover_now(request, now).map_err(|refusal| refusal.as_str())?;
+        let issued = self.enrolment.recover_blocking(request, now).map_err(|refusal| refusal.as_str())?;
         Ok(PeerCertificate::parse(&issued[0]).unwrap())
     }
 }
@@ -144,7 +144,7 @@ async fn a_renewal_says_who_issued_what_it_replaces() {
     let node = Joined { key: node_key, chain, certificate };
 
     let new = key();
-    let renewed = rig.enrolment.renew_now(&node.renewal(&new), NewerKey::MayBeInUse, now).unwrap();
+    let renewed = rig.enrolment.renew_blocking(&node.renewal(&new), NewerKey::MayBeInUse, now).unwrap();
     let again = Joined::with(new, renewed);
     let vouchers = vec![c2];
     assert_eq!(again.certificate.vouchers, vouchers, "issued by the root, for what c-2's CA said");
@@ -154,7 +154,7 @@ async fn a_renewal_says_who_issued_what_it_replaces() {
 }
 
 #[tokio::test]
-async fn a_renewal_lives_from_now_on_and_is_recorded_before_it_is_told() {
+async fn a_renewal_is_valid_from_now_on_and_is_recorded_before_the_response() {
     let rig = rig().await;
     let node = rig.joined(plain()).await;
     let (new, later) =
@@ -167,7 +167,7 @@ async fn a_renewal_lives_from_now_on_and_is_recorded_before_it_is_told() {
     let token = rig.token(plain()).await;
     let taken = rig
         .enrolment
-        .prove(&rig.request(&token, &key()), token.expires)
+        .verify_request(&rig.request(&token, &key()), token.expires)
         .err()
         .map(|refusal| refusal.as_str());
     assert_eq!(taken, Some("node_id_taken"));
@@ -191,7 +191,7 @@ async fn only_a_worker_with_a_valid_certificate_of_its_own_connection_renews() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_asked_for_again_and_an_old_key_has_no_second_future() {
+async fn a_renewal_can_be_repeated_but_not_for_a_second_key() {
     let rig = rig().await;
     let (node, new) = (rig.joined(plain()).await, key());
     let at =
@@ -231,7 +231,7 @@ async fn an_id_that_was_handed_over_is_not_had_back_by_renewing_elsewhere() {
     let elsewhere = rig.renew(&former.renewal(&key()), at(9)).unwrap();
     let replace = || NewToken { replace: true, ..plain() };
     let record = NodeRecord { certificate_chain: vec![former.chain[0].clone().into()], ..Default::default() };
-    let mut member = seen(Role::Worker, MemberState::Alive, 0);
+    let mut member = member_view(Role::Worker, MemberState::Alive, 0);
     member.records = Arc::new(RecordView { node: record, ..member.records.as_ref().clone() });
     rig.view.send_replace(Arc::new(View::from_iter([("new".parse().unwrap(), member)])));
 
@@ -285,7 +285,7 @@ async fn what_another_coordinator_issued_is_known_from_gossip() {
         rig.issued("spiffe://shop/worker/new", validity(9)),
         rig.issued("spiffe://shop/worker/new", validity(1)),
     );
-    let mut member = seen(Role::Worker, MemberState::Alive, 0);
+    let mut member = member_view(Role::Worker, MemberState::Alive, 0);
     let record =
         NodeRecord { certificate_chain: vec![newer.chain[0].clone().into()], ..NodeRecord::default() };
     member.records = Arc::new(RecordView { node: record, ..member.records.as_ref().clone() });
@@ -307,13 +307,13 @@ async fn an_expired_certificate_is_recovered_within_the_window_and_not_a_second_
     // By a slow clock, the certificate has not expired yet.
     assert!(rig.recover(&node.recovery(&new), UnixTime::now()).is_ok());
 
-    let refusal = rig.enrolment.recover_now(&node.recovery(&new), too_late).unwrap_err().to_fault();
+    let refusal = rig.enrolment.recover_blocking(&node.recovery(&new), too_late).unwrap_err().to_fault();
     assert_eq!(refusal.reason, Reason::Denied);
     assert!(refusal.message.contains("longer ago than recover_window (30d); join again"), "{refusal}");
 }
 
 #[tokio::test]
-async fn a_recovery_takes_the_old_keys_word_for_this_very_request() {
+async fn a_recovery_needs_the_old_keys_signature_of_this_request() {
     let rig = rig().await;
     let (node, new) = (rig.joined(plain()).await, key());
     let now = node.after_its_end(DAY);
@@ -332,7 +332,7 @@ async fn a_recovery_takes_the_old_keys_word_for_this_very_request() {
     assert_eq!(rig.recover(&elsewhere, now), Err("untrusted"), "meant for another cluster");
     let bare = RecoverRequest { signature: sign(&node.key, &good.csr), ..good.clone() };
     assert_eq!(rig.recover(&bare, now), Err("untrusted"), "signed without saying what for");
-    for (request, word) in [
+    for (request, label) in [
         (RecoverRequest { chain: vec![], ..good.clone() }, "untrusted"),
         (RecoverRequest { chain: vec![vec![1]], ..good.clone() }, "untrusted"),
         (RecoverRequest { chain: vec![good.chain[0].clone(); 9], ..good.clone() }, "untrusted"),
@@ -340,16 +340,16 @@ async fn a_recovery_takes_the_old_keys_word_for_this_very_request() {
         (RecoverRequest { csr: vec![1], ..good.clone() }, "csr"),
         (RecoverRequest { forwarded: true, ..good.clone() }, "forwarded"),
     ] {
-        assert_eq!(rig.recover(&request, now), Err(word));
+        assert_eq!(rig.recover(&request, now), Err(label));
     }
     assert!(rig.recover(&good, now).is_ok());
 }
 
 #[tokio::test]
-async fn a_stranger_is_told_nothing_about_a_recovery_and_is_limited() {
+async fn an_anonymous_client_learns_nothing_about_a_recovery_and_is_limited() {
     let rig = rig().await;
     let node = rig.joined(plain()).await;
-    let stranger = super::super::super::attempts::PER_ADDRESS;
+    let burst = super::super::super::attempts::ADDRESS_BURST;
     let foreign = self::rig().await.joined(plain()).await;
     for request in [
         foreign.recovery(&key()),
@@ -364,15 +364,15 @@ async fn a_stranger_is_told_nothing_about_a_recovery_and_is_limited() {
             )
         );
         let fault = refusal.to_fault();
-        let told = "the certificate and the signature do not prove membership in this cluster";
-        assert_eq!((fault.reason, fault.message.as_str()), (Reason::Denied, told));
+        let expected = "the certificate and the signature do not prove membership in this cluster";
+        assert_eq!((fault.reason, fault.message.as_str()), (Reason::Denied, expected));
     }
-    for _ in 3..stranger {
+    for _ in 3..burst {
         rig.enrolment.recover(foreign.recovery(&key())).await.unwrap_err();
     }
     let fault = rig.enrolment.recover(node.recovery(&key())).await.unwrap_err().to_fault();
     assert_eq!(fault.reason, Reason::RateLimited);
-    assert_eq!(rig.counted("untrusted"), stranger.to_string());
+    assert_eq!(rig.counted("untrusted"), burst.to_string());
 }
 
 #[tokio::test]
@@ -382,18 +382,18 @@ async fn an_admins_certificate_and_a_coordinators_are_not_recovered() {
         UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) - 2 * DAY),
         DAY,
     );
-    for (spiffe, word) in [
+    for (spiffe, label) in [
         ("spiffe://shop/admin/a", "untrusted"),
         ("spiffe://shop/token-signer/c", "untrusted"),
         ("spiffe://shop/coordinator/c-2", "no_worker"),
     ] {
         let expired = rig.issued(spiffe, past);
-        assert_eq!(rig.recover(&expired.recovery(&key()), UnixTime::now()), Err(word), "{spiffe}");
+        assert_eq!(rig.recover(&expired.recovery(&key()), UnixTime::now()), Err(label), "{spiffe}");
     }
 }
 
 #[tokio::test]
-async fn a_worker_that_is_asked_says_who_issues() {
+async fn a_worker_refers_a_renewal_to_the_coordinators() {
     let rig = rig().await;
     let node = rig.joined(plain()).await;
     let Rig { enrolment, view, directory, .. } = rig;
@@ -408,7 +408,7 @@ async fn a_worker_that_is_asked_says_who_issues() {
 async fn a_node_that_renews_again_and_again_is_slowed_down() {
     let rig = rig().await;
     let (node, new) = (rig.joined(plain()).await, key());
-    for _ in 0..super::super::super::attempts::PER_ADDRESS {
+    for _ in 0..super::super::super::attempts::ADDRESS_BURST {
         rig.enrolment.renew(node.renewal(&new), || {}).await.unwrap();
     }
     assert_eq!(rig.enrolment.renew(node.renewal(&new), || {}).await.unwrap_err().as_str(), "limited");
@@ -421,19 +421,20 @@ impl Rig {
             |days| UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) - DAY * days);
         let old = self.issued("spiffe://shop/worker/new", Validity::lasting(days_ago(21), 30 * DAY));
         let new = key();
-        let chain = self.enrolment.renew_now(&old.renewal(&new), NewerKey::MayBeInUse, days_ago(1)).unwrap();
+        let chain =
+            self.enrolment.renew_blocking(&old.renewal(&new), NewerKey::MayBeInUse, days_ago(1)).unwrap();
         (old, Joined::with(new, chain))
     }
 
     /// Shows `host` as a live member that cannot be dialled.
     fn publish(&self, host: &Joined) {
-        self.show_at(host, &[]);
+        self.set_member_at(host, &[]);
         self.enrolment.workers.record_published();
     }
 
     /// Shows `host` as a live member with these addresses.
-    fn show_at(&self, host: &Joined, addresses: &[&str]) {
-        let mut member = seen(Role::Worker, MemberState::Alive, 0);
+    fn set_member_at(&self, host: &Joined, addresses: &[&str]) {
+        let mut member = member_view(Role::Worker, MemberState::Alive, 0);
         let record = &mut Arc::make_mut(&mut member.records).node;
         record.certificate_chain = vec![host.chain[0].clone().into()];
         record.addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
@@ -455,11 +456,11 @@ async fn a_certificate_that_is_published_only_between_two_saves_keeps_its_addres
     let (snapshot, renewed) = rig.renewed_worker();
     tokio::spawn(watch_workers(Arc::downgrade(&rig.enrolment), rig.view.subscribe()));
     for host in [&snapshot, &renewed, &snapshot] {
-        rig.show_at(host, &["192.0.2.1:8001"]);
+        rig.set_member_at(host, &["192.0.2.1:8001"]);
         // The paused clock advances only once the task has nothing left to do.
         tokio::time::sleep(SAVE_DELAY / 10).await;
     }
-    let newest = rig.enrolment.workers.sighting(&"new".parse().unwrap()).unwrap();
+    let newest = rig.enrolment.workers.observed_certificate(&"new".parse().unwrap()).unwrap();
     assert_eq!(newest.key_sha256, hash(&renewed.certificate.public_key));
     assert_eq!(newest.addresses, ["192.0.2.1:8001".parse().unwrap()]);
 }

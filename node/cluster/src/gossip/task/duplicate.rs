@@ -1,32 +1,33 @@
-//! Watches the process that holds this node's id, such as a cloned machine, while this one keeps quiet for its sake. Gossip
-//! cannot tell when it stops: peers do not talk to a node that is silent.
+//! Watches a duplicate: another process with this node's id, such as a cloned machine. This process stays silent while the
+//! duplicate runs. Gossip cannot detect when the duplicate stops: peers do not talk to a node that is silent.
 
 use crate::gossip::command::{Command, Commands};
 use p2p_transport::connect::dial;
 use std::{net::SocketAddr, time::Duration};
 use tokio::time::timeout;
 
-/// Pause between connections to the rival.
+/// The delay between connections to the duplicate.
 const DELAY: Duration = Duration::from_millis(500);
 /// How long a connection may take: long enough for one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub(super) struct RivalProbe {
+pub(super) struct DuplicateProbe {
     is_running: bool,
 }
 
-impl RivalProbe {
-    /// Connects to `address` after a pause, unless a probe is running.
+impl DuplicateProbe {
+    /// Connects to `address` after a delay, unless a probe is running. The probe ends with [`Command::DuplicateProbed`].
     pub(super) fn start(&mut self, address: SocketAddr, commands: &Commands) {
-        if std::mem::replace(&mut self.is_running, true) {
+        if self.is_running {
             return;
         }
+        self.is_running = true;
         let commands = commands.clone();
         tokio::spawn(async move {
             tokio::time::sleep(DELAY).await;
             let listens = matches!(timeout(CONNECT_TIMEOUT, dial(address)).await, Ok(Ok(_)));
-            commands.send(Command::RivalProbed { listens }).await;
+            commands.send(Command::DuplicateProbed { listens }).await;
         });
     }
 
