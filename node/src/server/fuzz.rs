@@ -15,19 +15,20 @@ use p2p_telemetry::trace::TraceContext;
 /// Small enough for mutated messages to exceed it.
 const MESSAGE_MAX: usize = 2000;
 
-/// The start of an HTTP/2 connection. A byte may only be blanked or lose its Huffman flag, in the same way however they arrive.
+/// The start of an HTTP/2 connection. The rewrite of `:authority` may only blank a byte or clear its Huffman flag, and must not
+/// depend on how the bytes are split into reads.
 pub fn connection(bytes: &[u8]) {
     p2p_transport::tcp::fuzz_decoder(bytes);
     p2p_transport::http_call::fuzz_call(bytes);
     p2p_transport::flow::fuzz_meter(bytes.get(24..).unwrap_or_default());
-    let mended = |size: usize| {
+    let rewritten = |size: usize| {
         let (mut bytes, mut authority) = (bytes.to_vec(), Authority::new(true));
         bytes.chunks_mut(size).for_each(|chunk| authority.rewrite(chunk));
         bytes
     };
-    let whole = mended(usize::MAX);
-    assert!(bytes.iter().zip(&whole).all(|(was, is)| [*was, b'x', was & 0x7f].contains(is)));
-    assert_eq!((&mended(1), &mended(7)), (&whole, &whole));
+    let whole = rewritten(usize::MAX);
+    assert!(bytes.iter().zip(&whole).all(|(before, after)| [*before, b'x', before & 0x7f].contains(after)));
+    assert_eq!((&rewritten(1), &rewritten(7)), (&whole, &whole));
 }
 
 /// A body of enveloped messages. Its two readers must agree on where they end.

@@ -1,6 +1,6 @@
 //! The local socket: the same stack without TLS, for users of this host, identified by their user ids.
 //!
-//! | user | counts as |
+//! | user | is treated as |
 //! |---|---|
 //! | root, or the user that the node runs as, at a coordinator | an admin at this node: it could read the keys that the node acts with |
 //! | the same at a worker | the node itself, which may also register services there: it could read the node's key anyway |
@@ -29,7 +29,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-/// The owner and group may open the socket. What they may do there is decided elsewhere.
+/// The owner and group may open the socket. Authorization decides which calls they may make.
 const MODE: u32 = 0o660;
 
 /// A node's local socket; dropping it removes its file, unless the service manager keeps the socket for the next process.
@@ -50,8 +50,8 @@ impl LocalSocket {
         if let Some(listener) = fdstore::find_unix(path) {
             return Ok(Self { listener: listener?, path: path.to_owned(), is_stored: true });
         }
-        if let Ok(there) = fs::symlink_metadata(path) {
-            if !there.file_type().is_socket() {
+        if let Ok(existing) = fs::symlink_metadata(path) {
+            if !existing.file_type().is_socket() {
                 return Err(io::Error::new(
                     io::ErrorKind::AlreadyExists,
                     "there is a file that is not a socket",
@@ -67,24 +67,35 @@ impl LocalSocket {
     }
 }
 
-/// Binds in a private directory, and moves the socket to `path` once its permissions are set: it accepts connections from
-/// the moment it is bound, and until then only the umask restricts them.
+/// Binds in a private directory, and moves the socket to `path` once its permissions are set. A socket accepts connections from
+/// the moment it is bound, when only the umask restricts them.
 fn bind_with_mode(path: &Path) -> io::Result<UnixListener> {
     let private = path.with_file_name(format!(".{:08x}", rand::random::<u32>()));
     let directory = Pinned::new(&private)?;
     fs::DirBuilder::new().mode(0o700).create(&directory)?;
-    let bound = Pinned::new(&private.join("s")).and_then(|made| {
-        // The owner of the parent may have put a directory of its own there, in which it could swap the socket for a link.
-        if made.foreign_directory().is_some() {
-            return Err(io::Error::other(format!("{} was replaced by another user", private.display())));
-        }
-        let listener = UnixListener::bind(&made)?;
-        let moved = fs::set_permissions(&made, fs::Permissions::from_mode(MODE))
-            .and_then(|()| fs::rename(&made, Pinned::new(path)?));
-        moved.map(|()| listener).inspect_err(|_| drop(fs::remove_file(&made)))
-    });
+    let bound = bind_and_move(&private, path);
     let removed = fs::remove_dir(&directory);
-    bound.and_then(|listener| removed.map(|()| listener))
+    let listener = bound?;
+    removed?;
+    Ok(listener)
+}
+
+/// Binds a socket in the directory `private`, sets its permissions, and moves it to `path`.
+fn bind_and_move(private: &Path, path: &Path) -> io::Result<UnixListener> {
+    let temporary = Pinned::new(&private.join("s"))?;
+    // The owner of the parent may have put a directory of its own there, in which it could swap the socket for a link.
+    if temporary.foreign_directory().is_some() {
+        return Err(io::Error::other(format!("{} was replaced by another user", private.display())));
+    }
+    let listener = UnixListener::bind(&temporary)?;
+    let moved = fs::set_permissions(&temporary, fs::Permissions::from_mode(MODE))
+        .and_then(|()| fs::rename(&temporary, Pinned::new(path)?));
+    if let Err(error) = moved {
+        drop(listener);
+        fs::remove_file(&temporary).ok();
+        return Err(error);
+    }
+    Ok(listener)
 }
 
 impl Drop for LocalSocket {
@@ -97,7 +108,7 @@ impl Drop for LocalSocket {
     }
 }
 
-/// The address that callers over the socket count under where one is needed.
+/// Callers over the socket have no IP address. Limits and logs use this address for them.
 pub(super) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Identifies the user at the other end of the connection.
@@ -108,35 +119,37 @@ pub(super) async fn connection_of(stream: &UnixStream, identity: &IdentityStore)
 /// A connection of the user `uid` over the socket.
 pub(crate) async fn connection_of_user(uid: u32, identity: &IdentityStore) -> Connection {
     let own = identity.current().spiffe().clone();
-    let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
+    let principal = operator_principal(uid, rustix::process::geteuid().as_raw(), &own);
+    let operator = principal.is_some();
+    let principal = principal.unwrap_or(Principal::Anonymous);
     let name = super::listener::users::name_of(uid).await;
     Connection::at_socket(ADDRESS, principal, UnixUser::new(LocalUser { uid, operator }, name))
 }
 
-/// The principal of the user `uid` at the node `own`, which runs as `own_uid`, and whether that user operates the node.
-fn principal_of(uid: u32, own_uid: u32, own: &SpiffeId) -> (Principal, bool) {
+/// The principal of the user `uid` at the node `own`, which runs as `own_uid`. `None` unless that user operates the node.
+fn operator_principal(uid: u32, own_uid: u32, own: &SpiffeId) -> Option<Principal> {
     if uid != 0 && uid != own_uid {
-        return (Principal::Anonymous, false);
+        return None;
     }
     let name: Option<NodeId> = format!("uid-{uid}").parse().ok();
     match (own.role, name) {
         (Role::Coordinator, Some(name)) => {
-            (Principal::Certificate(SpiffeId::new(own.cluster.clone(), Role::Admin, name)), true)
+            Some(Principal::Certificate(SpiffeId::new(own.cluster.clone(), Role::Admin, name)))
         }
         (Role::Coordinator | Role::Worker | Role::Admin | Role::TokenSigner, _) => {
-            (Principal::Certificate(own.clone()), true)
+            Some(Principal::Certificate(own.clone()))
         }
     }
 }
 
 /// A stream whose first bytes were read ahead; reading returns them again.
 #[derive(Debug)]
-pub(super) struct Reread<S> {
+pub(super) struct Peeked<S> {
     first: Vec<u8>,
     stream: S,
 }
 
-impl<S: AsyncRead + Unpin> Reread<S> {
+impl<S: AsyncRead + Unpin> Peeked<S> {
     /// Reads `length` bytes ahead, or fewer if the stream ends before.
     pub(super) async fn ahead(mut stream: S, length: usize) -> io::Result<Self> {
         let mut first = vec![0; length];
@@ -156,7 +169,7 @@ impl<S: AsyncRead + Unpin> Reread<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Reread<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Peeked<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -173,7 +186,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Reread<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Reread<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Peeked<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(context, data)
     }
@@ -199,12 +212,13 @@ mod tests {
     };
 
     fn who(uid: u32, own: &str) -> (String, bool) {
-        let (principal, operator) = principal_of(uid, 990, &own.parse().expect("an id"));
-        (principal.to_string(), operator)
+        let principal = operator_principal(uid, 990, &own.parse().expect("an id"));
+        let is_operator = principal.is_some();
+        (principal.unwrap_or(Principal::Anonymous).to_string(), is_operator)
     }
 
     #[test]
-    fn root_and_the_nodes_own_user_count_as_what_they_could_read_the_keys_of() {
+    fn root_and_the_nodes_own_user_get_the_identity_whose_keys_they_could_read() {
         let (coordinator, worker) = ("spiffe://shop/coordinator/c1", "spiffe://shop/worker/w1");
         assert_eq!(who(0, coordinator), ("spiffe://shop/admin/uid-0".to_owned(), true));
         assert_eq!(who(990, coordinator), ("spiffe://shop/admin/uid-990".to_owned(), true));
@@ -237,11 +251,11 @@ mod tests {
         let (watched, done) = (path.clone(), Arc::new(AtomicBool::new(false)));
         let ended = done.clone();
         let watch = std::thread::spawn(move || {
-            let mut seen = BTreeSet::new();
+            let mut modes = BTreeSet::new();
             while !ended.load(Ordering::Relaxed) {
-                seen.extend(fs::symlink_metadata(&watched).map(|file| file.permissions().mode() & 0o777));
+                modes.extend(fs::symlink_metadata(&watched).map(|file| file.permissions().mode() & 0o777));
             }
-            seen
+            modes
         });
         for _ in 0..500 {
             drop(LocalSocket::bind(&path).expect("bound"));
@@ -250,17 +264,17 @@ mod tests {
         let left: Vec<_> = fs::read_dir(directory.path()).expect("a list").collect();
         assert_eq!(left.len(), 1, "{left:?}");
         done.store(true, Ordering::Relaxed);
-        let seen = watch.join().expect("no panic");
-        assert!(seen.iter().all(|mode| *mode == MODE), "{seen:?} is not {MODE}");
+        let modes = watch.join().expect("no panic");
+        assert!(modes.iter().all(|mode| *mode == MODE), "{modes:?} is not {MODE}");
     }
 
     #[tokio::test]
     async fn what_is_read_ahead_is_read_again() {
-        let mut stream = Reread::ahead(&b"PRI * HTTP/2.0"[..], 3).await.expect("read");
+        let mut stream = Peeked::ahead(&b"PRI * HTTP/2.0"[..], 3).await.expect("read");
         assert_eq!(stream.first(), b"PRI");
         let mut all = String::new();
         stream.read_to_string(&mut all).await.expect("read");
         assert_eq!(all, "PRI * HTTP/2.0");
-        assert_eq!(Reread::ahead(&b"x"[..], 3).await.expect("read").first(), b"x");
+        assert_eq!(Peeked::ahead(&b"x"[..], 3).await.expect("read").first(), b"x");
     }
 }

@@ -32,7 +32,7 @@ pub use web::may_come_from_a_page;
 
 use connection::{
     accept,
-    admission::{Admission, Entrance, Full, Permit},
+    admission::{Admission, Entrance, LimitReached, Permit},
     metrics::ConnectionMetrics,
 };
 use p2p_auth::revocation::Revocations;
@@ -55,7 +55,7 @@ use std::{
 use tokio::{net::TcpListener, runtime::Handle, sync::watch};
 use tokio_util::task::TaskTracker;
 
-/// Pause after a failed accept: the system has run out of a resource, such as file descriptors.
+/// The delay after a failed accept: the system has run out of a resource, such as file descriptors.
 const ACCEPT_DELAY: Duration = Duration::from_millis(50);
 
 /// How a connection is secured.
@@ -63,7 +63,7 @@ const ACCEPT_DELAY: Duration = Duration::from_millis(50);
 pub(crate) enum Security {
     /// TLS with the identity that is current at each handshake; client certificates are optional.
     Tls(Arc<IdentityStore>),
-    /// No TLS: loopback only, and every caller counts as this principal.
+    /// No TLS: loopback only, and every caller is treated as this principal.
     Plain(Principal),
 }
 
@@ -72,9 +72,9 @@ pub(crate) enum Security {
 pub(crate) struct ServerLimits {
     /// Maximum number of open connections.
     pub connections: usize,
-    /// Maximum number per address; this host, proxies and members are exempt.
+    /// Maximum number of connections per address; this host, proxies and members are exempt.
     pub per_address: usize,
-    /// Maximum number that have not reached HTTP yet.
+    /// Maximum number of connections that have not reached HTTP yet.
     pub opening: usize,
     /// Maximum number of concurrent calls on a client's connection; nodes have no such limit.
     pub streams: u32,
@@ -143,12 +143,12 @@ impl Server {
         })
     }
 
-    /// Begins to serve clients, also those whose sockets the previous process has `parked`.
+    /// Begins to serve clients, including the connections that the previous process has `parked`.
     pub(crate) fn open(self: &Arc<Self>, listeners: listener::Bound, parked: resume::handover::Sockets) {
         resets::count(parked.resets);
         resets::report(parked.expired, "this process has started too late");
         for server in parked.servers {
-            self.stack.parking.hold(server);
+            self.stack.parking.store_server(server);
         }
         self.set_ready();
         self.open_listeners(listeners);
@@ -173,13 +173,13 @@ impl Server {
         &self.stack.parking
     }
 
-    /// Whether an HTTP/1.1 client that was not told to close has had a response within `pause`.
-    pub(crate) fn expects_requests(&self, pause: Duration) -> bool {
-        self.admission.expects_requests(pause)
+    /// Whether an HTTP/1.1 client has had a response within `period` that left its connection open for another request.
+    pub(crate) fn expects_requests(&self, period: Duration) -> bool {
+        self.admission.expects_requests(period)
     }
 
     /// Whether a member of the cluster listens at `address`.
-    fn is_home_of_member(&self, address: IpAddr) -> bool {
+    fn is_address_of_member(&self, address: IpAddr) -> bool {
         let view = self.view.borrow().clone();
         let address = address.to_canonical();
         view.members.values().any(|member| {
@@ -192,7 +192,7 @@ impl Server {
         self.admission.limit_to(limits);
     }
 
-    /// Accepts connections until the node drains, then waits for the open ones to finish what is in flight, or for the node
+    /// Accepts connections until the node drains. Then waits for the open connections to finish their calls, or for the node
     /// to stop.
     pub(crate) async fn run(
         self: Arc<Self>,
@@ -200,7 +200,8 @@ impl Server {
         local: Option<LocalSocket>,
         mut shutdown: ShutdownWatch,
     ) {
-        let (watch, mut tunnels) = (shutdown.clone(), self.stack.gateway().pool().tunnels());
+        let watch = shutdown.clone();
+        let mut tunnels = self.stack.gateway().pool().tunnels();
         loop {
             let accept_local = async {
                 self.stack.ready.wait().await;
@@ -226,7 +227,7 @@ impl Server {
                 }
             };
             if let Err(error) = accepted {
-                self.not_accepted(&error);
+                self.report_accept_error(&error);
                 tokio::time::sleep(ACCEPT_DELAY).await;
             }
         }
@@ -237,7 +238,7 @@ impl Server {
     }
 
     /// Counts and logs a failed accept.
-    fn not_accepted(&self, error: &std::io::Error) {
+    fn report_accept_error(&self, error: &std::io::Error) {
         self.metrics.refused("accept");
         static WARNINGS: p2p_types::log::Throttle = p2p_types::log::Throttle::new();
         let Some(count) = WARNINGS.admit(error.raw_os_error()) else { return };
@@ -248,21 +249,23 @@ impl Server {
         }
     }
 
+    /// Admits a connection at the node's port, and serves it on a call thread.
     fn admit(self: &Arc<Self>, stream: std::net::TcpStream, peer: SocketAddr, shutdown: ShutdownWatch) {
         // A dual-stack socket reports IPv4 peers as `::ffff:…`.
         let address = peer.ip().to_canonical();
         let peer = SocketAddr::new(address, peer.port());
-        let proxied = self.admission.limits().proxies.iter().any(|network| network.contains(address));
-        // Many clients share these addresses; none is kept out for what another does.
-        let exempt = address.is_loopback() || proxied;
-        let entrance = if exempt { Entrance::SharedAddress } else { Entrance::Port };
+        let is_proxy = self.admission.limits().proxies.iter().any(|network| network.contains(address));
+        // Many clients share these addresses, so one client's behaviour must not keep out the others.
+        let is_shared_address = address.is_loopback() || is_proxy;
+        let entrance = if is_shared_address { Entrance::SharedAddress } else { Entrance::Port };
         let Ok(permit) = self.permit(address, entrance) else { return };
         let server = self.clone();
         self.spawn(address, permit, peer, move |thread, permit| async move {
-            accept::serve(&server, thread, stream, peer, exempt, permit, shutdown).await
+            accept::serve(&server, thread, stream, peer, is_shared_address, permit, shutdown).await
         });
     }
 
+    /// Admits a connection at the local socket, and serves it on a call thread.
     fn admit_local(self: &Arc<Self>, stream: std::os::unix::net::UnixStream, shutdown: ShutdownWatch) {
         let Ok(permit) = self.permit(local::ADDRESS, Entrance::Socket) else { return };
         let server = self.clone();
@@ -272,6 +275,7 @@ impl Server {
         });
     }
 
+    /// Admits a connection that another node has opened through `relay`, and serves it on a call thread.
     fn admit_tunnel(
         self: &Arc<Self>,
         relay: NodeId,
@@ -294,25 +298,25 @@ impl Server {
     }
 
     /// Admits a connection from `address`. A refusal is counted and logged, since its client sees only a reset.
-    fn permit(&self, address: IpAddr, entrance: Entrance) -> Result<Permit, Full> {
-        let full = match self.admission.admit(address, entrance) {
+    fn permit(&self, address: IpAddr, entrance: Entrance) -> Result<Permit, LimitReached> {
+        let limit = match self.admission.admit(address, entrance) {
             Ok(permit) => return Ok(permit),
-            Err(full) => full,
+            Err(limit) => limit,
         };
-        self.metrics.refused(full.label());
-        if matches!(full, Full::Node(_) | Full::Listeners(_)) {
+        self.metrics.refused(limit.label());
+        if matches!(limit, LimitReached::Node(_) | LimitReached::Listeners(_)) {
             self.stack.insight.refused_connections().add();
         }
         static WARNINGS: p2p_types::log::Throttle = p2p_types::log::Throttle::new();
-        if let Some(count) = WARNINGS.admit(full.label()) {
-            tracing::warn!(peer.address = %address, count, why = %full, "refused a connection at a limit");
+        if let Some(count) = WARNINGS.admit(limit.label()) {
+            tracing::warn!(peer.address = %address, count, why = %limit, "refused a connection at a limit");
         }
-        Err(full)
+        Err(limit)
     }
 
-    /// Lets a call thread `serve` a connection from `address`, which counts as that thread's load until `serve` drops the guard.
-    /// Returns the thread's runtime.
-    fn spawn<F: Future<Output = Result<(), accept::Refusal>> + Send + 'static>(
+    /// Lets a call thread `serve` a connection from `address`. The connection adds to that thread's load until `serve` drops the
+    /// guard. Returns the thread's runtime.
+    fn spawn<F: Future<Output = Result<(), accept::ConnectionRefusal>> + Send + 'static>(
         self: &Arc<Self>,
         address: IpAddr,
         permit: Permit,
@@ -330,7 +334,7 @@ impl Server {
             if let Err(refusal) = served {
                 server.metrics.refused(refusal.as_str());
                 static WARNINGS: p2p_types::log::Throttle = p2p_types::log::Throttle::new();
-                if refusal.is_of_credentials()
+                if refusal.is_credentials_failure()
                     && let Some(count) = WARNINGS.admit((address, refusal.as_str()))
                 {
                     tracing::warn!(peer.address = %address, error = refusal.to_string(), count, "authentication failed");

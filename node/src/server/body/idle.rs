@@ -26,8 +26,8 @@ struct Messages {
     count: AtomicU32,
     /// `count` after the last message of the response; 0 before the first.
     count_at_last_response: AtomicU32,
-    /// Whether the call is an HTTP request with an ordinary response, unlike server-sent events or a WebSocket. Every HTTP request
-    /// counts as finite until the head of its response shows otherwise.
+    /// Whether the call is an HTTP request with an ordinary response, unlike server-sent events or a WebSocket. Every HTTP
+    /// request is assumed to be finite until the head of its response shows otherwise.
     is_finite_http: AtomicBool,
     /// Whether the call's route has `long_poll`.
     is_long_poll: bool,
@@ -67,7 +67,7 @@ impl Activity {
             return !self.is_finite_http();
         }
         if self.0.is_long_poll {
-            // Its server holds the response back until something happens.
+            // The server delays the response until something happens.
             return true;
         }
         !self.is_finite_http() && !may_be_unary

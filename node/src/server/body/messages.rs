@@ -1,7 +1,7 @@
-//! Holds back a response message until all of it has arrived.
+//! Buffers a response message until all of it has arrived.
 //!
-//! If a provider is lost within a message, the client then gets none of it. grpc-go would report the part as INTERNAL, whatever
-//! status follows.
+//! If a provider is lost within a message, the client then gets no part of that message. grpc-go would report a part as
+//! INTERNAL, whatever status follows.
 
 use super::{boundary::Boundary, response::GRPC_OK};
 use bytes::{Bytes, BytesMut};
@@ -15,8 +15,8 @@ use std::{
 };
 use tonic::{Status, body::Body};
 
-/// Messages that lack more bytes pass as they arrive: waiting for them would leave the client's link idle.
-const HELD_MAX: usize = 1 << 20;
+/// A message that lacks more bytes than this passes as it arrives: waiting for it would leave the client's link idle.
+const BUFFERED_MAX: usize = 1 << 20;
 /// Smaller parts are copied together, since each would keep its whole read buffer alive.
 const MERGED_BELOW: usize = 4 * 1024;
 
@@ -26,34 +26,35 @@ pub(in crate::server) struct WholeMessages {
     boundary: Boundary,
     /// Data that has arrived, and has not passed `boundary`.
     unread: Bytes,
-    held: Option<Box<PartialMessage>>,
+    /// The message that is being buffered.
+    partial: Option<Box<PartialMessage>>,
 }
 
 /// A message that arrives in several parts.
 #[derive(Default)]
 struct PartialMessage {
     parts: VecDeque<Bytes>,
-    /// Small parts that follow those.
+    /// Small parts that follow `parts`, copied together.
     merged: BytesMut,
     /// The share of the buffer budget for the whole message, once its length is known.
     charge: Option<Charge>,
     /// Whether the parts may go to the client.
-    released: bool,
-    /// Trailers that came in place of its rest.
+    is_released: bool,
+    /// Trailers that came in place of the rest of the message.
     trailers: Option<Frame<Bytes>>,
 }
 
 impl PartialMessage {
     /// Adds a `part` that has passed `boundary`. Releases the message if it is complete, too large, or beyond the budget.
     fn push(&mut self, part: Bytes, boundary: &Boundary) {
-        self.released = !boundary.is_within_message();
+        self.is_released = !boundary.is_within_message();
         if self.charge.is_none()
             && let Some(missing) = boundary.missing()
         {
-            if missing <= HELD_MAX {
+            if missing <= BUFFERED_MAX {
                 self.charge = Budget::global().try_charge(part.len() + missing);
             }
-            self.released = self.charge.is_none();
+            self.is_released = self.charge.is_none();
         }
         if !self.merged.is_empty() && self.merged.len() + part.len() >= MERGED_BELOW {
             self.parts.push_back(take(&mut self.merged).freeze());
@@ -79,20 +80,20 @@ impl PartialMessage {
 
 impl WholeMessages {
     pub(in crate::server) fn wrap(inner: Body) -> Body {
-        Body::new(Self { inner, boundary: Boundary::default(), unread: Bytes::new(), held: None })
+        Body::new(Self { inner, boundary: Boundary::default(), unread: Bytes::new(), partial: None })
     }
 
-    /// Consumes some unread data, and returns it unless it is held.
+    /// Consumes some unread data, and returns it unless it is buffered.
     fn advance(&mut self) -> Option<Bytes> {
         if !self.boundary.is_within_message() {
             match whole_length(&self.unread) {
-                0 => self.held = Some(Box::default()),
+                0 => self.partial = Some(Box::default()),
                 length => return Some(self.unread.split_to(length)),
             }
         }
         let part = self.unread.split_to(self.boundary.advance(&self.unread));
-        let Some(held) = &mut self.held else { return Some(part) };
-        held.push(part, &self.boundary);
+        let Some(partial) = &mut self.partial else { return Some(part) };
+        partial.push(part, &self.boundary);
         None
     }
 }
@@ -101,12 +102,13 @@ impl WholeMessages {
 fn whole_length(data: &[u8]) -> usize {
     let mut boundary = Boundary::default();
     let mut length = 0;
-    while let passed @ 1.. = boundary.advance(&data[length..])
-        && !boundary.is_within_message()
-    {
+    loop {
+        let passed = boundary.advance(&data[length..]);
+        if passed == 0 || boundary.is_within_message() {
+            return length;
+        }
         length += passed;
     }
-    length
 }
 
 impl HttpBody for WholeMessages {
@@ -119,10 +121,12 @@ impl HttpBody for WholeMessages {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         loop {
-            if let Some(held) = this.held.as_mut().filter(|held| held.released) {
-                match held.pop() {
+            if let Some(partial) = &mut this.partial
+                && partial.is_released
+            {
+                match partial.pop() {
                     Some(frame) => return Poll::Ready(Some(Ok(frame))),
-                    None => this.held = None,
+                    None => this.partial = None,
                 }
             }
             if !this.unread.is_empty() {
@@ -132,16 +136,16 @@ impl HttpBody for WholeMessages {
             let Some(frame) = ready!(Pin::new(&mut this.inner).poll_frame(context)?) else {
                 return Poll::Ready(None);
             };
-            match (frame.into_data(), &mut this.held) {
+            match (frame.into_data(), &mut this.partial) {
                 (Ok(data), _) => this.unread = data,
-                // A partial message is sent before an OK status: without it, a truncated response would pass for a complete
-                // one.
-                (Err(trailers), Some(held)) if is_ok(&trailers) => {
-                    held.trailers = Some(trailers);
-                    held.released = true;
+                // A partial message is sent before an OK status: without it, a truncated response would look
+                // complete.
+                (Err(trailers), Some(partial)) if is_ok(&trailers) => {
+                    partial.trailers = Some(trailers);
+                    partial.is_released = true;
                 }
-                (Err(trailers), held) => {
-                    *held = None;
+                (Err(trailers), partial) => {
+                    *partial = None;
                     return Poll::Ready(Some(Ok(trailers)));
                 }
             }
@@ -149,7 +153,7 @@ impl HttpBody for WholeMessages {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.held.is_none() && self.unread.is_empty() && self.inner.is_end_stream()
+        self.partial.is_none() && self.unread.is_empty() && self.inner.is_end_stream()
     }
 }
 
@@ -203,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_message_above_the_limit_passes_as_it_arrives() {
-        assert_eq!(received(&message(HELD_MAX)[..100], 1, Status::unavailable("")).len(), 0);
-        assert_eq!(received(&message(HELD_MAX + 1)[..100], 1, Status::unavailable("")).len(), 100);
+        assert_eq!(received(&message(BUFFERED_MAX)[..100], 1, Status::unavailable("")).len(), 0);
+        assert_eq!(received(&message(BUFFERED_MAX + 1)[..100], 1, Status::unavailable("")).len(), 100);
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `whole` `ask` | request bodies: aborted and unread ones; those of streams |
+//! | `whole` `request_stream` | request bodies that are aborted or unread; the request bodies of streams |
 //! | `response` | response bodies, which enforce the deadline and count the call |
-//! | `boundary` `messages` | where messages end; holds back partial ones |
+//! | `boundary` `messages` | where messages end; buffers partial messages |
 //! | `idle` `slow_reader` | streams without messages; clients that do not read |
 
-pub(super) mod ask;
 pub(super) mod boundary;
 pub(super) mod idle;
 pub(super) mod messages;
+pub(super) mod request_stream;
 pub(super) mod response;
 pub(super) mod slow_reader;
 pub(super) mod whole;

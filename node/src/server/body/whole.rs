@@ -1,4 +1,4 @@
-//! Request bodies: an aborted one counts against its connection, an unread one is drained.
+//! Request bodies: an aborted body is recorded as a reset of its connection, and an unread body is drained.
 
 use crate::server::connection::admission::CallCounter;
 use bytes::Bytes;
@@ -13,32 +13,42 @@ use std::{
 
 /// Maximum size of an unread body that is drained before the response is sent, in bytes.
 const DRAINED_MAX: usize = 64 * 1024;
-/// Timeout for draining it.
+/// Timeout for draining an unread body.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the rest of an HTTP/1 request is discarded, and how long it may pause meanwhile.
+/// For how long the rest of an HTTP/1 request is discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest wait for each further part of that rest.
 const DISCARD_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The body of an HTTP/1 request. If it breaks off, the client is the cause: it cancelled the call, violated HTTP, or is gone.
 #[derive(Debug)]
 pub struct WholeBody {
-    /// `None` once it has ended.
+    /// `None` once the body has ended.
     inner: Option<Incoming>,
-    /// The call counter of its connection, and when the body began. `None` outside a node.
-    calls: Option<(CallCounter, u64)>,
+    /// `None` outside a node.
+    call: Option<CountedCall>,
+}
+
+/// The call that a body belongs to.
+#[derive(Debug)]
+struct CountedCall {
+    /// The call counter of its connection.
+    calls: CallCounter,
+    /// When the body began, by [`CallCounter::age_ms`].
+    began_ms: u64,
 }
 
 impl WholeBody {
     pub(in crate::server) fn new(inner: Incoming, calls: CallCounter) -> Self {
         let began_ms = calls.age_ms();
-        Self { inner: Some(inner), calls: Some((calls, began_ms)) }
+        Self { inner: Some(inner), call: Some(CountedCall { calls, began_ms }) }
     }
 }
 
 impl From<Incoming> for WholeBody {
     fn from(inner: Incoming) -> Self {
-        Self { inner: Some(inner), calls: None }
+        Self { inner: Some(inner), call: None }
     }
 }
 
@@ -56,8 +66,8 @@ impl Body for WholeBody {
         if matches!(frame, Poll::Ready(Some(Err(_)) | None)) {
             this.inner = None;
         }
-        if let (Poll::Ready(Some(Err(_))), Some((calls, began_ms))) = (&frame, &this.calls) {
-            calls.record_client_reset(*began_ms);
+        if let (Poll::Ready(Some(Err(_))), Some(call)) = (&frame, &this.call) {
+            call.calls.record_client_reset(call.began_ms);
         }
         frame
     }
@@ -75,10 +85,13 @@ impl Body for WholeBody {
 /// only after it has written gets a reset in place of the response.
 impl Drop for WholeBody {
     fn drop(&mut self) {
-        let rest = self.inner.take().filter(|inner| !inner.is_end_stream());
-        let Some((mut rest, runtime)) = rest.zip(tokio::runtime::Handle::try_current().ok()) else { return };
-        // The rest counts as a call in flight on its connection, but not as a cancelled one.
-        let mut call_guard = self.calls.as_ref().map(|(calls, _)| calls.begin());
+        let Some(mut rest) = self.inner.take() else { return };
+        if rest.is_end_stream() {
+            return;
+        }
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        // The rest is counted as a call in flight on its connection, but not as a cancelled call.
+        let mut call_guard = self.call.as_ref().map(|call| call.calls.begin());
         if let Some(call_guard) = &mut call_guard {
             call_guard.mark_responded();
         }

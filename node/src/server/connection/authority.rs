@@ -1,10 +1,11 @@
 //! Lets stock clients call over the local socket, whatever they send as `:authority`.
 //!
-//! Many send the socket's path, plain or percent-encoded, for which h2 resets the stream. So each byte of the value is overwritten
-//! with `x` before h2 reads it. Elsewhere the value guards against web pages, but browsers speak no HTTP/2 without TLS.
+//! Many send the socket's path, plain or percent-encoded, for which h2 resets the stream. So each byte of the value is
+//! overwritten with `x` before h2 reads it. Elsewhere the value guards against web pages, but browsers speak no HTTP/2 without
+//! TLS.
 //!
 //! [`Authority`] finds the header blocks in the frames, and [`HpackState`] the value in a block. Both work in place and byte by
-//! byte, so no frame changes its size. A value that loses its Huffman coding takes less room in the HPACK table than the client
+//! byte, so no frame changes its size. A value that loses its Huffman coding takes less space in the HPACK table than the client
 //! assumes. That is harmless: indexes count from the newest entry.
 
 use p2p_transport::{
@@ -34,7 +35,7 @@ pub(in crate::server) struct Authority {
     is_http2: bool,
     /// The bytes of the next frame's head that have arrived so far.
     head: Vec<u8>,
-    /// The bytes of the current frame that are still to come. The connection preface counts as the first frame.
+    /// The bytes of the current frame that are still to come. The connection preface is treated as the first frame.
     payload_left: usize,
     /// `None` in frames without headers.
     header_frame: Option<HeaderFrame>,
@@ -113,11 +114,13 @@ impl Authority {
         }
     }
 
-    /// Passes the header block in `part` of the current frame to [`HpackState::next`], without the padding and priority around it.
+    /// Passes the header block in `part` of the current frame to [`HpackState::next`], without the padding and priority around
+    /// it.
     fn rewrite_payload(&mut self, part: &mut [u8]) {
         let left = self.payload_left;
         self.payload_left -= part.len();
         let Some(header_frame) = &mut self.header_frame else { return };
+        // `left` counts down the bytes of the frame, including the current byte.
         for (byte, left) in part.iter_mut().zip((1..=left).rev()) {
             let Some(padding) = header_frame.padding else {
                 header_frame.padding = Some((*byte).into());

@@ -9,33 +9,34 @@ use p2p_transport::{
 };
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-/// Time that a client has to close an idle connection once it is told to.
+/// Time that a client has to close an idle connection after the node has announced its end.
 const LAST_CALLS: Duration = Duration::from_secs(10);
 
 /// The reasons to close a connection that its client keeps open.
-pub(super) struct Ends {
+pub(super) struct CloseTriggers {
     pub(super) shutdown: ShutdownWatch,
     pub(super) expiry: Expiry,
     /// Closes the connection when its credentials are revoked.
     pub(super) live: LiveConnection,
-    /// Tells how long the connection has been idle; `idle` is its timeout.
+    /// Measures how long the connection has been idle.
     pub(super) permit: Arc<Permit>,
+    /// The idle timeout, if the connection has one.
     pub(super) idle: Option<Duration>,
-    /// Tells whether the client has begun to speak HTTP.
+    /// Records whether the client has begun to speak HTTP.
     pub(super) heads: Arc<Heads>,
 }
 
 /// Why a connection accepts no more calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Drain {
+enum DrainReason {
     Shutdown,
     Expired,
     Idle,
 }
 
-impl Ends {
+impl CloseTriggers {
     /// Waits for the first reason to drain the connection. `None` if it must close at once, because of a revocation.
-    async fn first(&mut self) -> Option<Drain> {
+    async fn wait_for_trigger(&mut self) -> Option<DrainReason> {
         let idle = async {
             match self.idle {
                 Some(timeout) => self.permit.idle_for(timeout).await,
@@ -44,39 +45,39 @@ impl Ends {
         };
         tokio::select! {
             () = self.live.closed() => None,
-            () = drain::connection(&mut self.shutdown) => Some(Drain::Shutdown),
-            () = self.expiry.passed() => Some(Drain::Expired),
-            () = idle => Some(Drain::Idle),
+            () = drain::connection(&mut self.shutdown) => Some(DrainReason::Shutdown),
+            () = self.expiry.passed() => Some(DrainReason::Expired),
+            () = idle => Some(DrainReason::Idle),
         }
     }
 
     /// Runs `serving` until the client is done. When the node drains, the client's certificate expires or the connection has
-    /// been idle for too long, `drain` lets it finish only what is in flight.
+    /// been idle for too long, calls `drain`, which must make `serving` finish only the calls in flight.
     pub(super) async fn serve<E, F: Future<Output = Result<(), E>>>(
         &mut self,
         mut serving: Pin<&mut F>,
         drain: impl FnOnce(Pin<&mut F>),
     ) -> Result<(), E> {
-        let why = tokio::select! {
+        let reason = tokio::select! {
             result = &mut serving => return result,
-            why = seldom(self.first()) => why,
+            reason = seldom(self.wait_for_trigger()) => reason,
         };
-        let Some(why) = why else { return Ok(()) };
+        let Some(reason) = reason else { return Ok(()) };
         // HTTP/2 would wait for a silent client's preface.
-        if !self.heads.is_spoken() {
+        if !self.heads.is_established() {
             return Ok(());
         }
-        if why == Drain::Idle {
+        if reason == DrainReason::Idle {
             self.permit.record_idle_close();
         }
         drain(serving.as_mut());
-        // `over` ends the time for calls in flight. Boxed, so that the open connection does not keep the memory that only its
-        // end needs.
-        let over = Box::pin(async {
-            match why {
-                Drain::Shutdown => std::future::pending().await,
-                Drain::Expired => self.expiry.over().await,
-                Drain::Idle => {
+        // Resolves when the calls in flight have had their time. Boxed, so that the open connection does not keep the memory that
+        // only its end needs.
+        let grace_period = Box::pin(async {
+            match reason {
+                DrainReason::Shutdown => std::future::pending().await,
+                DrainReason::Expired => self.expiry.grace_period().await,
+                DrainReason::Idle => {
                     let idle = async {
                         tokio::time::sleep(LAST_CALLS).await;
                         self.permit.idle_for(LAST_CALLS).await;
@@ -84,7 +85,7 @@ impl Ends {
                     // A client that ignores the GOAWAY may begin calls as before, and never end them.
                     let expired = async {
                         self.expiry.passed().await;
-                        self.expiry.over().await;
+                        self.expiry.grace_period().await;
                     };
                     tokio::select! {
                         () = idle => {}
@@ -97,8 +98,8 @@ impl Ends {
             result = &mut serving => result,
             () = self.live.closed() => Ok(()),
             () = self.shutdown.reached(Phase::Stopped) => Ok(()),
-            () = over => {
-                tracing::debug!(?why, "a client has not closed a connection that accepts no more calls; closing it");
+            () = grace_period => {
+                tracing::debug!(why = ?reason, "a client has not closed a connection that accepts no more calls; closing it");
                 Ok(())
             }
         }
@@ -107,10 +108,10 @@ impl Ends {
 
 /// How a client's data ended its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Offence {
-    /// The head of an HTTP/1 request cannot be parsed. hyper has answered with 400.
+pub(super) enum ClientError {
+    /// The head of an HTTP/1 request cannot be parsed. hyper has responded with 400.
     Head,
-    /// The head is too large. hyper has answered with 431, or 414 for a long path.
+    /// The head is too large. hyper has responded with 431, or 414 for a long path.
     HeadTooLarge,
     /// The head did not arrive in time.
     HeadLate,
@@ -120,8 +121,8 @@ pub(super) enum Offence {
     Resets,
 }
 
-impl Offence {
-    /// The client's offence behind an error of HTTP/1, if there is one.
+impl ClientError {
+    /// The client's fault behind an error of HTTP/1, if the client has caused the error.
     pub(super) fn of_http1(error: &hyper::Error) -> Option<Self> {
         if !error.is_parse() {
             return None;
@@ -129,9 +130,12 @@ impl Offence {
         Some(if error.is_parse_too_large() { Self::HeadTooLarge } else { Self::Head })
     }
 
-    /// The client's offence behind an error of HTTP/2. Only errors that h2 has raised itself count.
+    /// The client's fault behind an error of HTTP/2. The client is blamed only for errors that h2 has raised itself.
     pub(super) fn of_http2(error: &h2::Error) -> Option<Self> {
-        let calm = error.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM);
-        error.is_library().then_some(if calm { Self::Resets } else { Self::Frames })
+        if !error.is_library() {
+            return None;
+        }
+        let has_too_many_resets = error.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM);
+        Some(if has_too_many_resets { Self::Resets } else { Self::Frames })
     }
 }

@@ -1,8 +1,8 @@
 //! Closes connections whose certificate has expired.
 //!
 //! A handshake proves a certificate for one moment, but a connection may stay open for months. Nodes prove their renewed
-//! certificates on it ([`reauth`]). When the last one that was proved expires, a GOAWAY sends new calls to a new connection,
-//! and those in flight get a moment to finish.
+//! certificates on it ([`reauth`]). When the last proved certificate expires, a GOAWAY sends new calls to a new connection, and
+//! the calls in flight get a moment to finish.
 
 use crate::server::{Security, Server};
 use p2p_auth::Connection;
@@ -16,7 +16,7 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    /// Waits until the certificate has expired or lost its root; for ever if there is none.
+    /// Waits until the certificate has expired or lost its root. Waits for ever on a connection without a certificate.
     pub(super) async fn passed(&self) {
         match (self.connection.session(), &self.server.security) {
             // Boxed, so that the connections without a certificate do not pay for it.
@@ -26,7 +26,7 @@ impl Expiry {
     }
 
     /// After [`Self::passed`]: waits until calls in flight must end as well.
-    pub(super) async fn over(&self) {
+    pub(super) async fn grace_period(&self) {
         tokio::time::sleep(reauth::LAST_CALLS).await;
     }
 }

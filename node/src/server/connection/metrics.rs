@@ -1,6 +1,6 @@
 //! Connection metrics.
 
-use super::ends::Offence;
+use super::ends::ClientError;
 use crate::server::ServerLimits;
 use p2p_proxy::limit::LATE_PER_SECOND;
 use p2p_telemetry::Metrics;
@@ -17,7 +17,7 @@ struct Labels {
     reason: &'static str,
 }
 
-/// All reasons, so that each series exists from the start.
+/// All reasons to refuse a connection, so that each series exists from the start.
 const REASONS: [&str; 13] = [
     "accept",
     "limit",
@@ -42,15 +42,18 @@ const ENDS: [&str; 4] = ["room", "resets", "unread", "idle"];
 pub(in crate::server) struct ConnectionMetrics {
     pub(in crate::server) open: Gauge,
     pub(in crate::server) opening: Gauge,
-    /// Pauses in reading from clients that are refused again and again.
+    /// Counts the delays in reading from clients that are refused again and again.
     pub(super) rests: Counter,
     ended: Family<Labels, Counter>,
     refused: Family<Labels, Counter>,
     malformed: Family<Labels, Counter>,
-    /// The limits on connections, those per address, opening ones, and streams, in this order.
-    limits: [Gauge; 4],
-    /// The timeouts of the handshake, of a head, and of an idle connection, in this order.
-    times: [Gauge<f64, AtomicU64>; 3],
+    connections_max: Gauge,
+    per_address_max: Gauge,
+    opening_max: Gauge,
+    streams_max: Gauge,
+    handshake_timeout: Gauge<f64, AtomicU64>,
+    preface_timeout: Gauge<f64, AtomicU64>,
+    idle_timeout: Gauge<f64, AtomicU64>,
 }
 
 impl ConnectionMetrics {
@@ -79,39 +82,46 @@ impl ConnectionMetrics {
             ended: metrics.counters("connections_ended", "Client connections closed by this node, by reason: idle, to make room, too many cancelled calls, or unread responses", ENDS.map(labels)),
             refused: metrics.counters("connections_refused", "Connections refused before their first request, by reason", REASONS.map(labels)),
             malformed: metrics.counters("requests_malformed", "Malformed HTTP requests that ended their connection, by reason", MALFORMED.map(labels)),
-            limits: [metrics.create("connections_limit", "Maximum number of open connections (connections_max)"), metrics.create("connections_per_address_limit", "Maximum number of open connections per address (connections_per_address_max)"), metrics.create("connections_opening_limit", "Maximum number of open connections that have not reached HTTP yet (handshakes_max)"), streams],
-            times: [metrics.create_in(Unit::Seconds, "connection_handshake_limit", "Timeout of the TLS handshake (tls_handshake_timeout)"), metrics.create_in(Unit::Seconds, "connection_preface_limit", "Timeout for the head of a request (http_preface_timeout)"), metrics.create_in(Unit::Seconds, "connection_idle_limit", "Idle timeout of a client's connection (connection_idle_timeout); 0 disables it")],
+            connections_max: metrics.create("connections_limit", "Maximum number of open connections (connections_max)"),
+            per_address_max: metrics.create("connections_per_address_limit", "Maximum number of open connections per address (connections_per_address_max)"),
+            opening_max: metrics.create("connections_opening_limit", "Maximum number of open connections that have not reached HTTP yet (handshakes_max)"),
+            streams_max: streams,
+            handshake_timeout: metrics.create_in(Unit::Seconds, "connection_handshake_limit", "Timeout of the TLS handshake (tls_handshake_timeout)"),
+            preface_timeout: metrics.create_in(Unit::Seconds, "connection_preface_limit", "Timeout for the head of a request (http_preface_timeout)"),
+            idle_timeout: metrics.create_in(Unit::Seconds, "connection_idle_limit", "Idle timeout of a client's connection (connection_idle_timeout); 0 disables it"),
         }
     }
 
     /// Sets the gauges of the limits and timeouts.
-    pub(super) fn show_limits(&self, limits: &ServerLimits) {
-        let counts = [limits.connections, limits.per_address, limits.opening];
-        let counts = counts.map(|count| i64::try_from(count).unwrap_or(i64::MAX));
-        for (gauge, value) in self.limits.iter().zip(counts.into_iter().chain([limits.streams.into()])) {
-            gauge.set(value);
-        }
-        for (gauge, time) in self.times.iter().zip([limits.handshake, limits.preface, limits.idle]) {
-            gauge.set(time.as_secs_f64());
-        }
+    pub(super) fn publish_limits(&self, limits: &ServerLimits) {
+        let gauge_value = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        self.connections_max.set(gauge_value(limits.connections));
+        self.per_address_max.set(gauge_value(limits.per_address));
+        self.opening_max.set(gauge_value(limits.opening));
+        self.streams_max.set(i64::from(limits.streams));
+        self.handshake_timeout.set(limits.handshake.as_secs_f64());
+        self.preface_timeout.set(limits.preface.as_secs_f64());
+        self.idle_timeout.set(limits.idle.as_secs_f64());
     }
 
+    /// Counts an open connection that this node has closed.
     pub(in crate::server) fn ended(&self, reason: &'static str) {
         self.ended.get_or_create(&Labels { reason }).inc();
     }
 
     /// Counts a connection that ended because of what its client sent.
-    pub(super) fn offended(&self, offence: Offence) {
-        let reason = match offence {
-            Offence::Resets => return self.ended("resets"),
-            Offence::Head => "head",
-            Offence::HeadLate => "head_late",
-            Offence::HeadTooLarge => "head_too_large",
-            Offence::Frames => "http2",
+    pub(super) fn record_client_error(&self, client_error: ClientError) {
+        let reason = match client_error {
+            ClientError::Resets => return self.ended("resets"),
+            ClientError::Head => "head",
+            ClientError::HeadLate => "head_late",
+            ClientError::HeadTooLarge => "head_too_large",
+            ClientError::Frames => "http2",
         };
         self.malformed.get_or_create(&Labels { reason }).inc();
     }
 
+    /// Counts a connection that was refused before its first request.
     pub(in crate::server) fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&Labels { reason }).inc();
     }

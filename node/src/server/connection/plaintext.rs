@@ -1,7 +1,7 @@
 //! Tells a client without TLS, in its own protocol, that the node's port needs TLS.
 
 use super::{
-    accept::{HTTP2_START, Refusal},
+    accept::{ConnectionRefusal, HTTP2_START},
     linger::linger,
 };
 use bytes::Bytes;
@@ -28,24 +28,29 @@ const HTTP_ADVICE: &str = "this port speaks TLS; use https:// in the address";
 const GRPC_ADVICE: &str = "this port speaks TLS; give your gRPC client the cluster's CA certificate, or connect to \
     a listener on the client's host";
 
-/// Returns the connection if its first byte is that of TLS. A client of HTTP or gRPC gets advice until `deadline`.
-pub(super) async fn expect_tls(mut tcp: TcpStream, deadline: Instant) -> Result<TcpStream, Refusal> {
+/// Returns the connection if its first byte begins a TLS handshake. A client of HTTP or gRPC gets advice until `deadline`.
+pub(super) async fn expect_tls(
+    mut tcp: TcpStream,
+    deadline: Instant,
+) -> Result<TcpStream, ConnectionRefusal> {
     let mut buffer = [0; HTTP2_START.len()];
-    let length = timeout_at(deadline, tcp.peek(&mut buffer)).await.map_err(|_elapsed| Refusal::Timeout)??;
+    let length = timeout_at(deadline, tcp.peek(&mut buffer))
+        .await
+        .map_err(|_elapsed| ConnectionRefusal::Timeout)??;
     let start = &buffer[..length];
     let Some(&first) = start.first() else {
-        return Err(Refusal::Io(io::ErrorKind::UnexpectedEof.into()));
+        return Err(ConnectionRefusal::Io(io::ErrorKind::UnexpectedEof.into()));
     };
     if first == TLS_HANDSHAKE {
         return Ok(tcp);
     }
     // An HTTP request begins with its method, such as GET.
     if !first.is_ascii_uppercase() {
-        return Err(Refusal::Garbage);
+        return Err(ConnectionRefusal::Garbage);
     }
     // The client is refused for the same reason whether or not the advice reaches it.
     timeout_at(deadline, advise(&mut tcp, start == HTTP2_START)).await.ok();
-    Err(Refusal::PlainHttp)
+    Err(ConnectionRefusal::PlainHttp)
 }
 
 async fn advise(tcp: &mut TcpStream, is_http2: bool) -> io::Result<()> {
@@ -69,7 +74,7 @@ async fn advise_http1(tcp: &mut TcpStream) -> io::Result<()> {
     tcp.shutdown().await
 }
 
-/// Responds to the first request and to those that are already on their way, and then closes the connection.
+/// Responds to the first request and to the requests that are already on their way, and then closes the connection.
 async fn advise_http2(tcp: &mut TcpStream) -> Result<(), h2::Error> {
     let mut builder = h2::server::Builder::new();
     builder.max_header_list_size(HEAD_TAKEN).max_concurrent_streams(REQUESTS_MAX);

@@ -12,8 +12,8 @@ use tokio::{
 
 /// More threads by default would only mean more connections to each peer and upstream.
 const DEFAULT_MAX: usize = 8;
-/// Idle blocking threads take turns, so with tokio's ten seconds, occasional work keeps them all alive. Each holds on to
-/// the memory that it has used.
+/// Idle blocking threads take turns, so with tokio's ten seconds, occasional work keeps them all alive. Each thread retains the
+/// memory that it has used.
 const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Builds a runtime of the node, for calls or for the rest.
@@ -21,12 +21,19 @@ pub(crate) fn build_runtime(mut builder: Builder) -> io::Result<Runtime> {
     builder.enable_all().thread_keep_alive(BLOCKING_KEEP_ALIVE).build()
 }
 
-/// The call threads of a node, of which there may be none.
+/// One call thread.
+#[derive(Debug)]
+struct CallThread {
+    runtime: Handle,
+    /// Counts the thread's open connections.
+    connections: GuardCount,
+}
+
+/// The call threads of a node. Without any, calls run on the main runtime.
 #[derive(Debug, Default)]
 pub(crate) struct CallThreads {
-    /// Each with its open connections.
-    threads: Vec<(Handle, GuardCount)>,
-    /// The runtime that started them.
+    threads: Vec<CallThread>,
+    /// The runtime that started the threads. `None` if there are no threads.
     main: Option<Handle>,
 }
 
@@ -39,7 +46,8 @@ impl CallThreads {
     pub(crate) async fn start(count: usize, shutdown: &ShutdownWatch) -> io::Result<Self> {
         let mut threads = Vec::new();
         for number in 0..count {
-            let ((started, handle), mut shutdown) = (oneshot::channel(), shutdown.clone());
+            let (started, handle) = oneshot::channel();
+            let mut shutdown = shutdown.clone();
             thread::Builder::new().name(format!("calls-{number}")).spawn(move || {
                 let runtime = match build_runtime(Builder::new_current_thread()) {
                     Ok(runtime) => runtime,
@@ -49,21 +57,24 @@ impl CallThreads {
                     runtime.block_on(shutdown.reached(Phase::Stopped));
                 }
             })?;
-            threads.push((handle.await.map_err(io::Error::other)??, GuardCount::default()));
+            let runtime = handle.await.map_err(io::Error::other)??;
+            threads.push(CallThread { runtime, connections: GuardCount::default() });
         }
         Ok(Self { main: (count > 0).then(Handle::current), threads })
     }
 
-    /// The runtime for a new connection: the thread with the fewest, preferably this one. The connection counts until the guard is
-    /// dropped.
+    /// The runtime for a new connection: the thread with the fewest connections, preferably the current thread. The connection is
+    /// counted there until the guard is dropped.
     pub(in crate::server) fn assign(&self) -> (Handle, Option<CountGuard>) {
         let here = Handle::current().id();
-        let least =
-            self.threads.iter().min_by_key(|(thread, connections)| (connections.get(), thread.id() != here));
-        least.map_or_else(
-            || (Handle::current(), None),
-            |(thread, count)| (thread.clone(), Some(count.guard())),
-        )
+        let least_loaded = self.threads.iter().min_by_key(|thread| {
+            let is_other_thread = thread.runtime.id() != here;
+            (thread.connections.get(), is_other_thread)
+        });
+        match least_loaded {
+            Some(thread) => (thread.runtime.clone(), Some(thread.connections.guard())),
+            None => (Handle::current(), None),
+        }
     }
 
     /// The main runtime, if it is free of calls.
@@ -73,12 +84,16 @@ impl CallThreads {
 
     /// The threads' runtimes.
     pub(in crate::server) fn handles(&self) -> Vec<Handle> {
-        self.threads.iter().map(|(thread, _)| thread.clone()).collect()
+        self.threads.iter().map(|thread| thread.runtime.clone()).collect()
     }
 
-    /// The metrics of the threads' runtimes and of the current one.
+    /// The metrics of the threads' runtimes and of the current runtime.
     pub(crate) fn runtimes(&self) -> Vec<RuntimeMetrics> {
-        self.threads.iter().map(|(thread, _)| thread.metrics()).chain([Handle::current().metrics()]).collect()
+        self.threads
+            .iter()
+            .map(|thread| thread.runtime.metrics())
+            .chain([Handle::current().metrics()])
+            .collect()
     }
 }
 

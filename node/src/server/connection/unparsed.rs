@@ -1,8 +1,8 @@
 //! The response to an HTTP/1 head that cannot be parsed.
 //!
-//! hyper answers such a head itself, with a status and no body, and offers no hook to say more. This wrapper adds the problem
-//! document that all other errors have. It recognizes the response by its status and `content-length: 0`, which no response of ours
-//! combines. hyper writes nothing after it. An HTTP service may send the same bytes, so its connections are left alone.
+//! hyper responds to such a head itself, with a status and no body, and offers no hook to say more. This wrapper adds the problem
+//! document that all other errors have. It recognizes the response by its status and `content-length: 0`, which no response of
+//! ours combines. hyper writes nothing after it. An HTTP service may send the same bytes, so its connections pass unchanged.
 
 use crate::gateway::secure;
 use http::{StatusCode, header};
@@ -22,22 +22,22 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// `stream`, on which hyper speaks HTTP/1.
+/// Wraps the `stream` on which hyper speaks HTTP/1, and replaces hyper's bare error responses.
 #[derive(Debug)]
-pub(super) struct Explained<S> {
+pub(super) struct ProblemWriter<S> {
     stream: S,
     /// What remains to be sent of the response in place of hyper's.
     response: Vec<u8>,
-    /// Whether the connection has carried a request for an HTTP service. `None` if it cannot.
+    /// Whether the connection has carried a request for an HTTP service. `None` if it cannot carry such requests.
     has_forwarded: Option<Arc<AtomicBool>>,
 }
 
-impl<S: AsyncWrite + Unpin> Explained<S> {
+impl<S: AsyncWrite + Unpin> ProblemWriter<S> {
     pub(super) fn new(stream: S, has_forwarded: Option<Arc<AtomicBool>>) -> Self {
         Self { stream, response: Vec::new(), has_forwarded }
     }
 
-    /// Writes what remains of the replacing answer.
+    /// Writes what remains of the replacement response.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.response.is_empty() {
             let sent = ready!(Pin::new(&mut self.stream).poll_write(context, &self.response))?;
@@ -50,8 +50,8 @@ impl<S: AsyncWrite + Unpin> Explained<S> {
     }
 }
 
-/// hyper's response `bytes` to a head that it cannot parse, with a problem document; `None` if it is another answer.
-fn explained(bytes: &[u8]) -> Option<Vec<u8>> {
+/// Adds a problem document to hyper's response to a head that it cannot parse. `None` if `bytes` are any other response.
+fn with_problem(bytes: &[u8]) -> Option<Vec<u8>> {
     // "HTTP/1.1 400 Bad Request"
     let status = StatusCode::from_bytes(bytes.strip_prefix(b"HTTP/1.")?.get(2..5)?).ok()?;
     let fault = match status {
@@ -70,7 +70,8 @@ fn explained(bytes: &[u8]) -> Option<Vec<u8>> {
     problem["title"] = json!(status.canonical_reason());
     problem["status"] = json!(status.as_u16());
     let problem = problem.to_string();
-    let mut headers = fault.into_http().into_parts().0.headers;
+    let (head, _body) = fault.into_http().into_parts();
+    let mut headers = head.headers;
     secure(&mut headers);
     headers.insert(header::CONTENT_LENGTH, problem.len().into());
     let mut response = before.as_bytes().to_vec();
@@ -81,7 +82,7 @@ fn explained(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(response)
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Explained<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ProblemWriter<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -91,12 +92,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for Explained<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Explained<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ProblemWriter<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let is_own = this.has_forwarded.as_ref().is_none_or(|flag| !flag.load(Ordering::Relaxed));
-        if is_own && let Some(response) = explained(bytes) {
-            // hyper's response counts as written. The next flush sends ours.
+        if is_own && let Some(response) = with_problem(bytes) {
+            // hyper's response is reported as written. The next flush sends the replacement.
             this.response = response;
             return Poll::Ready(Ok(bytes.len()));
         }
@@ -143,8 +144,8 @@ mod tests {
     use std::future::ready;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    /// Everything that a server sends after `requests`. It answers each one that can be parsed with 400 and `ours`.
-    async fn answers(requests: &str) -> String {
+    /// Everything that a server sends after `requests`. It responds to each request that can be parsed with 400 and `ours`.
+    async fn responses(requests: &str) -> String {
         // Too small for a whole response.
         let (client, server) = tokio::io::duplex(256);
         let service = service_fn(|_: Request<Incoming>| {
@@ -153,7 +154,7 @@ mod tests {
             ready(Ok::<_, !>(response))
         });
         let serving =
-            http1::Builder::new().serve_connection(TokioIo::new(Explained::new(server, None)), service);
+            http1::Builder::new().serve_connection(TokioIo::new(ProblemWriter::new(server, None)), service);
         let ((mut read, mut write), mut text) = (tokio::io::split(client), String::new());
         let (served, _sent, received) =
             tokio::join!(serving, write.write_all(requests.as_bytes()), read.read_to_string(&mut text));
@@ -179,18 +180,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_head_that_cannot_be_parsed_is_answered_with_a_problem_document() {
-        let malformed = answers("GET / HTTP/1.1\r\nno header at all\r\n\r\n").await;
+    async fn a_head_that_cannot_be_parsed_gets_a_problem_document() {
+        let malformed = responses("GET / HTTP/1.1\r\nno header at all\r\n\r\n").await;
         is_explained(&malformed, 400, "INVALID_ARGUMENT");
         let many = format!("GET / HTTP/1.1\r\n{}\r\n", "x: y\r\n".repeat(101));
-        is_explained(&answers(&many).await, 431, "HEADERS_TOO_LARGE");
+        is_explained(&responses(&many).await, 431, "HEADERS_TOO_LARGE");
         let long = format!("GET /{} HTTP/1.1\r\nhost: x\r\n\r\n", "x".repeat(70_000));
-        is_explained(&answers(&long).await, 414, "HEADERS_TOO_LARGE");
+        is_explained(&responses(&long).await, 414, "HEADERS_TOO_LARGE");
     }
 
     #[tokio::test]
-    async fn our_own_answers_stay_as_they_are() {
-        let both = answers("GET / HTTP/1.1\r\nhost: x\r\n\r\nnonsense\r\n\r\n").await;
+    async fn our_own_responses_stay_as_they_are() {
+        let both = responses("GET / HTTP/1.1\r\nhost: x\r\n\r\nnonsense\r\n\r\n").await;
         let (ours, last) = both.split_once("\r\n\r\nours").expect("our body");
         assert!(ours.contains("\r\ncontent-length: 4\r\n") && !ours.contains("problem+json"), "{ours}");
         is_explained(last, 400, "INVALID_ARGUMENT");

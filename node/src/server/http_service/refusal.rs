@@ -10,10 +10,10 @@ use tonic_types::StatusExt as _;
 
 const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 
-/// The key of the fact that a denied request had been sent.
+/// The key in an error's metadata which says that a denied request had already been sent.
 const SENT: &str = "sent";
 
-/// `fault` for a request that the server may be executing. As a 401 or 403, a denial would say that it was not forwarded.
+/// Rewords `fault` for a request that the server may be executing. A plain 401 or 403 would imply that it was not forwarded.
 pub(in crate::server) fn after_sending(mut fault: Fault) -> Fault {
     if [Reason::Denied, Reason::Unauthenticated].contains(&fault.reason) {
         fault.message = format!("access ended during the request, which may have been processed: {fault}");
@@ -29,7 +29,7 @@ pub(super) fn foreign_page(listener: &Listener, origin: Option<&HeaderValue>) ->
     let service = listener.service.as_ref().map(|service| format!(" {service}")).unwrap_or_default();
     let namespace =
         listener.namespace.as_ref().map(|namespace| format!(" --namespace {namespace}")).unwrap_or_default();
-    let how = |origin: &str| match &listener.name {
+    let remedy = |origin: &str| match &listener.name {
         Some(_) => "in the policy".to_owned(),
         // The command would override a listener of the policy, and drop its `hosts`.
         None => format!(
@@ -42,12 +42,12 @@ pub(super) fn foreign_page(listener: &Listener, origin: Option<&HeaderValue>) ->
         Some(origin) => format!(
             "a web page of {origin} has caused this request; if you trust that origin, add it to the listener's \
              allowed_origins {}",
-            how(&origin)
+            remedy(&origin)
         ),
         None => format!(
             "a web page that does not name its origin has caused this request; if the server protects itself from \
              other sites, add * to the listener's allowed_origins {}",
-            how("*")
+            remedy("*")
         ),
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn response(status: &Status) -> Response<Body> {
     if let Some(info) = status.get_details_error_info() {
         let named = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason);
         fault.reason = named.unwrap_or(fault.reason);
-        // Two facts override the reason: a message was too large, or access ended after the request was sent.
+        // Two keys of the metadata override the reason: a message was too large, or access ended after the request was sent.
         if info.metadata.contains_key("oversized") {
             fault.reason = Reason::UpstreamInvalid;
         } else if info.metadata.contains_key(SENT) {
@@ -89,7 +89,7 @@ pub(super) fn response(status: &Status) -> Response<Body> {
         | Reason::InvalidArgument
         | Reason::HeadersTooLarge
         | Reason::RequestLate => "http_request_error",
-        // Their own statuses would pass for the server's.
+        // The usual HTTP statuses of these reasons could be mistaken for a response of the server.
         Reason::UpstreamInvalid
         | Reason::ProviderGarbled
         | Reason::Precondition

@@ -18,7 +18,7 @@ pub(super) struct Accepted {
 }
 
 impl Accepted {
-    /// Its stream, registered with the current runtime.
+    /// The connection's stream, registered with the current runtime.
     pub(super) fn into_stream(self) -> io::Result<TcpStream> {
         if self.lane == Lane::current() {
             Ok(self.stream)
@@ -33,14 +33,14 @@ pub(super) struct Acceptor<F> {
     /// The listening socket. It is registered with no runtime, since each connection would wake that runtime's thread.
     pub(super) socket: Arc<std::net::TcpListener>,
     pub(super) stopped: CancellationToken,
-    /// Serves a connection. Returns the runtime on which the next is best accepted, if any.
+    /// Serves a connection. Returns the runtime on which the next connection is best accepted, if any.
     pub(super) admit: F,
 }
 
 impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
     /// Accepts until it is `stopped`, at first on `runtime`.
     pub(super) fn spawn(self, runtime: &Handle) {
-        // Tracked, so that a stopping node also waits for what it accepts in its last moment.
+        // Tracked, so that a stopping node also waits for the connections that the acceptor takes in its last moment.
         let tracker = self.server.connections.clone();
         let task = async move {
             if let Some(next) = self.stopped.run_until_cancelled(self.accept_here()).await {
@@ -50,14 +50,14 @@ impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
         tracker.spawn_on(task, runtime);
     }
 
-    /// Accepts on this runtime, with a pause after each error, and returns the runtime to move to.
+    /// Accepts on this runtime, with a delay after each error, and returns the runtime to move to.
     async fn accept_here(&self) -> Handle {
         loop {
             match self.accept_until_moved().await {
                 Ok(next) => return next,
                 // The socket of a removed listener is shut down.
                 Err(_) if self.stopped.is_cancelled() => {}
-                Err(error) => self.server.not_accepted(&error),
+                Err(error) => self.server.report_accept_error(&error),
             }
             tokio::time::sleep(ACCEPT_DELAY).await;
         }
@@ -73,7 +73,10 @@ impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
             while let Poll::Ready((stream, peer)) = socket.poll_accept(context)? {
                 next = (self.admit)(Accepted { stream, peer, lane: Lane::current() });
             }
-            next.filter(|next| next.id() != here).map_or(Poll::Pending, |next| Poll::Ready(Ok(next)))
+            match next {
+                Some(next) if next.id() != here => Poll::Ready(Ok(next)),
+                Some(_) | None => Poll::Pending,
+            }
         })
         .await
     }

@@ -7,7 +7,7 @@ use p2p_config::Listener;
 use p2p_transport::interfaces::{Interface, Route};
 use std::{io, net::IpAddr, sync::Arc};
 
-/// Why a client is no caller at all. The text follows the client's address.
+/// Why a client is refused before it is identified. In the log, the text follows the client's address.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UnknownClient {
     #[error("has a link-local address, which may be on any interface")]
@@ -25,7 +25,7 @@ pub(super) enum UnknownClient {
 }
 
 /// The bridge of `peer`, which has connected to the address `local` of `listener`. `None` for a client on this host, and for
-/// one behind the interface of a listener with `workload`.
+/// a client behind the interface of a listener with `workload`.
 pub(super) fn bridge_of(
     listener: &Listener,
     local: IpAddr,
@@ -33,30 +33,32 @@ pub(super) fn bridge_of(
 ) -> Result<Option<Arc<str>>, UnknownClient> {
     let local = local.to_canonical();
     let peer = peer.to_canonical();
-    // The kernel binds a socket with a link-local address to its interface, so its clients are behind that.
+    // The kernel binds a socket with a link-local address to its interface, so its clients are behind that interface.
     if peer.is_loopback() || (is_link_local(local) && listener.workload.is_some()) {
         return Ok(None);
     }
     if is_link_local(peer) || is_link_local(local) {
         return Err(UnknownClient::LinkLocal);
     }
-    let back = Route::between(local, peer)?;
-    if back.is_local {
+    let route_back = Route::between(local, peer)?;
+    if route_back.is_local {
         return Ok(None);
     }
+    // A listener at a specific address serves only the clients behind that address's interface.
     if !listener.listen.ip().to_canonical().is_unspecified()
-        && Interface::with_address(local)? != Some(back.interface)
+        && Interface::with_address(local)? != Some(route_back.interface)
     {
         return Err(UnknownClient::OtherInterface);
     }
     if listener.workload.is_some() {
         return Ok(None);
     }
-    let link = back.interface.link()?;
-    if back.has_gateway || !link.is_bridge {
+    // Any other client must be a container: directly on a bridge that does not lead to other machines.
+    let link = route_back.interface.link()?;
+    if route_back.has_gateway || !link.is_bridge {
         return Err(UnknownClient::NoBridge);
     }
-    if back.interface.has_default_route()? {
+    if route_back.interface.has_default_route()? {
         return Err(UnknownClient::DefaultRoute(link.name));
     }
     Ok(Some(link.name.into()))

@@ -1,5 +1,5 @@
 //! Finds out why a port is in use. Only another program's listening socket makes it that program's port. An outgoing
-//! connection, one in `TIME_WAIT`, or a listener that this node is closing frees the port by itself.
+//! connection, a socket in `TIME_WAIT`, or a listener that this node is closing frees the port by itself.
 
 use std::{
     collections::BTreeSet,
@@ -11,13 +11,14 @@ use std::{
 /// The state `TCP_LISTEN` in the kernel's tables, which proc_net(5) describes.
 const LISTEN: &str = "0A";
 
-/// Whether another process listens on `port`, which was found in use. If the system does not tell, that is assumed.
+/// Whether another process listens on `port`, which was found in use. If `/proc` cannot be read, that is assumed.
 pub(crate) fn is_port_of_another_program(port: u16) -> bool {
     foreign_sockets(port).map_or(true, |sockets| !sockets.is_empty())
 }
 
+/// The sockets of other processes that listen on `port`.
 fn foreign_sockets(port: u16) -> io::Result<BTreeSet<PathBuf>> {
-    // This process's sockets are read first: one that closes in between must not look like another program's.
+    // This process's sockets are read first: a socket that closes in between must not look like another program's.
     let descriptors = fs::read_dir("/proc/self/fd")?.flatten();
     let own: BTreeSet<_> = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
     let mut sockets = listening_sockets("/proc/self/net/tcp", port)?;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 /// How long a new connection waits for its user's name, which it may not need.
 const CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a request waits whose workload may depend on the name.
+/// How long a request waits for the name, if its workload may depend on it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long new connections reuse the result of a lookup, which takes a second thread and often a file.
@@ -20,11 +20,18 @@ const REUSE: Duration = Duration::from_secs(1);
 
 type Lookup = Shared<BoxFuture<'static, Option<String>>>;
 
-/// The running lookups by uid. None can be cancelled, so a silent directory must not get a thread for each connection.
+/// The running lookups by uid. A lookup cannot be cancelled, so a directory service that hangs must not cost a thread for each
+/// connection.
 static LOOKUPS: Mutex<BTreeMap<u32, Lookup>> = Mutex::new(BTreeMap::new());
 
-/// The latest result for each uid, with the time at which it expires.
-static RECENT: Mutex<BTreeMap<u32, (Option<String>, Instant)>> = Mutex::new(BTreeMap::new());
+/// The latest result for each uid.
+static RECENT: Mutex<BTreeMap<u32, CachedName>> = Mutex::new(BTreeMap::new());
+
+struct CachedName {
+    /// `None` if the lookup has found no user.
+    name: Option<String>,
+    expires: Instant,
+}
 
 /// Joins the running lookup of `uid`, or starts one on a blocking thread.
 fn look_up(uid: u32) -> Lookup {
@@ -41,14 +48,16 @@ fn look_up(uid: u32) -> Lookup {
 fn remember(uid: u32, name: Option<String>) {
     let now = Instant::now();
     let mut recent = lock(&RECENT);
-    recent.retain(|_, (_, expires)| now < *expires);
-    recent.insert(uid, (name, now + REUSE));
+    recent.retain(|_, cached| now < cached.expires);
+    recent.insert(uid, CachedName { name, expires: now + REUSE });
 }
 
 /// The name of the user of a new connection.
 pub(in crate::server) async fn name_of(uid: u32) -> Option<String> {
-    if let Some((name, _)) = lock(&RECENT).get(&uid).filter(|(_, expires)| Instant::now() < *expires) {
-        return name.clone();
+    if let Some(cached) = lock(&RECENT).get(&uid)
+        && Instant::now() < cached.expires
+    {
+        return cached.name.clone();
     }
     timeout(CONNECTION_TIMEOUT, look_up(uid)).await.ok().flatten()
 }
@@ -67,8 +76,9 @@ pub(crate) async fn uid_of(user: String) -> Option<u32> {
     if let Ok(uid) = user.parse() {
         return Some(uid);
     }
-    let found = tokio::task::spawn_blocking(move || User::from_name(&user)).await;
-    Some(found.ok()?.ok()??.uid.as_raw())
+    let lookup = tokio::task::spawn_blocking(move || User::from_name(&user)).await;
+    let Ok(Ok(Some(account))) = lookup else { return None };
+    Some(account.uid.as_raw())
 }
 
 #[cfg(test)]

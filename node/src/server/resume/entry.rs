@@ -1,8 +1,8 @@
 //! A client's socket at a listener, from one call to the next.
 
 use super::{
-    DETACH_TIMEOUT, PARK_TIMEOUT, Parking, Restart, Resumable,
-    handover::{self, Waiting},
+    DETACH_TIMEOUT, PARK_TIMEOUT, Parking, RestartStage, Resumable,
+    handover::{self, ParkedEnd},
     resets,
 };
 use crate::server::{ResponseBody, Stack, stop::fdstore};
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
 
-/// The pause before a call for a parked socket is repeated doubles between these.
+/// The delay before a call for a parked socket is repeated. It doubles from the first value to the second.
 const FIRST_DELAY: Duration = Duration::from_millis(50);
 const LONGEST_DELAY: Duration = Duration::from_millis(800);
 
@@ -30,22 +30,22 @@ pub(in crate::server) struct Client<'a> {
     stack: &'a Stack,
     connection: Arc<Connection>,
     path: MethodPath,
-    /// Makes a restart wait for it, unless its provider cannot resume it.
+    /// Makes a restart wait for this connection. Cleared if its provider cannot resume it.
     open: Option<TaskTrackerToken>,
 }
 
 /// A call that its provider has accepted.
-struct Accepted {
+struct AcceptedCall {
     call: Arc<Resumable>,
     end: CallerEnd,
     response: Response<ResponseBody>,
 }
 
-impl Accepted {
+impl AcceptedCall {
     /// The provider, if it has agreed to keep the connection for a later call.
     fn resuming_provider(&self) -> Option<NodeId> {
         let headers = self.response.headers();
-        if !self.call.ask.is_granted(headers) {
+        if !self.call.resume.is_granted(headers) {
             return None;
         }
         headers.get(SERVED_BY)?.to_str().ok()?.parse().ok()
@@ -64,7 +64,7 @@ impl Accepted {
     }
 }
 
-type ParkedClient = Waiting<handover::Client>;
+type ParkedClient = ParkedEnd<handover::Client>;
 
 impl<'a> Client<'a> {
     pub(in crate::server) fn new(stack: &'a Stack, connection: Arc<Connection>, path: MethodPath) -> Self {
@@ -75,6 +75,7 @@ impl<'a> Client<'a> {
     pub(in crate::server) async fn serve(mut self, socket: Socket) -> Result<(), Broken> {
         // Boxed here and below, so that an open connection does not keep the memory that only its start needs.
         let accepted = match Box::pin(self.call(Resume::Offer, None, Some(socket.watch_client()))).await {
+            // A node that is about to restart refuses new calls. The next process makes the call instead.
             Err(Broken::Call(status))
                 if status.code() == Code::Unavailable && self.stack.parking.is_leaving_to_restart() =>
             {
@@ -93,7 +94,7 @@ impl<'a> Client<'a> {
     fn hand_over(&self, socket: &Socket) -> Result<(), Broken> {
         let socket = Parked::unattached(socket).inspect_err(|error| resets::report(1, &error.to_string()))?;
         let end = handover::Client::of(&self.connection, self.stack.registry.node().clone());
-        lock(&self.stack.parking.clients).push(Waiting {
+        lock(&self.stack.parking.clients).push(ParkedEnd {
             id: None,
             socket,
             expires: Instant::now() + PARK_TIMEOUT,
@@ -127,22 +128,23 @@ impl<'a> Client<'a> {
     }
 
     /// Opens a call that offers or claims the connection, and waits until a provider accepts it. In a restart, that must happen
-    /// while there is time to detach the call. A claim gets longer, since a cut may use up its id.
+    /// while there is time to detach the call. A claim gets more of that time, since a claim that is cut off may use up its id.
     async fn call(
         &self,
-        ask: Resume,
+        resume: Resume,
         provider: Option<NodeId>,
         client: Option<ClientWatch>,
-    ) -> Result<Box<Accepted>, Broken> {
-        let call = Resumable::new(ask, provider);
+    ) -> Result<Box<AcceptedCall>, Broken> {
+        let call = Resumable::new(resume, provider);
         let (end, mut request) = CallerEnd::open(&self.path);
         request.extensions_mut().insert(call.clone());
         if let Some(client) = client {
             request.extensions_mut().insert(client);
         }
         let too_late = async {
-            self.stack.parking.reached(Restart::Detaching).await;
-            sleep(DETACH_TIMEOUT / 4 * if call.is_claim() { 3 } else { 1 }).await;
+            self.stack.parking.reached(RestartStage::Detaching).await;
+            let quarters = if call.is_claim() { 3 } else { 1 };
+            sleep(DETACH_TIMEOUT / 4 * quarters).await;
         };
         let response = tokio::select! {
             biased;
@@ -150,16 +152,16 @@ impl<'a> Client<'a> {
             () = too_late => return Err(Status::unavailable("this node restarts").into()),
         };
         tcp::check_accepted(response.headers())?;
-        if call.is_claim() && !ask.is_granted(response.headers()) {
+        if call.is_claim() && !resume.is_granted(response.headers()) {
             return Err(cannot_resume("its provider runs a release that cannot resume it"));
         }
-        Ok(Box::new(Accepted { call, end, response }))
+        Ok(Box::new(AcceptedCall { call, end, response }))
     }
 
     /// Runs one call. Returns the socket if the call was detached.
     async fn carry(
         &mut self,
-        mut accepted: Box<Accepted>,
+        mut accepted: Box<AcceptedCall>,
         socket: Socket,
     ) -> Result<Option<Box<ParkedClient>>, Broken> {
         let provider = accepted.resuming_provider();
@@ -171,69 +173,76 @@ impl<'a> Client<'a> {
             self.open = None;
             accepted.call.end.set(None).ok();
         }
-        let Accepted { end, response, .. } = &mut *accepted;
-        // An idle connection should cost little.
+        let AcceptedCall { end, response, .. } = &mut *accepted;
+        // The headers are no longer needed, and an idle connection should use little memory.
         *response.headers_mut() = http::HeaderMap::new();
         *response.extensions_mut() = http::Extensions::new();
         let detached = match end.carry(&socket, response.body_mut(), ResponseBody::poll_overdue).await {
             // The restart has ended this call, and has reported that already.
-            Err(_) if *self.stack.parking.restart.borrow() == Restart::Over => None,
+            Err(_) if *self.stack.parking.restart.borrow() == RestartStage::Over => None,
             carried => carried?,
         };
         let Some((id, socket)) = detached else { return Ok(None) };
         let Some(provider) = provider else { return Ok(None) };
         let end = handover::Client::of(&self.connection, provider);
-        Ok(Some(Box::new(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })))
+        Ok(Some(Box::new(ParkedEnd { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })))
     }
 
     /// Repeats the call that resumes or opens `parked` while its provider is unavailable, until the socket expires. `None` if
     /// this node drains, so that the next process must make the call.
-    async fn await_call(&self, parked: &ParkedClient) -> Result<Option<Box<Accepted>>, Broken> {
+    async fn await_call(&self, parked: &ParkedClient) -> Result<Option<Box<AcceptedCall>>, Broken> {
         let parking = &self.stack.parking;
         let provider = &parked.end.provider;
-        let mut why = format!(
+        // The latest reason for the delay, which the error quotes if the socket expires.
+        let mut reason = format!(
             "{} has not come back, or is out of reach",
-            parked.id.map_or("its provider", |_| provider.as_str())
+            if parked.id.is_some() { provider.as_str() } else { "its provider" }
         );
         let mut shutdown = parking.shutdown.clone();
         let claim = async {
-            let mut pause = Duration::ZERO;
+            let mut delay = Duration::ZERO;
             loop {
                 // The socket counts as an open connection while it waits.
                 let slot = parking.limits.keep_connection(None);
-                let back = async {
-                    sleep(pause).await;
-                    if let Some(listener) = self.connection.listener().filter(|_| parked.id.is_none()) {
+                let provider_is_back = async {
+                    sleep(delay).await;
+                    if parked.id.is_none()
+                        && let Some(listener) = self.connection.listener()
+                    {
                         parking.await_service_of(listener).await;
                     }
                     parking.await_provider(provider).await
                 };
                 tokio::select! {
                     biased;
-                    // A new call would have to detach again, with a longer tail.
+                    // A new call would have to detach again, and would leave more unread data to be parked.
                     () = shutdown.reached(Phase::Draining) => return Ok(None),
-                    back = back => back?,
+                    result = provider_is_back => result?,
                 }
                 // The call has a slot of its own.
                 drop(slot);
-                let ask = parked.id.map_or(Resume::Offer, |id| Resume::Claim(id, parked.socket.progress()));
+                let (resume, target) = match parked.id {
+                    Some(id) => (Resume::Claim(id, parked.socket.progress()), Some(provider.clone())),
+                    None => (Resume::Offer, None),
+                };
                 // A claim that was cut off may have used up the id, and is then refused.
-                match self.call(ask, parked.id.map(|_| provider.clone()), None).await {
+                match self.call(resume, target, None).await {
                     Err(Broken::Call(status)) if status.code() == Code::Unavailable => {
-                        why = status.message().to_owned()
+                        reason = status.message().to_owned()
                     }
                     called => return called.map(Some),
                 }
-                pause = (2 * pause).clamp(FIRST_DELAY, LONGEST_DELAY);
+                delay = (2 * delay).clamp(FIRST_DELAY, LONGEST_DELAY);
             }
         };
         let claimed = timeout_at(parked.expires, claim).await;
-        claimed.unwrap_or_else(|_| Err(cannot_resume(&format!("after {} s, {why}", PARK_TIMEOUT.as_secs()))))
+        claimed
+            .unwrap_or_else(|_| Err(cannot_resume(&format!("after {} s, {reason}", PARK_TIMEOUT.as_secs()))))
     }
 }
 
-fn cannot_resume(why: &str) -> Broken {
-    Status::unavailable(format!("it cannot be resumed: {why}")).into()
+fn cannot_resume(reason: &str) -> Broken {
+    Status::unavailable(format!("it cannot be resumed: {reason}")).into()
 }
 
 impl Parking {
@@ -241,16 +250,19 @@ impl Parking {
         self.is_restarting() && self.shutdown.phase() >= Phase::Leaving
     }
 
-    /// After a restart, waits to hear of a member with the TCP service of `listener`, for at most `PARK_TIMEOUT`: the members
-    /// that could tell may be restarting, too. Returns at once for other listeners.
+    /// After a restart, waits until a member with the TCP service of `listener` is known, for at most `PARK_TIMEOUT`: the members
+    /// that could announce the service may be restarting, too. Returns at once for other listeners.
     pub(in crate::server) async fn await_service_of(&self, listener: &Listener) {
-        let service = listener.service.as_ref().filter(|_| listener.protocol.carries_connections());
-        let Some((service, restarted_at)) = service.zip(fdstore::restarted_at()) else { return };
-        let Ok(service) =
-            listener.namespace.as_ref().map_or(Ok(service.clone()), |namespace| namespace.service(service))
-        else {
+        if !listener.protocol.carries_connections() {
             return;
+        }
+        let Some(service) = &listener.service else { return };
+        let Some(restarted_at) = fdstore::restarted_at() else { return };
+        let full_name = match &listener.namespace {
+            Some(namespace) => namespace.service(service),
+            None => Ok(service.clone()),
         };
+        let Ok(service) = full_name else { return };
         let registry = &self.registry;
         let mut updates = registry.updates();
         let known = async {

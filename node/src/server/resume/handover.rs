@@ -1,8 +1,8 @@
 //! Parked sockets on their way to the next process.
 //!
-//! systemd stores few descriptors, so they wait inside one: a Unix socket, whose first message carries a memfd with a record
-//! for each socket. The sockets follow in batches, in the order of their records. A last record without a socket may tell how
-//! many connections the restart has reset.
+//! systemd stores few descriptors, so all sockets wait inside a single descriptor: a Unix socket, whose first message carries a
+//! memfd with a record for each socket. The sockets follow in batches, in the order of their records. A last record without a
+//! socket may state how many connections the restart has reset.
 
 use super::{PARK_TIMEOUT, resets};
 use crate::server::stop::fdstore;
@@ -32,14 +32,14 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The start of the records, with the version of their format. A release that adds fields keeps it.
+/// The start of the records, with the version of their format. A release that only adds fields keeps the version.
 const HEADER: &[u8] = b"p2p-parked 1\n";
 /// Linux's `SCM_MAX_FD`.
 const BATCH: usize = 253;
 
 /// A parked socket, and what a call must match to resume this `end`.
 #[derive(Debug)]
-pub(crate) struct Waiting<E> {
+pub(crate) struct ParkedEnd<E> {
     /// `None` for a client's socket that was never attached to a call.
     pub(super) id: Option<ParkId>,
     pub(super) socket: Parked,
@@ -51,12 +51,12 @@ pub(crate) struct Waiting<E> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Client {
     pub(in crate::server) listen: SocketAddr,
-    /// The settings of its listener from which its rights came.
+    /// The settings of the listener from which the client's rights came.
     pub(in crate::server) settings: String,
     pub(in crate::server) address: IpAddr,
-    /// Its Unix user at the accept. Since then, the socket may have passed to another.
+    /// The client's Unix user at the accept. Since then, the socket may have passed to another user.
     pub(in crate::server) uid: Option<u32>,
-    /// The bridge of its container at the accept.
+    /// The bridge of the client's container at the accept.
     pub(in crate::server) bridge: Option<String>,
     /// This node, if no provider has accepted the connection yet.
     pub(super) provider: NodeId,
@@ -65,7 +65,9 @@ pub(crate) struct Client {
 /// A server's end.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Server {
+    /// The entry node, which alone may claim the connection.
     pub(super) entry: NodeId,
+    /// The name of the caller, which a claim must repeat.
     pub(super) caller: String,
     pub(super) instance: TcpInstance,
 }
@@ -98,15 +100,15 @@ impl Client {
 /// All parked sockets of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Sockets {
-    pub(in crate::server) clients: Vec<Waiting<Client>>,
-    pub(in crate::server) servers: Vec<Waiting<Server>>,
+    pub(in crate::server) clients: Vec<ParkedEnd<Client>>,
+    pub(in crate::server) servers: Vec<ParkedEnd<Server>>,
     /// How many connections the old process has reset, and logged.
     pub(in crate::server) resets: u64,
     /// How many sockets have expired in the store.
     pub(in crate::server) expired: usize,
 }
 
-/// What is stored of a socket. Fields may be added, but none may change.
+/// The stored description of a socket. Fields may be added, but no field may change.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
     #[prost(bytes = "vec", tag = "1")]
@@ -133,7 +135,7 @@ struct Record {
     settings: String,
     #[prost(uint32, optional, tag = "11")]
     uid: Option<u32>,
-    /// That of the client or of the server.
+    /// The address of the client or of the server.
     #[prost(string, tag = "12")]
     address: String,
     #[prost(string, tag = "13")]
@@ -155,7 +157,7 @@ enum End {
 }
 
 impl Record {
-    fn of<E>(Waiting { id, socket, expires, .. }: &Waiting<E>, end: End) -> Self {
+    fn of<E>(ParkedEnd { id, socket, expires, .. }: &ParkedEnd<E>, end: End) -> Self {
         let Progress { sent, received } = socket.progress();
         let left = expires.saturating_duration_since(Instant::now());
         Self {
@@ -209,14 +211,14 @@ impl Record {
     }
 
     /// Joins the record with its `socket`. `None` if it has expired, or its id is invalid.
-    fn into_waiting<E>(self, socket: OwnedFd, end: E) -> Option<Waiting<E>> {
-        // The clock may have been set back.
+    fn into_parked_end<E>(self, socket: OwnedFd, end: E) -> Option<ParkedEnd<E>> {
+        // The limit applies because the clock may have been set back.
         let left = Duration::from_millis(self.expires_unix_ms.checked_sub(unix_ms())?).min(PARK_TIMEOUT);
         let progress = Progress {
             sent: Position { bytes: self.sent, has_ended: self.has_sent_end },
             received: Position { bytes: self.received, has_ended: self.has_received_end },
         };
-        Some(Waiting {
+        Some(ParkedEnd {
             id: if self.id.is_empty() { None } else { Some(ParkId(self.id.try_into().ok()?)) },
             socket: Parked::new(socket, progress, self.tail.into()),
             expires: Instant::now() + left,
@@ -225,6 +227,7 @@ impl Record {
     }
 }
 
+/// Decodes the contents of the memfd.
 fn parse(bytes: &[u8]) -> io::Result<Vec<(Record, End)>> {
     let mut rest = bytes.strip_prefix(HEADER).ok_or_else(|| io::Error::other("their format is unknown"))?;
     let mut records = Vec::new();
@@ -244,7 +247,7 @@ pub(in crate::server) fn fuzz(bytes: &[u8]) {
     }
 }
 
-/// Leaves `sockets` in the service manager's store. Those that do not fit are reset.
+/// Leaves `sockets` in the service manager's store. Sockets that do not fit are reset.
 pub(super) fn store(sockets: &Sockets) {
     let count = sockets.clients.len() + sockets.servers.len();
     if count == 0 && sockets.resets == 0 {
@@ -257,15 +260,18 @@ pub(super) fn store(sockets: &Sockets) {
     }
 }
 
-/// The end of a pair from which `sockets` can be received, and how many of them it has taken.
+/// Sends `sockets` into a new socket pair. Returns the end from which they can be received, and how many of them fit.
 fn pack(Sockets { clients, servers, resets, .. }: &Sockets) -> io::Result<(UnixStream, usize)> {
     let of_clients = clients.iter().map(|client| Record::of(client, End::Client(client.end.clone())));
     let of_servers = servers.iter().map(|server| Record::of(server, End::Server(server.end.clone())));
     let mut file = BufWriter::new(memory_file()?);
     file.write_all(HEADER)?;
     // The count of resets needs a node's name, too, or `parse` would refuse its record.
-    let of_resets =
-        (*resets > 0).then(|| Record { resets: *resets, node: "none".to_owned(), ..Record::default() });
+    let of_resets = if *resets > 0 {
+        Some(Record { resets: *resets, node: "none".to_owned(), ..Record::default() })
+    } else {
+        None
+    };
     for record in of_clients.chain(of_servers).chain(of_resets) {
         file.write_all(&record.encode_length_delimited_to_vec())?;
     }
@@ -276,8 +282,14 @@ fn pack(Sockets { clients, servers, resets, .. }: &Sockets) -> io::Result<(UnixS
         .map(|client| client.socket.as_fd())
         .chain(servers.iter().map(|server| server.socket.as_fd()))
         .collect();
-    let sent = sockets.chunks(BATCH).take_while(|batch| send(&sender, batch).is_ok());
-    Ok((receiver, sent.map(<[_]>::len).sum()))
+    let mut sent = 0;
+    for batch in sockets.chunks(BATCH) {
+        if send(&sender, batch).is_err() {
+            break;
+        }
+        sent += batch.len();
+    }
+    Ok((receiver, sent))
 }
 
 #[cfg(target_os = "linux")]
@@ -290,7 +302,7 @@ fn memory_file() -> io::Result<File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Sends a single byte with `batch`: a pair takes few messages, and fewer still if they are long.
+/// Sends `batch` with a single byte of data: a pair buffers few messages, and fewer still if they are long.
 fn send(pair: &UnixStream, batch: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -301,7 +313,7 @@ fn send(pair: &UnixStream, batch: &[BorrowedFd<'_>]) -> io::Result<()> {
     Ok(())
 }
 
-/// The next batch; an empty one after the last.
+/// The next batch of sockets, which is empty after the last.
 fn receive(pair: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -320,13 +332,16 @@ fn receive(pair: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
     Ok(batch)
 }
 
-/// Takes the sockets that the previous process has left. It comes first in a start, because sockets that nobody takes hang.
+/// Takes the sockets that the previous process has left. A start does this first, because the connections hang until then.
 ///
 /// # Errors
 ///
 /// They cannot be matched to their records, and all of them are reset.
 pub(crate) fn inherit() -> io::Result<Sockets> {
-    fdstore::take_parked().map_or_else(|| Ok(Sockets::default()), |pair| unpack(pair.as_fd()))
+    match fdstore::take_parked() {
+        Some(pair) => unpack(pair.as_fd()),
+        None => Ok(Sockets::default()),
+    }
 }
 
 /// Receives what [`pack`] has sent, and matches the sockets to their records by their order.
@@ -352,8 +367,8 @@ fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
     let stored = records.len();
     for ((record, end), socket) in records.into_iter().zip(descriptors) {
         match end {
-            End::Client(end) => sockets.clients.extend(record.into_waiting(socket, end)),
-            End::Server(end) => sockets.servers.extend(record.into_waiting(socket, end)),
+            End::Client(end) => sockets.clients.extend(record.into_parked_end(socket, end)),
+            End::Server(end) => sockets.servers.extend(record.into_parked_end(socket, end)),
         }
     }
     sockets.expired = stored - sockets.clients.len() - sockets.servers.len();
@@ -383,13 +398,13 @@ mod tests {
     }
 
     /// Its socket has its number to read.
-    fn waiting<E>(number: usize, end: E) -> Waiting<E> {
+    fn parked_end<E>(number: usize, end: E) -> ParkedEnd<E> {
         let (mut near, far) = UnixStream::pair().unwrap();
         write!(near, "{number}").unwrap();
         let sent = Position { bytes: number as u64, has_ended: true };
         let socket =
             Parked::new(far.into(), Progress { sent, ..Progress::default() }, number.to_string().into());
-        Waiting {
+        ParkedEnd {
             id: (number != 7).then_some(ParkId([number as u8; 16])),
             socket,
             expires: Instant::now() + PARK_TIMEOUT,
@@ -397,7 +412,7 @@ mod tests {
         }
     }
 
-    fn check<E: PartialEq + std::fmt::Debug>(got: &Waiting<E>, number: usize, end: &E) {
+    fn check<E: PartialEq + std::fmt::Debug>(got: &ParkedEnd<E>, number: usize, end: &E) {
         let mut text = String::new();
         File::from(got.socket.as_fd().try_clone_to_owned().unwrap()).read_to_string(&mut text).unwrap();
         assert_eq!(text, number.to_string());
@@ -409,10 +424,11 @@ mod tests {
 
     #[test]
     fn each_socket_keeps_its_record_across_batches_and_an_expired_one_is_dropped() {
-        let mut servers: Vec<_> = (0..BATCH + 9).map(|number| waiting(number, server(number))).collect();
+        let mut servers: Vec<_> = (0..BATCH + 9).map(|number| parked_end(number, server(number))).collect();
         servers[0].expires = Instant::now();
         let (pair, packed) =
-            pack(&Sockets { clients: vec![waiting(7, client())], servers, resets: 3, expired: 0 }).unwrap();
+            pack(&Sockets { clients: vec![parked_end(7, client())], servers, resets: 3, expired: 0 })
+                .unwrap();
         assert_eq!(packed, BATCH + 10);
         std::thread::sleep(Duration::from_millis(2));
         let sockets = unpack(pair.as_fd()).unwrap();

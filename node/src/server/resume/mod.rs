@@ -17,7 +17,7 @@
 //! | offer | an entry node's request to make a new connection resumable |
 //! | claim | an entry node's request to resume a parked connection |
 //! | grant | the provider's consent to an offer or a claim |
-//! | seat, slot | the guards that count a connection at its instance, and in this node's limits |
+//! | connection guard, slot | the guards that count a connection at its instance, and in this node's limits |
 
 mod entry;
 pub(crate) mod handover;
@@ -28,7 +28,7 @@ pub(super) use entry::Client;
 pub(super) use provider::unknown_claim;
 
 use super::{body::idle::Activity, stop::drain};
-use handover::Waiting;
+use handover::ParkedEnd;
 use http::{Request, Response};
 use p2p_auth::Caller;
 use p2p_gossip::engine::MemberView;
@@ -59,33 +59,36 @@ pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far this node's restart has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Restart {
-    /// It runs, or stops for good.
+enum RestartStage {
+    /// The node runs, or stops for good.
     None,
+    /// The coming stop is a restart.
     Planned,
+    /// The calls are detaching.
     Detaching,
     /// Detaching has taken too long.
     Over,
 }
 
-/// A call that asks for resumption. Only nodes can make one.
+/// A call that offers or claims a resumable connection. Only nodes can make such a call.
 #[derive(Debug)]
 pub(super) struct Resumable {
-    ask: Resume,
+    resume: Resume,
     /// Where an entry node sends its claim.
     provider: Option<NodeId>,
-    /// Set when the provider accepts: this node's end, unless it cannot detach. If the node has both, the client's.
+    /// Set when the provider accepts the call: this node's end, or `None` if it cannot detach. A node that has both ends stores
+    /// the client's end.
     end: SetOnce<Option<Detachable>>,
 }
 
 impl Resumable {
-    fn new(ask: Resume, provider: Option<NodeId>) -> Arc<Self> {
-        Arc::new(Self { ask, provider, end: SetOnce::new() })
+    fn new(resume: Resume, provider: Option<NodeId>) -> Arc<Self> {
+        Arc::new(Self { resume, provider, end: SetOnce::new() })
     }
 
-    /// Whether the call resumes a parked connection, instead of opening a new one.
+    /// Whether the call resumes a parked connection, instead of opening a new connection.
     pub(super) fn is_claim(&self) -> bool {
-        self.ask != Resume::Offer
+        self.resume != Resume::Offer
     }
 }
 
@@ -96,14 +99,15 @@ pub(crate) struct Parking {
     registry: Arc<Registry>,
     limits: Arc<Limits>,
     shutdown: ShutdownWatch,
-    restart: watch::Sender<Restart>,
+    restart: watch::Sender<RestartStage>,
     /// Counts the connections that a restart has yet to park.
     open: TaskTracker,
-    /// The count of resets when the restart was planned. Nobody may scrape the later ones before the next process.
+    /// The count of resets when the restart was planned. Later resets may never be scraped here, so the next process takes them
+    /// over.
     earlier_resets: OnceLock<u64>,
     servers: provider::Servers,
     /// The clients' sockets that wait for the next process.
-    clients: Mutex<Vec<Waiting<handover::Client>>>,
+    clients: Mutex<Vec<ParkedEnd<handover::Client>>>,
 }
 
 impl Parking {
@@ -122,7 +126,7 @@ impl Parking {
             registry,
             limits,
             shutdown,
-            restart: watch::Sender::new(Restart::None),
+            restart: watch::Sender::new(RestartStage::None),
             open,
             earlier_resets: OnceLock::new(),
             servers: provider::Servers::default(),
@@ -133,7 +137,7 @@ impl Parking {
     /// Makes the coming stop a restart, which ends no resumable call before [`Self::detach_all`].
     pub(crate) fn plan_restart(&self) {
         self.earlier_resets.get_or_init(resets::total);
-        self.restart.send_replace(Restart::Planned);
+        self.restart.send_replace(RestartStage::Planned);
     }
 
     /// Whether a restart is planned, and has calls to detach.
@@ -141,15 +145,15 @@ impl Parking {
         self.is_restarting() && !self.open.is_empty()
     }
 
-    /// Detaches the calls of a planned restart, and ends those that take too long.
+    /// Detaches the calls of a planned restart, and ends the calls that take too long.
     pub(crate) async fn detach_all(&self) {
         if !self.is_restarting() {
             return;
         }
-        self.restart.send_replace(Restart::Detaching);
+        self.restart.send_replace(RestartStage::Detaching);
         if tokio::time::timeout(DETACH_TIMEOUT, self.open.wait()).await.is_err() {
             resets::report(self.open.len(), "they did not detach in time");
-            self.restart.send_replace(Restart::Over);
+            self.restart.send_replace(RestartStage::Over);
         }
     }
 
@@ -168,10 +172,10 @@ impl Parking {
     }
 
     fn is_restarting(&self) -> bool {
-        *self.restart.borrow() != Restart::None
+        *self.restart.borrow() != RestartStage::None
     }
 
-    async fn reached(&self, stage: Restart) {
+    async fn reached(&self, stage: RestartStage) {
         // Never an error: `self` holds the sender.
         self.restart.subscribe().wait_for(|now| *now >= stage).await.ok();
     }
@@ -188,20 +192,20 @@ impl Parking {
         self.registry.cluster().members.get(node).cloned()
     }
 
-    /// Whether this node detaches its calls, or the one at the `other` end of a call is about to.
+    /// Whether this node detaches its calls, or the node at the `other` end of a call is about to.
     fn is_detaching_with(&self, other: &NodeId) -> bool {
-        *self.restart.borrow() >= Restart::Detaching
+        *self.restart.borrow() >= RestartStage::Detaching
             || self.member(other).is_some_and(|member| member.records.node.detaching)
     }
 
     /// The offer or claim of `request`, if this node or an entry node has made it. A client's header is removed and ignored.
     pub(super) fn resumable(&self, caller: &Caller, request: &mut Request<Body>) -> Option<Arc<Resumable>> {
         if let Some(own) = request.extensions_mut().remove::<Arc<Resumable>>() {
-            own.ask.ask(request.headers_mut());
+            own.resume.ask(request.headers_mut());
             return Some(own);
         }
-        let ask = Resume::take(request.headers_mut())?;
-        if caller.forwarded_by.is_some() { Some(Resumable::new(ask, None)) } else { None }
+        let resume = Resume::take(request.headers_mut())?;
+        if caller.forwarded_by.is_some() { Some(Resumable::new(resume, None)) } else { None }
     }
 
     /// Routes `call`, and lets it detach if this node is its provider.
@@ -213,11 +217,12 @@ impl Parking {
         deadline: Option<tokio::time::Instant>,
         request: Box<Request<Body>>,
     ) -> Result<Response<Body>, Fault> {
-        let elsewhere = call.provider.as_ref().filter(|provider| *provider != self.registry.node());
-        let mut response = match (call.ask, elsewhere) {
+        let remote_provider = call.provider.as_ref().filter(|provider| *provider != self.registry.node());
+        let mut response = match (call.resume, remote_provider) {
             (Resume::Offer, _) => {
                 let route = RouteSettings::of(&self.router, method);
-                self.router.dispatch(method, &route, caller, deadline, request)?.await?.0
+                let (response, _) = self.router.dispatch(method, &route, caller, deadline, request)?.await?;
+                response
             }
             (Resume::Claim(..), Some(provider)) => {
                 self.router.resume_at(provider, method, caller, request).await?
@@ -228,7 +233,8 @@ impl Parking {
         Ok(response)
     }
 
-    /// [`drain::stream`] for `call`, which detaches instead if it can. Its `carrier` is the node, or a tunnel.
+    /// Resolves when a drain must end `call`, like [`drain::stream`]. In a restart, the call detaches instead if it can.
+    /// `carrier` is the shutdown signal of the node, or of the call's tunnel.
     pub(super) async fn drain(
         self: Arc<Self>,
         call: Arc<Resumable>,
@@ -245,7 +251,7 @@ impl Parking {
                 biased;
                 end = call.end.wait() => end.as_ref(),
                 () = self.stops_for_good() => None,
-                () = self.reached(Restart::Over) => None,
+                () = self.reached(RestartStage::Over) => None,
             };
             let Some(end) = end else { return drain::stream(carrier, activity, MAY_BE_UNARY).await };
             if self.shutdown.phase() < Phase::Draining {
@@ -256,9 +262,9 @@ impl Parking {
             if !self.is_restarting() {
                 return drain::stream(carrier, activity, MAY_BE_UNARY).await;
             }
-            self.reached(Restart::Detaching).await;
+            self.reached(RestartStage::Detaching).await;
             end.detach();
-            self.reached(Restart::Over).await;
+            self.reached(RestartStage::Over).await;
             Fault::new(Reason::NoProvider, "a node has restarted before this connection could detach")
         })
         .await

@@ -2,7 +2,7 @@
 
 use super::{
     PARK_TIMEOUT, Parking, Resumable,
-    handover::{Server, Waiting},
+    handover::{ParkedEnd, Server},
     resets,
 };
 use http::{Request, Response};
@@ -30,7 +30,7 @@ use tonic::body::Body;
 /// A parked socket, which still counts as a connection.
 #[derive(Debug)]
 struct ParkedSocket {
-    waiting: Waiting<Server>,
+    parked_end: ParkedEnd<Server>,
     /// Counts the connection at its instance.
     connection_guard: ConnectionGuard,
     /// Counts the connection in this node's limits; `None` if its client's socket is at this node, too, and counts for both.
@@ -39,27 +39,28 @@ struct ParkedSocket {
     _expiry: AbortOnDropHandle<()>,
 }
 
+/// The servers' parked sockets, by the id that claims them.
 #[derive(Debug, Default)]
 pub(super) struct Servers(Mutex<HashMap<ParkId, ParkedSocket>>);
 
 impl Servers {
-    pub(super) fn take_all(&self) -> Vec<Waiting<Server>> {
-        lock(&self.0).drain().map(|(_, held)| held.waiting).collect()
+    pub(super) fn take_all(&self) -> Vec<ParkedEnd<Server>> {
+        lock(&self.0).drain().map(|(_, parked)| parked.parked_end).collect()
     }
 }
 
-/// The refusal of a claim, which tells a wrong caller no more than one who is late.
+/// The refusal of a claim. A wrong caller gets the same refusal as a late caller, and so learns nothing about the connection.
 pub(in crate::server) fn unknown_claim() -> Fault {
-    let why =
+    let message =
         "the provider no longer has the connection: it was parked for too long, or its instance has gone";
-    Fault::new(Reason::NotFound, why)
+    Fault::new(Reason::NotFound, message)
 }
 
-fn warn_of_reset(Server { entry, instance, .. }: &Server, why: &str) {
+fn warn_of_reset(Server { entry, instance, .. }: &Server, reason: &str) {
     static WARNINGS: Throttle = Throttle::new();
     resets::count(1);
-    if let Some(count) = WARNINGS.admit((entry, why)) {
-        tracing::warn!(peer.id = %entry, service = instance.service, count, why, "a parked TCP connection is reset");
+    if let Some(count) = WARNINGS.admit((entry, reason)) {
+        tracing::warn!(peer.id = %entry, service = instance.service, count, why = reason, "a parked TCP connection is reset");
     }
 }
 
@@ -69,14 +70,14 @@ impl Parking {
         caller.forwarded_by.as_ref().unwrap_or(self.registry.node())
     }
 
-    /// Agrees to make the connection of `call` resumable, and says so in the headers of `response`. That takes a server of this
-    /// node that has accepted the call, and has thereby left its end and its instance in the extensions of `response`.
+    /// Agrees to make the connection of `call` resumable, and says so in the headers of `response`. That is possible only if a
+    /// server of this node has accepted the call, and has thereby left its end and its instance in the extensions of `response`.
     pub(super) fn grant(self: &Arc<Self>, call: &Resumable, caller: &Caller, response: &mut Response<Body>) {
         let end = response.extensions_mut().remove::<Detachable>();
         let instance = response.extensions_mut().remove::<TcpInstance>();
         let detachable_end = if let (Some(end), Some(instance)) = (end, instance) {
             self.let_detach(&end, instance, caller);
-            call.ask.grant(response.headers_mut());
+            call.resume.grant(response.headers_mut());
             Some(end)
         } else {
             None
@@ -105,33 +106,39 @@ impl Parking {
         });
     }
 
-    /// Holds a detached `socket`, and returns the id by which the entry node can claim it.
+    /// Parks a detached `socket`, and returns the id by which the entry node can claim it.
     fn park(self: &Arc<Self>, server: Server, socket: Parked) -> Option<ParkId> {
         let id = ParkId(rand::random());
-        let waiting = Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end: server };
-        self.hold(waiting).then_some(id)
+        let parked_end =
+            ParkedEnd { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end: server };
+        self.store_server(parked_end).then_some(id)
     }
 
-    /// Keeps a server's socket until it is claimed or expires. Returns false, and drops the socket, if it has no id, or if its
+    /// Stores a server's socket until it is claimed or expires. Returns false, and drops the socket, if it has no id, or if its
     /// instance was removed or has another address.
-    pub(in crate::server) fn hold(self: &Arc<Self>, waiting: Waiting<Server>) -> bool {
-        let Waiting { id: Some(id), expires, end: Server { entry, instance, .. }, .. } = &waiting else {
+    pub(in crate::server) fn store_server(self: &Arc<Self>, parked_end: ParkedEnd<Server>) -> bool {
+        let ParkedEnd { id: Some(id), expires, end: Server { entry, instance, .. }, .. } = &parked_end else {
             return false;
         };
         let Some(connection_guard) = self.router.connection_guard(instance) else {
-            warn_of_reset(&waiting.end, "its instance was removed, or has another address");
+            warn_of_reset(&parked_end.end, "its instance was removed, or has another address");
             return false;
         };
         // A connection within this host counts once, with its client's socket.
         let is_remote = entry != self.registry.node();
         let slot = is_remote.then(|| self.limits.keep_connection(Some(entry)));
         let id = *id;
-        // Locked first, because the task may end at once.
+        // Locked before the task is spawned, because the task may end at once, and must then find the socket.
         let mut servers = lock(&self.servers.0);
         let expiry = tokio::spawn(self.clone().expire(id, *expires, connection_guard.ended()));
         servers.insert(
             id,
-            ParkedSocket { waiting, connection_guard, _slot: slot, _expiry: AbortOnDropHandle::new(expiry) },
+            ParkedSocket {
+                parked_end,
+                connection_guard,
+                _slot: slot,
+                _expiry: AbortOnDropHandle::new(expiry),
+            },
         );
         true
     }
@@ -139,9 +146,9 @@ impl Parking {
     /// Drops the socket `id` when it `expires`, with a warning, or earlier when its instance has `ended`.
     async fn expire(self: Arc<Self>, id: ParkId, expires: Instant, ended: impl Future) {
         let has_expired = timeout_at(expires, ended).await.is_err();
-        let held = lock(&self.servers.0).remove(&id);
-        if let Some(held) = held.filter(|_| has_expired) {
-            warn_of_reset(&held.waiting.end, "it was not resumed in time");
+        let parked = lock(&self.servers.0).remove(&id);
+        if has_expired && let Some(parked) = parked {
+            warn_of_reset(&parked.parked_end.end, "it was not resumed in time");
         }
     }
 
@@ -154,33 +161,38 @@ impl Parking {
         caller: &Caller,
         request: Box<Request<Body>>,
     ) -> Result<Response<Body>, Fault> {
-        let retry_later = |why: &str| Fault::new(Reason::ShuttingDown, why);
-        let is_theirs = |Server { entry, caller: name, instance }: &Server| {
+        let retry_later = |message: &str| Fault::new(Reason::ShuttingDown, message);
+        let belongs_to_caller = |Server { entry, caller: name, instance }: &Server| {
             entry == self.entry_of(caller)
                 && *name == caller.name()
                 && instance.service == method.info.path.service()
         };
-        // First, because a node that has handed its sockets over no longer knows them.
+        // Checked first, because a node that has handed its sockets over no longer knows them.
         if self.shutdown.phase() >= Phase::Leaving {
             return Err(retry_later("the provider is restarting"));
         }
-        let ParkedSocket { waiting, connection_guard, .. } = match lock(&self.servers.0).entry(id) {
-            Entry::Occupied(held) if is_theirs(&held.get().waiting.end) => {
-                if held.get().connection_guard.is_barred() {
+        let ParkedSocket { parked_end, connection_guard, .. } = match lock(&self.servers.0).entry(id) {
+            Entry::Occupied(parked) if belongs_to_caller(&parked.get().parked_end.end) => {
+                if parked.get().connection_guard.is_barred() {
                     return Err(retry_later(
                         "the instance of this connection has not passed its health check",
                     ));
                 }
-                held.remove()
+                parked.remove()
             }
             Entry::Occupied(_) | Entry::Vacant(_) => return Err(unknown_claim()),
         };
-        if !waiting.socket.progress().matches(progress) {
+        if !parked_end.socket.progress().matches(progress) {
             return Err(Fault::new(
                 Reason::Precondition,
                 "the two nodes have counted different bytes of the connection",
             ));
         }
-        self.router.resume_here(method, &waiting.end.instance, (waiting.socket, connection_guard), request)
+        self.router.resume_here(
+            method,
+            &parked_end.end.instance,
+            (parked_end.socket, connection_guard),
+            request,
+        )
     }
 }

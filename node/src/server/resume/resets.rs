@@ -22,10 +22,10 @@ pub(in crate::server) fn count(resets: u64) {
 }
 
 /// Counts and logs resets that happen together.
-pub(in crate::server) fn report(resets: usize, why: &str) {
+pub(in crate::server) fn report(resets: usize, reason: &str) {
     count(resets as u64);
     if resets > 0 {
-        warn(resets as u64, why);
+        warn(resets as u64, reason);
     }
 }
 
@@ -38,6 +38,6 @@ pub(super) fn report_overflow() {
     }
 }
 
-fn warn(count: u64, why: &str) {
-    tracing::warn!(count, why, "a restart resets TCP connections");
+fn warn(count: u64, reason: &str) {
+    tracing::warn!(count, why = reason, "a restart resets TCP connections");
 }

@@ -21,15 +21,15 @@ pub(super) fn track_attempts(exchange: &mut Exchange<'_>, deadline: Option<Insta
     }
 }
 
-/// Whether the call has to wait for an instance. Only the entry node lets a call wait, and a claim, which resumes a TCP
-/// connection, has its instance already.
+/// Whether the call has to wait for an instance. Only the entry node lets a call wait. A claim never waits: it resumes a TCP
+/// connection, which has its instance already.
 pub(super) fn lacks_instance(exchange: &Exchange<'_>, method: &Method, caller: &Caller) -> bool {
     caller.forwarded_by.is_none()
         && !exchange.is_claim()
         && !exchange.stack.router.can_route_by(&exchange.route, method)
 }
 
-/// Replaces `method` with one that has an instance, if that comes in time.
+/// Waits for an instance. If the instance comes in time, `method` is replaced with the registry's new entry, which lists it.
 pub(super) async fn await_instance(
     exchange: &mut Exchange<'_>,
     method: &mut Arc<Method>,
@@ -51,7 +51,7 @@ pub(super) fn prepare_for_protocol(
     caller: &Caller,
 ) -> Result<(), Fault> {
     if method.protocol().carries_connections() {
-        // If no other instance can take a new connection, it tries those whose port was found closed.
+        // If no other instance can take a new connection, the instances whose port was found closed are tried.
         if !exchange.is_claim()
             && let Some(closed) = exchange.stack.router.at_closed_ports(method, caller.forwarded_by.is_some())
         {
@@ -68,7 +68,7 @@ pub(super) fn prepare_for_protocol(
     Ok(())
 }
 
-/// What takes a call to the router if it cannot go there as it is.
+/// Takes a call to the router if the call cannot go there as it is.
 pub(super) enum Adapter {
     /// A TCP connection that may outlast its call.
     Resumable(Arc<Resumable>),
@@ -102,8 +102,8 @@ impl Adapter {
     }
 }
 
-/// Readies the provider's `response` for the caller. An endless HTTP response counts as a connection, which a limit may refuse,
-/// and a gRPC client gets only whole messages.
+/// Prepares the provider's `response` for the caller. An endless HTTP response needs a connection's slot, which a limit may
+/// refuse, and a gRPC client gets only whole messages.
 pub(super) fn admit_response(
     exchange: &mut Exchange<'_>,
     method: &Method,
@@ -113,8 +113,8 @@ pub(super) fn admit_response(
     if method.protocol().rules().carries_http {
         http_only::admit_response(exchange, caller, response.headers())?;
     }
-    // A client may report a partial message in place of the status. Its entry node holds that back, so a peer needs no such
-    // care.
+    // A gRPC client may report a partial message in place of the status. The entry node buffers messages for it, so a response to
+    // another node needs no buffering.
     let is_for_grpc_client = exchange.connection.peer().is_none() && method.protocol().is_grpc();
     Ok(if is_for_grpc_client { response.map(WholeMessages::wrap) } else { response })
 }

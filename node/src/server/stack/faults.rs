@@ -34,7 +34,7 @@ impl Faults {
         Self { by_reason, violations, warnings: Throttle::new() }
     }
 
-    /// Counts and logs a stream that was reset with `error`. Its call only looks cancelled.
+    /// Counts and logs a stream that h2 has reset with `error`. In all other metrics, its call merely looks cancelled.
     pub(super) fn count_violation(&self, error: h2::Reason, client: IpAddr) {
         self.violations.inc();
         if let Some(count) = self.warnings.admit(u32::from(error)) {
@@ -56,13 +56,13 @@ mod tests {
     use p2p_transport::error::{Retry, Row, Source};
 
     #[test]
-    fn every_reason_counts_at_its_own_place() {
+    fn every_reason_has_its_own_counter() {
         assert_eq!(Reason::Internal as usize + 1, Reason::ALL.len(), "the last one");
-        for (place, reason) in Reason::ALL.into_iter().enumerate() {
-            assert_eq!(reason as usize, place, "{reason:?}");
+        for (index, reason) in Reason::ALL.into_iter().enumerate() {
+            assert_eq!(reason as usize, index, "{reason:?}");
             let faults = Faults::register(&Metrics::default());
             faults.count(Fault::new(reason, ""));
-            assert_eq!(faults.by_reason[place].get(), 1);
+            assert_eq!(faults.by_reason[index].get(), 1);
         }
     }
 
@@ -72,9 +72,9 @@ mod tests {
         let page = std::fs::read_to_string(page).unwrap();
         let (_, section) = page.split_once("\n## Reasons\n").unwrap();
         let section = section.split("\n## ").next().unwrap();
-        let told: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
-        assert_eq!(told.len(), Reason::ALL.len());
-        for (reason, told) in Reason::ALL.into_iter().zip(told) {
+        let lines: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
+        assert_eq!(lines.len(), Reason::ALL.len());
+        for (reason, line) in Reason::ALL.into_iter().zip(lines) {
             let Row { word, code, http, source, retry } = reason.row();
             let source = match source {
                 Source::Caller => "caller",
@@ -88,8 +88,8 @@ mod tests {
             };
             let rest = format!(" | {} | {} | {source} | {retry} |", code_label(code), http.as_u16());
             assert!(
-                told.starts_with(&format!("| `{word}`")) && told.ends_with(&rest),
-                "{word}{rest}\n{told}"
+                line.starts_with(&format!("| `{word}`")) && line.ends_with(&rest),
+                "{word}{rest}\n{line}"
             );
         }
     }

@@ -16,14 +16,15 @@ pub(super) fn authorize(caller: &Caller) -> Result<(), Fault> {
     let connection = &caller.connection;
     let is_local = connection.listener().is_some() || connection.user().is_some();
     if !is_local && connection.principal == Principal::Anonymous && caller.token().is_none() {
-        let text = "without credentials, HTTP services are served only at listeners";
-        return Err(Fault::new(Reason::Unauthenticated, text));
+        let message = "without credentials, HTTP services are served only at listeners";
+        return Err(Fault::new(Reason::Unauthenticated, message));
     }
     Ok(())
 }
 
-/// Refuses the dialects of gRPC, and keeps the caller's access token from the server.
-pub(super) fn prepare_request(Exchange { stack, request, .. }: &mut Exchange<'_>) -> Result<(), Fault> {
+/// Refuses Connect and gRPC-Web, and removes the caller's access token, which the server must not get.
+pub(super) fn prepare_request(exchange: &mut Exchange<'_>) -> Result<(), Fault> {
+    let Exchange { stack, request, .. } = exchange;
     if request.extensions().get::<Arc<Dialect>>().is_some() {
         return Err(Fault::new(Reason::Unknown, "an HTTP service takes no Connect or gRPC-Web calls"));
     }
@@ -31,22 +32,25 @@ pub(super) fn prepare_request(Exchange { stack, request, .. }: &mut Exchange<'_>
     Ok(())
 }
 
-/// Counts a WebSocket or an event stream as a connection instead of a call: a reverse proxy holds thousands.
+/// Gives a WebSocket or an event stream the slot of a connection in place of a call's slot. A reverse proxy keeps thousands of
+/// them open, which would use up the limit on calls.
 pub(super) fn admit_response(
     exchange: &mut Exchange<'_>,
     caller: &Caller,
-    response: &HeaderMap,
+    response_headers: &HeaderMap,
 ) -> Result<(), Fault> {
-    if !http_call::is_endless(response) {
+    if !http_call::is_endless(response_headers) {
         return Ok(());
     }
     match exchange.stack.limits.enter_connection(caller) {
         Ok(slot) => exchange.slot = Some(slot),
-        Err(fault) if http_call::is_upgrade(response) => {
+        // At the limit on connections, a WebSocket is refused.
+        Err(fault) if http_call::is_upgrade(response_headers) => {
             exchange.stack.insight.refused_connections().add();
             return Err(fault);
         }
-        // An event stream stays a call: it may be the response to a POST, which a refusal would have repeated elsewhere.
+        // An event stream keeps its call's slot instead. It may be the response to a POST, which has been processed, and which a
+        // refusal would cause to be repeated elsewhere.
         Err(_) => {}
     }
     Ok(())

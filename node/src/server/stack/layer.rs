@@ -6,16 +6,16 @@ use std::task::{Context, Poll};
 use tower::{Layer, Service, layer::layer_fn};
 
 /// A layer that passes on what `check` returns, or refuses the request. Unlike tower's `filter`, it keeps the type of the error.
-pub(super) fn step<F: Copy, S>(check: F) -> impl Layer<S, Service = Step<F, S>> {
-    layer_fn(move |inner| Step { check, inner })
+pub(super) fn step<F: Copy, S>(check: F) -> impl Layer<S, Service = CheckService<F, S>> {
+    layer_fn(move |inner| CheckService { check, inner })
 }
 
-pub(super) struct Step<F, S> {
+pub(super) struct CheckService<F, S> {
     check: F,
     inner: S,
 }
 
-impl<In, Out, F, S> Service<In> for Step<F, S>
+impl<In, Out, F, S> Service<In> for CheckService<F, S>
 where
     F: Fn(In) -> Result<Out, Fault>,
     S: Service<Out, Error = Fault>,

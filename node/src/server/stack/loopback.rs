@@ -4,17 +4,17 @@ use super::host;
 use http::Request;
 use p2p_auth::Caller;
 
-/// Headers by which a proxy shows that it passes on the request of another client.
+/// Headers that a proxy adds when it passes on the request of another client.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
 
 /// Whether a program on this host has made `request` over loopback or the socket, for itself.
-pub(super) fn is_origin<T>(caller: &Caller, request: &Request<T>) -> bool {
+pub(super) fn is_from_local_program<T>(caller: &Caller, request: &Request<T>) -> bool {
     // `caller.address` would not do: it is what a trusted proxy reports, which may be the loopback of the proxy's host.
     if !caller.connection.address.to_canonical().is_loopback() {
         return false;
     }
     let is_proxied = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
     // Without TLS, a web site can point its own name at a listener, and read the responses (DNS rebinding).
-    let may_be_rebound = caller.connection.listener().is_some() && host::site(request).is_some();
+    let may_be_rebound = caller.connection.listener().is_some() && host::website_name(request).is_some();
     caller.forwarded_by.is_none() && !is_proxied && !may_be_rebound
 }

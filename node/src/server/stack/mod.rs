@@ -2,10 +2,10 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `steps` `deadline` `layer` | the layers that never wait; the one that ends requests; a function as a layer |
+//! | `steps` `deadline` `layer` | the layers that never wait; the layer that ends requests; a function as a layer |
 //! | `cancellation` | combines the causes that may end a request |
-//! | `exchange` `held_request` | a request on its way through them |
-//! | `traced` | the same within a span |
+//! | `exchange` `takeable_request` | a request on its way through the layers |
+//! | `traced` | a request within a span |
 //! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
 //! | `loopback` | whether a request comes from a program on this host |
 //! | `call` `http_only` | the steps around the router; what only requests to HTTP services need |
@@ -17,7 +17,6 @@ mod cancellation;
 mod deadline;
 mod exchange;
 mod faults;
-mod held_request;
 pub(super) mod host;
 mod http_only;
 pub(super) mod kind;
@@ -25,6 +24,7 @@ mod layer;
 mod loopback;
 pub(crate) mod namespace;
 mod steps;
+mod takeable_request;
 mod traced;
 pub(crate) mod unlisted;
 
@@ -67,21 +67,21 @@ use tokio::{sync::SetOnce, time::Instant};
 use tonic::body::Body;
 use tower::{Service as _, ServiceBuilder};
 
-/// Runs a request through the layers. They only borrow the node's state, so building them costs nothing; and they refuse
-/// instead of queueing, so they are always ready.
+/// Runs a request through the layers. They are built for each request, which costs nothing since they only borrow the node's
+/// state. They refuse instead of queueing, so they are always ready, and `poll_ready` is not called.
 fn run_layers(
     exchange: &mut Exchange<'_>,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Fault>> + Send {
     ServiceBuilder::new()
-        // The method, in its namespace, or the HTTP endpoint. An unknown one is refused only after its rate limit was charged.
+        // Finds the method, in its namespace, or the HTTP endpoint. An unknown target is refused only after the rate limit.
         .map_request(steps::resolve)
-        // Metrics and statistics, until the response ends.
+        // Starts the metrics and statistics, which last until the response ends.
         .map_request(steps::observe)
-        // The caller, by token, certificate or Unix user.
+        // Identifies the caller, by token, certificate or Unix user.
         .layer(step(steps::authenticate))
         // Marks a call with which a node resumes a TCP connection. No limit refuses such a call.
         .map_request(steps::find_resumable)
-        // The client's own budget, then shared ones.
+        // Charges the client's own rate limit, then the shared limits.
         .layer(RateLimitLayer(&exchange.stack.limits))
         .service_fn(run_inner_layers)
         .call(exchange)
@@ -92,21 +92,21 @@ fn run_inner_layers(
     request: Authenticated<'_, '_>,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Fault>> + Send {
     ServiceBuilder::new()
-        // The size of the headers, and the number of calls in flight.
+        // Limits the size of the headers, and the number of calls in flight.
         .layer(step(steps::admit))
-        // Administrative acts are logged, whether they are allowed or not.
+        // Logs administrative actions, whether they are allowed or not.
         .map_request(steps::audit)
-        // The method's access class, the cluster's policy, and `access` rules.
+        // Checks the method's access class, the cluster's policy, and `access` rules.
         .layer(step(steps::authorize))
-        // The deadline; also a revoked token, a new policy, an idle stream, shutdown.
+        // Ends the call at its deadline, or for a revoked token, a new policy, an idle stream or a shutdown.
         .layer_fn(Deadline)
-        // Queue → retry → balance → endpoint; or the HTTP gateway.
+        // Hands the request to the router (queue → retry → balance → endpoint), or to the HTTP gateway.
         .service_fn(route)
         .call(request)
 }
 
-/// Whether another node calls a user service, as when it forwards a call. A method that is not in the registry yet counts
-/// as a user's.
+/// Whether another node calls a user service, as when it forwards a call. A method that is not in the registry yet is assumed to
+/// belong to a user service.
 fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
     let method = exchange.stack.registry.find(exchange.request.uri().path());
     let is_from_node = exchange.connection.peer().is_some();
@@ -125,7 +125,7 @@ fn lacks_user_name(exchange: &Exchange<'_>) -> bool {
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let Authorized { exchange, caller, mut destination, deadline } = request;
     let stack = exchange.stack;
-    // The rare futures are boxed, since they are larger than a call.
+    // The futures of rare cases are boxed. Otherwise they would enlarge the future of every call.
     let method = match &mut destination {
         Destination::Method(method) => method,
         Destination::Gateway(endpoint) => {
@@ -139,7 +139,7 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     if call::lacks_instance(exchange, method, &caller) {
         Box::pin(call::await_instance(exchange, method, &caller)).await?;
     }
-    // What only TCP and HTTP services need.
+    // TCP connections get their bytes counted, and HTTP requests lose their access token.
     call::prepare_for_protocol(exchange, method, &caller)?;
     // Resumable TCP connections, Connect and gRPC-Web reach the router through an adapter.
     if let Some(adapter) = call::adapter(exchange) {
@@ -182,7 +182,7 @@ pub(crate) struct Stack {
     gateway: Gateway,
     limits: Arc<Limits>,
     audit: Arc<Audit>,
-    /// In seconds.
+    /// In seconds. The gauge is also where the stack stores this setting.
     stream_idle_timeout: Gauge<f64, AtomicU64>,
     shutdown: ShutdownWatch,
     http_requests: Family<HttpLabels, Counter>,
@@ -198,7 +198,7 @@ impl Stack {
     /// Creates a node's stack. A stream without messages for `stream_idle_timeout` ends; zero disables this.
     pub(crate) fn new(setup: StackSetup, stream_idle_timeout: Duration, metrics: &Metrics) -> Self {
         let StackSetup { router, registry, auth, insight, tracer, gateway, limits, audit, shutdown } = setup;
-        // As for methods, only successes exist from the start: a series for each status would be too many.
+        // As for methods, only the series of successes exist from the start: a series for each status would be too many.
         let successes = Endpoint::ALL.map(|(path, _)| HttpLabels { path, status: 200 });
         let http_requests = metrics.counters("http_requests", "HTTP requests by path and status", successes);
         let idle_limit: Gauge<f64, AtomicU64> = metrics.create_in(
@@ -263,9 +263,8 @@ impl Stack {
 
     /// Handles a request, which arrived on a connection or over a peer stream.
     ///
-    /// The request is boxed here and in all steps, and functions that only choose the next step are not async: each async
-    /// function would hold the request twice, and what a call needs should fit into the processor's cache together with many
-    /// others.
+    /// The request is boxed here and in all steps, and functions that only choose the next step are not async. Each async
+    /// function would store the request twice in its future, and the futures of many calls should fit into the processor's cache.
     pub(crate) fn respond(
         &self,
         connection: Arc<Connection>,
@@ -286,24 +285,25 @@ impl Stack {
         mut request: Box<Request<Body>>,
     ) -> impl Future<Output = Response<ResponseBody>> {
         match self.tracer.arrive(request.headers_mut()) {
-            None => Either::Left(self.respond_any(connection, request)),
+            None => Either::Left(self.respond_through_layers(connection, request)),
             Some(trace) => Either::Right(Box::pin(self.respond_traced(trace, connection, request))),
         }
     }
 
     /// Runs a request, traced or not, through the layers, and turns their result into a response.
-    pub(super) fn respond_any(
+    pub(super) fn respond_through_layers(
         &self,
         connection: Arc<Connection>,
         request: Box<Request<Body>>,
     ) -> impl Future<Output = Response<ResponseBody>> {
         let mut exchange = Exchange::new(self, connection, request);
         async move {
-            // Other nodes hear of a starting node a moment before it has the policy, so their calls wait for that.
+            // Other nodes learn of a starting node a moment before it has the policy, so their calls wait until it is ready.
             if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {
                 Box::pin(exchange.stack.ready.wait()).await;
                 exchange.now = Instant::now();
             }
+            // The lookup of the Unix user's name may have failed when the connection was opened.
             if lacks_user_name(&exchange) {
                 Box::pin(super::listener::users::retry_name(&exchange.connection)).await;
                 exchange.now = Instant::now();
@@ -353,7 +353,7 @@ mod tests {
 
     /// Each call allocates and moves its future, so rarely needed parts (dialling, the gateway) are boxed.
     #[test]
-    fn a_call_takes_little_room() {
+    fn the_future_of_a_call_is_small() {
         let size = future_size(Stack::respond);
         assert!(size <= 800, "the future of a request takes {size} bytes");
     }

@@ -1,4 +1,4 @@
-//! Traced requests: the same steps, within a span.
+//! Traced requests, which pass the same layers within a span.
 
 use super::{
     Stack,
@@ -21,15 +21,17 @@ impl Stack {
         connection: Arc<Connection>,
         request: Box<Request<Body>>,
     ) -> Response<ResponseBody> {
-        let (log, grpc) = (trace.log(), is_grpc(&request));
+        let log = trace.log();
+        let is_call = is_grpc(&request);
         let mut span = self.span(trace, &request);
-        let mut response = self.respond_any(connection, request).instrument(log.clone()).await;
+        let mut response = self.respond_through_layers(connection, request).instrument(log.clone()).await;
         if let Some(span) = &mut span {
             span.record_http(response.headers());
         }
-        // HTTP requests, and calls of unknown methods, have no `Call` that could end the span; they are answered by now.
+        // HTTP requests, and calls of unknown methods, have no `CallRecorder` that could end the span. They have their response
+        // by now, so their span ends here.
         match span.and_then(|span| response.body_mut().end_with(span)) {
-            Some(mut span) if grpc => span.note(response.headers()),
+            Some(mut span) if is_call => span.note(response.headers()),
             Some(mut span) => span.answered_http(response.status()),
             None => {}
         }
@@ -39,19 +41,22 @@ impl Stack {
     /// The span of a request, if it is recorded here, named after the registered method or the endpoint.
     fn span(&self, trace: Traced, request: &Request<Body>) -> Option<Span> {
         let path = request.uri().path();
-        let grpc = is_grpc(request);
-        let known = self.registry.table().methods.get(path).cloned().filter(|_| grpc);
-        let endpoint = if grpc { None } else { Endpoint::resolve(path).ok() };
+        let is_call = is_grpc(request);
+        let registered = self.registry.table().methods.get(path).cloned().filter(|_| is_call);
+        let endpoint = if is_call { None } else { Endpoint::resolve(path).ok() };
         // Monitoring, gossip and queue tickets would begin a trace every second.
-        let asked =
-            if grpc { RequestKind::of_call(known.as_deref()) } else { RequestKind::of_endpoint(endpoint) };
-        if trace.begins() && matches!(asked.weight, Weight::Vital | Weight::Watch | Weight::Forwarded) {
+        let kind = if is_call {
+            RequestKind::of_call(registered.as_deref())
+        } else {
+            RequestKind::of_endpoint(endpoint)
+        };
+        if trace.begins() && matches!(kind.weight, Weight::Vital | Weight::Watch | Weight::Forwarded) {
             return None;
         }
         let span = trace.record(request.headers())?;
-        Some(match known {
+        Some(match registered {
             Some(method) => span.of_call(method.protocol(), &method.info.path, request.headers()),
-            None if grpc => span.of_method(None),
+            None if is_call => span.of_method(None),
             None => span.of_endpoint(request.method(), endpoint.map_or("other", Endpoint::path)),
         })
     }

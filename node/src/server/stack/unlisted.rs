@@ -34,7 +34,7 @@ pub(crate) fn refusal(registry: &Registry, auth: &Auth, caller: &Caller, wire_pa
             Err(denied) => denied,
         };
     }
-    // Only callers with a certificate are told the names of similar methods. Workloads count as anonymous here.
+    // Only callers with a certificate learn the names of similar methods. Workloads are treated as anonymous here.
     match caller.proven() {
         Principal::Anonymous | Principal::Token(_) => registry.unknown_without_hints(),
         Principal::Certificate(_) => registry.unknown(wire_path),
@@ -47,7 +47,7 @@ pub(crate) fn may_wait(fault: &Fault) -> bool {
 }
 
 /// Waits until a provider lists the method at `path`, the `deadline` passes or the caller's token is revoked. Returns `None` if
-/// the route lets no call wait, or its `queue_timeout` has passed.
+/// the route does not let calls wait, or its `queue_timeout` has passed.
 pub(crate) async fn await_listing(
     router: &Router,
     auth: &Auth,

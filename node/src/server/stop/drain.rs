@@ -8,7 +8,7 @@ use p2p_transport::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// A connection or stream on which nothing happens for so long is not in the middle of an exchange.
+/// A connection or stream without traffic for this long is not in the middle of an exchange.
 const QUIET: Duration = Duration::from_millis(250);
 /// How long a stream has to fall quiet.
 pub(crate) const STREAM_GRACE: Duration = Duration::from_secs(1);
@@ -30,8 +30,8 @@ pub(in crate::server) async fn idle(mut shutdown: ShutdownWatch) {
     sleep(QUIET).await;
 }
 
-/// Resolves when one of the node's own watches should end. At a listener, that is after the GOAWAY: a client whose watch of
-/// health ends first would fail its calls, instead of connecting again.
+/// Resolves when one of the node's own watches should end. At a listener, that is after the GOAWAY: if a client's health watch
+/// ended first, the client would fail its calls instead of connecting again.
 pub(in crate::server) async fn watch(mut shutdown: ShutdownWatch, at_listener: bool) -> Fault {
     if at_listener {
         connection(&mut shutdown).await;
@@ -60,8 +60,8 @@ pub(in crate::server) async fn stream(
     Fault::new(Reason::NoProvider, "a node that carries this stream is shutting down").planned("shutdown")
 }
 
-/// Serves a tunnel with a shutdown signal of its own, which drains it with the node, or when it is `ending` with its relay: the
-/// relay cannot tell calls from streams inside. After a drain, waits a moment for the tunnel to be `closed`.
+/// Serves a tunnel with a shutdown signal of its own. The tunnel drains when the node does, and when `ending` announces that its
+/// relay stops: the relay cannot tell the calls inside from streams. After a drain, waits a moment for the tunnel to be `closed`.
 pub(in crate::server) async fn tunnel<F: Future>(
     mut node: ShutdownWatch,
     ending: impl Future<Output = ()>,

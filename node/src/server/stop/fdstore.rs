@@ -20,7 +20,7 @@ use std::{
 };
 use tokio::{net::UnixListener, time::Instant};
 
-/// Tells our sockets from those of a program that embeds the node.
+/// Distinguishes the node's sockets from the sockets of a program that embeds the node.
 const PREFIX: &str = "p2p-node-";
 
 /// The socket that holds the parked connections.
@@ -60,9 +60,9 @@ pub(crate) fn is_available() -> bool {
     STORED.get().is_some()
 }
 
-/// Stores the `pair` that holds the parked connections.
+/// Stores the end of the socket `pair` in which the parked connections wait.
 pub(in crate::server) fn store_parked(pair: impl AsFd) -> io::Result<()> {
-    // Its other end is closed, for which systemd would drop it if it polled it.
+    // The pair's other end is closed. If systemd polled the socket, it would notice that and drop it.
     let states = [NotifyState::FdStore, NotifyState::FdName(PARKED), NotifyState::Custom("FDPOLL=0")];
     sd_notify::notify_with_fds(&states, &[pair.as_fd()])
 }
@@ -80,8 +80,8 @@ fn remove(name: &str) {
     }
 }
 
-/// Closes the stored sockets that are neither named by `config`, nor `declared` by the policy. Until the policy is known, those
-/// that it may declare stay.
+/// Closes the stored sockets that are neither named by `config`, nor `declared` by the policy. Until the policy is known, the
+/// sockets that it may declare stay open.
 pub(crate) fn retain(config: &Config, declared: Option<&[SocketAddr]>) {
     let Some(stored) = STORED.get() else { return };
     let own = config.listeners.iter().flat_map(|listener| listener.address().sockets());
@@ -98,7 +98,7 @@ pub(crate) fn retain(config: &Config, declared: Option<&[SocketAddr]>) {
     close_except(&wanted);
 }
 
-/// Whether the policy may have a listener at `socket`, which is then not in the way of a port that `config` names.
+/// Whether the policy may declare a listener at `socket`: the address is open to the policy, and `config` does not use it.
 fn may_be_declared(config: &Config, socket: &OwnedFd) -> bool {
     let Ok(address) = getsockname(socket).and_then(SocketAddr::try_from) else { return false };
     is_open_to_policy(config, address)
@@ -120,7 +120,7 @@ fn close_except(wanted: &BTreeSet<String>) {
     }
 }
 
-/// The stored socket for `address`, or else a new one, which may overlap those that it will replace.
+/// The stored socket for `address`, or else a new socket, whose address may overlap the `replaced` sockets.
 pub(in crate::server) fn listen(address: SocketAddr, replaced: &[&TcpListener]) -> io::Result<TcpListener> {
     match find(&tcp_name(address)) {
         Some(socket) => Ok(socket?.into()),
@@ -135,7 +135,8 @@ pub(in crate::server) fn has_tcp(address: SocketAddr) -> bool {
 
 /// The stored socket behind the file at `path`.
 pub(in crate::server) fn find_unix(path: &Path) -> Option<io::Result<UnixListener>> {
-    Some(find(&unix_name(path)?)?.and_then(|socket| UnixListener::from_std(socket.into())))
+    let duplicate = find(&unix_name(path)?)?;
+    Some(duplicate.and_then(|socket| UnixListener::from_std(socket.into())))
 }
 
 /// Stores a listener's socket until [`retain`] drops it.
@@ -150,12 +151,17 @@ pub(in crate::server) fn store_unix(path: &Path, socket: &UnixListener) -> bool 
 
 /// A non-blocking duplicate of the socket that is stored under `name`, if there is one.
 fn find(name: &str) -> Option<io::Result<OwnedFd>> {
-    let socket = lock(STORED.get()?).get(name)?.try_clone();
-    // systemd may pass it in blocking mode.
-    Some(socket.and_then(|socket| Ok(rustix::io::ioctl_fionbio(&socket, true).map(|()| socket)?)))
+    let duplicate = lock(STORED.get()?).get(name)?.try_clone();
+    Some(duplicate.and_then(set_nonblocking))
 }
 
-/// Stores `socket` under `name`, unless one is there already. Returns whether the store now has one of that name.
+/// systemd may pass a socket in blocking mode.
+fn set_nonblocking(socket: OwnedFd) -> io::Result<OwnedFd> {
+    rustix::io::ioctl_fionbio(&socket, true)?;
+    Ok(socket)
+}
+
+/// Stores `socket` under `name`, unless that name is taken. Returns whether the store now has a socket of that name.
 fn store(name: String, socket: impl AsFd) -> bool {
     let Some(mut stored) = STORED.get().map(lock) else { return false };
     if stored.contains_key(&name) {
@@ -166,10 +172,11 @@ fn store(name: String, socket: impl AsFd) -> bool {
         stored.insert(name.clone(), socket);
         Ok(())
     });
-    sent.inspect_err(
-        |error| tracing::warn!(%error, name, "could not store a socket with the service manager"),
-    )
-    .is_ok()
+    if let Err(error) = sent {
+        tracing::warn!(%error, name, "could not store a socket with the service manager");
+        return false;
+    }
+    true
 }
 
 /// The name of a listener in the store. It has no colons, which separate the names in `LISTEN_FDNAMES`.

@@ -14,28 +14,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A stop polls, so that the end of a call has nobody to wake.
+/// How often a stopping node checks the calls. It polls, so that the end of a call need not wake any task.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Threads mostly get a shard of their own.
+/// Enough shards that most threads have their own, and so do not contend for a lock.
 const SHARDS: usize = 16;
 
-type Shard = Arc<Mutex<Slab<Entry>>>;
+type Shard = Arc<Mutex<Slab<RegisteredCall>>>;
 
+/// What a stopping node needs to know about a call in flight.
 #[derive(Debug)]
-pub(in crate::server) struct Entry {
+pub(in crate::server) struct RegisteredCall {
     pub(in crate::server) arrived: Instant,
     pub(in crate::server) direction: Direction,
     pub(in crate::server) is_repeatable: bool,
-    /// Whether it has come through a tunnel.
+    /// Whether the call has come through a tunnel.
     pub(in crate::server) is_relayed: bool,
-    /// Set unless it is known to be unary.
+    /// Set unless the call is known to be unary.
     pub(in crate::server) activity: Option<Activity>,
     /// Whether it is a gRPC call without a schema.
     pub(in crate::server) may_be_unary: bool,
 }
 
-impl Entry {
-    /// The entry as a call that a stop may wait for; `None` once it has turned out to be a stream.
+impl RegisteredCall {
+    /// The call as a stop sees it; `None` once it has turned out to be a stream.
     fn as_call(&self, now: Instant) -> Option<OpenCall> {
         let mut is_repeatable = self.is_repeatable;
         if let Some(activity) = &self.activity {
@@ -58,21 +59,24 @@ pub(crate) struct InFlight([Shard; SHARDS]);
 
 /// Keeps a call in [`InFlight`].
 #[derive(Debug)]
-pub(in crate::server) struct Registration(Shard, usize);
+pub(in crate::server) struct Registration {
+    shard: Shard,
+    key: usize,
+}
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        lock(&self.0).remove(self.1);
+        lock(&self.shard).remove(self.key);
     }
 }
 
 impl InFlight {
     /// Adds `entry` to this thread's shard, until the registration is dropped.
-    pub(in crate::server) fn register(&self, entry: Entry) -> Registration {
+    pub(in crate::server) fn register(&self, entry: RegisteredCall) -> Registration {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static OWN: usize = THREADS.fetch_add(1, Relaxed) % SHARDS);
-        let shard = OWN.with(|own| &self.0[*own]);
-        Registration(shard.clone(), lock(shard).insert(entry))
+        thread_local!(static SHARD_INDEX: usize = THREADS.fetch_add(1, Relaxed) % SHARDS);
+        let shard = SHARD_INDEX.with(|index| &self.0[*index]);
+        Registration { shard: shard.clone(), key: lock(shard).insert(entry) }
     }
 
     /// Whether any call passes `test`. Streams are skipped.
@@ -80,7 +84,7 @@ impl InFlight {
         self.0.iter().any(|shard| lock(shard).iter().filter_map(|(_, entry)| entry.as_call(now)).any(&test))
     }
 
-    /// Whether no call is open. Streams do not count.
+    /// Whether no call is open. Streams are ignored.
     pub(crate) fn is_empty(&self) -> bool {
         !self.any(Instant::now(), |_| true)
     }
@@ -90,26 +94,27 @@ impl InFlight {
         self.any(Instant::now(), |call| call.age >= age)
     }
 
-    /// Waits for the relayed calls that a cut-over which begins now would wait for.
+    /// Waits for the calls that have come through a tunnel, by the rules of a cut-over that begins now.
     pub(crate) async fn wait_for_relayed(&self, grace: Duration) {
-        let began = Instant::now();
-        let is_awaited = |entry: &Entry| {
-            entry.is_relayed
-                && entry
-                    .as_call(Instant::now())
-                    .is_some_and(|call| Step::CutOver.awaits(call, began.elapsed(), grace))
+        let started_at = Instant::now();
+        let is_awaited = |entry: &RegisteredCall| {
+            if !entry.is_relayed {
+                return false;
+            }
+            let Some(call) = entry.as_call(Instant::now()) else { return false };
+            Step::CutOver.awaits(call, started_at.elapsed(), grace)
         };
         while self.0.iter().any(|shard| lock(shard).iter().any(|(_, entry)| is_awaited(entry))) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits for the calls of a `step` that `began` then. Returns whether a call from before that is still open.
-    pub(crate) async fn wait(&self, step: Step, began: Instant, grace: Duration) -> bool {
+    /// Waits for the calls that `step` awaits. Returns whether a call from before the step's start is still open.
+    pub(crate) async fn wait(&self, step: Step, started_at: Instant, grace: Duration) -> bool {
         loop {
             let now = Instant::now();
-            if !self.any(now, |call| step.awaits(call, now - began, grace)) {
-                return self.any(now, |call| call.age >= now - began);
+            if !self.any(now, |call| step.awaits(call, now - started_at, grace)) {
+                return self.any(now, |call| call.age >= now - started_at);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `in_flight` | the calls that a stopping node waits for |
-//! | `wait` | for how long it waits for each |
+//! | `wait` | how long it waits for each call |
 //! | `drain` | how connections and streams end |
 //! | `fdstore` | the sockets that systemd keeps for the next process |
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How long a leaving node accepts at least, for callers that do not know yet that it is leaving.
+/// The minimum time for which a leaving node still accepts calls, since some callers do not know yet that it is leaving.
 pub(crate) const LEAVE_MIN: Duration = Duration::from_secs(1);
 /// How long requests may still arrive after the cut-over has begun.
 const ARRIVALS_AFTER_CUT_OVER: Duration = Duration::from_secs(1);
@@ -14,9 +14,9 @@ const REPEATABLE_GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct OpenCall {
     /// The time since its start.
     pub age: Duration,
-    /// Where it comes from, and where it is served.
+    /// Where the call comes from, and where it is served.
     pub direction: Direction,
-    /// Whether it has no response yet, and its client may send it again.
+    /// Whether the call has no response yet, and its client may send it again.
     pub is_repeatable: bool,
 }
 
@@ -36,14 +36,14 @@ pub(crate) enum Direction {
 pub(crate) enum Step {
     /// Everything serves as usual.
     Finish,
-    /// The node still offers what the servers of the calls in this direction may need: its listeners, or its TCP services.
+    /// The servers of the calls in this direction may need the node's listeners or TCP services, so those stay open.
     Leave(Direction),
-    /// Nothing is accepted.
+    /// The node accepts no more connections.
     CutOver,
 }
 
 impl Step {
-    /// How long it lasts at most, given `shutdown_grace`.
+    /// The longest duration of this step, given `shutdown_grace`.
     pub(crate) fn timeout(self, grace: Duration) -> Duration {
         match self {
             Self::Finish | Self::CutOver => grace,
@@ -51,17 +51,17 @@ impl Step {
         }
     }
 
-    /// Whether it still waits for `call` after the time `elapsed`.
+    /// Whether this step, which has lasted for `elapsed`, still waits for `call`.
     pub(crate) fn awaits(self, call: OpenCall, elapsed: Duration, grace: Duration) -> bool {
         let is_awaited = match self {
             // Only calls that began before this step are awaited.
             Self::Finish => call.age >= elapsed,
             Self::Leave(direction) => call.direction == direction && call.age < grace,
             Self::CutOver => {
-                let has_had_its_time =
+                let has_used_up_grace =
                     call.age >= grace || (call.is_repeatable && elapsed >= REPEATABLE_GRACE);
                 let has_arrived_in_time = call.age + ARRIVALS_AFTER_CUT_OVER >= elapsed;
-                has_arrived_in_time && !has_had_its_time
+                has_arrived_in_time && !has_used_up_grace
             }
         };
         is_awaited && elapsed < self.timeout(grace)

@@ -4,7 +4,7 @@ use super::{
     dialect::{Dialect, Protocol},
     retain,
 };
-use crate::{gateway::is_metadata, server::stack::kind::asks_on};
+use crate::{gateway::is_metadata, server::stack::kind::has_request_stream};
 use bytes::Bytes;
 use futures_util::stream::{try_unfold, unfold};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
@@ -37,7 +37,7 @@ struct Codec {
 }
 
 /// Translates a web request to gRPC, routes it, and translates the messages of its response. The request is borrowed until it
-/// is sent, so that the stack can drain one that is refused.
+/// is sent, so that the stack can drain a refused request.
 pub(in crate::server) async fn call(
     router: &Router,
     mut method: &Method,
@@ -46,7 +46,7 @@ pub(in crate::server) async fn call(
     dialect: Arc<Dialect>,
     request: &mut Request<Body>,
 ) -> Result<Response<Body>, Fault> {
-    check_fit(&dialect, method)?;
+    check_request(&dialect, method)?;
     let limit = router.response_limit();
     let request_limit =
         if method.access == Access::Public { limit.bytes.min(PUBLIC_REQUEST_MAX) } else { limit.bytes };
@@ -56,36 +56,36 @@ pub(in crate::server) async fn call(
         codec.json = Some(router.json_method(method).await?);
     }
 
-    let is_request_stream = dialect.protocol != Protocol::Unary && asks_on(method.info.streaming);
+    let is_request_stream = dialect.protocol != Protocol::Unary && has_request_stream(method.info.streaming);
     *request.body_mut() = if is_request_stream {
-        codec.clone().requests(std::mem::take(request.body_mut()))
+        codec.clone().translate_request_stream(std::mem::take(request.body_mut()))
     } else {
-        Body::new(Full::new(codec.only_request(request.body_mut()).await?))
+        Body::new(Full::new(codec.read_single_request(request.body_mut()).await?))
     };
     make_grpc_headers(request.headers_mut());
 
     let route = RouteSettings::of(router, method);
     let routed = router.dispatch(method, &route, caller, deadline, Box::new(std::mem::take(request)))?.await;
-    // A mistake in a later message of the request is the cause of whatever the provider has answered.
-    if let Some(mistake) = dialect.mistake.get() {
-        return Err(mistake.clone());
+    // An invalid later message of the request is the cause of whatever the provider has responded.
+    if let Some(validation_error) = dialect.validation_error.get() {
+        return Err(validation_error.clone());
     }
     let (response, _) = routed?;
     translate_response(codec, response)
 }
 
-/// Refuses a request that has a mistake, or does not fit `method`. The dialect keeps the mistake for the response.
-fn check_fit(dialect: &Dialect, method: &Method) -> Result<(), Fault> {
-    if let Some(mistake) = dialect.mistake.get() {
-        return Err(mistake.clone());
+/// Refuses a request that is invalid, or whose protocol does not fit `method`. The dialect stores the error for the response.
+fn check_request(dialect: &Dialect, method: &Method) -> Result<(), Fault> {
+    if let Some(validation_error) = dialect.validation_error.get() {
+        return Err(validation_error.clone());
     }
-    if let Some(mistake) = misfit(dialect, method) {
-        return Err(dialect.mistake.get_or_init(|| mistake).clone());
+    if let Some(validation_error) = protocol_mismatch(dialect, method) {
+        return Err(dialect.validation_error.get_or_init(|| validation_error).clone());
     }
     Ok(())
 }
 
-/// `method` with only the providers that share one schema: that of the node that the request names, if it names one. A provider
+/// `method` with only the providers that share one schema: the schema of the node that the request names, if any. A provider
 /// with other descriptors might interpret the message differently.
 fn described_for<'a>(method: &'a Method, headers: &HeaderMap) -> &'a Method {
     if let Some(value) = headers.get(TARGET_NODE)
@@ -97,7 +97,7 @@ fn described_for<'a>(method: &'a Method, headers: &HeaderMap) -> &'a Method {
     method.described()
 }
 
-/// Turns the headers of a web request into those of a gRPC call.
+/// Turns the headers of a web request into the headers of a gRPC call.
 fn make_grpc_headers(headers: &mut HeaderMap) {
     retain(headers, is_passed_on);
     headers.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
@@ -115,7 +115,7 @@ fn is_passed_on(name: &HeaderName, value: &HeaderValue) -> bool {
     }
 }
 
-/// Translates the messages of the provider's response. One with the status in its headers has none.
+/// Translates the messages of the provider's response. A response with the status in its headers has no messages.
 fn translate_response(codec: Codec, response: Response<Body>) -> Result<Response<Body>, Fault> {
     let (mut head, body) = response.into_parts();
     if head.headers.contains_key(Status::GRPC_STATUS) {
@@ -123,14 +123,14 @@ fn translate_response(codec: Codec, response: Response<Body>) -> Result<Response
     }
     let named = head.headers.remove("grpc-encoding");
     let encoding = Encoding::named(named.as_ref().map(HeaderValue::as_bytes))
-        .map_err(|fault| of_provider(&fault, Reason::ProviderGarbled))?;
-    Ok(Response::from_parts(head, codec.responses(body, encoding)))
+        .map_err(|fault| blame_provider(&fault, Reason::ProviderGarbled))?;
+    Ok(Response::from_parts(head, codec.translate_response_stream(body, encoding)))
 }
 
-/// Why `method` cannot be called in this way.
-fn misfit(dialect: &Dialect, method: &Method) -> Option<Fault> {
+/// Why `method` cannot be called in this `dialect`, if it cannot.
+fn protocol_mismatch(dialect: &Dialect, method: &Method) -> Option<Fault> {
     let path = &method.info.path;
-    let (reason, text) = match (dialect.protocol, method.info.streaming) {
+    let (reason, message) = match (dialect.protocol, method.info.streaming) {
         (Protocol::Unary, StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi) => (
             Reason::UnsupportedMediaType,
             "streams; use application/connect+json or application/connect+proto",
@@ -147,18 +147,18 @@ fn misfit(dialect: &Dialect, method: &Method) -> Option<Fault> {
         ),
         _ => return None,
     };
-    Some(Fault::new(reason, format!("{path} {text}")))
+    Some(Fault::new(reason, format!("{path} {message}")))
 }
 
 /// Blames the provider for a `fault` in its response, with `reason` unless a message was too large.
-fn of_provider(fault: &Fault, reason: Reason) -> Fault {
+fn blame_provider(fault: &Fault, reason: Reason) -> Fault {
     let reason = if fault.reason == Reason::TooLarge { Reason::TooLarge } else { reason };
     Fault::new(reason, format!("the provider's response: {fault}"))
 }
 
 impl Codec {
     /// Turns a `message` of the client into protobuf, in gRPC's envelope.
-    fn request(&self, message: &[u8]) -> Result<Bytes, Fault> {
+    fn encode_request(&self, message: &[u8]) -> Result<Bytes, Fault> {
         let Some(json) = &self.json else { return Ok(envelope(0, message)) };
         // `curl --json @FILE` sends a file as it was saved.
         let text = String::from_utf8(p2p_types::text::decode(message));
@@ -168,8 +168,9 @@ impl Codec {
 
     /// Reads and translates the single message of a request. That happens before the call is sent, so that a bad request
     /// reaches no provider.
-    async fn only_request(&self, body: &mut Body) -> Result<Bytes, Fault> {
-        let (dialect, limit) = (&self.dialect, self.request_limit);
+    async fn read_single_request(&self, body: &mut Body) -> Result<Bytes, Fault> {
+        let dialect = &self.dialect;
+        let limit = self.request_limit;
         let mut messages = Messages::new(body, dialect.encoding, limit);
         let message = match (&dialect.query, dialect.protocol) {
             (Some(message), _) => dialect.encoding.decompress(message.clone(), limit)?,
@@ -180,27 +181,28 @@ impl Codec {
                 _ => return Err(Fault::new(Reason::Unknown, "the method takes exactly one message")),
             },
         };
-        self.request(&message)
+        self.encode_request(&message)
     }
 
-    /// Translates the messages of a request stream as they arrive. A bad one fails the stream, and becomes the dialect's
-    /// mistake.
-    fn requests(self, body: Body) -> Body {
+    /// Translates the messages of a request stream as they arrive. An invalid message fails the stream, and becomes the dialect's
+    /// validation error.
+    fn translate_request_stream(self, body: Body) -> Body {
         let messages = Messages::new(body, self.dialect.encoding, self.request_limit);
         Body::new(StreamBody::new(try_unfold((self, messages), |(codec, mut messages)| async move {
-            match messages
-                .next()
-                .await
-                .and_then(|next| next.map(|message| codec.request(&message)).transpose())
-            {
-                Ok(next) => Ok(next.map(|message| (Frame::data(message), (codec, messages)))),
-                Err(fault) => Err(codec.dialect.mistake.get_or_init(|| fault).to_status()),
+            let next = match messages.next().await {
+                Ok(Some(message)) => codec.encode_request(&message),
+                Ok(None) => return Ok(None),
+                Err(fault) => Err(fault),
+            };
+            match next {
+                Ok(message) => Ok(Some((Frame::data(message), (codec, messages)))),
+                Err(fault) => Err(codec.dialect.validation_error.get_or_init(|| fault).to_status()),
             }
         })))
     }
 
     /// Turns a `message` of the provider into the client's codec and compression, in an envelope.
-    fn response(&self, message: Bytes) -> Result<Bytes, Fault> {
+    fn decode_response(&self, message: Bytes) -> Result<Bytes, Fault> {
         Ok(match &self.json {
             Some(json) => packed(json.decode(message, self.limit)?.as_bytes(), self.dialect.takes_gzip),
             None => packed(&message, self.dialect.takes_gzip),
@@ -208,26 +210,33 @@ impl Codec {
     }
 
     /// Translates the provider's response: one frame for each message, then trailers.
-    fn responses(self, body: Body, encoding: Encoding) -> Body {
+    fn translate_response_stream(self, body: Body, encoding: Encoding) -> Body {
         let messages = Messages::new(body, encoding, self.limit.bytes);
         Body::new(StreamBody::new(unfold(Some((self, messages)), |state| async move {
+            // The state is `None` after the trailers.
             let (codec, mut messages) = state?;
-            let next = messages.next().await.map_err(|fault| {
-                let reason = if messages.has_ended { Reason::ProviderLost } else { Reason::ProviderGarbled };
-                of_provider(&fault, reason)
-            });
-            let end = match next.and_then(|next| next.map(|message| codec.response(message)).transpose()) {
-                Ok(Some(message)) => {
-                    return Some((Ok::<_, Status>(Frame::data(message)), Some((codec, messages))));
-                }
+            let trailers = match messages.next().await {
+                Ok(Some(message)) => match codec.decode_response(message) {
+                    Ok(message) => {
+                        return Some((Ok::<_, Status>(Frame::data(message)), Some((codec, messages))));
+                    }
+                    Err(fault) => Err(fault),
+                },
                 Ok(None) => messages
                     .trailers
                     .ok_or_else(|| Fault::new(Reason::ProviderLost, "the provider sent no status")),
-                Err(fault) => Err(fault),
+                Err(fault) => {
+                    let reason =
+                        if messages.has_ended { Reason::ProviderLost } else { Reason::ProviderGarbled };
+                    Err(blame_provider(&fault, reason))
+                }
             };
-            // A mistake in the request replaces whatever has ended the response.
-            let end = codec.dialect.mistake.get().cloned().map_or(end, Err);
-            Some((Ok(Frame::trailers(end.unwrap_or_else(|fault| fault.to_trailers()))), None))
+            // An invalid request replaces whatever has ended the response.
+            let trailers = match codec.dialect.validation_error.get() {
+                Some(fault) => fault.to_trailers(),
+                None => trailers.unwrap_or_else(|fault| fault.to_trailers()),
+            };
+            Some((Ok(Frame::trailers(trailers)), None))
         })))
     }
 }

@@ -22,14 +22,14 @@ use tonic_types::StatusExt as _;
 const END: u8 = 2;
 
 /// A unary response, read to its end.
-struct Reply {
-    /// With its prefix.
+struct UnaryResponse {
+    /// The message with its prefix.
     message: Option<Bytes>,
     trailers: HeaderMap,
     status: Status,
 }
 
-impl Reply {
+impl UnaryResponse {
     /// Reads `body`, whose frames are whole messages. Without trailers, the status is in the `headers`.
     async fn read(headers: &HeaderMap, body: &mut ResponseBody) -> Self {
         let mut message = None;
@@ -54,7 +54,7 @@ impl Reply {
 /// Turns `response` into a unary Connect response. Reads it to its end first, because the HTTP status depends on gRPC's.
 pub(super) async fn unary(dialect: &Dialect, response: Response<ResponseBody>) -> Response<Body> {
     let (mut head, mut body) = response.into_parts();
-    let Reply { message, trailers, mut status } = Reply::read(&head.headers, &mut body).await;
+    let UnaryResponse { message, trailers, mut status } = UnaryResponse::read(&head.headers, &mut body).await;
     let headers = &mut head.headers;
     let is_refused_by_node = headers.contains_key(Status::GRPC_STATUS) && !headers.contains_key(SERVED_BY);
     let is_unknown_method = is_refused_by_node && status.code() == Code::Unimplemented;
@@ -76,7 +76,7 @@ pub(super) async fn unary(dialect: &Dialect, response: Response<ResponseBody>) -
     if let Some(seconds) = retry_after(&status) {
         headers.append(header::RETRY_AFTER, seconds.into());
     }
-    head.status = match dialect.mistake.get().map(|mistake| mistake.reason) {
+    head.status = match dialect.validation_error.get().map(|fault| fault.reason) {
         Some(Reason::UnsupportedMediaType) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         Some(Reason::MethodNotAllowed) => {
             headers.insert(header::ALLOW, HeaderValue::from_static("POST"));
@@ -84,7 +84,7 @@ pub(super) async fn unary(dialect: &Dialect, response: Response<ResponseBody>) -
         }
         None if is_unknown_method => StatusCode::NOT_FOUND,
         _ => {
-            let (_name, http_status) = name_and_http(status.code());
+            let (_name, http_status) = name_and_http_status(status.code());
             StatusCode::from_u16(http_status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
         }
     };
@@ -102,7 +102,7 @@ fn append_trailers(headers: &mut HeaderMap, trailers: &HeaderMap) {
     }
 }
 
-/// The pause that `status` asks for before a retry, in whole seconds and at least one.
+/// The delay that `status` requests before a retry, in whole seconds and at least one.
 fn retry_after(status: &Status) -> Option<u64> {
     let reason = status.get_details_error_info().map(|info| info.reason);
     if reason.as_deref() == Some(Reason::ProviderBusy.row().word) {
@@ -117,19 +117,23 @@ fn retry_after(status: &Status) -> Option<u64> {
 pub(super) fn stream(response: Response<ResponseBody>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     let body = match take_trailers(&mut head.headers) {
-        Some(trailers) => Body::new(Full::new(end(&trailers))),
-        None => Body::new(body.map_frame(|frame| {
-            frame.into_trailers().map_or_else(|data| data, |trailers| Frame::data(end(&trailers)))
+        Some(trailers) => Body::new(Full::new(end_of_stream(&trailers))),
+        None => Body::new(body.map_frame(|frame| match frame.into_trailers() {
+            Ok(trailers) => Frame::data(end_of_stream(&trailers)),
+            Err(data) => data,
         })),
     };
     retain(&mut head.headers, is_safe_for_browsers);
     Response::from_parts(head, body)
 }
 
-/// Splits the trailers off the `headers` of a trailers-only response; `None` for any other. What nodes have added stays in the
-/// `headers`.
+/// Splits the trailers off the `headers` of a trailers-only response; `None` for any other response. The headers that nodes have
+/// added stay in `headers`.
 fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
-    let mut trailers = headers.contains_key(Status::GRPC_STATUS).then(|| headers.clone())?;
+    if !headers.contains_key(Status::GRPC_STATUS) {
+        return None;
+    }
+    let mut trailers = headers.clone();
     let is_served = headers.contains_key(SERVED_BY);
     let is_of_node = |name: &HeaderName| {
         name.as_str().starts_with("p2p-") || (name == header::WWW_AUTHENTICATE && !is_served)
@@ -144,8 +148,9 @@ fn status_in(trailers: &HeaderMap) -> Status {
 }
 
 /// The envelope that ends a stream: its error, if any, and its trailers as JSON.
-fn end(trailers: &HeaderMap) -> Bytes {
-    let (status, mut end) = (status_in(trailers), json!({}));
+fn end_of_stream(trailers: &HeaderMap) -> Bytes {
+    let status = status_in(trailers);
+    let mut end = json!({});
     if status.code() != Code::Ok {
         end["error"] = error(&status);
     }
@@ -161,7 +166,8 @@ fn end(trailers: &HeaderMap) -> Bytes {
 
 /// `status` as Connect's error object.
 fn error(status: &Status) -> Value {
-    let mut error = json!({"code": name_and_http(status.code()).0, "message": status.message()});
+    let (name, _http_status) = name_and_http_status(status.code());
+    let mut error = json!({"code": name, "message": status.message()});
     let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;
     if !details.is_empty() {
         let detail = |any: &prost_types::Any| json!({"type": any.type_url.rsplit('/').next(), "value": STANDARD_NO_PAD.encode(&any.value)});
@@ -170,8 +176,8 @@ fn error(status: &Status) -> Value {
     error
 }
 
-/// The table "Error Codes" of the protocol.
-fn name_and_http(code: Code) -> (&'static str, u16) {
+/// Connect's name and HTTP status for `code`, from the table "Error Codes" of the protocol.
+fn name_and_http_status(code: Code) -> (&'static str, u16) {
     match code {
         Code::Cancelled => ("canceled", 499),
         Code::Ok | Code::Unknown => ("unknown", 500),
@@ -216,7 +222,7 @@ mod tests {
         );
         let request =
             http::Request::post("/a.B/C").header("content-type", "application/json").body(()).unwrap();
-        let shown = names(unary(&Dialect::of(&request).unwrap(), response()).await.headers());
-        assert_eq!(Vec::from_iter(shown), ["content-type", "p2p-served-by", "trailer-x-wait"]);
+        let sent = names(unary(&Dialect::of(&request).unwrap(), response()).await.headers());
+        assert_eq!(Vec::from_iter(sent), ["content-type", "p2p-served-by", "trailer-x-wait"]);
     }
 }

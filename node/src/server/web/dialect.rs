@@ -1,4 +1,4 @@
-//! What a web request asks for (<https://connectrpc.com/docs/protocol>; gRPC's PROTOCOL-WEB.md).
+//! The protocol and options of a web request (<https://connectrpc.com/docs/protocol>; gRPC's PROTOCOL-WEB.md).
 
 use crate::gateway::takes_gzip;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -67,13 +67,24 @@ pub(super) enum Protocol {
     },
 }
 
+/// The names of a protocol's headers for the compression of messages.
+struct EncodingHeaders {
+    /// Names the compression that is used.
+    used: &'static str,
+    /// Lists the compressions that are accepted.
+    accepted: &'static str,
+}
+
 impl Protocol {
-    /// The headers that name the compression of messages, and those that are accepted.
-    fn encoding_headers(self) -> (&'static str, &'static str) {
+    fn encoding_headers(self) -> EncodingHeaders {
         match self {
-            Self::Unary => ("content-encoding", "accept-encoding"),
-            Self::Stream => ("connect-content-encoding", "connect-accept-encoding"),
-            Self::GrpcWeb { .. } => ("grpc-encoding", "grpc-accept-encoding"),
+            Self::Unary => EncodingHeaders { used: "content-encoding", accepted: "accept-encoding" },
+            Self::Stream => {
+                EncodingHeaders { used: "connect-content-encoding", accepted: "connect-accept-encoding" }
+            }
+            Self::GrpcWeb { .. } => {
+                EncodingHeaders { used: "grpc-encoding", accepted: "grpc-accept-encoding" }
+            }
         }
     }
 
@@ -82,7 +93,7 @@ impl Protocol {
         if self == Self::Unary {
             return takes_gzip(headers);
         }
-        let (_, accepted) = self.encoding_headers();
+        let accepted = self.encoding_headers().accepted;
         let Some(list) = header_text(headers, accepted) else { return false };
         list.split(',').any(|name| name.trim() == "gzip")
     }
@@ -100,12 +111,12 @@ pub(in crate::server) struct Dialect {
     pub(super) encoding: Encoding,
     pub(super) takes_gzip: bool,
     timeout: Option<Duration>,
-    /// What is wrong with the request. The provider sees only that a stream broke off, so this replaces its status.
-    pub(super) mistake: OnceLock<Fault>,
+    /// Why the request is invalid. The provider sees only that a stream broke off, so this fault replaces its status.
+    pub(super) validation_error: OnceLock<Fault>,
 }
 
 impl Dialect {
-    /// `None` for a request in none of the protocols.
+    /// The dialect of `request`; `None` if it uses neither Connect nor gRPC-Web.
     pub(in crate::server) fn of<B>(request: &Request<B>) -> Option<Self> {
         let media = Media::of(request)?;
         let mut dialect = Self {
@@ -117,15 +128,15 @@ impl Dialect {
             encoding: Encoding::Identity,
             takes_gzip: media.protocol.takes_gzip(request.headers()),
             timeout: None,
-            mistake: OnceLock::new(),
+            validation_error: OnceLock::new(),
         };
-        if let Err(mistake) = dialect.read_options(request) {
-            dialect.mistake = mistake.into();
+        if let Err(fault) = dialect.read_options(request) {
+            dialect.validation_error = fault.into();
         }
         Some(dialect)
     }
 
-    /// Reads the timeout, the compression, and the message of a GET, up to the first mistake.
+    /// Reads the timeout, the compression, and the message of a GET. Stops at the first invalid option.
     fn read_options<B>(&mut self, request: &Request<B>) -> Result<(), Fault> {
         let headers = request.headers();
         if let Some(version) = header_text(headers, "connect-protocol-version")
@@ -141,7 +152,7 @@ impl Dialect {
             self.encoding = Encoding::named(parameter(query, "compression").as_deref())?;
             self.query = Some(message_in(query)?);
         } else {
-            let (encoding, _) = self.protocol.encoding_headers();
+            let encoding = self.protocol.encoding_headers().used;
             self.encoding = Encoding::named(headers.get(encoding).map(HeaderValue::as_bytes))?;
         }
         Ok(())
@@ -149,18 +160,19 @@ impl Dialect {
 
     /// The timeout as gRPC's header.
     pub(in crate::server) fn timeout(&self) -> Option<(HeaderName, HeaderValue)> {
-        Some((GRPC_TIMEOUT, timeout_header(Instant::now().checked_add(self.timeout?)?)))
+        let deadline = Instant::now().checked_add(self.timeout?)?;
+        Some((GRPC_TIMEOUT, timeout_header(deadline)))
     }
 
     /// Adds the media type and the compression to a response.
     pub(super) fn describe(&self, headers: &mut HeaderMap) {
-        let (encoding, accepted) = self.protocol.encoding_headers();
+        let EncodingHeaders { used, accepted } = self.protocol.encoding_headers();
         headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(self.media));
         headers.insert(accepted, HeaderValue::from_static("gzip"));
         if self.protocol == Protocol::Unary {
             headers.append(header::VARY, HeaderValue::from_static("accept-encoding"));
         } else if self.takes_gzip {
-            headers.insert(encoding, HeaderValue::from_static("gzip"));
+            headers.insert(used, HeaderValue::from_static("gzip"));
         }
     }
 
@@ -170,11 +182,11 @@ impl Dialect {
     }
 }
 
-fn invalid(text: &str) -> Fault {
-    Fault::new(Reason::InvalidArgument, text)
+fn invalid(message: &str) -> Fault {
+    Fault::new(Reason::InvalidArgument, message)
 }
 
-/// The value of a header. One that is no text reads as `?`, which is valid nowhere.
+/// The value of a header. A value that is not text reads as `?`, which is valid nowhere.
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let value = headers.get(name)?;
     Some(value.to_str().unwrap_or("?"))

@@ -54,13 +54,13 @@ pub(super) fn is_safe_for_browsers(name: &header::HeaderName, value: &HeaderValu
         || (is_metadata(name, value) && !NOT_FROM_SERVICES.iter().any(matches_name))
 }
 
-/// Whether a `WWW-Authenticate` may name a second scheme: an item after a comma is no parameter, or a backslash may escape a
-/// quote.
+/// Whether a `WWW-Authenticate` may name a second scheme: either an item after a comma is not a parameter, or the value has a
+/// backslash, which may escape a quote and so hide such an item.
 fn has_second_challenge(value: &[u8]) -> bool {
     let is_parameter = |item: &[u8]| {
         item.trim_ascii().split(u8::is_ascii_whitespace).next().is_some_and(|word| word.contains(&b'='))
     };
-    // Commas within quotes separate nothing.
+    // Commas within quotes separate nothing. Splitting at quotes puts the unquoted parts at the even positions.
     let unquoted: Vec<u8> = value.split(|byte| *byte == b'"').step_by(2).flatten().copied().collect();
     value.contains(&b'\\') || !unquoted.split(|byte| *byte == b',').skip(1).all(is_parameter)
 }
@@ -79,10 +79,11 @@ mod tests {
 
     #[test]
     fn no_challenge_is_safe_for_browsers_that_makes_a_browser_ask_for_a_login() {
-        let shown = |value| is_safe_for_browsers(&header::WWW_AUTHENTICATE, &HeaderValue::from_static(value));
-        assert!(shown(r#"Bearer realm="p2p", error="invalid_token", error_description="old, or revoked""#));
+        let is_safe =
+            |value| is_safe_for_browsers(&header::WWW_AUTHENTICATE, &HeaderValue::from_static(value));
+        assert!(is_safe(r#"Bearer realm="p2p", error="invalid_token", error_description="old, or revoked""#));
         for value in ["Basic realm=a", "Negotiate", "Bearer a=b, Basic realm=a", r#"Bearer a="\"", NTLM"#] {
-            assert!(!shown(value), "{value}");
+            assert!(!is_safe(value), "{value}");
         }
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `dialect` | the protocol, codec, compression and timeout that a request asks for |
+//! | `dialect` | the protocol, codec, compression and timeout of a request |
 //! | `call` | the messages of an authorized call, in both directions |
 //! | `connect` | a gRPC response as a Connect response |
 //! | `origin` | CORS, and requests that other sites have caused |
@@ -58,7 +58,7 @@ impl Stack {
         }
     }
 
-    /// Whether `path` is that of a method, not of an endpoint. An unknown method without a package does not count: it is more
+    /// Whether `path` names a method, not an endpoint. An unknown method without a package is not taken for a method: it is more
     /// likely a misspelt endpoint.
     pub(super) fn names_a_method(&self, path: &str) -> bool {
         if Endpoint::ALL.iter().any(|(known, _)| *known == path) {
@@ -68,7 +68,7 @@ impl Stack {
         method.service().contains('.') || self.registry.find(path).is_some()
     }
 
-    /// Answers a request that may come from a browser: a call by Connect or gRPC-Web, a preflight, or native gRPC of an allowed
+    /// Handles a request that may come from a browser: a call by Connect or gRPC-Web, a preflight, or native gRPC of an allowed
     /// origin. Adds the headers of CORS.
     pub(super) async fn respond_web(
         &self,
@@ -82,13 +82,13 @@ impl Stack {
             connection = Arc::new(connection.for_page(page_header(&request)));
         }
         // A request without a valid host is not translated, so that the stack refuses it.
-        let dialect = Dialect::of(&request).filter(|_| host::check_named(&request).is_ok());
+        let dialect = Dialect::of(&request).filter(|_| host::check_single_host(&request).is_ok());
         let mut response = match dialect {
             Some(dialect) => self.translate(Arc::new(dialect), connection, *request).await,
             // A preflight cannot have the page's token, so in the stack it would use up the rate limit of anonymous callers.
             // Refusing it costs no less than this response.
             None if cors.is_allowed_preflight() => options_of_all().map(ResponseBody::new),
-            // Native gRPC, another preflight, or a mistake.
+            // Native gRPC, another preflight, or an invalid request.
             None => self.respond_native(connection, request).await,
         };
         secure(response.headers_mut());
@@ -105,7 +105,8 @@ impl Stack {
         mut request: Request<Body>,
     ) -> Response<ResponseBody> {
         *request.uri_mut() = Uri::try_from(request.uri().path()).unwrap_or_default();
-        (*request.method_mut(), *request.version_mut()) = (Method::POST, Version::HTTP_2);
+        *request.method_mut() = Method::POST;
+        *request.version_mut() = Version::HTTP_2;
         request.extensions_mut().insert(dialect.clone());
         request.headers_mut().extend(dialect.timeout());
         let mut response = match dialect.protocol {
@@ -157,11 +158,10 @@ impl Stack {
 fn split_at_padding(body: Body) -> Body {
     let parts = |mut data: Bytes| {
         stream::iter(std::iter::from_fn(move || {
-            let end = data
-                .windows(2)
-                .position(|pair| pair[0] == b'=' && pair[1] != b'=')
-                .map_or(data.len(), |at| at + 1);
-            (end > 0).then(|| Ok::<_, Status>(Frame::data(data.split_to(end))))
+            // A part ends after the last `=` of a run, or with the frame.
+            let last_padding = data.windows(2).position(|pair| pair[0] == b'=' && pair[1] != b'=');
+            let end = last_padding.map_or(data.len(), |index| index + 1);
+            if end == 0 { None } else { Some(Ok::<_, Status>(Frame::data(data.split_to(end)))) }
         }))
     };
     Body::new(StreamBody::new(body.into_data_stream().map_ok(parts).try_flatten()))

@@ -34,7 +34,7 @@ impl Accounting {
         self.recorder.as_ref().is_some_and(|recorder| is_stream(recorder.method.info.streaming))
     }
 
-    /// Tells the connection that the call has a response, so that its end does not count as a cancellation by the client.
+    /// Records that the call has a response, so that its end is not taken for a cancellation by the client.
     pub(super) fn mark_responded(&mut self) {
         if let Some(call_guard) = &mut self.call_guard {
             call_guard.mark_responded();
@@ -51,7 +51,7 @@ impl Accounting {
         frame.map_data(|part| call_guard.limit_read_time(part))
     }
 
-    /// Counts what the body has just yielded as activity, and ends the call if nothing follows. `rest` is the body after it.
+    /// Records what the body has just yielded as activity, and ends the call if nothing follows. `rest` is the remaining body.
     pub(super) fn record_frame(&mut self, yielded: Option<&Result<Frame<Bytes>, Status>>, rest: &Body) {
         if let Some(activity) = &self.activity {
             activity.record_response_message();
@@ -71,7 +71,7 @@ impl Accounting {
         }
     }
 
-    /// Ends the call with the status in `trailers`: it is recorded, and no longer counts against any limit.
+    /// Ends the call with the status in `trailers`: the call is recorded, and its share of all limits is released.
     pub(super) fn end(&mut self, trailers: Option<&HeaderMap>) {
         if let (Some(recorder), Some(trailers)) = (&mut self.recorder, trailers) {
             recorder.read_headers(trailers);

@@ -17,7 +17,7 @@ use std::{
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::{Status, body::Body};
 
-/// How long a stream may take beyond its deadline to complete a message. Clients report a partial one in place of the status.
+/// How long a stream may take beyond its deadline to complete a message. Clients report a partial message in place of the status.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
 /// The `grpc-status` of a call that has succeeded.
@@ -37,12 +37,12 @@ pub(in crate::server) struct Cutoff {
 impl Cutoff {
     /// The fault of a withdrawal or a drain, for a call that has no response yet.
     pub(in crate::server) fn cancelled(&mut self, context: &mut Context<'_>) -> Option<Fault> {
-        fired(&mut self.withdrawn, context).or_else(|| fired(&mut self.drain, context))
+        take_if_fired(&mut self.withdrawn, context).or_else(|| take_if_fired(&mut self.drain, context))
     }
 }
 
 /// Polls `signal`, and returns its fault if it has resolved. The signal is then removed, so it fires only once.
-fn fired(signal: &mut Option<CancellationFuture>, context: &mut Context<'_>) -> Option<Fault> {
+fn take_if_fired(signal: &mut Option<CancellationFuture>, context: &mut Context<'_>) -> Option<Fault> {
     let Poll::Ready(fault) = signal.as_mut()?.poll_unpin(context) else { return None };
     *signal = None;
     Some(fault)
@@ -59,7 +59,7 @@ pub(super) enum Window {
 /// Enforces a [`Cutoff`] on a response.
 ///
 /// A withdrawal ends the response at once. So does the deadline, unless a stream is within a message: then a grace period
-/// begins, and the stream ends with that message or with the period. A drain acts as a deadline that passes right now.
+/// begins, and the stream ends with that message or with the period. A drain is treated as a deadline that passes right now.
 #[derive(Default)]
 pub(super) struct CutoffTimer {
     pub(super) cutoff: Cutoff,
@@ -68,10 +68,10 @@ pub(super) struct CutoffTimer {
     /// Wakes the task at the deadline. Set once the response has had to wait.
     timer: Option<Pin<Box<Sleep>>>,
     /// Whether a frame was checked.
-    has_begun: bool,
+    has_checked_frame: bool,
     /// Whether the deadline has passed, and was moved by [`GRACE`].
     in_grace: bool,
-    /// The fault of a drain, if that has set the deadline.
+    /// The fault of a drain, if the drain has set the deadline.
     drained: Option<Box<Fault>>,
 }
 
@@ -80,15 +80,16 @@ impl CutoffTimer {
         Self { cutoff, ..Self::default() }
     }
 
-    /// The fault that takes the place of `frame`. A response that never pauses is never pending, so each frame is checked. And
-    /// one that fails because its request was cut off ends with the reason for that.
+    /// The fault that replaces `frame`, if the response must end. Each frame is checked, because a response that always has data
+    /// is never pending. A failure is checked, too: if a cut-off request has caused it, the response ends with the reason for the
+    /// cutoff.
     pub(super) fn check(
         &mut self,
         context: &mut Context<'_>,
         frame: &Result<Frame<Bytes>, Status>,
     ) -> Option<Fault> {
-        let is_first = !self.has_begun;
-        self.has_begun = true;
+        let is_first = !self.has_checked_frame;
+        self.has_checked_frame = true;
         let is_data = frame.as_ref().is_ok_and(Frame::is_data);
         if !is_data {
             // No more data follows, so there is no message to complete.
@@ -98,7 +99,7 @@ impl CutoffTimer {
             }
         } else if is_first && self.is_prompt_unary() {
             // The deadline was checked for the headers, and a message that comes with them is as timely.
-            return fired(&mut self.cutoff.withdrawn, context);
+            return take_if_fired(&mut self.cutoff.withdrawn, context);
         }
         self.enforce(context, Window::Open)
     }
@@ -124,11 +125,11 @@ impl CutoffTimer {
 
     /// Returns the fault if the response must end now. Begins the grace period if it must end after its current message.
     fn enforce(&mut self, context: &mut Context<'_>, window: Window) -> Option<Fault> {
-        if let Some(fault) = fired(&mut self.cutoff.withdrawn, context) {
+        if let Some(fault) = take_if_fired(&mut self.cutoff.withdrawn, context) {
             return Some(fault);
         }
         // A drain does not shorten a grace period that has begun.
-        if let Some(fault) = fired(&mut self.cutoff.drain, context)
+        if let Some(fault) = take_if_fired(&mut self.cutoff.drain, context)
             && !self.in_grace
         {
             self.cutoff.deadline = Some(Instant::now());
@@ -169,7 +170,7 @@ impl CutoffTimer {
         self.wake_at_deadline(context);
     }
 
-    /// The fault for a deadline that has passed: that of the drain that has set it, or else a timeout.
+    /// The fault for a deadline that has passed: the drain's fault if a drain has set the deadline, or else a timeout.
     fn take_fault(&mut self) -> Fault {
         match self.drained.take() {
             Some(fault) => *fault,
@@ -198,7 +199,7 @@ impl CutoffTimer {
         }
         if !boundary.is_within_message() {
             data.truncate(passed);
-            // Messages may have been dropped, so the provider's status no longer counts. The next poll ends the response.
+            // Messages may have been dropped, so the provider's status is no longer valid. The next poll ends the response.
             *rest = Body::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
         }
         data

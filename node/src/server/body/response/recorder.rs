@@ -35,7 +35,7 @@ pub(in crate::server) struct CallRecorder {
 }
 
 impl CallRecorder {
-    /// Begins to count a call of `method`. `part` says whether this node is its entry node or its provider.
+    /// Begins to record a call of `method`. `part` says whether this node is its entry node or its provider.
     pub(in crate::server) fn start(method: Arc<Method>, part: Part, started: Instant) -> Self {
         let mut metrics_guard = method.metrics.begin(part, started.into_std());
         let is_stream = !matches!(method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
@@ -61,7 +61,7 @@ impl CallRecorder {
         self.timeout = deadline.map(|deadline| deadline - self.started);
     }
 
-    /// Marks a long poll, a WebSocket or an event stream, whose duration is no latency.
+    /// Marks a long poll, a WebSocket or an event stream, whose duration must not be recorded as latency.
     pub(in crate::server) fn record_stream(&mut self) {
         self.is_stream = true;
         self.method.metrics.record_stream(&mut self.metrics_guard);
@@ -77,7 +77,7 @@ impl CallRecorder {
         self.stats_guard = stats_guard;
     }
 
-    /// Takes the status from the headers or trailers of the response, or learns from them that it is a stream.
+    /// Takes the status from the headers or trailers of the response, or learns from them that the response is a stream.
     pub(in crate::server) fn read_headers(&mut self, headers: &HeaderMap) {
         if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));

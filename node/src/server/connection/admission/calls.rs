@@ -1,17 +1,17 @@
 //! Counts the calls of one connection, for two purposes.
 //!
-//! - **Idleness.** A connection without calls can be closed, after a timeout or to make room.
+//! - **Idleness.** A connection without calls can be closed, after a timeout or in favour of a new connection.
 //! - **Rapid Reset** (CVE-2023-44487). An HTTP/2 client that cancels each call as soon as it has made it stays below the limit on
 //!   concurrent streams, while the node does the work of starting every call. So each cancellation is recorded here, and
 //!   [`p2p_transport::resets::Resets`] decides when a client has made too many. Its connection is then closed.
 
-use super::table::{Ended, Entry};
+use super::table::{CloseReason, OpenConnection};
 use bytes::Bytes;
 use std::sync::{Arc, atomic::Ordering};
 
 /// Counts the calls in flight on one connection.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct CallCounter(pub(super) Arc<Entry>);
+pub(in crate::server) struct CallCounter(pub(super) Arc<OpenConnection>);
 
 impl CallCounter {
     /// Counts a call until the returned guard is dropped.
@@ -36,7 +36,7 @@ impl CallCounter {
         self.0.keeps_alive.store(keeps_alive, Ordering::Relaxed);
     }
 
-    /// Milliseconds since the connection was opened: the clock by which a call's start is given to [`Self::record_client_reset`].
+    /// Milliseconds since the connection was opened. [`Self::record_client_reset`] takes the start of a call in this unit.
     pub(in crate::server) fn age_ms(&self) -> u64 {
         self.0.age_ms()
     }
@@ -50,17 +50,17 @@ impl CallCounter {
     }
 }
 
-/// A call in flight. Dropping it before [`Self::mark_responded`] counts as a reset by the client.
+/// A call in flight. Dropping it before [`Self::mark_responded`] is recorded as a reset by the client.
 #[derive(Debug)]
 pub(in crate::server) struct CallGuard {
-    entry: Arc<Entry>,
+    entry: Arc<OpenConnection>,
     /// When the call began, by [`CallCounter::age_ms`].
     pub(in crate::server) began_ms: u64,
     has_responded: bool,
 }
 
 impl CallGuard {
-    /// Records that the response is being sent, or has no body. The call's end no longer counts as a reset.
+    /// Records that the response is being sent, or has no body. The call's end is then no longer taken for a reset.
     pub(in crate::server) fn mark_responded(&mut self) {
         self.has_responded = true;
     }
@@ -72,7 +72,7 @@ impl CallGuard {
             return part;
         }
         let entry = self.entry.clone();
-        self.entry.unread.within_time(part, move || entry.end(Ended::Unread))
+        self.entry.read_timers.with_read_timer(part, move || entry.close(CloseReason::Unread))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which connections are admitted, make room, and are closed.
+//! Which connections are admitted, and which are closed.
 
 use super::{
     table::{FAIR_IDLE, FAIR_START, PER_NODE},
@@ -27,11 +27,11 @@ pub(in crate::server) const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 
 const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
 fn is_ended(permit: &Permit) -> bool {
-    permit.entry.end.is_cancelled()
+    permit.entry.closed.is_cancelled()
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_stalls_makes_room_and_who_is_young_does_not() {
+async fn a_stalled_connection_is_closed_at_the_limit_and_a_young_one_is_not() {
     let admission = admission(100, 100, 2);
     let (first, second) = (
         admission.admit(A, Entrance::Port).expect("room"),
@@ -73,7 +73,7 @@ async fn an_address_that_opens_connections_without_end_keeps_out_only_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_node_ends_the_stranger_that_has_been_idle_longest() {
+async fn a_full_node_closes_the_longest_idle_connection_without_a_certificate() {
     let admission = admission(4, 100, 100);
     let permits: Vec<Permit> = (0..4).map(|_| admission.admit(A, Entrance::Port).expect("room")).collect();
     permits.iter().for_each(Permit::mark_established);
@@ -89,7 +89,7 @@ async fn a_full_node_ends_the_stranger_that_has_been_idle_longest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_all_are_busy_a_stranger_makes_room_and_who_is_known_does_not() {
+async fn where_all_are_busy_an_anonymous_client_is_closed_and_an_authenticated_one_is_not() {
     let (admission, live) = (admission(4, 100, 100), Live::default());
     let admin = Principal::Certificate("spiffe://c/admin/a".parse().expect("an id"));
     let connect = |address, principal| {
@@ -99,12 +99,12 @@ async fn where_all_are_busy_a_stranger_makes_room_and_who_is_known_does_not() {
         let call = permit.calls().begin();
         (permit, call)
     };
-    let alone = connect(A, Principal::Anonymous);
+    let single = connect(A, Principal::Anonymous);
     let known = connect(B, admin.clone());
     let pair = [(); 2].map(|()| connect(B, Principal::Anonymous));
     assert_eq!(admission.admit(A, Entrance::Port).expect_err("all are young").label(), "limit");
     tokio::time::advance(FAIR_IDLE).await;
-    let is_over = || [&alone, &known, &pair[0], &pair[1]].map(|(permit, _)| is_ended(permit));
+    let is_over = || [&single, &known, &pair[0], &pair[1]].map(|(permit, _)| is_ended(permit));
     let _first = connect([192, 0, 2, 3].into(), admin.clone());
     assert_eq!(is_over(), [false, false, true, false], "the older one of those who are many");
     let _second = connect([192, 0, 2, 4].into(), admin.clone());
@@ -116,7 +116,7 @@ async fn where_all_are_busy_a_stranger_makes_room_and_who_is_known_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_a_burst_an_anonymous_client_makes_room_once_it_has_its_response() {
+async fn in_a_burst_an_anonymous_client_is_closed_once_it_has_its_response() {
     let (admission, live) = (admission(3, 100, 100), Live::default());
     let connect = |principal| {
         let permit = admission.admit(A, Entrance::Port).expect("room");
@@ -139,7 +139,7 @@ async fn in_a_burst_an_anonymous_client_makes_room_once_it_has_its_response() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_address_does_not_take_the_places_of_others_and_members_do_not_count() {
+async fn one_address_does_not_use_up_the_limit_of_others_and_members_are_exempt() {
     let admission = admission(100, 2, 100);
     let first = admission.admit(A, Entrance::Port).expect("room");
     let second = admission.admit(A, Entrance::Port).expect("room");
@@ -193,14 +193,14 @@ async fn lower_limits_hold_for_connections_that_are_opened_from_then_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_takes_back_call_after_call_is_ended() {
+async fn a_client_that_cancels_call_after_call_is_closed() {
     let admission = admission(10, 10, 10);
     let (permit, node) = (
         admission.admit(A, Entrance::Port).expect("room"),
         admission.admit(B, Entrance::Port).expect("room"),
     );
     node.mark_as_member();
-    let patient = permit.calls().begin();
+    let long_call = permit.calls().begin();
     tokio::time::advance(AT_ONCE * 2).await;
     for _ in 0..RESETS_MAX {
         drop(permit.calls().begin());
@@ -208,7 +208,7 @@ async fn a_client_that_takes_back_call_after_call_is_ended() {
         node.calls().record_client_reset(0);
     }
     // A client whose timeout expired is no attacker.
-    drop(patient);
+    drop(long_call);
     assert!(!is_ended(&permit));
     permit.calls().record_client_reset(permit.calls().age_ms());
     drop(node.calls().begin());
@@ -235,11 +235,11 @@ async fn listeners_leave_a_tenth_of_the_limit_and_the_socket_has_its_own() {
     let fill =
         |entrance, count| Vec::from_iter((0..count).map(|_| admission.admit(A, entrance).expect("room")));
     let mut at_listeners = fill(Entrance::Listener, 18);
-    assert_eq!(admission.admit(A, Entrance::Listener).unwrap_err(), Full::Listeners(18));
+    assert_eq!(admission.admit(A, Entrance::Listener).unwrap_err(), LimitReached::Listeners(18));
     let _at_socket = fill(Entrance::Socket, 20);
-    assert_eq!(admission.admit(A, Entrance::Socket).unwrap_err(), Full::Node(20));
+    assert_eq!(admission.admit(A, Entrance::Socket).unwrap_err(), LimitReached::Node(20));
     let _at_port = fill(Entrance::Port, 2);
-    assert_eq!(admission.admit(A, Entrance::Port).unwrap_err(), Full::Node(20));
+    assert_eq!(admission.admit(A, Entrance::Port).unwrap_err(), LimitReached::Node(20));
     at_listeners.pop();
     admission.admit(A, Entrance::Listener).expect("one has closed");
 }

@@ -10,7 +10,7 @@ use std::{future::poll_fn, pin::pin, task::Poll, time::SystemTime};
 
 /// Runs `handle`, and sends its response. Both end as soon as the client resets the stream or the connection closes.
 ///
-/// It takes a function, because the task would hold a future twice.
+/// It takes a function, because the task would store a future twice: as its argument, and while awaiting it.
 pub(in crate::server) async fn respond<F: Future<Output = Response<ResponseBody>>>(
     mut responder: SendResponse<Bytes>,
     handle: impl FnOnce() -> F,
@@ -45,14 +45,18 @@ fn send_head(
     responder: &mut SendResponse<Bytes>,
 ) -> Option<(BodySender, ResponseBody)> {
     let (mut head, body) = response.into_parts();
-    let ends = body.is_end_stream();
+    let is_last = body.is_end_stream();
     remove_connection_headers(&mut head.headers);
     if grpc_media_type(&head.headers).is_none() {
-        add_http_headers(&mut head.headers, body.size_hint().exact().filter(|_| !ends));
+        // An empty body may belong to a response to HEAD or a 204, whose length is not that of the body.
+        let length = if is_last { None } else { body.size_hint().exact() };
+        add_http_headers(&mut head.headers, length);
     }
-    let stream = responder.send_response(Response::from_parts(head, ()), ends);
-    let stream = stream.inspect_err(|_| responder.send_reset(Reason::INTERNAL_ERROR)).ok()?;
-    (!ends).then(|| (BodySender::new(stream), body))
+    let Ok(stream) = responder.send_response(Response::from_parts(head, ()), is_last) else {
+        responder.send_reset(Reason::INTERNAL_ERROR);
+        return None;
+    };
+    if is_last { None } else { Some((BodySender::new(stream), body)) }
 }
 
 /// Removes the headers of HTTP/1 connections. h2 refuses them (RFC 9113 § 8.2.2), and a service in this process may have set
@@ -69,7 +73,7 @@ fn remove_connection_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// What HTTP expects of a response, unlike gRPC (RFC 9110 § 6.6.1, § 8.6).
+/// Adds the headers that HTTP expects of a response, and gRPC does not (RFC 9110 § 6.6.1, § 8.6).
 fn add_http_headers(headers: &mut HeaderMap, length: Option<u64>) {
     if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
         headers.entry(header::DATE).or_insert(date);

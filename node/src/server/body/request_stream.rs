@@ -11,27 +11,27 @@ use std::{
 };
 use tonic::{Status, body::Body};
 
-/// What a caller streams to a method. The handler may keep reading after the response has ended, so a caller that was cut
-/// off could go on sending.
-pub(in crate::server) struct AskBody {
+/// The messages that a caller streams to a method. The handler may keep reading after the response has ended, so without this
+/// wrapper a caller that was cut off could go on sending.
+pub(in crate::server) struct RequestStreamBody {
     inner: Body,
     withdrawn: Option<CancellationFuture>,
     activity: Activity,
 }
 
-impl AskBody {
+impl RequestStreamBody {
     pub(in crate::server) fn new(inner: Body, withdrawn: CancellationFuture, activity: Activity) -> Self {
         Self { inner, withdrawn: Some(withdrawn), activity }
     }
 }
 
-impl fmt::Debug for AskBody {
+impl fmt::Debug for RequestStreamBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AskBody").finish_non_exhaustive()
+        f.debug_struct("RequestStreamBody").finish_non_exhaustive()
     }
 }
 
-impl HttpBody for AskBody {
+impl HttpBody for RequestStreamBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -70,7 +70,7 @@ mod tests {
     use p2p_transport::error::{Fault, Reason};
 
     #[tokio::test]
-    async fn what_is_streamed_ends_with_the_token_also_when_nothing_comes() {
+    async fn a_request_stream_ends_with_its_token_even_while_it_is_silent() {
         let (revoke, revoked) = tokio::sync::oneshot::channel::<()>();
         let withdrawn: CancellationFuture = Box::pin(async move {
             drop(revoked.await);
@@ -81,10 +81,11 @@ mod tests {
             futures_util::stream::iter(first),
             futures_util::stream::pending(),
         );
-        let mut body = AskBody::new(Body::new(StreamBody::new(endless)), withdrawn, Activity::default());
+        let mut body =
+            RequestStreamBody::new(Body::new(StreamBody::new(endless)), withdrawn, Activity::default());
         assert!(body.frame().await.expect("more").expect("a frame").is_data());
         drop(revoke);
-        let status = body.frame().await.expect("told").expect_err("an end");
+        let status = body.frame().await.expect("more").expect_err("an end");
         assert_eq!(
             (status.code(), status.message()),
             (tonic::Code::Unauthenticated, "the access token is revoked")

@@ -7,22 +7,23 @@ use std::{
 };
 use tonic::body::Body;
 
-/// Once taken, it reads as an empty request, which is allocated only if a failure looks at it.
-pub(super) struct HeldRequest(OnceCell<Box<Request<Body>>>);
+/// A boxed request. After it was taken, it reads as an empty request, which is allocated only if the handling of a failure reads
+/// it.
+pub(super) struct TakeableRequest(OnceCell<Box<Request<Body>>>);
 
-impl HeldRequest {
+impl TakeableRequest {
     pub(super) fn take(&mut self) -> Box<Request<Body>> {
         self.0.take().unwrap_or_default()
     }
 }
 
-impl From<Box<Request<Body>>> for HeldRequest {
+impl From<Box<Request<Body>>> for TakeableRequest {
     fn from(request: Box<Request<Body>>) -> Self {
         Self(request.into())
     }
 }
 
-impl Deref for HeldRequest {
+impl Deref for TakeableRequest {
     type Target = Box<Request<Body>>;
 
     fn deref(&self) -> &Self::Target {
@@ -30,7 +31,7 @@ impl Deref for HeldRequest {
     }
 }
 
-impl DerefMut for HeldRequest {
+impl DerefMut for TakeableRequest {
     fn deref_mut(&mut self) -> &mut Self::Target {
         self.0.get_or_init(Box::default);
         self.0.get_mut().expect("it was just set")
