@@ -6,13 +6,18 @@ use http::{HeaderMap, HeaderName, header};
 /// most specific entry decides.
 pub(super) fn quality(headers: &HeaderMap, media: &str) -> f32 {
     let kind = media.split('/').next().unwrap_or_default();
-    let exactness = |range: &str| match range {
+    // The media type itself is the most specific entry, then `kind/*`, then `*/*`.
+    let specificity = |range: &str| match range {
         range if range.eq_ignore_ascii_case(media) => Some(2),
         range if range.strip_suffix("/*").is_some_and(|of| of.eq_ignore_ascii_case(kind)) => Some(1),
         "*/*" => Some(0),
         _ => None,
     };
-    best(headers, header::ACCEPT, exactness).unwrap_or(if says_nothing(headers) { 1.0 } else { 0.0 })
+    best_quality(headers, header::ACCEPT, specificity).unwrap_or(if is_accept_empty(headers) {
+        1.0
+    } else {
+        0.0
+    })
 }
 
 /// Whether the client names the media type itself, not by a `*`.
@@ -22,34 +27,39 @@ pub(super) fn names(headers: &HeaderMap, media: &str) -> bool {
 
 /// Whether the client accepts gzip, which it must say explicitly.
 pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
-    let exactness = |coding: &str| match coding {
+    let specificity = |coding: &str| match coding {
         coding if coding.eq_ignore_ascii_case("gzip") => Some(1),
         "*" => Some(0),
         _ => None,
     };
-    best(headers, header::ACCEPT_ENCODING, exactness).is_some_and(|quality| quality > 0.0)
+    best_quality(headers, header::ACCEPT_ENCODING, specificity).is_some_and(|quality| quality > 0.0)
 }
 
-fn says_nothing(headers: &HeaderMap) -> bool {
+fn is_accept_empty(headers: &HeaderMap) -> bool {
     entries(headers, header::ACCEPT).next().is_none()
 }
 
-/// The quality of the most specific entry of the header `name`; of equally specific ones the highest. `exactness` says how
-/// specific an entry is, or `None` if it does not apply.
-fn best(headers: &HeaderMap, name: HeaderName, exactness: impl Fn(&str) -> Option<u8>) -> Option<f32> {
-    let fitting = entries(headers, name).filter_map(|(range, quality)| Some((exactness(range)?, quality)));
-    fitting
-        .max_by(|one, other| one.0.cmp(&other.0).then(one.1.total_cmp(&other.1)))
-        .map(|(_, quality)| quality)
+/// The quality of the most specific entry of the header `name`; among equally specific entries the highest. `specificity` rates
+/// an entry, or returns `None` if the entry does not apply.
+fn best_quality(
+    headers: &HeaderMap,
+    name: HeaderName,
+    specificity: impl Fn(&str) -> Option<u8>,
+) -> Option<f32> {
+    let matching = entries(headers, name).filter_map(|(range, quality)| Some((specificity(range)?, quality)));
+    let (_, quality) = matching.max_by(|(left_rank, left_quality), (right_rank, right_quality)| {
+        left_rank.cmp(right_rank).then(left_quality.total_cmp(right_quality))
+    })?;
+    Some(quality)
 }
 
-/// The entries of a list with their quality, without other parameters. An invalid quality counts as 1.
+/// The entries of a list with their quality, without other parameters. An invalid quality is read as 1.
 fn entries(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = (&str, f32)> {
     let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).filter_map(|entry| {
-        let mut context = entry.split(';').map(str::trim);
-        let range = context.next().filter(|range| !range.is_empty())?;
-        let quality = context.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
+        let mut parts = entry.split(';').map(str::trim);
+        let range = parts.next().filter(|range| !range.is_empty())?;
+        let quality = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
         let quality = quality.and_then(|quality| quality.parse().ok()).unwrap_or(1.0_f32);
         Some((range, if quality.is_nan() { 1.0 } else { quality.clamp(0.0, 1.0) }))
     })
@@ -66,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_exact_entry_says_how_much_a_type_is_liked() {
+    fn the_most_specific_entry_decides_the_quality() {
         let json = |accept: &str| quality(&headers(header::ACCEPT, accept), "application/json");
         assert_eq!(quality(&HeaderMap::new(), "application/json"), 1.0);
         assert_eq!(json(""), 1.0);
@@ -80,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_is_for_those_who_ask() {
+    fn gzip_must_be_accepted_explicitly() {
         let gzip = |accept: &str| takes_gzip(&headers(header::ACCEPT_ENCODING, accept));
         assert!(!takes_gzip(&HeaderMap::new()));
         assert!(gzip("gzip") && gzip("deflate, GZIP;q=0.5") && gzip("*"));

@@ -56,25 +56,25 @@ impl Endpoint {
 
     /// The endpoint of a path.
     pub fn resolve(path: &str) -> Result<Self, Fault> {
-        let found = Self::ALL.iter().find(|(known, _)| *known == path);
-        found.map(|(_, endpoint)| *endpoint).ok_or_else(|| {
-            // Without a package, it is more likely a misspelt endpoint.
-            if path.parse::<MethodPath>().is_ok_and(|method| method.service().contains('.')) {
-                return Fault::new(Reason::UnsupportedMediaType, CALL_BY_GRPC);
-            }
-            let known: Vec<&str> = Self::ALL.iter().map(|(path, _)| *path).collect();
-            Fault::new(Reason::NotFound, format!("no such path; known paths: {}", known.join(" ")))
-        })
+        if let Some((_, endpoint)) = Self::ALL.iter().find(|(known, _)| *known == path) {
+            return Ok(*endpoint);
+        }
+        // A method's path without a package is more likely a misspelt endpoint.
+        if path.parse::<MethodPath>().is_ok_and(|method| method.service().contains('.')) {
+            return Err(Fault::new(Reason::UnsupportedMediaType, CALL_BY_GRPC));
+        }
+        let known: Vec<&str> = Self::ALL.iter().map(|(path, _)| *path).collect();
+        Err(Fault::new(Reason::NotFound, format!("no such path; known paths: {}", known.join(" "))))
     }
 
-    /// Its path: from a closed set, so it can label metrics.
+    /// The endpoint's path. It comes from a closed set, so it can label metrics.
     pub(crate) fn path(self) -> &'static str {
         Self::ALL.iter().find(|(_, endpoint)| *endpoint == self).map_or("/", |(path, _)| path)
     }
 
-    /// Whether it enforces its own deadlines: each call of `/rpc` has one, and a late call must not discard the
-    /// responses to the others.
-    pub(crate) fn keeps_time(self) -> bool {
+    /// Whether the endpoint needs no deadline from the stack. Each call of `/rpc` has its own, and a late call must not discard
+    /// the responses to the others.
+    pub(crate) fn enforces_own_deadlines(self) -> bool {
         self == Self::Rpc
     }
 
@@ -127,7 +127,7 @@ impl Endpoint {
         }
     }
 
-    pub(super) fn takes(self, method: &Method) -> bool {
+    pub(super) fn supports(self, method: &Method) -> bool {
         self.allow().split(", ").any(|allowed| allowed == method.as_str())
     }
 

@@ -24,21 +24,21 @@ impl Query {
     ///
     /// [`Reason::InvalidArgument`], saying what is wrong. Unknown parameters are refused, too.
     pub(super) fn parse(query: &str) -> Result<Self, Fault> {
-        let wrong = |why: String| Fault::new(Reason::InvalidArgument, why);
+        let invalid = |message: String| Fault::new(Reason::InvalidArgument, message);
         let mut parsed = Self { node: None, limit: LIMIT_MAX };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
                 "node" => {
-                    let node = value.parse().map_err(|error| wrong(format!("node {value:?}: {error}")))?;
+                    let node = value.parse().map_err(|error| invalid(format!("node {value:?}: {error}")))?;
                     parsed.node = Some(node);
                 }
                 "limit" => {
                     let limit = value.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
                     parsed.limit = limit.ok_or_else(|| {
-                        wrong(format!("limit {value:?}: write a number from 1 to {LIMIT_MAX}"))
+                        invalid(format!("limit {value:?}: write a number from 1 to {LIMIT_MAX}"))
                     })?;
                 }
-                _ => return Err(wrong(format!("unknown parameter {name:?}; use node or limit"))),
+                _ => return Err(invalid(format!("unknown parameter {name:?}; use node or limit"))),
             }
         }
         Ok(parsed)
@@ -58,7 +58,7 @@ impl Query {
 mod tests {
     use super::*;
 
-    fn ask(query: &str) -> Vec<String> {
+    fn list_for(query: &str) -> Vec<String> {
         let event = |(node, kind): (&str, &str)| Evidence {
             node_id: node.to_owned(),
             kind: kind.to_owned(),
@@ -71,21 +71,21 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_shown_oldest_first() {
-        assert_eq!(ask("").len(), 4);
-        assert_eq!(ask("limit=2"), ["a refused", "a ran_out"]);
-        assert_eq!(ask("node=a&limit=2"), ["a refused", "a ran_out"]);
-        assert_eq!(ask("node=b"), ["b joined"]);
-        assert_eq!(ask("node=c"), [""; 0]);
+    fn the_newest_are_listed_oldest_first() {
+        assert_eq!(list_for("").len(), 4);
+        assert_eq!(list_for("limit=2"), ["a refused", "a ran_out"]);
+        assert_eq!(list_for("node=a&limit=2"), ["a refused", "a ran_out"]);
+        assert_eq!(list_for("node=b"), ["b joined"]);
+        assert_eq!(list_for("node=c"), [""; 0]);
     }
 
     #[test]
-    fn a_query_that_is_none_is_refused() {
-        for (query, why) in
+    fn an_invalid_query_is_refused() {
+        for (query, expected) in
             [("limit=0", "1 to 1000"), ("node=%00", "node"), ("follow=1", "unknown parameter")]
         {
             let fault = Query::parse(query).expect_err(query);
-            assert!(fault.reason == Reason::InvalidArgument && fault.message.contains(why), "{fault}");
+            assert!(fault.reason == Reason::InvalidArgument && fault.message.contains(expected), "{fault}");
         }
     }
 }

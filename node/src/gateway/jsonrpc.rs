@@ -8,7 +8,7 @@ use crate::rpc::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use p2p_auth::{Caller, TARGET_NODE};
 use p2p_proxy::{
@@ -28,7 +28,7 @@ use tonic::body::Body;
 /// Maximum number of calls in a batch.
 const BATCH_LIMIT: usize = 50;
 
-/// The id in the response to a call whose own is unknown.
+/// The id in the response to a call whose own id is unknown.
 const NO_ID: &str = "null";
 
 const PARSE_ERROR: i64 = -32700;
@@ -59,7 +59,7 @@ fn present<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<&'de Raw
     Deserialize::deserialize(value).map(Some)
 }
 
-/// What all calls of a request share.
+/// The state that all calls of a request share.
 struct Batch<'a> {
     generic: &'a GenericCalls,
     caller: &'a Arc<Caller>,
@@ -67,7 +67,7 @@ struct Batch<'a> {
     limit: ResponseLimit,
 }
 
-/// Answers an HTTP request with a call or a batch.
+/// Responds to an HTTP request that carries a call or a batch.
 pub(super) async fn respond_to_request(
     generic: &GenericCalls,
     max_message_bytes: usize,
@@ -78,16 +78,16 @@ pub(super) async fn respond_to_request(
     let headers = request.headers().clone();
     let timeout = generic.router.own_timeout();
     let deadline = Instant::from(caller.arrived).checked_add(timeout);
-    let read = within(deadline, read(request.body_mut(), max_message_bytes)).await;
-    let text = read.map_err(|_late| {
-        let text = format!(
+    let body = within(deadline, read_body(request.body_mut(), max_message_bytes)).await;
+    let text = body.map_err(|_late| {
+        let message = format!(
             "the request body did not arrive within {} s (rpc_default_timeout)",
             timeout.as_secs_f64()
         );
-        Fault::new(Reason::RequestLate, text)
+        Fault::new(Reason::RequestLate, message)
     })??;
     let mut batch = Batch { generic, caller, headers: &headers, limit: generic.router.response_limit() };
-    let results = match calls(&text) {
+    let results = match parse_calls(&text) {
         Err(response) => Some(response),
         Ok(Calls::One(call)) => batch.run(call, Ok(None)).await,
         Ok(Calls::Many(calls)) => {
@@ -99,9 +99,10 @@ pub(super) async fn respond_to_request(
     Ok(match results {
         Some(results) => respond(StatusCode::OK, super::JSON, results),
         None => {
-            let mut nothing = Response::new(Body::empty());
-            *nothing.status_mut() = StatusCode::NO_CONTENT;
-            nothing
+            // All calls were notifications.
+            let mut response = Response::new(Body::empty());
+            *response.status_mut() = StatusCode::NO_CONTENT;
+            response
         }
     })
 }
@@ -126,9 +127,9 @@ enum Calls<'a> {
     Many(Vec<&'a RawValue>),
 }
 
-/// The calls of a body, or the response to one that is malformed.
-fn calls(text: &[u8]) -> Result<Calls<'_>, String> {
-    let refused = |code, why: &str| failure(NO_ID, code, why, None);
+/// The calls of a body. The error is the response to a malformed body.
+fn parse_calls(text: &[u8]) -> Result<Calls<'_>, String> {
+    let refused = |code, message: &str| error_response(NO_ID, code, message, None);
     let one: &RawValue =
         serde_json::from_slice(text).map_err(|error| refused(PARSE_ERROR, &format!("not JSON: {error}")))?;
     if !one.get().trim_start().starts_with('[') {
@@ -142,9 +143,9 @@ fn calls(text: &[u8]) -> Result<Calls<'_>, String> {
     Ok(Calls::Many(many))
 }
 
-/// Reads a body of at most `limit` bytes. The body is borrowed, so that the stack can still drain one that is too large before
-/// it answers.
-async fn read(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
+/// Reads a body of at most `limit` bytes. The body is borrowed, so that the stack can still drain a body that is too large before
+/// it responds.
+async fn read_body(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
     let body = Limited::new(body, limit).collect().await.map_err(|error| {
         if error.downcast_ref::<LengthLimitError>().is_some() {
             Fault::new(
@@ -152,12 +153,12 @@ async fn read(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
                 format!("the body is larger than {limit} bytes (rpc_max_message_bytes)"),
             )
         } else {
-            let text = format!("the request body is incomplete or malformed: {}", first_cause(&*error));
-            Fault::new(Reason::InvalidArgument, text)
+            let message = format!("the request body is incomplete or malformed: {}", root_cause(&*error));
+            Fault::new(Reason::InvalidArgument, message)
         }
     })?;
     let body = body.to_bytes();
-    // `curl --data-binary @FILE` sends a file as it was saved. Only one with a byte order mark begins beyond ASCII.
+    // `curl --data-binary @FILE` sends a file as it was saved. JSON begins beyond ASCII only if it has a byte order mark.
     Ok(if body.first().is_some_and(|byte| !byte.is_ascii()) {
         p2p_types::text::decode(&body).into()
     } else {
@@ -165,8 +166,8 @@ async fn read(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
     })
 }
 
-/// The innermost cause of an error. Those around it only name the libraries that it has passed through.
-fn first_cause(mut error: &(dyn std::error::Error + 'static)) -> String {
+/// The innermost cause of an error. The outer errors only name the libraries that it has passed through.
+fn root_cause(mut error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(cause) = error.source() {
         error = cause;
     }
@@ -178,26 +179,26 @@ impl Batch<'_> {
     async fn run_all(&self, calls: Vec<&RawValue>) -> Option<String> {
         let mut runs = Vec::with_capacity(calls.len());
         for (index, call) in calls.into_iter().enumerate() {
-            // The request was charged, and counts as in progress, for its first call.
-            let entered = if index == 0 { Ok(None) } else { self.enter().map(Some) };
-            runs.push(self.run(call, entered));
+            // The stack has charged and admitted the request itself, which covers its first call.
+            let admission = if index == 0 { Ok(None) } else { self.admit_call().map(Some) };
+            runs.push(self.run(call, admission));
         }
         let responses: Vec<String> = join_all(runs).await.into_iter().flatten().collect();
         if responses.is_empty() { None } else { Some(format!("[{}]", responses.join(","))) }
     }
 
-    /// Charges the caller for one more call, and counts that as in progress. A refusal has the time to wait.
-    fn enter(&self) -> Result<Slot, Fault> {
+    /// Charges the caller for one more call, and takes a slot for it. A refusal carries the delay before a retry.
+    fn admit_call(&self) -> Result<Slot, Fault> {
         self.generic.limits.charge_caller(RateClass::Rpc, CALL, self.caller)?;
         self.generic.limits.enter(Weight::Client, RateClass::Rpc, self.caller)
     }
 
-    /// Runs a call, which counts as in progress until the slot in `entered` is dropped. A notification, which has no id, gets no
-    /// response, whatever happens.
-    async fn run(&self, call: &RawValue, entered: Result<Option<Slot>, Fault>) -> Option<String> {
+    /// Runs a call, and returns its response. `admission` is the call's slot, `None` if the request's slot covers the call, or
+    /// the refusal by a limit. A notification, which has no id, gets no response, whatever happens.
+    async fn run(&self, call: &RawValue, admission: Result<Option<Slot>, Fault>) -> Option<String> {
         // serde would take an array for the fields in their order.
         if call.get().starts_with('[') {
-            return Some(failure(
+            return Some(error_response(
                 NO_ID,
                 INVALID_REQUEST,
                 "not a call: expected an object, found an array",
@@ -208,27 +209,27 @@ impl Batch<'_> {
             Ok(call) => call,
             Err(error) => {
                 let id = id_of(call.get());
-                return Some(failure(id, INVALID_REQUEST, &format!("not a call: {error}"), None));
+                return Some(error_response(id, INVALID_REQUEST, &format!("not a call: {error}"), None));
             }
         };
-        if let Err(why) = check(&call) {
-            return Some(failure(echoed(call.id), INVALID_REQUEST, why, None));
+        if let Err(message) = check(&call) {
+            return Some(error_response(response_id(call.id), INVALID_REQUEST, message, None));
         }
-        let result = match entered {
+        let result = match admission {
             Ok(_slot) => self.perform(&call).await,
             Err(fault) => Err(from_fault(&fault)),
         };
         let id = call.id?.get();
         Some(match result {
             Ok(result) => format!(r#"{{"jsonrpc":"2.0","id":{id},"result":{result}}}"#),
-            Err(Failure { code, message, data }) => failure(id, code, &message, Some(data)),
+            Err(ErrorObject { code, message, data }) => error_response(id, code, &message, Some(data)),
         })
     }
 
     /// Makes the call, and returns the method's response as JSON.
-    async fn perform(&self, call: &Call<'_>) -> Result<String, Failure> {
+    async fn perform(&self, call: &Call<'_>) -> Result<String, ErrorObject> {
         let outer = OuterRequest { method: CALL, caller: self.caller, headers: self.headers };
-        let path = outer.path_of(&call.method).map_err(|fault| Failure {
+        let path = outer.path_of(&call.method).map_err(|fault| ErrorObject {
             code: METHOD_NOT_FOUND,
             message: fault.message,
             data: json!({"reason": "UNKNOWN_METHOD"}),
@@ -247,8 +248,8 @@ impl Batch<'_> {
         }
     }
 
-    /// The request message of `call`. Libraries send an empty list for no arguments, so that stands for an empty message, unless
-    /// the method takes a list, such as a `google.protobuf.ListValue`.
+    /// The request message of `call`. Libraries send an empty list for no arguments, so an empty list stands for an empty
+    /// message, unless the method takes a list, such as a `google.protobuf.ListValue`.
     async fn request_json<'c>(&self, call: &Call<'c>, method: &Method, path: &MethodPath) -> &'c str {
         let params = call.params.map_or("{}", RawValue::get);
         let is_empty_list = serde_json::from_str::<[(); 0]>(params).is_ok();
@@ -263,30 +264,32 @@ impl Batch<'_> {
 
     /// The node that the request names in `p2p-target-node`, if any.
     fn target_node(&self) -> Result<Option<NodeId>, Fault> {
-        let invalid = || Fault::new(Reason::InvalidArgument, "p2p-target-node is not a node id");
-        let parsed =
-            |value: &HeaderValue| value.to_str().ok().and_then(|text| text.parse().ok()).ok_or_else(invalid);
-        self.headers.get(TARGET_NODE).map(parsed).transpose()
+        let Some(value) = self.headers.get(TARGET_NODE) else { return Ok(None) };
+        match value.to_str().ok().and_then(|text| text.parse().ok()) {
+            Some(node) => Ok(Some(node)),
+            None => Err(Fault::new(Reason::InvalidArgument, "p2p-target-node is not a node id")),
+        }
     }
 }
 
-/// The id of an invalid call, if it has a valid one.
+/// The id of an invalid call, or null if it has no valid id.
 fn id_of(text: &str) -> &str {
     #[derive(Deserialize)]
     struct Identified<'a> {
         #[serde(borrow)]
         id: &'a RawValue,
     }
-    echoed(serde_json::from_str(text).ok().map(|Identified { id }| id))
+    response_id(serde_json::from_str(text).ok().map(|Identified { id }| id))
 }
 
 /// The id in the response to an invalid call: null, unless it is a string or a number.
-fn echoed(id: Option<&RawValue>) -> &str {
+fn response_id(id: Option<&RawValue>) -> &str {
     id.map(RawValue::get).filter(|id| is_id(id)).unwrap_or(NO_ID)
 }
 
 /// Whether a JSON value is null, a string or a number.
 fn is_id(json: &str) -> bool {
+    // The first character identifies the other types: true, false, an array or an object.
     !json.starts_with(['t', 'f', '[', '{'])
 }
 
@@ -299,20 +302,20 @@ fn check(call: &Call<'_>) -> Result<(), &'static str> {
 }
 
 /// The error object of a call that was valid, but has failed.
-struct Failure {
+struct ErrorObject {
     code: i64,
     message: String,
     data: Value,
 }
 
-impl From<Fault> for Failure {
+impl From<Fault> for ErrorObject {
     fn from(fault: Fault) -> Self {
         from_fault(&fault)
     }
 }
 
-/// The failure of a call that its provider has answered with an error.
-fn from_status(status: &tonic::Status) -> Failure {
+/// The error object for a call whose provider has responded with an error.
+fn from_status(status: &tonic::Status) -> ErrorObject {
     let grpc_code = i32::from(status.code());
     let mut data = json!({"grpc_code": grpc_code});
     let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;
@@ -321,11 +324,11 @@ fn from_status(status: &tonic::Status) -> Failure {
             |any: prost_types::Any| json!({"type": any.type_url, "value": STANDARD.encode(any.value)});
         data["details"] = details.into_iter().map(detail).collect();
     }
-    Failure { code: SERVER_ERROR - i64::from(grpc_code), message: status.message().to_owned(), data }
+    ErrorObject { code: SERVER_ERROR - i64::from(grpc_code), message: status.message().to_owned(), data }
 }
 
-/// The failure of a call that a node has refused, or could not complete.
-fn from_fault(fault: &Fault) -> Failure {
+/// The error object for a call that a node has refused, or could not complete.
+fn from_fault(fault: &Fault) -> ErrorObject {
     let row = fault.reason.row();
     let code = match fault.reason {
         Reason::Unknown => METHOD_NOT_FOUND,
@@ -356,17 +359,18 @@ fn from_fault(fault: &Fault) -> Failure {
         | Reason::ShuttingDown => SERVER_ERROR - i64::from(i32::from(row.code)),
     };
     let mut data = json!({"reason": row.word, "grpc_code": i32::from(row.code)});
-    if let Some(fact) = &fault.metadata {
-        data[fact.0] = json!(fact.1);
+    if let Some(metadata) = &fault.metadata {
+        let (key, value) = &**metadata;
+        data[*key] = json!(value);
     }
-    if let Some(pause) = fault.retry_after {
-        data["retry_after_ms"] = json!(u64::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
+    if let Some(delay) = fault.retry_after {
+        data["retry_after_ms"] = json!(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
     }
-    Failure { code, message: fault.message.clone(), data }
+    ErrorObject { code, message: fault.message.clone(), data }
 }
 
 /// The text of an error response. `id` is JSON already.
-fn failure(id: &str, code: i64, message: &str, data: Option<Value>) -> String {
+fn error_response(id: &str, code: i64, message: &str, data: Option<Value>) -> String {
     let mut error = json!({"code": code, "message": message});
     if let Some(data) = data {
         error["data"] = data;

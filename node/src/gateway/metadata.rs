@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// The headers that are not passed on: those of HTTP, browsers and proxies, and those that the node sets itself.
+/// The headers that are not passed on: the headers of HTTP, browsers and proxies, and those that the node sets itself.
 const OMITTED: [&str; 16] = [
     "accept",
     "accept-encoding",
@@ -29,8 +29,8 @@ pub(super) fn of(headers: &HeaderMap) -> HeaderMap {
     passed.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Whether a header is passed on. One with characters that gRPC does not allow is not, since servers would fail the call (gRPC
-/// over HTTP/2, "Custom-Metadata").
+/// Whether a header is passed on. A header with characters that gRPC does not allow is dropped, since servers would fail the call
+/// (gRPC over HTTP/2, "Custom-Metadata").
 pub(crate) fn is_metadata(name: &HeaderName, value: &HeaderValue) -> bool {
     let name = name.as_str();
     !OMITTED.contains(&name)

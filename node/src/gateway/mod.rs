@@ -17,9 +17,9 @@
 //!
 //! The `metrics_users` also get the metrics and the targets (`scrapers`).
 //!
-//! HEAD is answered like GET without the body, OPTIONS with the methods that an endpoint supports, or for `*` with all of
-//! them. Other methods get 405, other paths 404 (but paths of gRPC methods 415, unless `server::web` takes them), and
-//! requests that accept none of the available media types 406. Errors are problem documents (RFC 9457), whatever `Accept` says.
+//! HEAD is handled like GET without the body. OPTIONS returns the methods that an endpoint supports, or for `*` all of them.
+//! Other methods get 405, other paths 404 (but paths of gRPC methods 415, unless `server::web` takes them), and requests that
+//! accept none of the available media types 406. Errors are problem documents (RFC 9457), whatever `Accept` says.
 
 mod accept;
 mod endpoint;
@@ -62,9 +62,9 @@ const HTML: &str = "text/html";
 /// The OpenAPI document; its version is filled in.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// Headers that restrict what browsers do with responses. None is a page, except for `/ui`, which brings its own policy, and
-/// no other site may use them with the viewer's certificate. (No Strict-Transport-Security: it would also bind the other
-/// ports of the host.)
+/// Headers that restrict what browsers do with responses. No response is a page, except for `/ui`, which brings its own policy,
+/// and no other site may use a response with the viewer's certificate. (No Strict-Transport-Security: it would also bind the
+/// other ports of the host.)
 const SECURITY: [(HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
@@ -119,14 +119,14 @@ impl Gateway {
         }
     }
 
-    /// Answers an authorized request.
+    /// Responds to an authorized request.
     pub(crate) async fn respond(
         &self,
         endpoint: Endpoint,
         caller: &Arc<Caller>,
         request: &mut Request<Body>,
     ) -> Result<Response<Body>, Fault> {
-        if !endpoint.takes(request.method()) {
+        if !endpoint.supports(request.method()) {
             let mut fault = Fault::new(
                 Reason::MethodNotAllowed,
                 format!("{} supports {}", endpoint.path(), endpoint.allow()),
@@ -140,12 +140,12 @@ impl Gateway {
         let media = endpoint.media();
         let accepted: &[&str] = if endpoint == Endpoint::Rpc { &jsonrpc::MEDIA_TYPES } else { media };
         if accepted.iter().all(|media| accept::quality(request.headers(), media) == 0.0) {
-            let text = format!(
+            let message = format!(
                 "{} answers with {}, which your Accept excludes",
                 endpoint.path(),
                 media.join(" or ")
             );
-            return Err(Fault::new(Reason::NotAcceptable, text));
+            return Err(Fault::new(Reason::NotAcceptable, message));
         }
         match endpoint {
             Endpoint::Livez => Ok(json_response(StatusCode::OK, &json!({"status": "alive"}))),
@@ -158,12 +158,12 @@ impl Gateway {
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
                 let list = query.page(cluster::members(&self.local.gossip));
-                packed(request.headers(), JSON, list.to_string()).await
+                compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::ClusterEvents => {
                 let query = events::Query::parse(request.uri().query().unwrap_or_default())?;
                 let list = query.list(rpc::events::kept(&self.local.gossip).await?);
-                packed(request.headers(), JSON, list.to_string()).await
+                compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {
                 let nodes: Vec<_> = self.local.gossip.expected_members().with(|expected, view| {
@@ -189,7 +189,7 @@ impl Gateway {
     }
 
     /// Whether the node is in its running phase, which is only one of the conditions of `/readyz`.
-    fn is_ready(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.shutdown.phase() == Phase::Running
     }
 
@@ -198,17 +198,17 @@ impl Gateway {
         let view = self.local.gossip.view();
         let is_stopping =
             view.borrow().members.get(&self.local.id).is_some_and(|member| member.records.node.stopping);
-        let (code, word) = if !self.is_ready() || is_stopping {
+        let (code, label) = if !self.is_running() || is_stopping {
             (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
         } else if self.auth.cluster_policy().awaited().is_some() {
             (StatusCode::SERVICE_UNAVAILABLE, "waiting for the policy")
         } else {
             (StatusCode::OK, "ready")
         };
-        let mut response = json!({"status": word});
+        let mut response = json!({"status": label});
         if has_flag(query, "verbose") {
-            // Only `serving` decides: a node whose cluster is degraded is still better than none.
-            let serving = if code == StatusCode::OK { "ok" } else { word };
+            // Only `serving` decides: a node whose cluster is degraded is still better than no node.
+            let serving = if code == StatusCode::OK { "ok" } else { label };
             let healthy = cluster::status(&self.local, &self.auth).problems.is_empty();
             response["checks"] =
                 json!({"serving": serving, "cluster": if healthy { "ok" } else { "degraded" }});
@@ -216,19 +216,19 @@ impl Gateway {
         json_response(code, &response)
     }
 
-    /// The status for everybody; reasons, cluster and version for members only.
+    /// The response to `/health`: the status for everybody; reasons, cluster and version for members only.
     async fn health(&self, caller: &Caller, query: Option<&str>) -> Response<Body> {
         let status = cluster::status(&self.local, &self.auth);
-        let (code, word) = if !self.is_ready() {
+        let (code, label) = if !self.is_running() {
             (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
         } else if status.problems.is_empty() {
             (StatusCode::OK, "healthy")
         } else {
             (StatusCode::OK, "degraded")
         };
-        let mut response = json!({"status": word});
-        let details = "p2p.v1.ClusterService/GetStatus";
-        if self.auth.allows(caller, access_of(details), details) {
+        let mut response = json!({"status": label});
+        let status_method = "p2p.v1.ClusterService/GetStatus";
+        if self.auth.allows(caller, access_of(status_method), status_method) {
             response["reasons"] = json!(status.problems);
             response["cluster"] = json!(status);
             response["version"] = json!(env!("CARGO_PKG_VERSION"));
@@ -236,14 +236,14 @@ impl Gateway {
                 response["callers"] = self.auth.callers().iter().map(|pair| json!(**pair)).collect();
             }
         }
-        let stats = "p2p.v1.InsightService/GetStats";
-        if has_flag(query, "stats") && self.auth.allows(caller, access_of(stats), stats) {
+        let stats_method = "p2p.v1.InsightService/GetStats";
+        if has_flag(query, "stats") && self.auth.allows(caller, access_of(stats_method), stats_method) {
             response["stats"] = json!(self.statistics.of_cluster().await);
         }
         json_response(code, &response)
     }
 
-    /// The member whose metrics `query` asks for, unless that is this node.
+    /// The member whose metrics `query` requests, unless that is this node.
     fn other_node_in(&self, query: Option<&str>) -> Option<String> {
         for (name, node) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
             if name == "node" && node != self.local.id.as_str() {
@@ -253,8 +253,8 @@ impl Gateway {
         None
     }
 
-    /// Only members and `metrics_users` get the metrics of another `node`: this one asks with its own certificate, whatever the
-    /// other requires of scrapers.
+    /// Only members and `metrics_users` get the metrics of another `node`. This node fetches them with its own certificate, which
+    /// bypasses whatever the other node requires of scrapers.
     async fn metrics_of_member(
         &self,
         node: &str,
@@ -262,8 +262,8 @@ impl Gateway {
         headers: &HeaderMap,
     ) -> Result<Response<Body>, Fault> {
         if !self.scrapers.admit(Endpoint::Metrics, &caller.connection) {
-            let what = "the metrics of another node";
-            self.auth.authorize(caller, Access::Member, Endpoint::Metrics.method(), what)?;
+            let subject = "the metrics of another node";
+            self.auth.authorize(caller, Access::Member, Endpoint::Metrics.method(), subject)?;
         }
         scrape::of_member(&self.local.gossip, node, headers).await
     }
@@ -272,7 +272,7 @@ impl Gateway {
     async fn metrics(&self, headers: &HeaderMap) -> Result<Response<Body>, Fault> {
         let format = metrics_format(headers);
         let text = self.metrics.encode(format).map_err(Fault::internal)?;
-        let mut response = packed(headers, format.content_type(), text).await?;
+        let mut response = compressible_response(headers, format.content_type(), text).await?;
         response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept, accept-encoding"));
         Ok(response)
     }
@@ -288,8 +288,8 @@ impl Gateway {
     }
 }
 
-/// OpenMetrics if the client names it and likes it no less than text, or takes no text. A `*` gets the Prometheus format, which
-/// everything can read.
+/// OpenMetrics if the client names it with at least the quality of text, or accepts no text. A `*` gets the Prometheus format,
+/// which everything can read.
 fn metrics_format(headers: &HeaderMap) -> Format {
     let text = accept::quality(headers, TEXT);
     let is_preferred = accept::names(headers, OPEN_METRICS) && accept::quality(headers, OPEN_METRICS) >= text;
@@ -305,7 +305,7 @@ pub(crate) fn options_of_all() -> Response<Body> {
     options("GET, HEAD, POST, OPTIONS")
 }
 
-/// The methods that are supported.
+/// The response to OPTIONS, which lists the supported methods.
 fn options(allow: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -314,15 +314,15 @@ fn options(allow: &'static str) -> Response<Body> {
 }
 
 /// A response that may be long: compressed if the client accepts gzip.
-async fn packed(
+async fn compressible_response(
     headers: &HeaderMap,
     content_type: &'static str,
     text: String,
 ) -> Result<Response<Body>, Fault> {
     let mut response = if accept::takes_gzip(headers) {
-        let packed = tokio::task::spawn_blocking(move || gzip(text.as_bytes())).await;
-        let packed = packed.map_err(Fault::internal)?.map_err(Fault::internal)?;
-        let mut response = respond(StatusCode::OK, content_type, packed);
+        let compressed = tokio::task::spawn_blocking(move || gzip(text.as_bytes())).await;
+        let compressed = compressed.map_err(Fault::internal)?.map_err(Fault::internal)?;
+        let mut response = respond(StatusCode::OK, content_type, compressed);
         response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         response
     } else {
@@ -333,10 +333,10 @@ async fn packed(
 }
 
 fn gzip(text: &[u8]) -> std::io::Result<Vec<u8>> {
-    let room = Vec::with_capacity(text.len() / 8);
-    let mut packer = flate2::write::GzEncoder::new(room, flate2::Compression::fast());
-    packer.write_all(text)?;
-    packer.finish()
+    let buffer = Vec::with_capacity(text.len() / 8);
+    let mut encoder = flate2::write::GzEncoder::new(buffer, flate2::Compression::fast());
+    encoder.write_all(text)?;
+    encoder.finish()
 }
 
 /// How long others may cache the keys, in seconds. A new key is published for longer than that before it signs.

@@ -28,17 +28,17 @@ impl Query {
     /// # Errors
     ///
     /// [`Reason::InvalidArgument`], saying what is wrong. Unknown parameters are refused, too: an ignored filter would
-    /// return more than was asked for.
+    /// return more than was requested.
     pub(super) fn parse(query: &str) -> Result<Self, Fault> {
         let mut parsed = Self { states: Vec::new(), roles: Vec::new(), limit: PAGE_MAX, after: None };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
-                "state" => parsed.states = value.split(',').map(state).collect::<Result<_, _>>()?,
-                "role" => parsed.roles = value.split(',').map(role).collect::<Result<_, _>>()?,
-                "limit" => parsed.limit = limit(&value)?,
+                "state" => parsed.states = value.split(',').map(parse_state).collect::<Result<_, _>>()?,
+                "role" => parsed.roles = value.split(',').map(parse_role).collect::<Result<_, _>>()?,
+                "limit" => parsed.limit = parse_limit(&value)?,
                 "after" => parsed.after = Some(value.into_owned()),
                 _ => {
-                    return Err(wrong(format!(
+                    return Err(invalid(format!(
                         "unknown parameter {name:?}; use state, role, limit or after"
                     )));
                 }
@@ -68,27 +68,27 @@ impl Query {
     }
 }
 
-fn state(word: &str) -> Result<MemberState, Fault> {
-    let state = STATES.into_iter().find(|state| state.as_str() == word.trim());
-    state.ok_or_else(|| wrong(format!("state {word:?}: write alive, suspect, down or left")))
+fn parse_state(text: &str) -> Result<MemberState, Fault> {
+    let state = STATES.into_iter().find(|state| state.as_str() == text.trim());
+    state.ok_or_else(|| invalid(format!("state {text:?}: write alive, suspect, down or left")))
 }
 
-fn role(word: &str) -> Result<Role, Fault> {
-    match word.trim().parse::<Role>() {
+fn parse_role(text: &str) -> Result<Role, Fault> {
+    match text.trim().parse::<Role>() {
         Ok(role) if role.is_node() => Ok(role),
-        Ok(_) | Err(_) => Err(wrong(format!("role {word:?}: write coordinator or worker"))),
+        Ok(_) | Err(_) => Err(invalid(format!("role {text:?}: write coordinator or worker"))),
     }
 }
 
-fn limit(text: &str) -> Result<usize, Fault> {
+fn parse_limit(text: &str) -> Result<usize, Fault> {
     match text.parse() {
         Ok(limit @ 1..=PAGE_MAX) => Ok(limit),
-        Ok(_) | Err(_) => Err(wrong(format!("limit {text:?}: write a number from 1 to {PAGE_MAX}"))),
+        Ok(_) | Err(_) => Err(invalid(format!("limit {text:?}: write a number from 1 to {PAGE_MAX}"))),
     }
 }
 
-fn wrong(why: String) -> Fault {
-    Fault::new(Reason::InvalidArgument, why)
+fn invalid(message: String) -> Fault {
+    Fault::new(Reason::InvalidArgument, message)
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
         ]
     }
 
-    fn ask(query: &str) -> (Vec<String>, Option<String>) {
+    fn page_for(query: &str) -> (Vec<String>, Option<String>) {
         let page = Query::parse(query).expect("a query").page(nodes());
         let items = page["items"].as_array().expect("items").iter();
         let ids = items.filter_map(|item| item["node_id"].as_str()).map(str::to_owned).collect();
@@ -119,32 +119,32 @@ mod tests {
 
     #[test]
     fn members_are_filtered_by_role_and_state() {
-        assert_eq!(ask("").0, ["a", "b", "c", "d"]);
-        assert_eq!(ask("role=worker&state=alive").0, ["c"]);
-        assert_eq!(ask("state=alive%2Csuspect").0, ["a", "c", "d"]);
-        assert_eq!(ask("state=left").0, Vec::<String>::new());
+        assert_eq!(page_for("").0, ["a", "b", "c", "d"]);
+        assert_eq!(page_for("role=worker&state=alive").0, ["c"]);
+        assert_eq!(page_for("state=alive%2Csuspect").0, ["a", "c", "d"]);
+        assert_eq!(page_for("state=left").0, Vec::<String>::new());
     }
 
     #[test]
     fn pages_follow_each_other_without_gap_or_overlap() {
-        let (mut seen, mut after) = (Vec::new(), None::<String>);
+        let (mut listed, mut after) = (Vec::new(), None::<String>);
         loop {
             let query = after.as_ref().map_or("limit=2".to_owned(), |after| format!("limit=2&after={after}"));
-            let (page, next) = ask(&query);
-            seen.extend(page);
+            let (page, next) = page_for(&query);
+            listed.extend(page);
             after = next;
             if after.is_none() {
                 break;
             }
         }
-        assert_eq!(seen, ["a", "b", "c", "d"]);
-        assert_eq!(ask("limit=4").1, None, "the last page says so");
-        assert_eq!(ask("role=worker&limit=3").1, None, "and what is filtered out does not make another");
+        assert_eq!(listed, ["a", "b", "c", "d"]);
+        assert_eq!(page_for("limit=4").1, None, "the last page says so");
+        assert_eq!(page_for("role=worker&limit=3").1, None, "and what is filtered out does not make another");
     }
 
     #[test]
-    fn a_query_that_is_none_is_refused() {
-        for (query, why) in [
+    fn an_invalid_query_is_refused() {
+        for (query, expected) in [
             ("state=well", "alive, suspect, down or left"),
             ("role=admin", "coordinator or worker"),
             ("limit=0", "1 to 1000"),
@@ -152,7 +152,7 @@ mod tests {
             ("stat=alive", "unknown parameter"),
         ] {
             let fault = Query::parse(query).expect_err(query);
-            assert!(fault.reason == Reason::InvalidArgument && fault.message.contains(why), "{fault}");
+            assert!(fault.reason == Reason::InvalidArgument && fault.message.contains(expected), "{fault}");
         }
     }
 }

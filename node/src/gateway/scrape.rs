@@ -1,6 +1,6 @@
 //! `GET /metrics?node=NAME`: the metrics of another member, for a scraper that cannot connect to it.
 
-use super::{Format, packed};
+use super::{Format, compressible_response};
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use p2p_cluster::gossip::Gossip;
@@ -18,12 +18,13 @@ pub(super) async fn of_member(
     headers: &HeaderMap,
 ) -> Result<Response<Body>, Fault> {
     let view = gossip.view().borrow().clone();
+    let unknown = || Fault::new(Reason::NotFound, "`node` is not the id of a running member");
     let member = name.parse().ok().and_then(|node| view.members.get_key_value(&node));
-    let member = member.and_then(|(node, member)| Some((node, member.address?)));
-    let (node, address) =
-        member.ok_or_else(|| Fault::new(Reason::NotFound, "`node` is not the id of a running member"))?;
-    let failed =
-        |why: &dyn std::fmt::Display| Fault::new(Reason::ProviderUnreachable, format!("node {node}: {why}"));
+    let (node, member) = member.ok_or_else(unknown)?;
+    let address = member.address.ok_or_else(unknown)?;
+    let failed = |reason: &dyn std::fmt::Display| {
+        Fault::new(Reason::ProviderUnreachable, format!("node {node}: {reason}"))
+    };
     let connection =
         gossip.pool().connection_for_monitoring(node, address).await.map_err(|error| failed(&error))?;
     let mut request = Request::new(Body::empty());
@@ -40,6 +41,10 @@ pub(super) async fn of_member(
     let body =
         Limited::new(response.into_body(), METRICS_MAX).collect().await.map_err(|error| failed(&error))?;
     // The media type is ours, so that no member can serve a page from this node's origin.
-    packed(headers, Format::Prometheus.content_type(), String::from_utf8_lossy(&body.to_bytes()).into_owned())
-        .await
+    compressible_response(
+        headers,
+        Format::Prometheus.content_type(),
+        String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+    )
+    .await
 }

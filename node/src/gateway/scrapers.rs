@@ -18,13 +18,15 @@ impl Scrapers {
     /// Whether the user of `connection` may use `endpoint`. A request that may come from a web page has no user. Only listeners
     /// without `service` and `workload` admit scrapers.
     pub(crate) fn admit(&self, endpoint: Endpoint, connection: &Connection) -> bool {
-        ENDPOINTS.contains(&endpoint)
-            && connection
-                .listener()
-                .is_some_and(|listener| listener.service.is_none() && listener.workload.is_none())
-            && connection.user().is_some_and(|user| {
-                self.0.load().iter().any(|scraper| scraper.is(user.uid, connection.user_name()))
-            })
+        if !ENDPOINTS.contains(&endpoint) {
+            return false;
+        }
+        let Some(listener) = connection.listener() else { return false };
+        if listener.service.is_some() || listener.workload.is_some() {
+            return false;
+        }
+        let Some(user) = connection.user() else { return false };
+        self.0.load().iter().any(|scraper| scraper.is(user.uid, connection.user_name()))
     }
 
     /// Whether the name of the user `uid` may decide about a request for `path`.

@@ -1,19 +1,19 @@
 //! `GET /prometheus/targets`: the scrape targets for Prometheus, as its `http_sd_config` expects them.
 //!
 //! Members that are down remain listed until their records are purged, so that Prometheus shows them as such (`up == 0`).
-//! Those that have left or are evicted are not expected to answer, and are omitted.
+//! Members that have left or are evicted are not expected to respond, and are omitted.
 
 use p2p_proto::v1::{MemberState, NodeInfo};
 use p2p_types::ClusterId;
 use serde_json::{Value, json};
 use std::{cmp::Reverse, collections::HashMap};
 
-/// One group for each node: its preferred address, and labels that tell its series from those of others.
+/// One group for each node: its preferred address, and labels that distinguish its series from the series of other nodes.
 pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
     // How many targets advertise each address.
-    let mut claims = HashMap::<&String, usize>::new();
+    let mut targets_by_address = HashMap::<&String, usize>::new();
     for address in nodes.iter().filter(|node| is_target(node)).flat_map(|node| &node.addresses) {
-        *claims.entry(address).or_default() += 1;
+        *targets_by_address.entry(address).or_default() += 1;
     }
     let mut groups = Vec::new();
     for node in nodes.iter().filter(|node| is_target(node)) {
@@ -26,12 +26,12 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
             "zone": node.zone,
         });
         if node.outbound_only {
-            // The node's series stay the same whichever node is asked for them.
+            // The node's series stay the same whichever node they are fetched through.
             labels["instance"] = json!(node.node_id);
         }
         // Another node may have taken over the address, and must not respond with its own metrics.
-        let may_be_reused =
-            node.state() == MemberState::Down || claims.get(address).is_some_and(|count| *count > 1);
+        let may_be_reused = node.state() == MemberState::Down
+            || targets_by_address.get(address).is_some_and(|count| *count > 1);
         if node.outbound_only || may_be_reused {
             labels["__param_node"] = json!(node.node_id);
         }
@@ -40,7 +40,8 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
     Value::Array(groups)
 }
 
-/// The address of a node to ask for the metrics of an outbound-only one: if possible a live one, and among those its relay.
+/// The address through which the metrics of an outbound-only `node` are fetched. Live nodes are preferred, and among them its
+/// relay.
 fn relay_of<'a>(node: &NodeInfo, nodes: &'a [NodeInfo]) -> Option<&'a String> {
     let dialable = nodes.iter().filter(|other| !other.evicted && !other.addresses.is_empty());
     let best = dialable.min_by_key(|other| {
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_told_by_the_address_that_it_prefers_with_its_labels() {
+    fn a_node_is_listed_with_its_preferred_address_and_its_labels() {
         let labels = json!({"cluster_id": "shop", "node_id": "a", "role": "worker", "zone": "z1"});
         let expected = json!([{"targets": ["10.0.0.1:8001"], "labels": labels}]);
         assert_eq!(targets(&[node("a", MemberState::Alive, &["10.0.0.1:8001", "[::1]:8001"])]), expected);
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn who_should_answer_is_a_target_also_while_it_does_not() {
+    fn a_node_that_should_respond_is_a_target_even_while_it_is_down() {
         let evicted = NodeInfo { evicted: true, ..node("e", MemberState::Down, &["h:5"]) };
         let groups = targets(&[
             node("a", MemberState::Alive, &["h:1"]),

@@ -10,7 +10,7 @@
 //! | `cluster.js` | the members: map, table, details of one |
 //! | `services.js` | the services: table, graph of callers, denied calls, details of one |
 //! | `lead.js` | the tiles at the top, and the findings |
-//! | `node.js` | limits, denials and events of the answering node |
+//! | `node.js` | limits, denials and events of the node that serves the page |
 //! | `main.js` | polling, and what is shown when it fails |
 //!
 //! The page is the same for everybody and contains nothing about the cluster: a browser without a certificate must get as
@@ -43,22 +43,22 @@ const SCRIPT: &str = concat!(
 /// The page as it is sent.
 struct Page {
     plain: Bytes,
-    /// The same with gzip, unless that failed.
-    packed: Option<Bytes>,
+    /// The page compressed with gzip, unless that has failed.
+    compressed: Option<Bytes>,
     policy: HeaderValue,
 }
 
-static MADE: LazyLock<Page> = LazyLock::new(|| {
+static ASSEMBLED_PAGE: LazyLock<Page> = LazyLock::new(|| {
     // Comments and indentation are for readers of the source.
     let lines = SCRIPT.lines().map(str::trim_start).filter(|line| !line.starts_with("//"));
     let script: String = lines.flat_map(|line| [line, "\n"]).collect();
     let plain = PAGE.replace("/*STYLE*/", STYLE).replace("/*SCRIPT*/", &script);
-    let packed = gzip(plain.as_bytes()).ok().map(Bytes::from);
+    let compressed = gzip(plain.as_bytes()).ok().map(Bytes::from);
     let policy = HeaderValue::from_str(&policy(&script)).expect("words and base64 are fit for a header");
-    Page { plain: plain.into(), packed, policy }
+    Page { plain: plain.into(), compressed, policy }
 });
 
-/// What the page may do: run its script, use its style, and query its own node.
+/// The page's Content-Security-Policy: it may run its script, use its style, and query its own node.
 fn policy(script: &str) -> String {
     let hash = |text: &str| STANDARD.encode(digest(&SHA256, text.as_bytes()));
     let (script, style) = (hash(script), hash(STYLE));
@@ -70,14 +70,14 @@ fn policy(script: &str) -> String {
 
 /// The page, compressed if the client accepts gzip.
 pub(super) fn respond(headers: &HeaderMap) -> Response<Body> {
-    let packed = MADE.packed.clone().filter(|_| accept::takes_gzip(headers));
-    let is_packed = packed.is_some();
-    let text = packed.unwrap_or_else(|| MADE.plain.clone());
+    let compressed = if accept::takes_gzip(headers) { ASSEMBLED_PAGE.compressed.clone() } else { None };
+    let is_compressed = compressed.is_some();
+    let text = compressed.unwrap_or_else(|| ASSEMBLED_PAGE.plain.clone());
     let mut response = super::respond(StatusCode::OK, "text/html; charset=utf-8", text);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_SECURITY_POLICY, MADE.policy.clone());
+    headers.insert(header::CONTENT_SECURITY_POLICY, ASSEMBLED_PAGE.policy.clone());
     headers.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
-    if is_packed {
+    if is_compressed {
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     response
@@ -89,12 +89,12 @@ mod tests {
 
     #[test]
     fn the_page_is_whole() {
-        let page = std::str::from_utf8(&MADE.plain).expect("UTF-8");
+        let page = std::str::from_utf8(&ASSEMBLED_PAGE.plain).expect("UTF-8");
         assert!(!page.contains("/*S") && page.contains("</html>"), "a part is missing");
     }
 
     #[test]
-    fn nothing_in_the_page_reads_markup_or_asks_others() {
+    fn nothing_in_the_page_parses_markup_or_loads_from_other_hosts() {
         for name in
             ["innerHTML", "outerHTML", "insertAdjacent", "document.write", "eval(", "style=", "onclick"]
         {
