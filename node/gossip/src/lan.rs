@@ -4,7 +4,8 @@ use p2p_proto::v1::NodeRecord;
 use p2p_types::address::Distance;
 use std::net::{IpAddr, SocketAddr};
 
-/// The address at which the node with the record `own` tries `member`. Another office may use the same one.
+/// The local address at which the node with the record `own` tries to dial `member`. Another site may use the same private
+/// address, so it is tried only if it is on one of this host's subnets, or if both nodes name the same zone.
 pub fn address(
     own: &NodeRecord,
     member: &NodeRecord,

@@ -1,4 +1,4 @@
-//! The gossip protocol: who is a member, what each has published, what is revoked, and which policy is in force.
+//! The gossip protocol: who is a member, what each has published, what is revoked, and which policy is current.
 //!
 //! This crate is internal to P2P Core, and may change in any release.
 //!

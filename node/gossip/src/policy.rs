@@ -15,7 +15,7 @@ const SIGNATURE_CONTEXT: &[u8] = b"p2p.v1.Policy\0";
 /// Why a signed policy was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyRefusal {
-    /// It cannot be decoded, or is too large.
+    /// The policy cannot be decoded, or is too large.
     #[error("it is malformed")]
     Malformed,
     /// The certificate or the signature is invalid.
@@ -27,7 +27,7 @@ pub enum PolicyRefusal {
     /// Its signer is evicted.
     #[error("its signer {0} is evicted")]
     Evicted(NodeId),
-    /// Its version or time is so high that no later one could replace it.
+    /// Its version or time is so high that no later version could replace it.
     #[error("its version or time lies too far ahead of this node's clock")]
     Ahead,
 }
@@ -35,16 +35,16 @@ pub enum PolicyRefusal {
 /// One version of the policy with one signature.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision {
-    /// As it is sent and stored.
+    /// The policy with its signature, as it is sent and stored.
     pub signed: SignedPolicy,
-    /// What is signed.
+    /// The decoded content that the signature covers.
     pub content: PolicyContent,
-    /// Its name.
+    /// The values that identify this revision, and order it among others.
     pub stamp: PolicyStamp,
 }
 
 impl Revision {
-    /// Decodes it without verifying it.
+    /// Decodes a signed policy without verifying it.
     pub fn decode(signed: SignedPolicy, keyring: &dyn Keyring) -> Result<Self, PolicyRefusal> {
         // The content has the previous document, too.
         if signed.content.len() > 2 * MAX_POLICY_BYTES + 4096 {
@@ -74,7 +74,7 @@ impl Revision {
         )
     }
 
-    /// `content` as the version that follows this one.
+    /// `content` as the version that follows this revision.
     pub fn followed_by(&self, content: PolicyContent) -> PolicyContent {
         let mut ancestors = [&self.stamp.digest[..], &self.content.ancestors].concat();
         ancestors.truncate(ANCESTORS * DIGEST_BYTES);
@@ -85,7 +85,7 @@ impl Revision {
         }
     }
 
-    /// Checks that a coordinator of `cluster` has signed it that is not evicted, and returns its name.
+    /// Checks that the signer is a coordinator of `cluster` and is not evicted. Returns the signer's name.
     pub fn verify(
         &self,
         cluster: &ClusterId,
@@ -115,8 +115,8 @@ impl Revision {
         unix_ms / 1000
     }
 
-    /// Whether to believe a peer that claims this version: all nodes would accept a higher one, even if their clocks are a day
-    /// behind.
+    /// Whether a peer's claim to have this version is plausible: all nodes would still accept a higher version, even if their
+    /// clocks are a day behind.
     pub fn is_credible(version: u64, unix_ms: u64) -> bool {
         version < Self::max_version(unix_ms).saturating_sub(24 * 60 * 60)
     }
@@ -126,7 +126,7 @@ impl Revision {
         (stamp.version, stamp.applied_at_ms, &stamp.digest, stamp.signed_at_ms)
     }
 
-    /// Its digest, and those of the versions that it follows, newest first.
+    /// This revision's digest, and the digests of the versions that it follows, newest first.
     pub fn lineage(&self) -> impl Iterator<Item = &[u8]> {
         [&self.stamp.digest[..]].into_iter().chain(self.content.ancestors.chunks(DIGEST_BYTES))
     }
@@ -135,9 +135,9 @@ impl Revision {
     /// further back than the ancestors that it names.
     pub(crate) fn conflicts_with(&self, older: &Self) -> bool {
         let ancestors = self.content.ancestors.chunks(DIGEST_BYTES).len();
-        let remembers =
+        let is_within_lineage =
             ancestors < ANCESTORS || self.content.version - older.content.version <= ANCESTORS as u64;
-        remembers && !self.lineage().any(|digest| *digest == older.stamp.digest)
+        is_within_lineage && !self.lineage().any(|digest| *digest == older.stamp.digest)
     }
 }
 

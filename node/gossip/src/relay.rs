@@ -1,4 +1,5 @@
-//! The choice of relays: those to which an outbound-only node stays connected, and those through which a member is dialled.
+//! The choice of relays: the relays to which an outbound-only node stays connected (its *homes*), and the relays through which a
+//! member is dialled.
 
 use crate::engine::{MemberView, View};
 use p2p_proto::v1::MemberState;
@@ -6,14 +7,14 @@ use p2p_types::{MonotonicTime, NodeId};
 use rand::{Rng, RngExt as _};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The feature in a node's record that says that it relays for others.
+/// The feature in a node's record by which it offers to relay for others.
 pub const RELAY: &str = "relay";
-/// The feature by which a leaving relay says that it will release its tunnels after its last request.
+/// The feature by which a leaving relay announces that it will release its tunnels after its last request.
 pub const RELEASES: &str = "tunnel-release";
 /// How long before such a relay's announced exit its tunnels end at the latest.
 pub const RELEASE_MARGIN: Duration = Duration::from_millis(2500);
 
-/// The number of relays of an outbound-only node: one to lose. More would multiply the connections of every relay.
+/// The number of relays of an outbound-only node, so that it can lose one. More would multiply the connections of every relay.
 const HOMES: usize = 2;
 /// The maximum number of relays that one dial tries.
 const TRIED_MAX: usize = 3;
@@ -53,14 +54,14 @@ fn locality(view: &View, own: &NodeId, target: &NodeId, relay: &NodeId) -> Local
         view.members.get(node).map(|member| &member.records.node.zone).filter(|zone| !zone.is_empty())
     };
     match zone(relay) {
-        found @ Some(_) if found == zone(own) => Locality::OwnZone,
-        found @ Some(_) if found == zone(target) => Locality::TargetZone,
+        Some(relay_zone) if Some(relay_zone) == zone(own) => Locality::OwnZone,
+        Some(relay_zone) if Some(relay_zone) == zone(target) => Locality::TargetZone,
         Some(_) | None => Locality::Remote,
     }
 }
 
 /// The relays that an outbound-only `member` lists, unless they are gone.
-fn listed<'a>(
+fn listed_relays<'a>(
     view: &'a View,
     member: &'a MemberView,
 ) -> impl Iterator<Item = (&'a NodeId, &'a Arc<MemberView>)> {
@@ -76,7 +77,7 @@ pub fn may_one_be_restarting(view: &View, unix_ms: u64) -> bool {
 
 /// Whether `target` lists a live relay in its zone or that of `own`.
 pub fn lists_near(view: &View, own: &NodeId, target: &NodeId) -> bool {
-    let mut relays = view.members.get(target).into_iter().flat_map(|member| listed(view, member));
+    let mut relays = view.members.get(target).into_iter().flat_map(|member| listed_relays(view, member));
     relays.any(|(node, relay)| relay.serves() && locality(view, own, target, node) != Locality::Remote)
 }
 
@@ -85,8 +86,9 @@ pub fn has_nearer(view: &View, own: &NodeId, target: &NodeId, via: &NodeId) -> b
     via != own && locality(view, own, target, via) == Locality::Remote && lists_near(view, own, target)
 }
 
-/// The relays through which `own` may reach `target`, in the order to try them: those that an outbound-only node lists, of which
-/// `own` may be one, or else a few that are `usable` from here. Those in the zone of either end come first.
+/// The relays through which `own` may reach `target`, in the order to try them: the relays that `target` lists if it is
+/// outbound-only, which may include `own`, or else a few relays that are `usable` from here. Relays in the zone of either end
+/// come first.
 pub fn towards(
     view: &View,
     own: &NodeId,
@@ -113,12 +115,12 @@ pub fn towards_preferring(
     let mut rank_of = |relay: &NodeId| Rank {
         locality: locality(view, own, target, relay),
         is_not_preferred: !is_preferred(relay),
-        lot: rng.random(),
+        tie_breaker: rng.random(),
     };
 
     if member.records.node.outbound_only {
         let mut ranked = Vec::new();
-        for (node, relay) in listed(view, member) {
+        for (node, relay) in listed_relays(view, member) {
             let rank = ListedRank {
                 is_other_node: node != own,
                 is_unusable: !usable(node),
@@ -145,16 +147,16 @@ pub fn towards_preferring(
     ranked.into_iter().take(TRIED_MAX).map(|(_, node)| node.clone()).collect()
 }
 
-/// The place of a relay in a dial. The least is tried first, and the fields are compared in order.
+/// The rank of a relay in a dial. The least rank is tried first, and the fields are compared in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     locality: Locality,
     is_not_preferred: bool,
     /// A random number that breaks ties.
-    lot: u32,
+    tie_breaker: u32,
 }
 
-/// The place of a relay that an outbound-only node lists, compared like [`Rank`].
+/// The rank of a relay that an outbound-only node lists, compared like [`Rank`].
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ListedRank {
     is_other_node: bool,
@@ -163,18 +165,18 @@ struct ListedRank {
     rank: Rank,
 }
 
-/// Gives the last try of a dial to a relay with another locality than the one before, because a whole zone may have lost its
-/// link to the target.
+/// Gives the last try of a dial to a relay with another locality than that of the previous try, because a whole zone may have
+/// lost its link to the target.
 fn take_last_try_from_elsewhere(ranked: &mut [(Rank, &NodeId)]) {
     let last_try = TRIED_MAX - 1;
     let Some(&(before, _)) = ranked.get(last_try - 1) else { return };
     ranked[last_try..].sort_unstable_by_key(|(rank, _)| {
-        (rank.locality == before.locality, rank.is_not_preferred, rank.lot)
+        (rank.locality == before.locality, rank.is_not_preferred, rank.tie_breaker)
     });
 }
 
-/// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left. With another relay, it
-/// moves at once.
+/// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left. The time is zero if the
+/// relay does not release its tunnels, or if another relay can take over.
 pub fn tunnel_lasts(
     view: &View,
     from: &NodeId,
@@ -195,22 +197,23 @@ pub fn tunnel_lasts(
 #[derive(Debug, Default)]
 pub struct Homes {
     chosen: Vec<NodeId>,
-    failed: BTreeMap<NodeId, Avoided>,
+    failed: BTreeMap<NodeId, RelayBackoff>,
     /// No relay is chosen before this.
     next_at: MonotonicTime,
 }
 
 /// A relay that has failed.
 #[derive(Debug)]
-struct Avoided {
+struct RelayBackoff {
     until: MonotonicTime,
     /// For how long it was last avoided.
     backoff: Duration,
 }
 
 impl Homes {
-    /// A further relay to connect to now, if one is needed: a random one, preferably in the zone of `own`. If all are
-    /// elsewhere, as after a restart of the zone's relay, one in the zone is added: replacing one would end its tunnels.
+    /// A further relay to connect to now, if one is needed: a random one, preferably in the zone of `own`. If all chosen relays
+    /// are in other zones, as after a restart of the zone's relay, a relay in the zone is added. Replacing a relay would end its
+    /// tunnels.
     pub fn next(
         &mut self,
         now: MonotonicTime,
@@ -220,6 +223,7 @@ impl Homes {
     ) -> Option<NodeId> {
         self.reset_backoff_after_stop(now, view);
         let is_near = |relay: &NodeId| locality(view, own, own, relay) == Locality::OwnZone;
+        // `is_near(own)` is false only if this node has no zone.
         let lacks_near = is_near(own) && !self.chosen.iter().any(is_near);
         let wanted = if lacks_near { HOMES + 1 } else { HOMES };
         if self.chosen.len() >= wanted || now < self.next_at {
@@ -232,7 +236,7 @@ impl Homes {
             offers(member, RELAY) && self.is_free(node, now) && (!must_be_near || is_near(node))
         });
         let own_zone = view.members.get(own).map(|member| &member.records.node.zone);
-        // A relay that has not failed comes first, so that a zone without a working relay holds up nobody.
+        // A relay that has not failed comes first, so that a zone without a working relay delays nobody.
         let (relay, _) = candidates.min_by_key(|(node, member)| {
             let has_failed = self.failed.contains_key(*node);
             let is_elsewhere = Some(&member.records.node.zone) != own_zone;
@@ -255,7 +259,7 @@ impl Homes {
 
     /// A relay that has left on purpose is needed as soon as it is back, however often it restarts.
     fn reset_backoff_after_stop(&mut self, now: MonotonicTime, view: &View) {
-        for (relay, Avoided { until, backoff }) in &mut self.failed {
+        for (relay, RelayBackoff { until, backoff }) in &mut self.failed {
             if view.members.get(relay).is_some_and(|member| member.state == MemberState::Left) {
                 *until = now.min(*until);
                 *backoff = BACKOFF;
@@ -270,7 +274,7 @@ impl Homes {
             Some(last) => (last.backoff * 2).min(BACKOFF_MAX),
             None => BACKOFF,
         };
-        self.failed.insert(relay.clone(), Avoided { until: now + backoff, backoff });
+        self.failed.insert(relay.clone(), RelayBackoff { until: now + backoff, backoff });
         let spread = if self.chosen.is_empty() { SPREAD_URGENT } else { SPREAD };
         self.next_at = now + spread.mul_f64(rng.random());
     }
@@ -284,7 +288,7 @@ pub struct DirectPath {
 }
 
 impl DirectPath {
-    /// The pause between probes.
+    /// The delay between probes.
     pub const PROBE_DELAY: Duration = Duration::from_secs(2);
 
     /// Records the result of a probe. Returns whether to use the direct path again: after three successes in a row.

@@ -1,7 +1,7 @@
 //! A large collection that readers share as immutable snapshots, and that changes an entry at a time.
 //!
-//! Two copies take turns: once its readers have moved on, the older one gets the entries that it has missed, and becomes the
-//! next snapshot. The collection is copied whole only if somebody still holds that.
+//! Two copies take turns: once its readers have moved on, the older copy gets the entries that it has missed, and becomes the
+//! next snapshot. The collection is copied whole only if a reader still uses the older copy.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,11 +21,11 @@ pub struct Snapshots<T: Keyed> {
     spare: Option<Spare<T, T::Key>>,
 }
 
-/// The snapshot before the current one.
+/// The snapshot before the current snapshot.
 #[derive(Debug)]
 struct Spare<T, K> {
     snapshot: Arc<T>,
-    /// The entries in which it differs.
+    /// The entries in which it differs from the current snapshot.
     missed: BTreeSet<K>,
 }
 
@@ -41,7 +41,7 @@ impl<T: Keyed> Snapshots<T> {
         &self.current
     }
 
-    /// The collection, for changes to the entries at `keys` only. No snapshot sees them.
+    /// The collection, for changes to the entries at `keys` only. Snapshots that readers already have do not see the changes.
     pub fn edit(&mut self, keys: impl IntoIterator<Item = T::Key>) -> &mut T {
         if Arc::get_mut(&mut self.current).is_none() {
             let next = self.take_spare_caught_up().unwrap_or_else(|| Arc::new(T::clone(&self.current)));
@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_snapshot_stays_what_a_copy_would_be(steps: Vec<(u8, Option<u8>, bool)>, held in 1..4_usize) {
+        fn each_snapshot_stays_what_a_copy_would_be(steps: Vec<(u8, Option<u8>, bool)>, retained in 1..4_usize) {
             let (mut snapshots, mut model) = (Snapshots::<Counted>::default(), BTreeMap::new());
             let mut taken = Vec::new();
             for (key, value, is_taken) in steps {
@@ -109,9 +109,9 @@ mod tests {
                 prop_assert!(taken.iter().all(|(snapshot, copy): &(Arc<Counted>, _)| snapshot.0 == *copy));
                 if is_taken {
                     taken.insert(0, (snapshots.current().clone(), model.clone()));
-                    taken.truncate(held);
+                    taken.truncate(retained);
                 }
-                prop_assert!(held > 1 || snapshots.current().1 <= 1, "a reader that keeps up costs one copy in all");
+                prop_assert!(retained > 1 || snapshots.current().1 <= 1, "a reader that keeps up costs one copy in all");
             }
         }
     }

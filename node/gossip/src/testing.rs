@@ -89,9 +89,10 @@ impl Keyring for TestKeyring {
         let mut lines = text.lines();
         let id: SpiffeId = lines.next().unwrap_or_default().parse().map_err(|_| "no SPIFFE id".to_owned())?;
         let globs: Vec<String> = lines.map(str::to_owned).collect();
-        let grant = match globs.is_empty() {
-            true => None,
-            false => Some(Grant::parse(&globs).map_err(|error| error.to_string())?),
+        let grant = if globs.is_empty() {
+            None
+        } else {
+            Some(Grant::parse(&globs).map_err(|error| error.to_string())?)
         };
         if Self::of(&id.name).sign(message) != signature {
             return Err("the signature does not match".into());

@@ -15,7 +15,7 @@ use p2p_types::{ClusterId, NodeId};
 use rand::rngs::StdRng;
 use std::{net::SocketAddr, sync::Arc};
 
-/// The engine lends this to the part that handles an input.
+/// The shared state, which the engine lends to the part that handles an input.
 pub(crate) struct Context {
     pub(super) cluster: ClusterId,
     pub(super) keyring: Arc<dyn Keyring + Send + Sync>,
@@ -44,36 +44,36 @@ impl Context {
     }
 
     /// Whether this node gossips with `node`: it is neither down nor evicted.
-    pub(super) fn takes_part(&self, node: &NodeId) -> bool {
+    pub(super) fn gossips_with(&self, node: &NodeId) -> bool {
         self.membership.is_active(node) && !self.is_banned(node)
     }
 
     pub(super) fn send(&mut self, to: &LifeId, message: Kind) {
-        self.output.act(Effect::Send { to: to.node.clone(), address: to.address, message });
+        self.output.push_effect(Effect::Send { to: to.node.clone(), address: to.address, message });
     }
 
     /// Sends to a node that is connected or whose address failure detection knows. For a connected node, the
     /// address only matters if the connection is lost.
-    pub(super) fn send_known(&mut self, to: &NodeId, message: Kind) {
+    pub(super) fn send_to_node(&mut self, to: &NodeId, message: Kind) {
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
-        let address = self.membership.get(to).map_or(unspecified, |(life, _)| life.address);
-        self.output.act(Effect::Send { to: to.clone(), address, message });
+        let address = self.membership.life_of(to).map_or(unspecified, |life| life.address);
+        self.output.push_effect(Effect::Send { to: to.clone(), address, message });
     }
 
-    /// Puts the evictions and readmissions that were heard into effect. Returns whether a node was readmitted.
-    pub(super) fn decide_bans(&mut self) -> bool {
-        let Some(before) = self.evictions.decide() else { return false };
+    /// Puts the recorded evictions and readmissions into effect. Returns whether a node was readmitted.
+    pub(super) fn apply_evictions(&mut self) -> bool {
+        let Some(banned_before) = self.evictions.decide() else { return false };
         let banned = self.evictions.bans().banned().clone();
-        let readmits = before.difference(&banned).next().is_some();
+        let has_readmitted = banned_before.difference(&banned).next().is_some();
         self.store.set_banned(banned.clone(), self.keyring.as_ref());
-        let was_banned = before.contains(self.node());
+        let was_banned = banned_before.contains(self.node());
         let is_banned = banned.contains(self.node());
         if is_banned && !was_banned {
-            self.output.note(Event::Evicted);
+            self.output.push_event(Event::Evicted);
         } else if was_banned && !is_banned {
-            self.output.note(Event::Readmitted);
+            self.output.push_event(Event::Readmitted);
         }
-        self.output.act(Effect::Banned(banned));
-        readmits
+        self.output.push_effect(Effect::Banned(banned));
+        has_readmitted
     }
 }

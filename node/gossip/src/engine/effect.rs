@@ -31,7 +31,7 @@ pub enum Effect {
         /// The time of signing, in Unix seconds.
         signed_at: u64,
     },
-    /// The set of evicted nodes has changed; it replaces the previous one.
+    /// The set of evicted nodes has changed; it replaces the previous set.
     Banned(BTreeSet<NodeId>),
 }
 
@@ -55,7 +55,7 @@ pub enum Event {
         from: NodeId,
         /// The reason.
         refusal: Refusal,
-        /// Whether this very state was refused before: peers offer what they hold at each comparison.
+        /// Whether the same state was refused before. That is common, since peers offer their states at each comparison.
         again: bool,
     },
     /// Revocations were refused.
@@ -65,14 +65,14 @@ pub enum Event {
         /// The reason.
         refusal: SegmentRefusal,
     },
-    /// Others hold revocations signed by this node that it does not know: its state was set back. It has signed all of its
-    /// own again.
+    /// Peers have revocations that this node has signed but does not know, so its state was rolled back. It has signed all of its
+    /// own revocations again.
     RevocationsReissued,
-    /// This very node was evicted.
+    /// This node itself was evicted.
     Evicted,
-    /// This very node was readmitted.
+    /// This node itself was readmitted.
     Readmitted,
-    /// An owner publishes services that its certificate does not grant. They are not shown.
+    /// An owner publishes services that its certificate does not grant. The view omits them.
     NotGranted {
         /// The owner.
         owner: NodeId,
@@ -105,12 +105,12 @@ pub enum FrameError {
     #[error("an accusation without a valid node id: {0}")]
     Accusation(#[from] InvalidId),
     /// The peer sends too much invalid data, or accuses too many members.
-    #[error("{peer} sends more {what} than this node accepts")]
+    #[error("{peer} sends more {excess} than this node accepts")]
     Flood {
         /// The peer.
         peer: NodeId,
-        /// What it sends too much of.
-        what: &'static str,
+        /// The kind of input that the peer sends too much of.
+        excess: &'static str,
     },
     /// The message is not allowed in the middle of a stream.
     #[error("unexpected {0} in the middle of a gossip stream")]
@@ -118,7 +118,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// The reason as one word, for metrics.
+    /// The reason as a label for metrics.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Packet(_) | Self::Evicted(_) | Self::Accusation(_) | Self::Unexpected(_) => "frame",

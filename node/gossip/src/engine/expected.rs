@@ -1,5 +1,5 @@
-//! What a node saves of the members that it expects. When all nodes restart, as after a power cut, nobody has records of a
-//! member that stays off, so only this can show it. `expectations` decides who is expected.
+//! What a node saves of the members that it expects. When all nodes restart, as after a power cut, nobody has records of a member
+//! that stays off, so only the saved entry reveals its absence. `expectations` decides who is expected.
 
 use p2p_types::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
@@ -23,13 +23,13 @@ pub struct ExpectedMember {
     pub services: Vec<String>,
     /// Since when it is down or stopped, in Unix ms.
     pub down_since: Option<u64>,
-    /// Whether it has said that it is not ephemeral. A member that could not tell has said neither.
+    /// Whether it has declared that it is not ephemeral. A member whose join declared nothing is neither.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_permanent: bool,
-    /// Whether it has said that no name pattern may take its name.
+    /// Whether it has declared that no name pattern may take its name.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub keeps_name: bool,
-    /// Whether it has stopped in order.
+    /// Whether it was shut down in order.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_stopped: bool,
     /// Whether it has been stopped for `member_absent_after`.

@@ -13,8 +13,7 @@ use std::net::SocketAddr;
 
 /// The oldest gossip protocol version that this release speaks.
 pub(crate) const PROTOCOL_MIN: u32 = 1;
-/// The newest gossip protocol version that this release speaks. Each release also speaks the version of the
-/// previous one.
+/// The newest gossip protocol version that this release speaks. Each release also speaks the version of the previous release.
 pub(crate) const PROTOCOL_MAX: u32 = 1;
 
 /// Why two nodes cannot gossip. The messages name both sides.
@@ -64,7 +63,7 @@ pub enum HelloMismatch {
         /// Its newest version.
         max: u32,
     },
-    /// The peer is this very node.
+    /// The peer is this node itself.
     #[error("this is the node itself")]
     Ourselves,
     /// The advertised address cannot be dialled.

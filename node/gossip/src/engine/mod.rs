@@ -7,9 +7,10 @@
 //! 2. Call [`Engine::tick`] when [`Engine::next_deadline`] is due.
 //! 3. After either, call [`Engine::settle`], drain effects and events, and take the [`View`] if it has changed.
 //!
-//! The owner of a change signs a new state and pushes it at once to its neighbours, a few random members. Each of them
-//! offers the version of what was new to it, after `PUSH_DELAY`, and a node requests it from the first that does. What
-//! pushes miss is repaired by exchanging digests with a neighbour at the gossip interval, and with the first peer when joining.
+//! The owner of a change signs a new state and pushes it at once to its neighbours, a few random members. After `PUSH_DELAY`,
+//! each neighbour offers the new version to its own neighbours. A node that lacks the state requests it from the first peer that
+//! offers it. What pushes miss is repaired by exchanging digests with a neighbour at the gossip interval, and with the first peer
+//! when joining.
 //!
 //! The engine itself only routes: each input goes to the part that owns the state for it, and what a part finds goes on to
 //! the parts that it concerns. A part has private fields, and borrows the rest from the `context`.
@@ -17,24 +18,24 @@
 //! | part | what it decides |
 //! |---|---|
 //! | `spread/` | how records and the policy reach every node |
-//! | `members/` | whom this node talks to, and what its [`View`] shows of each member |
+//! | `members/` | whom this node talks to, and what its [`View`] has of each member |
 //! | `revoke/` | how revocations are signed, spread and dropped, and who is evicted |
 //! | `limits/` | how much work a peer can cause |
-//! | [`expected`] `expectations` `retirement` | what is saved of a member, which ones a node expects, and when a coordinator retires one |
+//! | [`expected`] `expectations` `retirement` | what is saved of a member, which members a node expects, and when a coordinator retires one |
 //! | `hello` `effect` `output` `view` | what the engine and its caller exchange |
 //!
-//! Six files are about who or what is there, or is not. Each answers another question:
+//! Six files track members or records that are present or absent:
 //!
 //! | file | question | what it holds | until |
 //! |---|---|---|---|
-//! | `members/roster` | What does this node show of each member now? | the [`View`], made from failure detection and records | the member is forgotten |
+//! | `members/roster` | What is each member's state now? | the [`View`], made from failure detection and records | the member is forgotten |
 //! | `members/gone` | When is a member forgotten? | the members of the view that are down or have left | they return, or a day has passed |
 //! | `expectations` | Who should be there, even if the view lacks it? | the expected members, also across restarts; the caller updates them from the view | they are retired or evicted |
 //! | [`expected`] | What is saved of such a member? | the entries of `expectations`, as written to disk | |
 //! | `spread/missing` | Which members lack records here? | members that failure detection has heard of, and whose records must be requested | the records arrive, or the member is down |
-//! | `spread/wanted` | Whom to ask for a newer version? | the requests for states, or for a policy, that peers have offered | the version arrives, or no offer is left |
+//! | `spread/wanted` | From whom is a newer version requested? | the requests for states, or for a policy, that peers have offered | the version arrives, or no offer is left |
 //!
-//! `Membership::expected` is none of these: it is the list of active members as text, whose hash `members/lists` compares.
+//! `Membership::member_list` is different: it is the list of active members as text, whose hash `members/lists` compares.
 
 mod context;
 mod effect;
@@ -113,7 +114,7 @@ pub struct EngineConfig {
     pub cluster: ClusterId,
     /// The interval between digest exchanges.
     pub interval: IntervalSettings,
-    /// How to store a member's view: `Arc::new`, unless many engines in one process show the same members.
+    /// How to store a member's view: `Arc::new`, unless many engines in one process have the same members.
     pub keep: fn(MemberView) -> Arc<MemberView>,
     /// The maximum number of pieces of evidence; normally `EVIDENCE_LIMIT`.
     pub evidence: usize,
@@ -193,24 +194,24 @@ impl Engine {
     pub fn connected(&mut self, now: MonotonicTime, peer: &Peer) {
         let cx = &mut self.cx;
         let node = &peer.identity.node;
-        let waiting = cx.membership.dials.connected(node);
+        let queued = cx.membership.dials.connected(node);
         if cx.membership.has_left() || cx.is_banned(node) {
             return;
         }
-        for message in waiting {
+        for message in queued {
             cx.send(&peer.identity, message);
         }
         self.policy.introduce(cx, peer, self.roster.view());
         self.anti_entropy.connected(node);
-        self.defence.told(peer.known_epoch);
-        let known = cx.membership.get(node).is_some_and(|(life, _)| *life == peer.identity);
+        self.defence.record_claim(peer.known_epoch);
+        let is_known_life = cx.membership.life_of(node).is_some_and(|life| *life == peer.identity);
         // A peer that is already active in this life needs no introduction.
-        if !known || !cx.membership.is_active(node) {
+        if !is_known_life || !cx.membership.is_active(node) {
             cx.membership.announce(now, peer.identity.clone());
-            AntiEntropy::open(cx, &peer.identity);
+            AntiEntropy::compare_with_new_peer(cx, &peer.identity);
             self.revocations.compare(cx, node);
-            self.neighbours.welcome(now, node);
-            self.roster.mark(node.clone());
+            self.neighbours.add_guest(now, node);
+            self.roster.mark_dirty(node.clone());
         }
     }
 
@@ -228,22 +229,29 @@ impl Engine {
         message: Kind,
     ) -> Result<(), FrameError> {
         let cx = &mut self.cx;
-        self.interval.count(Some(&message));
+        self.interval.count_frame(Some(&message));
         if cx.membership.has_left() {
             return Ok(());
         }
         if cx.is_banned(peer) {
             return Err(FrameError::Evicted(peer.clone()));
         }
-        let proven = |node: &NodeId| cx.store.get(node).is_some();
+        let has_records = |node: &NodeId| cx.store.get(node).is_some();
         match message {
             Kind::Membership(packet) => {
                 let members = &self.roster.view().members;
                 let is_departing =
                     |node: &NodeId| members.get(node).is_some_and(|member| member.state == MemberState::Left);
-                cx.membership.receive_with_departures(now, unix_ms, peer, &packet, proven, is_departing)?;
+                cx.membership.receive_with_departures(
+                    now,
+                    unix_ms,
+                    peer,
+                    &packet,
+                    has_records,
+                    is_departing,
+                )?;
             }
-            Kind::MemberList(part) => cx.membership.take_list(now, unix_ms, peer, &part, proven)?,
+            Kind::MemberList(part) => cx.membership.receive_list(now, unix_ms, peer, &part, has_records)?,
             Kind::Accusation(accusation) => accusation::receive(cx, now, peer, &accusation)?,
             Kind::States(states) => self.receive_states(now, unix_ms, peer, states)?,
             Kind::Digest(digest) => self.anti_entropy.receive(cx, now, peer, &digest, &mut self.gone),
@@ -252,7 +260,8 @@ impl Engine {
                 self.anti_entropy.respond(cx, now, peer, owners, &mut self.gone);
             }
             Kind::Revocations(segments) => {
-                // A peer that is told what we hold sends what we lack. After a refusal, this would repeat without end.
+                // The peer responds to our positions with the segments that we lack. After a refusal, it would send the refused
+                // segments again without end, so the positions are sent only if all were accepted.
                 if self.receive_revocations(now, unix_ms, peer, segments)? {
                     self.revocations.send_positions(&mut self.cx, peer);
                 }
@@ -262,13 +271,13 @@ impl Engine {
             }
             Kind::Policy(offer) => self.policy.receive(cx, now, unix_ms, peer, offer, &self.neighbours),
             Kind::Hello(_) => return Err(FrameError::Unexpected("hello")),
-            // The caller handles these, since it has the roots.
+            // The caller handles trust bundles, since it has the roots.
             Kind::TrustBundle(_) => return Err(FrameError::Unexpected("trust bundle")),
         }
         Ok(())
     }
 
-    /// Stores the states from `peer`, and tells the other parts which owners have a new one.
+    /// Stores the states from `peer`, and notifies the other parts of the owners whose state is new.
     fn receive_states(
         &mut self,
         now: MonotonicTime,
@@ -279,13 +288,16 @@ impl Engine {
         let received = self.dissemination.receive(&mut self.cx, now, unix_ms, peer, states);
         for owner in received.owners {
             if owner == *self.cx.node() {
-                self.defence.heard(&self.cx);
+                self.defence.record_own_state(&self.cx);
             }
-            self.missing.arrived(&self.cx, now, &owner);
-            self.roster.arrived(&self.cx, now, owner);
+            self.missing.record_arrival(&self.cx, now, &owner);
+            self.roster.record_arrival(&self.cx, now, owner);
         }
-        self.defence.told(received.own_epoch);
-        received.error.map_or(Ok(()), Err)
+        self.defence.record_claim(received.own_epoch);
+        match received.error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Merges segments from `peer`, and puts the evictions among them into effect. Returns whether all were accepted.
@@ -297,7 +309,7 @@ impl Engine {
         segments: RevocationSegments,
     ) -> Result<bool, FrameError> {
         let accepted = self.revocations.receive(&mut self.cx, now, unix_ms, peer, segments);
-        if self.cx.decide_bans() {
+        if self.cx.apply_evictions() {
             // What others have sent about the readmitted nodes in the meantime was refused here, and is not sent again.
             self.anti_entropy.compare_soon(&self.cx, now);
         }
@@ -307,7 +319,7 @@ impl Engine {
     /// Counts a received frame that never reaches [`Self::receive`] towards the load, such as a hello, a trust bundle or a
     /// kind that only newer releases know.
     pub fn received_elsewhere(&mut self) {
-        self.interval.count(None);
+        self.interval.count_frame(None);
     }
 
     /// The time when [`Self::tick`] must be called next.
@@ -337,10 +349,10 @@ impl Engine {
         self.policy.tick(cx, now);
         if self.anti_entropy.next_deadline() <= now {
             self.anti_entropy.reschedule(now + self.interval.current());
-            let waited = self.roster.awaits_life_for(now);
-            if let Some(peer) = self.anti_entropy.exchange(cx, now, &self.neighbours, waited) {
-                // Both are sent even if this node holds nothing: whoever has missed the first revocation or policy would never
-                // ask.
+            let detection_wait = self.roster.longest_wait_for_detection(now);
+            if let Some(peer) = self.anti_entropy.exchange(cx, now, &self.neighbours, detection_wait) {
+                // Both are sent even if this node has no revocation or policy. Otherwise a node that has missed the first would
+                // never request it.
                 self.revocations.exchange_positions(cx, &peer);
                 self.policy.send_stamp(cx, &peer);
             }
@@ -363,18 +375,18 @@ impl Engine {
         accusation::send(cx);
         if cx.membership.renewals() > self.renewals {
             self.renewals = cx.membership.renewals();
-            cx.output.note(Event::Renewed);
+            cx.output.push_event(Event::Renewed);
         }
         self.evidence.add_findings(cx, now, unix_ms, self.roster.view());
         self.update_members(now, unix_ms);
         self.purge(now);
     }
 
-    /// Tells each part of the members that have changed.
+    /// Notifies each part of the members that have changed.
     fn update_members(&mut self, now: MonotonicTime, unix_ms: u64) {
         let cx = &mut self.cx;
         let changed = self.roster.take_dirty(cx, now);
-        if changed.is_empty() && !self.neighbours.rotates(now) {
+        if changed.is_empty() && !self.neighbours.is_change_due(now) {
             return;
         }
         let members_before = self.neighbours.count();
@@ -389,15 +401,15 @@ impl Engine {
             let Some(Transition { from, to }) = self.roster.update(cx, now, unix_ms, &node) else { continue };
             match to {
                 MemberState::Down | MemberState::Left => {
-                    let witnessed = from.is_some();
-                    self.gone.add(now, node.clone(), witnessed)
+                    let was_known_alive = from.is_some();
+                    self.gone.add(now, node.clone(), was_known_alive)
                 }
                 MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => {
                     self.gone.remove(&node)
                 }
             }
             self.evidence.add_change(cx, unix_ms, &node, from, to);
-            cx.output.note(Event::Member { node, from, to });
+            cx.output.push_event(Event::Member { node, from, to });
         }
         self.neighbours.refill(cx, now, self.missing.count());
         if self.neighbours.count() > members_before {
@@ -405,7 +417,7 @@ impl Engine {
         }
         if missing_before == 0 && self.missing.count() > 0 {
             // The missing records are most likely on their way.
-            self.missing.wait(cx, now);
+            self.missing.postpone(cx, now);
         }
     }
 
@@ -415,12 +427,12 @@ impl Engine {
             return;
         }
         self.purge_at = now + PURGE_DELAY;
-        self.cx.error_budget.tidy(now);
-        self.cx.responses.tidy(now);
-        self.cx.membership.dials.tidy(now);
+        self.cx.error_budget.prune(now);
+        self.cx.responses.prune(now);
+        self.cx.membership.dials.prune(now);
         self.cx.membership.forget_unverified(now);
-        self.dissemination.tidy(now);
-        self.anti_entropy.tidy(now);
+        self.dissemination.prune(now);
+        self.anti_entropy.prune(now);
         for node in self.gone.take_due(now) {
             self.forget(node);
         }
@@ -445,9 +457,9 @@ impl Engine {
 }
 
 /// The budget for dials. A caller that uses it reports each message over an open stream with [`Self::record_message`], gives
-/// [`Self::send_after_dial`] each one that has no stream or a silent one, and drains [`Self::next_dial`] after the effects.
+/// [`Self::send_after_dial`] each message whose stream is missing or silent, and drains [`Self::next_dial`] after the effects.
 impl Engine {
-    /// Keeps `message` until [`Self::connected`], if it is worth a dial. Returns false if too many wait already.
+    /// Queues `message` until [`Self::connected`], if it is worth a dial. Returns false if too many wait already.
     pub fn send_after_dial(
         &mut self,
         now: MonotonicTime,
@@ -463,19 +475,19 @@ impl Engine {
         self.cx.membership.record_message(now, to);
     }
 
-    /// Whether the stream with `node` should be replaced, because that has owed a response for a probe period.
+    /// Whether the stream with `node` should be replaced, because that node has owed a response for a probe period.
     pub fn is_stream_silent(&self, now: MonotonicTime, node: &NodeId) -> bool {
         self.cx.membership.is_stream_silent(now, node)
     }
 
-    /// Takes the next dial for which the budget has room.
+    /// Takes the next dial that the budget allows.
     pub fn next_dial(&mut self, now: MonotonicTime) -> Option<Dial> {
         self.cx.membership.next_dial(now)
     }
 
-    /// Records a dial that does not wait for the budget, so that messages wait for it instead of causing another.
+    /// Records a dial that does not wait for the budget, so that messages wait for it instead of causing a second dial.
     pub fn dial_begun(&mut self, now: MonotonicTime, node: NodeId, address: SocketAddr) {
-        self.cx.membership.dials.begin(now, node, address);
+        self.cx.membership.dials.record_start(now, node, address);
     }
 
     /// Drops the messages that have waited for a dial, and starts a backoff.
@@ -491,21 +503,21 @@ impl Engine {
         self.cx.membership.own()
     }
 
-    /// Publishes this node's records as a new state that replaces the previous one. Once a node is leaving, it stays so
-    /// whatever changes in the meantime. The same records make no new state, which every member would have to verify.
+    /// Publishes this node's records as a new state that replaces the previous state. Once a node is leaving, it stays so
+    /// whatever changes in the meantime. Unchanged records make no new state, because every member would have to verify it.
     pub fn publish(&mut self, now: MonotonicTime, unix_ms: u64, records: OwnRecords) -> Result<(), Refusal> {
         if self.own.publish(&mut self.cx, now, unix_ms, records)? {
-            self.roster.mark(self.cx.node().clone());
+            self.roster.mark_dirty(self.cx.node().clone());
             self.dissemination.published(&self.cx, now);
         }
         Ok(())
     }
 
-    /// Makes a higher epoch known.
+    /// Publishes this node's records again after its epoch was raised.
     fn begin_epoch(&mut self, now: MonotonicTime, unix_ms: u64) {
         self.own.restart_sequence();
         if let Err(refusal) = self.publish(now, unix_ms, self.own.records().clone()) {
-            self.cx.output.note(Event::Refused { from: self.cx.node().clone(), refusal, again: false });
+            self.cx.output.push_event(Event::Refused { from: self.cx.node().clone(), refusal, again: false });
         }
         if self.cx.membership.active_count() == 0 {
             // The earlier announcement was for a previous life, which nobody accepts.
@@ -513,7 +525,7 @@ impl Engine {
         }
     }
 
-    /// Continues at another address, as a new life. Connections made from the old one are the caller's to replace.
+    /// Continues at another address, as a new life. Connections made from the old address are the caller's to replace.
     pub fn move_to(&mut self, now: MonotonicTime, address: SocketAddr) {
         let own = Life { address, generation: self.own().generation + 1, ..Life::clone(self.own()) };
         self.cx.membership.supersede(now, own.into());
@@ -523,10 +535,10 @@ impl Engine {
         }
     }
 
-    /// The address of the process with this node's id for whose sake this one keeps quiet. The caller watches it, and calls
-    /// [`Self::rival_stopped`].
+    /// The address of the duplicate process, which uses this node's id and to which this process yields. The caller watches it,
+    /// and calls [`Self::rival_stopped`].
     pub fn rival(&self, now: MonotonicTime) -> Option<SocketAddr> {
-        self.defence.rival(&self.cx, now, &self.own)
+        self.defence.duplicate_address(&self.cx, now, &self.own)
     }
 
     /// Takes this node's id back at once, because [`Self::rival`] accepts no connections. That happens at most once a
@@ -537,14 +549,14 @@ impl Engine {
         }
     }
 
-    /// Announces that this node is shutting down: it is shown as left and receives no new calls.
+    /// Announces that this node is shutting down: it appears as left and receives no new calls.
     pub fn announce_leaving(&mut self, now: MonotonicTime, unix_ms: u64) -> Result<(), Refusal> {
         let mut records = self.own.records().clone();
         records.node.leaving = true;
         self.publish(now, unix_ms, records)
     }
 
-    /// Ends this node's membership. Call it last, because nothing is answered afterwards.
+    /// Ends this node's membership. Call it last, because the engine responds to nothing afterwards.
     pub fn leave(&mut self, now: MonotonicTime) {
         self.dissemination.flush(&mut self.cx, now, &self.neighbours);
         self.cx.membership.leave(now);
@@ -579,7 +591,7 @@ impl Engine {
     /// The highest known epoch of `node`, to be mentioned in the hello to it.
     pub fn known_epoch(&self, node: &NodeId) -> Option<Epoch> {
         let record = self.cx.store.version(node).map(|(epoch, _)| epoch);
-        let life = self.cx.membership.get(node).map(|(life, _)| life.epoch);
+        let life = self.cx.membership.life_of(node).map(|life| life.epoch);
         record.max(life)
     }
 
@@ -593,7 +605,7 @@ impl Engine {
         self.evidence.all()
     }
 
-    /// A hash of all records, equal at nodes that hold the same ones.
+    /// A hash of all records, equal at nodes that have the same records.
     #[cfg(feature = "testing")]
     pub fn records_hash(&mut self) -> [u8; 16] {
         self.cx.store.hash(self.cx.keyring.as_ref())
@@ -627,9 +639,9 @@ impl Engine {
 
 /// The policy.
 impl Engine {
-    /// What this node holds of the policy.
+    /// This node's version of the policy, and what it knows of other versions.
     pub fn policy(&self) -> &HeldPolicy {
-        self.policy.held()
+        self.policy.state()
     }
 
     /// Takes a version that needs no verification, because this node has signed or stored it, and spreads it if it is newer.
@@ -655,7 +667,7 @@ impl Engine {
         self.cx.evictions.bans()
     }
 
-    /// The counter for an eviction or readmission that overrules all earlier ones.
+    /// The counter for an eviction or readmission that overrules all earlier statements about `node`.
     pub fn next_ban_counter(&self, node: &NodeId) -> u64 {
         self.bans().next_counter(node)
     }
@@ -682,14 +694,14 @@ impl Engine {
         self.revocations.sign(&mut self.cx, unix_ms, entries, chain)
     }
 
-    /// Sends segments made by [`Self::revoke`] to others, except those that were signed again under other numbers in the
+    /// Sends segments made by [`Self::revoke`] to others, except segments that were signed again under other numbers in the
     /// meantime.
     pub fn push_revocations(&mut self, now: MonotonicTime, segments: Vec<Arc<RevocationSegment>>) {
         self.revocations.release(&self.cx, now, segments);
     }
 
-    /// Merges segments that must be in force when this returns; used for evictions, which wait for it. Returns whether all
-    /// of them are.
+    /// Merges segments and applies them before it returns, for an eviction whose caller waits for that. Returns whether all
+    /// segments were accepted.
     ///
     /// # Errors
     ///
@@ -701,7 +713,7 @@ impl Engine {
         peer: &NodeId,
         segments: RevocationSegments,
     ) -> Result<bool, FrameError> {
-        // Without a frame, the caller names this node itself.
+        // Segments from another node came in a frame, which adds to the load. For other segments, `peer` is this node itself.
         if peer != self.cx.node() {
             self.received_elsewhere();
         }
@@ -718,7 +730,7 @@ impl Engine {
     /// because it was signed with another certificate or while the clock was ahead. Call it about every half minute, and
     /// save all segments to disk if it returns true.
     pub fn tidy_revocations(&mut self, now: MonotonicTime, unix_ms: u64, chain: Option<&[Bytes]>) -> bool {
-        self.revocations.tidy(&mut self.cx, now, unix_ms, chain)
+        self.revocations.prune(&mut self.cx, now, unix_ms, chain)
     }
 
     /// All segments, to be saved on disk.
@@ -738,8 +750,7 @@ impl Engine {
         self.revocations.positions(reply_wanted)
     }
 
-    /// Whether a peer that lacks nothing has sent everything that it holds since this node started, and all of it was
-    /// accepted.
+    /// Whether a peer that lacks nothing has sent all of its revocations since this node started, and all of it was accepted.
     pub fn has_compared_revocations(&self) -> bool {
         self.revocations.has_compared()
     }
@@ -758,21 +769,21 @@ impl Engine {
     }
 
     /// Records that revocations were lost from the disk. Until a peer that lacks nothing has sent everything, this node keeps
-    /// asking, and proves nothing to others that have also lost some.
+    /// requesting revocations, and marks its positions as incomplete, so that other nodes with losses do not rely on it.
     pub fn miss_revocations(&mut self) {
         self.revocations.mark_lost();
     }
 
     /// The time that has verifiably passed: the wall clock's `unix_s`, unless it has jumped ahead since the first call.
     /// Revocations that expired by a clock that is corrected later would be lost for good: here, and everywhere once a
-    /// coordinator has folded and signed its log. If the jump itself was a correction, revocations are merely kept longer,
+    /// coordinator has folded and signed its log. If the jump itself was a correction, revocations are merely retained longer,
     /// until the next start.
     pub fn lived_until(&mut self, now: MonotonicTime, unix_s: u64) -> u64 {
-        self.revocations.clock().lived_until(now, unix_s)
+        self.revocations.clock().expiry_time(now, unix_s)
     }
 
-    /// Counts time from the newest signature that is held, until [`Self::confirm_clock`]: the wall clock may have been ahead from
-    /// the start. Call it once the stored revocations are restored; only the first call counts.
+    /// Measures time from the newest stored signature, until [`Self::confirm_clock`]: the wall clock may have been ahead from the
+    /// start. Call it once the stored revocations are restored; later calls have no effect.
     pub fn doubt_clock(&mut self, now: MonotonicTime, unix_s: u64) {
         self.revocations.doubt_clock(now, unix_s);
     }

@@ -23,16 +23,16 @@ impl Output {
     }
 
     /// Queues an effect. If the queue is full, the effect is dropped, and [`Event::Overflow`] reports that.
-    pub(super) fn act(&mut self, effect: Effect) {
+    pub(super) fn push_effect(&mut self, effect: Effect) {
         if self.effects.len() < QUEUE_LIMIT {
             self.effects.push_back(effect);
         } else if self.events.back() != Some(&Event::Overflow) {
-            self.note(Event::Overflow);
+            self.push_event(Event::Overflow);
         }
     }
 
-    /// Queues an event. If the queue is full, [`Event::Overflow`] replaces its last one.
-    pub(super) fn note(&mut self, event: Event) {
+    /// Queues an event. If the queue is full, [`Event::Overflow`] replaces the last event.
+    pub(super) fn push_event(&mut self, event: Event) {
         if self.events.len() < QUEUE_LIMIT {
             self.events.push_back(event);
         } else if let Some(last) = self.events.back_mut() {

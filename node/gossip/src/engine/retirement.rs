@@ -9,7 +9,7 @@ use crate::revocation::Notice;
 use p2p_types::{Epoch, MonotonicTime, NodeId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The least time between two entries for one name. They never expire, so a stolen worker could otherwise fill the log.
+/// The least time between two entries for one name. Entries never expire, so a stolen worker could otherwise fill the log.
 const SIGNING_DELAY: Duration = Duration::from_secs(60 * 60);
 
 /// The retirements that this coordinator has signed lately.
@@ -19,8 +19,8 @@ pub struct Retirements {
 }
 
 impl Retirements {
-    /// The entries to sign `now`: for members of `view` that have retired, unless that `is_signed`. Each counts as signed
-    /// from now on.
+    /// Takes the entries to sign `now`: one for each member of `view` that has retired, unless its retirement `is_signed`
+    /// already. They are recorded as signed.
     pub fn due(
         &mut self,
         now: MonotonicTime,

@@ -22,7 +22,7 @@ pub struct MemberView {
     pub current: bool,
     /// The address where its present start accepts connections; `None` while failure detection does not know that start.
     pub address: Option<SocketAddr>,
-    /// The round-trip time of the last answered probe.
+    /// The round-trip time of the last probe that it acknowledged.
     pub rtt: Rtt,
     /// Its records.
     pub records: Arc<RecordView>,
@@ -46,17 +46,17 @@ impl PartialEq for MemberView {
 }
 
 impl MemberView {
-    /// Whether its release is one that this node refuses. Members of the previous release may still pass on its records.
+    /// Whether this node refuses the member's release as too old. Members of the previous release may still pass on its records.
     pub fn is_too_old(&self) -> bool {
         p2p_types::release::is_too_old(&self.records.node.version)
     }
 
-    /// How long calls that have no other way wait for a member that has exited. It cannot say whether it will be back.
+    /// How long calls that have no other way wait for a member that has exited. A member cannot know whether it will be back.
     pub(crate) const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
-    /// How long they wait at most, however late a member says that it exits.
+    /// How long such calls wait at most, however late an exit the member announces.
     pub const RESTART_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-    /// [`Self::address`], and then the others that it advertises along with that one.
+    /// [`Self::address`], followed by the other addresses that the member advertises with it.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         let mut advertised =
             self.records.node.addresses.iter().take(ADDRESSES_MAX).filter_map(|text| text.parse().ok());
@@ -83,8 +83,8 @@ impl MemberView {
         self.current && matches!(self.state, MemberState::Alive | MemberState::Suspect)
     }
 
-    /// Whether it has just left, and may come back, or is alive, and may have just come back. "Just" is within
-    /// `Self::RESTART_TIMEOUT` plus the time that it says it needs to exit, up to a maximum.
+    /// Whether the member may be in the middle of a restart: it has recently left, or recently become alive. "Recently" is within
+    /// `Self::RESTART_TIMEOUT` plus the time that it has announced for its exit, up to [`Self::RESTART_TIMEOUT_MAX`].
     pub fn may_be_restarting(&self, unix_ms: u64) -> bool {
         let exits_within = Duration::from_millis(self.records.node.exits_within_ms.into());
         let timeout = (Self::RESTART_TIMEOUT + exits_within).min(Self::RESTART_TIMEOUT_MAX);
@@ -112,22 +112,22 @@ impl View {
         self.members.values().filter(|member| member.state == state).count()
     }
 
-    /// The members whose entry is not the very one in `before`. Only pointers are compared; no entry is read.
+    /// The members whose entry is not the same allocation as in `before`. Only pointers are compared; no entry is read.
     pub fn changes<'a>(&'a self, before: &'a Self) -> Vec<MemberChange<'a>> {
         // Both maps are ordered by node, so they are walked side by side.
-        let mut olds = before.members.iter().peekable();
+        let mut old_members = before.members.iter().peekable();
         let mut changes = Vec::new();
         for (node, new) in &self.members {
-            while let Some((forgotten, old)) = olds.next_if(|(other, _)| *other < node) {
+            while let Some((forgotten, old)) = old_members.next_if(|(other, _)| *other < node) {
                 changes.push(MemberChange { node: forgotten, before: Some(old), now: None });
             }
-            let old = olds.next_if(|(other, _)| *other == node).map(|(_, old)| old);
+            let old = old_members.next_if(|(other, _)| *other == node).map(|(_, old)| old);
             let is_same = old.is_some_and(|old| Arc::ptr_eq(old, new));
             if !is_same {
                 changes.push(MemberChange { node, before: old, now: Some(new) });
             }
         }
-        for (forgotten, old) in olds {
+        for (forgotten, old) in old_members {
             changes.push(MemberChange { node: forgotten, before: Some(old), now: None });
         }
         changes
@@ -173,7 +173,7 @@ mod tests {
         before.members.extend(shared.members.clone());
         now.members.extend(shared.members);
         let changes = now.changes(&before);
-        let found: Vec<_> = changes
+        let listed: Vec<_> = changes
             .iter()
             .map(|change| (change.node.as_str(), change.before.is_some(), change.now.is_some()))
             .collect();
@@ -184,6 +184,6 @@ mod tests {
             ("e", false, true),
             ("f", true, false),
         ];
-        assert_eq!(found, expected);
+        assert_eq!(listed, expected);
     }
 }

@@ -1,26 +1,26 @@
 //! The budget for dials that nobody waits for, and the messages that cause them.
 //!
 //! A slow response makes a node dial, and handshakes make responses slower. So only a few dials run at a time, the most useful
-//! first, and a member that was not reached is left alone for a growing time.
+//! first, and a member that was not reached is not dialled again until a growing backoff has passed.
 
 use p2p_proto::v1::gossip_message::Kind;
 use p2p_types::{MonotonicTime, NodeId};
 use rand::{RngExt as _, rngs::StdRng};
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-/// The number of dials that may count against the budget at a time.
-const AT_ONCE: usize = 4;
+/// The number of dials that the budget allows at a time.
+const MAX_CONCURRENT: usize = 4;
 /// The number of messages that may wait for one dial.
 const MESSAGES_MAX: usize = 64;
-/// The backoff after a first failure. It doubles with each further one, and jitter takes up to half of it.
+/// The backoff after a first failure. It doubles with each further failure, and jitter shortens it by up to half.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// The longest backoff, and so the most that it adds to a partition.
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// How long failures and unanswered questions are remembered.
+/// How long failures and outstanding responses are remembered.
 const MEMORY: Duration = Duration::from_secs(60);
 
-/// Whether a node among `alive` others dials one of its `lost` members in this round. As in Serf, the chance falls with the
-/// size of the cluster, so a lost member gets a few dials in all. One from everybody would keep a starved member down.
+/// Whether a node among `alive` others dials one of its `lost` members in this round. As in Serf, the chance falls with the size
+/// of the cluster, so a lost member gets a few dials in all. A dial from every node would keep a starved member down.
 pub fn takes_turn_for_lost(lost: usize, alive: usize, rng: &mut impl rand::Rng) -> bool {
     const DIALS_PER_ROUND: usize = 4;
     rng.random_range(0..alive.max(1)) < DIALS_PER_ROUND * lost
@@ -28,16 +28,17 @@ pub fn takes_turn_for_lost(lost: usize, alive: usize, rng: &mut impl rand::Rng) 
 
 /// Why a member is worth a dial, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Need {
-    /// This node is probing it.
+pub(super) enum DialReason {
+    /// This node is probing the member.
     Probe,
+    /// The member is in the active view.
     Neighbour,
-    /// This node will declare it down unless it responds.
+    /// This node will declare the member down unless it responds.
     Suspect,
     /// The member is down or unknown, and may be beyond a partition.
     Lost,
-    /// For example, another node has asked to probe it.
-    Errand,
+    /// Any other message, such as an indirect probe on behalf of another node.
+    Other,
 }
 
 /// A dial that the caller must start. It reports the result with `Engine::connected` or `Engine::dial_failed`.
@@ -47,17 +48,17 @@ pub struct Dial {
     pub node: NodeId,
     /// Its address.
     pub address: SocketAddr,
-    /// Whether to try relays if TCP does not connect. Each relay dials, too, so the first attempt at a stranger or a suspect
-    /// goes without.
+    /// Whether to try relays if TCP does not connect. Each relay dials, too, so the first attempt at an unknown member or a
+    /// suspect uses no relay.
     pub seeks_relay: bool,
 }
 
 /// A dial that waits or runs, and the messages that wait for it.
-struct Pending {
+struct PendingDial {
     address: SocketAddr,
     messages: Vec<Kind>,
     /// `None` while the dial waits for the budget.
-    began: Option<MonotonicTime>,
+    started_at: Option<MonotonicTime>,
 }
 
 struct Backoff {
@@ -67,29 +68,30 @@ struct Backoff {
 
 #[derive(Default)]
 pub(crate) struct Dials {
-    pending: BTreeMap<NodeId, Pending>,
-    /// The dials that count against the budget, and until when.
-    counted: BTreeMap<NodeId, MonotonicTime>,
+    pending: BTreeMap<NodeId, PendingDial>,
+    /// The dials that occupy a slot of the budget, and until when.
+    slots: BTreeMap<NodeId, MonotonicTime>,
     backoffs: BTreeMap<NodeId, Backoff>,
     /// Since when members have owed a response on an open stream.
-    unanswered: BTreeMap<NodeId, MonotonicTime>,
+    awaiting_response: BTreeMap<NodeId, MonotonicTime>,
 }
 
 impl Dials {
-    /// Queues `message` for a dial. Unless a dial is pending anyway, drops it if there is no `need`, or if `node` is in its
-    /// backoff and the need can wait. Returns false only if the queue is full.
+    /// Queues `message` for a dial. Unless a dial is pending anyway, drops the message if there is no `reason`, or if `node` is
+    /// in its backoff and the reason is not urgent. Returns false only if the queue is full.
     pub(super) fn request(
         &mut self,
         now: MonotonicTime,
         node: NodeId,
         address: SocketAddr,
-        need: Option<Need>,
+        reason: Option<DialReason>,
         message: Kind,
     ) -> bool {
-        let is_wanted = match need {
-            // Silence will count against the member, so it must really be asked. Failure detection paces these itself.
-            Some(Need::Probe | Need::Suspect) => true,
-            Some(Need::Neighbour | Need::Lost | Need::Errand) => {
+        let is_wanted = match reason {
+            // Silence will be evidence against the member, so the message must really be sent. Failure detection paces these
+            // dials itself.
+            Some(DialReason::Probe | DialReason::Suspect) => true,
+            Some(DialReason::Neighbour | DialReason::Lost | DialReason::Other) => {
                 self.backoffs.get(&node).is_none_or(|backoff| backoff.until <= now)
             }
             None => false,
@@ -105,79 +107,83 @@ impl Dials {
         true
     }
 
-    /// The pending dial of `node`, created if need be, with `address` as its latest one.
-    fn entry(&mut self, node: NodeId, address: SocketAddr) -> &mut Pending {
-        let pending =
-            self.pending.entry(node).or_insert(Pending { address, messages: Vec::new(), began: None });
+    /// The pending dial of `node`, created if need be, with `address` as its latest address.
+    fn entry(&mut self, node: NodeId, address: SocketAddr) -> &mut PendingDial {
+        let pending = self.pending.entry(node).or_insert(PendingDial {
+            address,
+            messages: Vec::new(),
+            started_at: None,
+        });
         pending.address = address;
         pending
     }
 
     /// Records a dial outside the budget.
-    pub(crate) fn begin(&mut self, now: MonotonicTime, node: NodeId, address: SocketAddr) {
-        self.entry(node, address).began.get_or_insert(now);
+    pub(crate) fn record_start(&mut self, now: MonotonicTime, node: NodeId, address: SocketAddr) {
+        self.entry(node, address).started_at.get_or_insert(now);
     }
 
-    /// Begins the most urgent dial if the budget has room, and drops those without a `need`. A dial counts for `hold` at most,
-    /// so that silent hosts cannot fill the budget.
+    /// Starts the most urgent dial if the budget has a free slot, and drops the waiting dials that no longer have a `reason`. A
+    /// dial occupies its slot for `slot_time` at most, so that silent hosts cannot fill the budget.
     pub(super) fn next(
         &mut self,
         now: MonotonicTime,
-        hold: Duration,
-        need: impl Fn(&NodeId) -> Option<Need>,
+        slot_time: Duration,
+        reason: impl Fn(&NodeId) -> Option<DialReason>,
     ) -> Option<Dial> {
-        self.counted.retain(|_, until| *until > now);
-        if self.counted.len() >= AT_ONCE {
+        self.slots.retain(|_, until| *until > now);
+        if self.slots.len() >= MAX_CONCURRENT {
             return None;
         }
-        self.pending.retain(|node, dial| dial.began.is_some() || need(node).is_some());
-        let waiting = self.pending.iter_mut().filter(|(_, dial)| dial.began.is_none());
-        let (node, dial) = waiting.min_by_key(|(node, _)| need(node))?;
-        dial.began = Some(now);
-        self.counted.insert(node.clone(), now + hold);
-        let is_observed = matches!(need(node), Some(Need::Probe | Need::Neighbour));
-        let is_first_stream = is_observed && !self.unanswered.contains_key(node);
+        self.pending.retain(|node, dial| dial.started_at.is_some() || reason(node).is_some());
+        let waiting = self.pending.iter_mut().filter(|(_, dial)| dial.started_at.is_none());
+        let (node, dial) = waiting.min_by_key(|(node, _)| reason(node))?;
+        dial.started_at = Some(now);
+        self.slots.insert(node.clone(), now + slot_time);
+        // Relays are tried for the first stream to a member that this node probes, and after a failed dial.
+        let is_observed = matches!(reason(node), Some(DialReason::Probe | DialReason::Neighbour));
+        let is_first_stream = is_observed && !self.awaiting_response.contains_key(node);
         let seeks_relay = is_first_stream || self.backoffs.contains_key(node);
         Some(Dial { node: node.clone(), address: dial.address, seeks_relay })
     }
 
-    /// When a full budget has room again at the latest.
+    /// When a full budget has a free slot again at the latest.
     pub(crate) fn next_deadline(&self) -> Option<MonotonicTime> {
-        if self.counted.len() < AT_ONCE {
+        if self.slots.len() < MAX_CONCURRENT {
             return None;
         }
-        self.counted.values().min().copied()
+        self.slots.values().min().copied()
     }
 
-    /// Whether the messages for `node` wait for a dial that has not yet run for `time`. Its silence then proves nothing.
-    pub(super) fn is_untried(&self, now: MonotonicTime, node: &NodeId, time: Duration) -> bool {
-        if self.unanswered.contains_key(node) {
-            // The node was asked over an open stream.
+    /// Whether the messages for `node` wait for a dial that has not yet run for `time`. The node's silence then proves nothing.
+    pub(super) fn awaits_dial(&self, now: MonotonicTime, node: &NodeId, time: Duration) -> bool {
+        if self.awaiting_response.contains_key(node) {
+            // The node got a request over an open stream.
             return false;
         }
         let Some(dial) = self.pending.get(node) else { return false };
-        dial.began.is_none_or(|began| now.since(began) < time)
+        dial.started_at.is_none_or(|started_at| now.since(started_at) < time)
     }
 
     /// Records a new stream with `node`. Returns the messages that have waited for it.
     pub(crate) fn connected(&mut self, node: &NodeId) -> Vec<Kind> {
         self.backoffs.remove(node);
-        self.end(node)
+        self.finish(node)
     }
 
     /// Drops the messages of a dial that has failed, and starts or doubles the backoff of `node`.
     pub(crate) fn failed(&mut self, now: MonotonicTime, node: &NodeId, rng: &mut StdRng) {
-        self.end(node);
+        self.finish(node);
         let backoff = self.backoffs.entry(node.clone()).or_insert(Backoff { failures: 0, until: now });
-        let pause = (BACKOFF_MIN * 2_u32.saturating_pow(backoff.failures)).min(BACKOFF_MAX);
-        backoff.until = now + pause.mul_f64(rng.random_range(0.5..=1.0));
+        let delay = (BACKOFF_MIN * 2_u32.saturating_pow(backoff.failures)).min(BACKOFF_MAX);
+        backoff.until = now + delay.mul_f64(rng.random_range(0.5..=1.0));
         backoff.failures += 1;
     }
 
     /// Forgets the dial of `node`, and any response that it owes. Returns the messages that have waited.
-    fn end(&mut self, node: &NodeId) -> Vec<Kind> {
-        self.counted.remove(node);
-        self.unanswered.remove(node);
+    fn finish(&mut self, node: &NodeId) -> Vec<Kind> {
+        self.slots.remove(node);
+        self.awaiting_response.remove(node);
         self.pending.remove(node).map(|dial| dial.messages).unwrap_or_default()
     }
 
@@ -188,29 +194,29 @@ impl Dials {
         }
     }
 
-    /// Records that `node` was asked over an open stream.
-    pub(super) fn asked(&mut self, now: MonotonicTime, node: &NodeId) {
-        self.unanswered.entry(node.clone()).or_insert(now);
+    /// Records that `node` was sent a request over an open stream.
+    pub(super) fn record_request(&mut self, now: MonotonicTime, node: &NodeId) {
+        self.awaiting_response.entry(node.clone()).or_insert(now);
     }
 
     /// Since when `node` has owed a response.
-    pub(super) fn unanswered_since(&self, node: &NodeId) -> Option<MonotonicTime> {
-        self.unanswered.get(node).copied()
+    pub(super) fn awaiting_response_since(&self, node: &NodeId) -> Option<MonotonicTime> {
+        self.awaiting_response.get(node).copied()
     }
 
     /// Records that the stream with `node` works, so that it needs no replacement.
-    pub(super) fn heard(&mut self, node: &NodeId) {
-        if self.unanswered.remove(node).is_some()
-            && self.pending.get(node).is_some_and(|dial| dial.began.is_none())
+    pub(super) fn record_contact(&mut self, node: &NodeId) {
+        if self.awaiting_response.remove(node).is_some()
+            && self.pending.get(node).is_some_and(|dial| dial.started_at.is_none())
         {
             self.pending.remove(node);
         }
     }
 
-    /// Forgets backoffs and unanswered questions after [`MEMORY`].
-    pub(crate) fn tidy(&mut self, now: MonotonicTime) {
+    /// Forgets backoffs and outstanding responses after [`MEMORY`].
+    pub(crate) fn prune(&mut self, now: MonotonicTime) {
         self.backoffs.retain(|_, backoff| now.since(backoff.until) < MEMORY);
-        self.unanswered.retain(|_, since| now.since(*since) < MEMORY);
+        self.awaiting_response.retain(|_, since| now.since(*since) < MEMORY);
     }
 }
 
@@ -221,35 +227,36 @@ mod tests {
     use proptest::prelude::*;
     use rand::SeedableRng as _;
 
-    const HOLD: Duration = Duration::from_secs(1);
+    const SLOT_TIME: Duration = Duration::from_secs(1);
 
-    fn request(dials: &mut Dials, ms: u64, name: &str, need: Need) -> bool {
+    fn request(dials: &mut Dials, ms: u64, name: &str, reason: DialReason) -> bool {
         let message = Kind::Membership(Default::default());
-        dials.request(at_ms(ms), node(name), ([10, 0, 0, 1], 1).into(), Some(need), message)
+        dials.request(at_ms(ms), node(name), ([10, 0, 0, 1], 1).into(), Some(reason), message)
     }
 
     fn started(dials: &mut Dials, ms: u64) -> Vec<NodeId> {
-        let need = |id: &NodeId| Some(if *id == node("probed") { Need::Probe } else { Need::Lost });
-        std::iter::from_fn(|| dials.next(at_ms(ms), HOLD, need)).map(|dial| dial.node).collect()
+        let reason =
+            |id: &NodeId| Some(if *id == node("probed") { DialReason::Probe } else { DialReason::Lost });
+        std::iter::from_fn(|| dials.next(at_ms(ms), SLOT_TIME, reason)).map(|dial| dial.node).collect()
     }
 
     #[test]
-    fn silent_hosts_delay_a_probe_by_one_hold_at_most() {
+    fn silent_hosts_delay_a_probe_by_one_slot_time_at_most() {
         let mut dials = Dials::default();
-        assert!((0..100).all(|number| request(&mut dials, 0, &format!("n{number}"), Need::Lost)));
-        assert_eq!(started(&mut dials, 0).len(), AT_ONCE);
-        request(&mut dials, 1, "probed", Need::Probe);
+        assert!((0..100).all(|number| request(&mut dials, 0, &format!("n{number}"), DialReason::Lost)));
+        assert_eq!(started(&mut dials, 0).len(), MAX_CONCURRENT);
+        request(&mut dials, 1, "probed", DialReason::Probe);
         assert_eq!(started(&mut dials, 999), []);
-        assert!(dials.is_untried(at_ms(999), &node("probed"), HOLD / 2));
+        assert!(dials.awaits_dial(at_ms(999), &node("probed"), SLOT_TIME / 2));
         assert_eq!(dials.next_deadline(), Some(at_ms(1000)));
         assert_eq!(started(&mut dials, 1000)[0], node("probed"));
-        assert!(!dials.is_untried(at_ms(1500), &node("probed"), HOLD / 2));
+        assert!(!dials.awaits_dial(at_ms(1500), &node("probed"), SLOT_TIME / 2));
     }
 
     #[test]
     fn a_limited_number_of_messages_waits_for_a_stream() {
         let mut dials = Dials::default();
-        assert_eq!((0..100).filter(|_| request(&mut dials, 0, "a", Need::Lost)).count(), MESSAGES_MAX);
+        assert_eq!((0..100).filter(|_| request(&mut dials, 0, "a", DialReason::Lost)).count(), MESSAGES_MAX);
         assert_eq!(dials.connected(&node("a")).len(), MESSAGES_MAX);
         assert_eq!(started(&mut dials, 0), []);
     }
@@ -261,7 +268,7 @@ mod tests {
             let mut dials = Dials::default();
             let mut attempts = Vec::new();
             for ms in (0..600_000).step_by(250) {
-                request(&mut dials, ms, "a", Need::Lost);
+                request(&mut dials, ms, "a", DialReason::Lost);
                 for node in started(&mut dials, ms) {
                     dials.failed(at_ms(ms), &node, &mut rng);
                     attempts.push(ms);
@@ -269,7 +276,7 @@ mod tests {
             }
             prop_assert_eq!(attempts[1], 250);
             prop_assert!(attempts.windows(2).skip(5).all(|pair| (4000..=8000).contains(&(pair[1] - pair[0]))));
-            request(&mut dials, 600_000, "a", Need::Probe);
+            request(&mut dials, 600_000, "a", DialReason::Probe);
             prop_assert_eq!(started(&mut dials, 600_000).len(), 1);
         }
     }

@@ -1,4 +1,4 @@
-//! The evidence behind failure detection: what each input has changed, and on whose word.
+//! The evidence behind failure detection: what each input has changed, and which node reported it.
 
 use super::{LifeId, Liveness};
 use crate::queue::take_first;
@@ -6,22 +6,22 @@ use foca::{Member, State};
 use p2p_types::{Epoch, id::NodeId, time::MonotonicTime};
 use std::{collections::VecDeque, fmt, net::SocketAddr, time::Duration};
 
-/// The maximum number of findings kept for the caller; the oldest are dropped.
+/// The maximum number of findings queued for the caller; the oldest are dropped.
 const FINDINGS_LIMIT: usize = 4096;
 
 /// Evidence for or against a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// This node heard of it for the first time, or for the first time since it was cut off.
+    /// This node heard of the member for the first time, or for the first time since it was cut off.
     Joined {
-        /// The node that reported it: the member itself or another one.
+        /// The reporter: the member itself or another node.
         by: NodeId,
     },
-    /// It answered neither this node's probe nor the indirect ones.
+    /// The member acknowledged neither this node's probe nor the indirect probes.
     ProbeFailed {
-        /// The duration of the last probe that it answered.
+        /// The duration of the last probe that it acknowledged.
         last_rtt: Option<Duration>,
-        /// The members that were asked to probe it, too; empty if there were none.
+        /// The members that probed it indirectly; empty if there were none.
         helpers: Vec<NodeId>,
     },
     /// Its host refused a connection from this node: no process listens there.
@@ -36,35 +36,35 @@ pub enum Reason {
         /// The address that refused.
         address: SocketAddr,
     },
-    /// Another member reported it.
+    /// Another member reported it as suspect or down.
     Rumour {
         /// The sender of the packet.
         by: NodeId,
     },
-    /// It did not refute the suspicion in time.
+    /// The member did not refute the suspicion in time.
     RanOut {
-        /// The time that it had.
+        /// The time that it had to refute.
         after: Duration,
         /// The number of members whose connections it refused, including this node, each by its own report.
         accusers: usize,
     },
-    /// It refuted a suspicion with a higher incarnation.
+    /// The member refuted a suspicion with a higher incarnation.
     Refuted {
         /// The new incarnation.
         incarnation: u16,
-        /// The node that reported it: the member itself or another one.
+        /// The reporter: the member itself or another node.
         by: NodeId,
     },
-    /// It came back: restarted, or renewed after it was declared down.
+    /// The member came back: restarted, or renewed after it was declared down.
     NewLife {
         /// The epoch of its present start.
         epoch: Epoch,
         /// The number of renewals within that start.
         generation: u64,
-        /// The node that reported it: the member itself or another one.
+        /// The reporter: the member itself or another node.
         by: NodeId,
     },
-    /// It announced that it is leaving.
+    /// The member announced that it is leaving.
     Departed,
     /// Its own signed record says that it is shutting down.
     Leaving,
@@ -73,7 +73,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// All words, for metrics.
+    /// All labels, for metrics.
     pub const WORDS: [&str; 11] = [
         "joined",
         "probe_failed",
@@ -88,7 +88,7 @@ impl Reason {
         "evicted",
     ];
 
-    /// The reason as one word, for JSON; one of [`Self::WORDS`].
+    /// The reason as a label, for JSON; one of [`Self::WORDS`].
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Joined { .. } => "joined",
@@ -105,7 +105,7 @@ impl Reason {
         }
     }
 
-    /// The other node whose word this rests on, if any.
+    /// The other node whose report this evidence rests on, if any.
     pub fn by(&self) -> Option<&NodeId> {
         match self {
             Self::Joined { by }
@@ -124,7 +124,7 @@ impl Reason {
 }
 
 /// `w1`, `w1 and w2`, `w1, w2 and w3`.
-fn listed(nodes: &[NodeId]) -> String {
+fn join_names(nodes: &[NodeId]) -> String {
     let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
     match names.as_slice() {
         [] => String::new(),
@@ -142,7 +142,7 @@ impl fmt::Display for Reason {
                 match helpers.as_slice() {
                     [] => f.write_str(", and nobody else could be asked")?,
                     [one] => write!(f, ", nor that of {one}")?,
-                    more => write!(f, ", nor those of {}", listed(more))?,
+                    more => write!(f, ", nor those of {}", join_names(more))?,
                 }
                 match last_rtt {
                     Some(rtt) => write!(f, "; its last answer took {:.1} ms", rtt.as_secs_f64() * 1e3),
@@ -204,11 +204,11 @@ pub(super) enum Cause {
 
 /// Findings about members, until the caller takes them.
 #[derive(Default)]
-pub(super) struct Witness {
+pub(super) struct FindingQueue {
     findings: VecDeque<Finding>,
 }
 
-impl Witness {
+impl FindingQueue {
     /// Records that `cause` has changed the state of a member.
     pub(super) fn record_change(
         &mut self,
@@ -223,16 +223,16 @@ impl Witness {
             Cause::Upkeep => return,
         };
         let from = before.map(|before| before.state().into());
-        self.note(now, after.id().node.clone(), from, after.state().into(), reason);
+        self.push(now, after.id().node.clone(), from, after.state().into(), reason);
     }
 
     /// Records evidence that agrees with the member's present state.
     pub(super) fn confirm(&mut self, now: MonotonicTime, member: &Member<LifeId>, reason: Reason) {
         let state = member.state().into();
-        self.note(now, member.id().node.clone(), Some(state), state, reason);
+        self.push(now, member.id().node.clone(), Some(state), state, reason);
     }
 
-    fn note(
+    fn push(
         &mut self,
         at: MonotonicTime,
         node: NodeId,
@@ -306,11 +306,11 @@ mod tests {
 
     #[test]
     fn findings_that_nobody_takes_are_bounded() {
-        let mut witness = Witness::default();
+        let mut queue = FindingQueue::default();
         let member = Member::alive(crate::testing::life("n1", 0, 1));
         for _ in 0..2 * FINDINGS_LIMIT {
-            witness.confirm(MonotonicTime::default(), &member, Reason::Departed);
+            queue.confirm(MonotonicTime::default(), &member, Reason::Departed);
         }
-        assert_eq!(witness.findings.len(), FINDINGS_LIMIT);
+        assert_eq!(queue.findings.len(), FINDINGS_LIMIT);
     }
 }

@@ -1,20 +1,26 @@
-//! How well this node itself keeps up: the score by which Lifeguard (Dadgar et al. 2018, section IV-A) tells whether a node's
-//! own host or network is the problem, and not the members that do not answer it.
+//! How well this node itself keeps up: the score by which Lifeguard (Dadgar et al. 2018, section IV-A) detects whether a node's
+//! own host or network is the problem, and not the members that do not respond to it.
 //!
-//! While the score is above 0, the node dials for no other member.
+//! While the score is above 0, the node opens no connection on behalf of another member.
 
 use super::LifeId;
 
 /// The worst score, as in Lifeguard.
 const WORST: u8 = 8;
 
+/// The source of a packet that foca has sent.
+struct SentHeader {
+    life: LifeId,
+    incarnation: u16,
+}
+
 /// The score, and what is needed to notice refutations.
 #[derive(Default)]
 pub(super) struct LocalHealth {
     score: u8,
     times_late: u64,
-    /// The life and the incarnation in the last packet that foca has sent.
-    sent: Option<(LifeId, u16)>,
+    /// The source of the last packet that foca has sent.
+    last_sent: Option<SentHeader>,
 }
 
 impl LocalHealth {
@@ -27,41 +33,41 @@ impl LocalHealth {
     }
 
     /// Counts a tick that came too late to judge others.
-    pub(super) fn was_late(&mut self, has_members: bool) {
+    pub(super) fn record_late_tick(&mut self, has_members: bool) {
         self.times_late += 1;
         if has_members {
-            self.worse();
+            self.worsen();
         }
     }
 
-    /// Counts a sign that this node is fine: a probe was answered.
-    pub(super) fn better(&mut self) {
+    /// Counts a sign that this node is fine: a probe was acknowledged.
+    pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
     /// Counts a sign that this node does not keep up.
-    pub(super) fn worse(&mut self) {
+    pub(super) fn worsen(&mut self) {
         self.score = WORST.min(self.score + 1);
     }
 
-    /// Looks at the incarnation of a packet that foca sends. foca raises it only to refute a suspicion about this node.
-    pub(super) fn sent(&mut self, own: &LifeId, incarnation: u16) {
+    /// Records the incarnation of a packet that foca sends. foca raises it only to refute a suspicion about this node.
+    pub(super) fn record_sent(&mut self, own: &LifeId, incarnation: u16) {
         if incarnation > self.incarnation(own) {
-            self.worse();
+            self.worsen();
         }
-        self.sent = Some((own.clone(), incarnation));
+        self.last_sent = Some(SentHeader { life: own.clone(), incarnation });
     }
 
     /// The incarnation of this node's life `own`, which foca does not expose.
     pub(super) fn incarnation(&self, own: &LifeId) -> u16 {
-        match &self.sent {
-            Some((life, incarnation)) if life == own => *incarnation,
+        match &self.last_sent {
+            Some(header) if header.life == *own => header.incarnation,
             Some(_) | None => 0,
         }
     }
 
-    /// Forgets the score: without other members, there is nothing to conclude it from.
-    pub(super) fn forget(&mut self) {
+    /// Resets the score: without other members, there is nothing to conclude it from.
+    pub(super) fn reset(&mut self) {
         self.score = 0;
     }
 }

@@ -77,8 +77,8 @@ impl LifeId {
         self.order() > other.order()
     }
 
-    /// Whether both are the same, including the address.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    /// Whether both lives are equal, including the address, which `==` ignores.
+    pub(super) fn is_identical(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.life, &other.life) || self.life == other.life
     }
 }

@@ -1,43 +1,45 @@
-//! Whether this node may be the one that is cut off, and the verdicts that would then be wrong.
+//! Whether this node may itself be cut off, and the verdicts that would then be wrong.
 
 use super::LifeId;
 use p2p_types::time::MonotonicTime;
 
 #[derive(Default)]
 pub(super) struct Isolation {
-    heard_at: MonotonicTime,
-    /// Members declared down since then, only because they were silent.
-    presumed: Vec<LifeId>,
+    /// When this node last received a message from any member.
+    last_contact: MonotonicTime,
+    /// Members declared down since `last_contact`, only because they were silent.
+    presumed_down: Vec<LifeId>,
     cut_off_until: MonotonicTime,
 }
 
 impl Isolation {
     /// When this node last heard from anybody.
-    pub(super) fn heard_at(&self) -> MonotonicTime {
-        self.heard_at
+    pub(super) fn last_contact(&self) -> MonotonicTime {
+        self.last_contact
     }
 
-    /// Records that somebody speaks to this node. Returns the members whose verdicts must be dropped.
-    pub(super) fn end(&mut self, now: MonotonicTime) -> Vec<LifeId> {
-        self.heard_at = now;
-        std::mem::take(&mut self.presumed)
+    /// Records that a message has arrived. Returns the members whose verdicts must be dropped.
+    pub(super) fn record_contact(&mut self, now: MonotonicTime) -> Vec<LifeId> {
+        self.last_contact = now;
+        std::mem::take(&mut self.presumed_down)
     }
 
-    /// Records the verdict on `life`, which was suspect `since` then. Returns whether others may be told.
-    pub(super) fn give_up(&mut self, life: &LifeId, since: MonotonicTime) -> bool {
-        let has_heard = self.heard_at >= since;
-        if !has_heard {
-            self.presumed.push(life.clone());
+    /// Records that `life`, which became suspect at `since`, is declared down. Returns whether that may be gossiped: only if a
+    /// message has arrived during the suspicion, so that this node is not cut off.
+    pub(super) fn record_verdict(&mut self, life: &LifeId, since: MonotonicTime) -> bool {
+        let had_contact = self.last_contact >= since;
+        if !had_contact {
+            self.presumed_down.push(life.clone());
         }
-        has_heard
+        had_contact
     }
 
-    /// Puts failed probes down to this node itself, `until` then.
+    /// Assumes that this node is cut off `until` then, so that failed probes are no evidence against their targets.
     pub(super) fn assume_until(&mut self, until: MonotonicTime) {
         self.cut_off_until = until;
     }
 
-    /// Whether a failed probe is put down to this node itself.
+    /// Whether this node is assumed to be cut off.
     pub(super) fn is_assumed(&self, now: MonotonicTime) -> bool {
         now < self.cut_off_until
     }

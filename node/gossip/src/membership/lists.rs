@@ -38,15 +38,15 @@ pub(super) fn as_text(mut lives: Vec<&LifeId>) -> String {
     text
 }
 
-/// The ends that the sender of a list has missed: those of the lives that it has `listed` as active, and that are down here.
-pub(super) fn missed_ends(listed: &[Member<LifeId>], mirror: &Mirror) -> Vec<Member<LifeId>> {
-    let mut ends = Vec::new();
+/// The verdicts that the sender of a list has missed: one for each life that it has `listed` as active, and that is down here.
+pub(super) fn missed_verdicts(listed: &[Member<LifeId>], mirror: &Mirror) -> Vec<Member<LifeId>> {
+    let mut verdicts = Vec::new();
     for theirs in listed {
         let Some(ours) = mirror.get(&theirs.id().node) else { continue };
         let has_ended = ours.state() == State::Down && !theirs.id().supersedes(ours.id());
         if has_ended && theirs.state() != State::Down {
-            ends.push(Member::new(ours.id().clone(), theirs.incarnation(), State::Down));
+            verdicts.push(Member::new(ours.id().clone(), theirs.incarnation(), State::Down));
         }
     }
-    ends
+    verdicts
 }

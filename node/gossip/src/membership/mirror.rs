@@ -1,5 +1,5 @@
-//! A copy of foca's view of other nodes, keyed by node id. foca scans its members for each query; this index answers at
-//! once, and shows what each input has changed.
+//! A copy of foca's view of other nodes, keyed by node id. foca scans its members for each query; this index needs no scan, and
+//! reveals what each input has changed.
 
 use super::LifeId;
 use foca::{Identity as _, Member, State};
@@ -11,34 +11,36 @@ use std::{
 };
 
 /// A life of another node, keyed by the node's id.
-struct Known(Member<LifeId>);
+struct KeyedMember {
+    member: Member<LifeId>,
+}
 
-impl Borrow<NodeId> for Known {
+impl Borrow<NodeId> for KeyedMember {
     fn borrow(&self) -> &NodeId {
-        &self.0.id().node
+        &self.member.id().node
     }
 }
 
-impl Hash for Known {
+impl Hash for KeyedMember {
     fn hash<H: Hasher>(&self, state: &mut H) {
         // Equals the hash of the node's id, as `Borrow` requires.
-        self.0.id().addr().hash(state);
+        self.member.id().addr().hash(state);
     }
 }
 
-impl PartialEq for Known {
+impl PartialEq for KeyedMember {
     fn eq(&self, other: &Self) -> bool {
-        self.0.id().node == other.0.id().node
+        self.member.id().node == other.member.id().node
     }
 }
 
-impl Eq for Known {}
+impl Eq for KeyedMember {}
 
 /// The lives of all other nodes, one per node.
 #[derive(Default)]
 pub(super) struct Mirror {
     /// The order differs between runs.
-    lives: HashSet<Known, BuildHasherDefault<TagHasher>>,
+    lives: HashSet<KeyedMember, BuildHasherDefault<TagHasher>>,
     changed: BTreeSet<NodeId>,
     /// Counts the changes of lives, addresses and states.
     version: u64,
@@ -47,7 +49,7 @@ pub(super) struct Mirror {
 impl Mirror {
     /// The state of `node`.
     pub(super) fn get(&self, node: &NodeId) -> Option<&Member<LifeId>> {
-        self.lives.get(node).map(|known| &known.0)
+        self.lives.get(node).map(|known| &known.member)
     }
 
     /// The state of `node` if it is alive or suspect.
@@ -55,10 +57,10 @@ impl Mirror {
         self.get(node).filter(|member| member.state() != State::Down)
     }
 
-    /// Whether to accept `life` when the clock shows `unix_ms`. If starts in the far future were accepted, a single bad
-    /// clock, or a stolen node, could shut another node out for good. Starts that are already known are accepted in any
-    /// case, since our clock may have fallen back.
-    pub(super) fn believes(&self, life: &LifeId, unix_ms: u64) -> bool {
+    /// Whether to accept `life` at the wall-clock time `unix_ms`. If starts in the far future were accepted, a single bad clock,
+    /// or a stolen node, could shut another node out for good. Starts that are already known are accepted in any case, since our
+    /// clock may have fallen back.
+    pub(super) fn is_plausible(&self, life: &LifeId, unix_ms: u64) -> bool {
         let is_known = || self.get(&life.node).is_some_and(|known| life.epoch <= known.id().epoch);
         !life.epoch.is_too_far_ahead(unix_ms) || is_known()
     }
@@ -68,29 +70,34 @@ impl Mirror {
         self.get(&update.id().node) != Some(update)
     }
 
-    /// Copies foca's present view of one node. Returns the previous one if it differs.
-    pub(super) fn take_over(&mut self, member: &Member<LifeId>) -> Option<Change> {
+    /// Copies foca's present view of one node. Returns `None` if nothing has changed.
+    pub(super) fn update_from(&mut self, member: &Member<LifeId>) -> Option<MirrorChange> {
         let before = self.get(&member.id().node);
-        if before.is_some_and(|before| before == member && before.id().is(member.id())) {
+        if before.is_some_and(|before| before == member && before.id().is_identical(member.id())) {
             return None;
         }
-        if before.is_none_or(|before| before.state() != member.state() || !before.id().is(member.id())) {
+        // A new incarnation changes neither the member list nor the view.
+        let is_visible_change = before
+            .is_none_or(|before| before.state() != member.state() || !before.id().is_identical(member.id()));
+        if is_visible_change {
             self.version += 1;
-            self.poll_again(member.id().node.clone());
+            self.mark_changed(member.id().node.clone());
         }
-        Some(Change { before: self.lives.replace(Known(member.clone())).map(|known| known.0) })
+        Some(MirrorChange {
+            before: self.lives.replace(KeyedMember { member: member.clone() }).map(|known| known.member),
+        })
     }
 
     /// Removes `node`, which foca has forgotten.
     pub(super) fn forget(&mut self, node: &NodeId) {
         if self.lives.remove(node) {
             self.version += 1;
-            self.poll_again(node.clone());
+            self.mark_changed(node.clone());
         }
     }
 
-    /// Marks `node` as changed for another reason.
-    pub(super) fn poll_again(&mut self, node: NodeId) {
+    /// Adds `node` to the result of [`Self::take_changed`].
+    pub(super) fn mark_changed(&mut self, node: NodeId) {
         self.changed.insert(node);
     }
 
@@ -106,7 +113,7 @@ impl Mirror {
 }
 
 /// A change of foca's view of a node.
-pub(super) struct Change {
+pub(super) struct MirrorChange {
     /// The previous view; `None` if the node was unknown.
     pub(super) before: Option<Member<LifeId>>,
 }

@@ -10,6 +10,7 @@ pub(super) struct Outbox {
     packets: VecDeque<(LifeId, Bytes)>,
     /// The recipients of gossip that foca would send to random members.
     audience: Vec<LifeId>,
+    /// The round-robin position in `audience`.
     turn: usize,
 }
 
@@ -58,13 +59,13 @@ impl Outbox {
 
 /// Encodes `packet` for another recipient, with as many of its updates as fit.
 fn readdress(packet: &[u8], to: &LifeId) -> Option<Bytes> {
-    let mut read = Packet::read(packet).ok()?;
-    read.header.dst = to.clone();
-    let mut bytes = read.write().ok()?;
+    let mut decoded = Packet::read(packet).ok()?;
+    decoded.header.dst = to.clone();
+    let mut bytes = decoded.write().ok()?;
     // foca may have filled the packet up to the limit for a recipient with a shorter name.
     while bytes.len() > MAX_PACKET {
-        read.members.pop()?;
-        bytes = read.write().ok()?;
+        decoded.members.pop()?;
+        bytes = decoded.write().ok()?;
     }
     Some(bytes)
 }

@@ -31,13 +31,13 @@ impl Packet {
         PostcardCodec.decode_header(bytes)
     }
 
-    /// Decodes a whole packet. foca would apply the members in front of trailing bytes before refusing these;
-    /// this way, a malformed packet changes nothing.
+    /// Decodes a whole packet. foca would apply the members before it notices trailing bytes and refuses the packet; this way, a
+    /// malformed packet changes nothing.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, PacketError> {
         Self::read_up_to(bytes, MAX_PACKET)
     }
 
-    /// Like [`Self::read`], with another size limit than that of packets.
+    /// Like [`Self::read`], with another size limit than [`MAX_PACKET`].
     pub(super) fn read_up_to(mut bytes: &[u8], limit: usize) -> Result<Self, PacketError> {
         if bytes.len() > limit {
             return Err(PacketError::Refused(format!("{} bytes, at most {limit}", bytes.len())));
@@ -54,7 +54,7 @@ impl Packet {
         }
     }
 
-    /// Removes the members that `keep` rejects. Returns a copy of `bytes` if it rejects none.
+    /// Encodes the packet without the members that `keep` rejects. If all members stay, copies `bytes`, the original encoding.
     pub(super) fn retain(
         mut self,
         bytes: &[u8],

@@ -1,13 +1,13 @@
 //! Probing: which members are probed, and what follows from their responses.
 //!
-//! One member of the active view is probed per [`PROBE_PERIOD`], each once before any twice. foca would probe random
-//! members: n nodes would then hold n² connections open, each with its handshakes and pings, and everybody would dial
-//! everybody while a cluster starts. Views are uniform samples, so each member is in about as many views as its own has
-//! places, and somebody probes it every second, as in SWIM. As Rapid (Suresh et al. 2018) found, a few fixed observers
-//! notice a crash as well as random ones. A member that is in nobody's view (one of 60,000 at 128 members, with log2(n) + 4
-//! places) is noticed when views change, and by the connections that it had opened itself.
+//! One member of the active view is probed per [`PROBE_PERIOD`], each once before any twice. foca would probe random members: n
+//! nodes would then hold n² connections open, each with its handshakes and pings, and everybody would dial everybody while a
+//! cluster starts. Views are uniform samples, so each member is in about as many views as its own view has slots, and somebody
+//! probes it every second, as in SWIM. As Rapid (Suresh et al. 2018) found, a few fixed observers notice a crash as well as
+//! random observers. A member that is in nobody's view (one of 60,000 at 128 members, with log2(n) + 4 slots) is noticed when
+//! views change, and by the connections that it had opened itself.
 //!
-//! The packets are foca's own; foca answers them and forwards indirect probes.
+//! The packets are foca's own; foca responds to them and forwards indirect probes.
 
 use super::{
     LifeId, PROBE_PERIOD,
@@ -27,9 +27,9 @@ use rand::{
 use std::{collections::BTreeMap, time::Duration};
 
 /// The delay before a node's first probe after it has met the last newcomer, per tenfold of the cluster. It has connections to
-/// open and records to check, and if many nodes start at once, the others are as busy. Refused dials count from the start.
+/// open and records to check, and if many nodes start at once, the others are as busy. Refused dials are evidence from the start.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// How long after the first member further ones delay the first probe.
+/// The longest time for which newcomers delay the first probe, from when the first member is met.
 const WARM_UP_MAX: Duration = Duration::from_secs(120);
 
 /// A node that wakes this late is busy, or its machine is. It then discards the probe in progress, since the response may be
@@ -40,29 +40,31 @@ pub(super) const PROBE_SLACK: Duration = Duration::from_millis(100);
 /// gossip that slows it down more, so its probes get the longest timeout.
 const REFUTATION_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How long [`Prober::spare`] pauses for each member beyond the neighbours, and at most.
-const SPARED_PER_ASKER: Duration = Duration::from_millis(500);
+/// How long [`Prober::spare`] suspends the probes of a member, for each other member that is no neighbour.
+const SPARED_PER_REQUESTER: Duration = Duration::from_millis(500);
+/// The limit on that time.
 const SPARED_MAX: Duration = Duration::from_secs(30);
 
 /// The probe in progress.
-struct Current {
+struct Probe {
     target: LifeId,
-    /// The incarnation that was probed; a higher one has spoken in the meantime.
+    /// The incarnation that was probed; a higher incarnation proves that the target was alive in the meantime.
     incarnation: u16,
     number: u8,
-    sent: MonotonicTime,
-    /// The time for a direct answer.
+    sent_at: MonotonicTime,
+    /// The time for a direct response.
     timeout: Duration,
-    /// The members that were asked to probe it, too, once the time for a direct answer had passed.
+    /// The members that probe the target indirectly; `None` until the time for a direct response has passed.
     helpers: Option<Vec<LifeId>>,
-    answered: bool,
+    is_acknowledged: bool,
 }
 
-impl Current {
-    /// A probe fails only if helpers were asked, too, and its target is still in the life and incarnation that was probed.
+impl Probe {
+    /// A probe fails only if indirect probes were requested, too, and its target is still in the life and incarnation that was
+    /// probed.
     fn result(self, swim: &Swim) -> ProbeResult {
-        if self.answered {
-            return ProbeResult::Answered;
+        if self.is_acknowledged {
+            return ProbeResult::Acknowledged;
         }
         let Some(helpers) = self.helpers else { return ProbeResult::Inconclusive };
         let Some(member) = swim.mirror.active(&self.target.node) else { return ProbeResult::Inconclusive };
@@ -75,17 +77,17 @@ impl Current {
 }
 
 /// The time before the first probe, in which this node gets to know its cluster.
-struct Warming {
+struct WarmUp {
     /// When the first member was met.
-    began: MonotonicTime,
+    started_at: MonotonicTime,
     /// The number of members that are known.
     members: usize,
 }
 
 /// How a probe has ended.
 pub(super) enum ProbeResult {
-    Answered,
-    /// The `member` is still as it was probed, and has answered neither this node nor the `helpers`.
+    Acknowledged,
+    /// The `member` is still as it was probed, and has responded neither to this node nor to the `helpers`.
     Failed {
         member: Member<LifeId>,
         helpers: Vec<NodeId>,
@@ -93,19 +95,19 @@ pub(super) enum ProbeResult {
     Inconclusive,
 }
 
-/// The probe in progress, and the order of the next ones.
+/// The probe in progress, and the order of the next targets.
 #[derive(Default)]
 pub(super) struct Prober {
     /// The active view.
     neighbours: Vec<LifeId>,
-    current: Option<Current>,
+    current: Option<Probe>,
     /// The members still to be probed in this round, last one first. It is refilled when it is empty.
     round: Vec<NodeId>,
     number: u8,
     /// When the present period ends and the next probe begins; `None` while probing is stopped.
     next_at: Option<MonotonicTime>,
     /// `None` from the first probe on.
-    warming: Option<Warming>,
+    warming: Option<WarmUp>,
     /// The recent refutations of each member. A level above [`REFUTATION_INTERVAL`] means more than one.
     refutations: BTreeMap<NodeId, LeakyBucket>,
     /// The members that are not probed, and until when.
@@ -118,26 +120,27 @@ impl Prober {
         [self.helpers_due(), self.next_at].into_iter().flatten().min()
     }
 
-    /// When helpers are asked, unless the probe in progress is answered or has them already.
+    /// When indirect probes are due, unless the probe in progress is acknowledged or has helpers already.
     fn helpers_due(&self) -> Option<MonotonicTime> {
         let probe = self.current.as_ref()?;
-        if probe.answered || probe.helpers.is_some() {
+        if probe.is_acknowledged || probe.helpers.is_some() {
             return None;
         }
-        Some(probe.sent + probe.timeout)
+        Some(probe.sent_at + probe.timeout)
     }
 
-    /// Processes the header of a received packet. Returns the round-trip time if it is the direct answer.
+    /// Processes the header of a received packet. Returns the round-trip time if it is the direct response.
     pub(super) fn received(&mut self, now: MonotonicTime, header: &Header<LifeId>) -> Option<Duration> {
         let current = self.current.as_mut()?;
         match &header.message {
             Message::Ack(number) if *number == current.number && header.src == current.target => {
-                current.answered = true;
-                Some(now.since(current.sent))
+                current.is_acknowledged = true;
+                Some(now.since(current.sent_at))
             }
             Message::ForwardedAck { origin, probe_number } => {
-                let asked = current.helpers.iter().flatten().any(|helper| *helper == header.src);
-                current.answered |= asked && *probe_number == current.number && *origin == current.target;
+                let is_from_helper = current.helpers.iter().flatten().any(|helper| *helper == header.src);
+                current.is_acknowledged |=
+                    is_from_helper && *probe_number == current.number && *origin == current.target;
                 None
             }
             Message::Ack(_)
@@ -154,7 +157,7 @@ impl Prober {
     }
 
     /// Discards the probe in progress: silence proves nothing about its target.
-    pub(super) fn clear(&mut self) {
+    pub(super) fn discard_probe(&mut self) {
         self.current = None;
     }
 
@@ -167,34 +170,34 @@ impl Prober {
         self.neighbours = neighbours;
     }
 
-    /// Records that `node` has refuted a suspicion. The cap keeps a series of refutations from counting for more than two.
+    /// Records that `node` has refuted a suspicion. The cap keeps a series of refutations from weighing more than two.
     pub(super) fn record_refutation(&mut self, now: MonotonicTime, node: &NodeId) {
         let recent = self.refutations.entry(node.clone()).or_default();
         recent.cap(now, REFUTATION_INTERVAL);
         recent.add(now, REFUTATION_INTERVAL);
     }
 
-    /// Pauses the probes of a member that has just refuted a verdict. It still owes a response to each of the `members` that
-    /// have asked it about that, so a probe would fail and begin the next round.
+    /// Suspends the probes of a member that has just refuted a verdict. It still owes a response to each of the `members` that
+    /// have queried it about that verdict. So a probe would fail, and start the next suspicion.
     pub(super) fn spare(&mut self, now: MonotonicTime, node: &NodeId, members: usize) {
-        let askers = u32::try_from(members.saturating_sub(self.neighbours.len())).unwrap_or(u32::MAX);
-        self.spared.insert(node.clone(), now + (SPARED_PER_ASKER * askers).min(SPARED_MAX));
+        let requesters = u32::try_from(members.saturating_sub(self.neighbours.len())).unwrap_or(u32::MAX);
+        self.spared.insert(node.clone(), now + (SPARED_PER_REQUESTER * requesters).min(SPARED_MAX));
     }
 
     /// Schedules the first probe among this many other `members`, at a random offset within the period.
     pub(super) fn schedule(&mut self, now: MonotonicTime, members: usize, lag: &Lag, rng: &mut StdRng) {
         if self.next_at.is_none() {
-            self.warming = Some(Warming { began: now, members: 0 });
+            self.warming = Some(WarmUp { started_at: now, members: 0 });
         }
-        if self.warming_among().is_some_and(|known| members > known) {
+        if self.members_while_warming_up().is_some_and(|known| members > known) {
             self.warm_up(now, members, lag, rng);
         }
     }
 
-    /// Delays the first probe again, unless that was sent or has been delayed for [`WARM_UP_MAX`].
+    /// Delays the first probe again, unless it was sent already or has been delayed for [`WARM_UP_MAX`].
     pub(super) fn warm_up(&mut self, now: MonotonicTime, members: usize, lag: &Lag, rng: &mut StdRng) {
         let Some(warming) = &mut self.warming else { return };
-        if now.since(warming.began) >= WARM_UP_MAX {
+        if now.since(warming.started_at) >= WARM_UP_MAX {
             return;
         }
         warming.members = members;
@@ -203,7 +206,7 @@ impl Prober {
     }
 
     /// The number of members that are known, until the first probe.
-    pub(super) fn warming_among(&self) -> Option<usize> {
+    pub(super) fn members_while_warming_up(&self) -> Option<usize> {
         self.warming.as_ref().map(|warming| warming.members)
     }
 
@@ -218,7 +221,7 @@ impl Prober {
         let has_period_ended = self.next_at.is_some_and(|at| at <= now);
         if !has_period_ended {
             if self.helpers_due().is_some_and(|due| due <= now) {
-                self.ask_helpers(swim, outbox, rng);
+                self.request_indirect_probes(swim, outbox, rng);
             }
             return None;
         }
@@ -250,14 +253,14 @@ impl Prober {
         self.next_at = Some(now + probe_period(timeout));
         self.number = self.number.wrapping_add(1);
         outbox.send(Packet::new(swim.own(), target.id(), Message::Ping(self.number), Vec::new()));
-        self.current = Some(Current {
+        self.current = Some(Probe {
             target: target.id().clone(),
             incarnation: target.incarnation(),
             number: self.number,
-            sent: now,
+            sent_at: now,
             timeout,
             helpers: None,
-            answered: false,
+            is_acknowledged: false,
         });
     }
 
@@ -295,6 +298,7 @@ impl Prober {
         self.neighbours.is_empty() || self.neighbours.iter().any(|life| life.node == *node)
     }
 
+    /// Whether `node` has recently refuted a suspicion.
     pub(super) fn has_just_refuted(&self, node: &NodeId) -> bool {
         self.refutations.contains_key(node)
     }
@@ -303,8 +307,8 @@ impl Prober {
         self.current.as_ref().is_some_and(|probe| probe.target.node == *node)
     }
 
-    /// Asks a few other observed members to probe the target of the probe in progress.
-    fn ask_helpers(&mut self, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
+    /// Requests indirect probes of the current target from a few other observed members.
+    fn request_indirect_probes(&mut self, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
         let mut others = self.observed(swim);
         let Some(probe) = &mut self.current else { return };
         others.retain(|life| life.node != probe.target.node);

@@ -43,9 +43,9 @@ pub enum PacketError {
     Refused(String),
 }
 
-/// Whether `update` forces the life that it concerns to renew, now or the next time: a suspicion in the last incarnation
-/// cannot be refuted, because there is no higher one.
-fn is_final(update: &Member<LifeId>) -> bool {
+/// Whether `update` forces the life that it concerns to renew, now or the next time: a suspicion in the last incarnation cannot
+/// be refuted, because there is no higher incarnation.
+fn forces_renewal_of_subject(update: &Member<LifeId>) -> bool {
     match update.state() {
         State::Alive => false,
         State::Suspect => update.incarnation() >= u16::MAX - 1,
@@ -53,22 +53,22 @@ fn is_final(update: &Member<LifeId>) -> bool {
     }
 }
 
-/// foca never sees a later life of this node, and sees the end of the life `own` only if that `may_renew` itself.
+/// foca never sees a later life of this node, and sees an update that ends the life `own` only if this node `may_renew` itself.
 fn may_see_about_this_node(update: &Member<LifeId>, own: &LifeId, may_renew: bool) -> bool {
     if update.id().supersedes(own) {
         return false;
     }
-    let forces_renewal = update.id() == own && is_final(update);
+    let forces_renewal = update.id() == own && forces_renewal_of_subject(update);
     may_renew || !forces_renewal
 }
 
-/// A list brings only the active lives of other nodes that are not active here, or only in an earlier life. Updates for known
-/// members arrive by gossip, with all their consequences.
-fn is_news_of_a_list(listed: &Member<LifeId>, swim: &Swim, unix_ms: u64) -> bool {
+/// Whether a `listed` member is new: an active life of another node, which here is not active, or is active in an earlier life.
+/// Updates for known members arrive by gossip, with all their consequences.
+fn is_new_in_list(listed: &Member<LifeId>, swim: &Swim, unix_ms: u64) -> bool {
     let life = listed.id();
     listed.state() != State::Down
         && life.node != swim.own().node
-        && swim.mirror.believes(life, unix_ms)
+        && swim.mirror.is_plausible(life, unix_ms)
         && swim.mirror.active(&life.node).is_none_or(|known| life.supersedes(known.id()))
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Arrival<'a> {
     /// The node named in the connection's certificate.
     pub(super) peer: &'a NodeId,
     /// Whether the signed records of a node are here.
-    pub(super) proven: &'a dyn Fn(&NodeId) -> bool,
+    pub(super) has_records: &'a dyn Fn(&NodeId) -> bool,
 }
 
 impl Arrival<'_> {
@@ -88,14 +88,14 @@ impl Arrival<'_> {
         if src.node != *self.peer {
             return Err(PacketError::ForeignSource { peer: self.peer.clone(), claimed: src.node.clone() });
         }
-        if !mirror.believes(src, self.unix_ms) {
+        if !mirror.is_plausible(src, self.unix_ms) {
             return Err(PacketError::EpochAhead { node: src.node.clone(), epoch: src.epoch });
         }
         Ok(())
     }
 
-    /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `withheld` ones.
-    /// Updates about unproven nodes go to the `unverified`.
+    /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `withheld` updates.
+    /// Updates about nodes without records are stored in `unverified`.
     pub(super) fn filter_packet(
         &self,
         packet: Packet,
@@ -113,48 +113,48 @@ impl Arrival<'_> {
             if id.node == swim.own().node {
                 return may_see_about_this_node(member, swim.own(), may_renew);
             }
-            // The rest of the packet counts: the sender's clock, by which it has accepted that life, may be some seconds
-            // ahead of ours.
-            if !swim.mirror.believes(id, self.unix_ms) {
+            // Only this update is dropped, not the whole packet: the sender's clock, by which it has accepted that life, may be
+            // some seconds ahead of ours.
+            if !swim.mirror.is_plausible(id, self.unix_ms) {
                 return false;
             }
             if swim.mirror.get(&id.node).is_some() {
                 // Most updates are already known, and foca would scan its members for each.
                 return swim.mirror.is_news(member);
             }
-            let is_met = id.node == *self.peer || (self.proven)(&id.node);
+            let is_verified = id.node == *self.peer || (self.has_records)(&id.node);
             let is_gossip = true;
-            if !is_met && unverified.keep(self.now, self.peer, member, is_gossip) {
-                swim.mirror.poll_again(id.node.clone());
+            if !is_verified && unverified.store(self.now, self.peer, member, is_gossip) {
+                swim.mirror.mark_changed(id.node.clone());
             }
-            is_met && swim.room() > 0
+            is_verified && swim.free_capacity() > 0
         })
     }
 
-    /// Returns the `listed` members that foca may see, all as alive. Unproven ones go to the `unverified`.
+    /// Returns the `listed` members that foca may see, all as alive. Members without records are stored in `unverified` instead.
     pub(super) fn filter_list(
         &self,
         listed: &[Member<LifeId>],
         swim: &mut Swim,
         unverified: &mut Unverified,
     ) -> Vec<Member<LifeId>> {
-        let news = listed.iter().filter(|member| is_news_of_a_list(member, swim, self.unix_ms));
+        let news = listed.iter().filter(|member| is_new_in_list(member, swim, self.unix_ms));
         let mut new = Vec::new();
-        let mut unproven = Vec::new();
+        let mut without_records = Vec::new();
         for member in news.take(2 * LIST_PART) {
             let node = &member.id().node;
             let alive = Member::new(member.id().clone(), member.incarnation(), State::Alive);
-            if swim.mirror.get(node).is_some() || (self.proven)(node) {
+            if swim.mirror.get(node).is_some() || (self.has_records)(node) {
                 new.push(alive);
             } else {
-                unproven.push(alive);
+                without_records.push(alive);
             }
         }
-        new.truncate(swim.room());
+        new.truncate(swim.free_capacity());
         let is_gossip = false;
-        for member in unproven {
-            if unverified.keep(self.now, self.peer, &member, is_gossip) {
-                swim.mirror.poll_again(member.id().node.clone());
+        for member in without_records {
+            if unverified.store(self.now, self.peer, &member, is_gossip) {
+                swim.mirror.mark_changed(member.id().node.clone());
             }
         }
         new

@@ -6,15 +6,15 @@ use p2p_types::{id::NodeId, tag::ByNode, time::MonotonicTime};
 use rand::{rngs::StdRng, seq::IteratorRandom as _};
 use std::collections::VecDeque;
 
-/// The number of members that a refused node tells directly.
+/// The number of members that a refused node notifies directly.
 const ACCUSATION_FAN_OUT: usize = 4;
 
 /// The last time that a member refused a connection from this node.
-struct Refusal {
+struct RefusedConnection {
     at: MonotonicTime,
     life: LifeId,
     /// Whether the member has sent anything to this node since.
-    spoke: bool,
+    had_contact_since: bool,
 }
 
 /// The report of a refused connection, as sent to other members.
@@ -22,35 +22,39 @@ struct Refusal {
 pub(crate) struct Accusation {
     /// The life that refused the connection.
     pub life: LifeId,
-    /// The incarnation in which it is suspected; a higher one has refuted it.
+    /// The incarnation in which it is suspected; a higher incarnation has refuted it.
     pub incarnation: u16,
 }
 
 #[derive(Default)]
 pub(super) struct Refusals {
-    last: ByNode<Refusal>,
+    last: ByNode<RefusedConnection>,
     /// The accusations to send, with their recipients.
     accusations: VecDeque<(LifeId, Accusation)>,
 }
 
 impl Refusals {
-    /// Records that `member` has refused a connection. Returns whether that counts as evidence: not within [`EVIDENCE_DELAY`]
-    /// of the last time, nor if the member has refuted that without speaking to this node, as from behind a firewall.
+    /// Records that `member` has refused a connection. Returns whether that is accepted as evidence. It is not within
+    /// [`EVIDENCE_DELAY`] of the last refusal. Nor is it if the member has refuted the last suspicion without sending anything to
+    /// this node, which suggests a firewall between the two.
     pub(super) fn record(&mut self, now: MonotonicTime, member: &Member<LifeId>) -> bool {
         let life = member.id();
         if let Some(last) = self.last.get(&life.node) {
             let has_refuted = member.state() == State::Alive && last.life == *life;
-            if now.since(last.at) < EVIDENCE_DELAY || (has_refuted && !last.spoke) {
+            if now.since(last.at) < EVIDENCE_DELAY || (has_refuted && !last.had_contact_since) {
                 return false;
             }
         }
-        self.last.insert(life.node.clone(), Refusal { at: now, life: life.clone(), spoke: false });
+        self.last.insert(
+            life.node.clone(),
+            RefusedConnection { at: now, life: life.clone(), had_contact_since: false },
+        );
         true
     }
 
-    pub(super) fn heard_from(&mut self, peer: &NodeId) {
+    pub(super) fn record_contact(&mut self, peer: &NodeId) {
         if let Some(refusal) = self.last.get_mut(peer) {
-            refusal.spoke = true;
+            refusal.had_contact_since = true;
         }
     }
 
@@ -63,12 +67,12 @@ impl Refusals {
         self.last.len()
     }
 
-    /// Tells a few `neighbours` that this node was refused. Since every refused node does so, enough members learn of it, and the
-    /// first one whose timeout ends tells all.
+    /// Reports to a few `neighbours` that this node was refused. Since every refused node does so, enough members learn of it,
+    /// and the first member whose timeout ends gossips the verdict.
     pub(super) fn accuse(&mut self, accusation: &Accusation, neighbours: Vec<LifeId>, rng: &mut StdRng) {
         let others = neighbours.into_iter().filter(|id| id.node != accusation.life.node);
-        let told: Vec<LifeId> = others.sample(rng, ACCUSATION_FAN_OUT);
-        self.accusations.extend(told.into_iter().map(|to| (to, accusation.clone())));
+        let recipients: Vec<LifeId> = others.sample(rng, ACCUSATION_FAN_OUT);
+        self.accusations.extend(recipients.into_iter().map(|to| (to, accusation.clone())));
     }
 
     pub(super) fn next_accusation(&mut self) -> Option<(LifeId, Accusation)> {

@@ -1,4 +1,5 @@
-//! The later lives of this very node: those that it begins itself, and one that others know.
+//! The later lives of this node: its own renewals, and the *usurper*, a later life that others know and this process has not
+//! started.
 
 use super::{LifeId, RENEWAL_DELAY};
 use foca::Member;

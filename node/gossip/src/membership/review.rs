@@ -1,8 +1,8 @@
-//! Compares a packet with what this node knows, before foca applies it: what is news, what must wait, and what its sender
-//! must be told.
+//! Compares a packet with what this node knows, before foca applies it: what is news, what must wait, and what its sender must be
+//! sent.
 
 use super::{
-    CONTRADICTIONS, LifeId, mirror::Mirror, packet::Packet, receive::Arrival, suspicion::Suspicions,
+    CORRECTIONS_PER_PACKET, LifeId, mirror::Mirror, packet::Packet, receive::Arrival, suspicion::Suspicions,
     swim::Swim,
 };
 use foca::{Identity as _, Member, Message, State};
@@ -19,7 +19,8 @@ pub(super) struct Review {
     pub(super) withheld: Vec<Member<LifeId>>,
     /// Refutations by other members that the sender has missed.
     pub(super) missed_refutations: Vec<Member<LifeId>>,
-    /// Whether the sender suspects this node, and gets no response to a ping that would refute that.
+    /// Whether the sender suspects this node and must be sent a refutation. If the packet is a ping, its acknowledgement refutes
+    /// the suspicion anyway.
     pub(super) owes_refutation: bool,
 }
 
@@ -43,7 +44,7 @@ impl Review {
             let life = update.id();
             if life == swim.own() && update.state() == State::Suspect {
                 review.owes_refutation = !matches!(packet.header.message, Message::Ping(_));
-                // foca would answer each copy of a refuted suspicion with gossip to three members.
+                // foca would respond to each copy of a refuted suspicion with gossip to three members.
                 if update.incarnation() < own_incarnation {
                     review.withheld.push(update.clone());
                 }
@@ -93,8 +94,8 @@ fn needs_time_to_refute(
     }
 }
 
-/// The newer states of the members that have refuted a suspicion in `packet`. A sender that still holds such a suspicion has
-/// missed the refutation, which is gossiped only once, and would declare a living member down for all.
+/// The newer states of the members that have refuted a suspicion in `packet`. A sender that still has such a suspicion has missed
+/// the refutation, which is gossiped only once, and would declare a living member down for all.
 fn missed_refutations(packet: &Packet, mirror: &Mirror) -> Vec<Member<LifeId>> {
     let mut refutations = Vec::new();
     for update in &packet.members {
@@ -103,7 +104,7 @@ fn missed_refutations(packet: &Packet, mirror: &Mirror) -> Vec<Member<LifeId>> {
             && known.state() == State::Alive
             && known.id() == update.id()
             && known.incarnation() > update.incarnation();
-        if is_refuted && refutations.len() < CONTRADICTIONS {
+        if is_refuted && refutations.len() < CORRECTIONS_PER_PACKET {
             refutations.push(known.clone());
         }
     }

@@ -10,13 +10,15 @@ use std::{
     time::Duration,
 };
 
-/// The last round-trip time measured to a node, if any. Clones share it. Two values are equal if both are measured or
-/// neither is: since times change with every probe, a new one does not make two views different, but the first one does.
+/// The last round-trip time measured to a node, if any. Clones share it. Two values are equal if both are measured or neither is:
+/// since times change with every probe, a new time does not make two views different, but the first measurement does.
 #[derive(Clone, Default)]
-pub struct Rtt(Option<Arc<Last>>);
+pub struct Rtt {
+    last: Option<Arc<Measurement>>,
+}
 
 /// The last measurement, in nanoseconds.
-struct Last {
+struct Measurement {
     rtt: AtomicU64,
     /// When it was made, since the start of the caller's clock.
     at: AtomicU64,
@@ -25,55 +27,58 @@ struct Last {
 impl Rtt {
     /// The time `rtt`, measured at `now`.
     pub fn new(now: MonotonicTime, rtt: Duration) -> Self {
-        let (rtt, at) = (AtomicU64::new(nanos(rtt)), AtomicU64::new(nanos(now.elapsed())));
-        Self(Some(Arc::new(Last { rtt, at })))
+        let rtt = AtomicU64::new(nanos(rtt));
+        let at = AtomicU64::new(nanos(now.elapsed()));
+        Self { last: Some(Arc::new(Measurement { rtt, at })) }
     }
 
     /// The last measured time.
     pub fn get(&self) -> Option<Duration> {
-        self.0.as_ref().map(|last| Duration::from_nanos(last.rtt.load(Ordering::Relaxed)))
+        self.last.as_ref().map(|last| Duration::from_nanos(last.rtt.load(Ordering::Relaxed)))
     }
 
     /// The last measured time, unless it was measured more than `age` before `now`.
     pub fn within(&self, now: MonotonicTime, age: Duration) -> Option<Duration> {
-        let at = Duration::from_nanos(self.0.as_ref()?.at.load(Ordering::Relaxed));
+        let at = Duration::from_nanos(self.last.as_ref()?.at.load(Ordering::Relaxed));
         self.get().filter(|_| now.since(MonotonicTime::at(at)) <= age)
     }
 
     fn set(&self, now: MonotonicTime, rtt: Duration) {
-        if let Some(last) = &self.0 {
+        if let Some(last) = &self.last {
             last.rtt.store(nanos(rtt), Ordering::Relaxed);
             last.at.store(nanos(now.elapsed()), Ordering::Relaxed);
         }
     }
 }
 
-/// The times of the nodes that have answered a probe.
+/// The times of the nodes that have acknowledged a probe.
 #[derive(Default)]
-pub(super) struct Rtts(ByNode<Rtt>);
+pub(super) struct Rtts {
+    by_node: ByNode<Rtt>,
+}
 
 impl Rtts {
     pub(super) fn get(&self, node: &NodeId) -> Rtt {
-        self.0.get(node).cloned().unwrap_or_default()
+        self.by_node.get(node).cloned().unwrap_or_default()
     }
 
     /// Returns whether this is the first measurement of `node`.
     pub(super) fn record(&mut self, now: MonotonicTime, node: &NodeId, rtt: Duration) -> bool {
-        if let Some(known) = self.0.get(node) {
+        if let Some(known) = self.by_node.get(node) {
             known.set(now, rtt);
             return false;
         }
-        self.0.insert(node.clone(), Rtt::new(now, rtt));
+        self.by_node.insert(node.clone(), Rtt::new(now, rtt));
         true
     }
 
     pub(super) fn forget(&mut self, node: &NodeId) {
-        self.0.remove(node);
+        self.by_node.remove(node);
     }
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.by_node.len()
     }
 }
 
@@ -83,7 +88,7 @@ fn nanos(time: Duration) -> u64 {
 
 impl PartialEq for Rtt {
     fn eq(&self, other: &Self) -> bool {
-        self.0.is_some() == other.0.is_some()
+        self.last.is_some() == other.last.is_some()
     }
 }
 

@@ -8,14 +8,14 @@ use std::{
 
 /// The interval between probes. A failed probe leads to a suspicion one interval later.
 pub(crate) const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// The time for a direct answer, after which others are asked to probe.
+/// The time for a direct response, after which indirect probes are requested.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(400);
-/// The most that a probe gets in place of [`PROBE_RTT`], if this node or its target does not keep up.
+/// The longest timeout that a probe gets instead of [`PROBE_RTT`], if this node or its target does not keep up.
 pub(super) const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// The number of members that are asked to probe, too.
+/// The number of members that probe indirectly.
 pub(super) const HELPERS: usize = 3;
 /// How long a silent suspect has to refute in a small cluster; see [`suspicion_timeout`]. Routing avoids it from the first
-/// moment, so patience costs little: with 3 s, a third of the stalls of 2 to 8 s ended in down, with 7 s none.
+/// moment, so a long timeout costs little: with 3 s, a third of the stalls of 2 to 8 s ended in down, with 7 s none.
 const SUSPICION_BASE: Duration = Duration::from_secs(7);
 /// The time to refute for a suspect that has refused a connection from one member.
 const REFUSED_BASE: Duration = Duration::from_secs(3);
@@ -31,7 +31,7 @@ pub(super) const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
 /// How long foca remembers a life as down, so that old gossip cannot revive it.
 const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long a silent suspect has to refute before it counts as down: 7 s, plus 1 s per tenfold of the cluster, because a
+/// How long a silent suspect has to refute before it is declared down: 7 s, plus 1 s per tenfold of the cluster, because a
 /// refutation needs about log(n) rounds to reach everybody.
 pub(crate) fn suspicion_timeout(members: usize) -> Duration {
     SUSPICION_BASE + Duration::from_secs(u64::from(members.max(1).ilog10()))
@@ -54,8 +54,8 @@ pub(super) struct RefutationTimeout {
     accusers: usize,
 }
 
-/// The patience with suspects in a cluster of `members`, including this node.
-pub(super) fn patience(members: usize) -> RefutationTimeout {
+/// The time that suspects have to refute in a cluster of `members`, including this node.
+pub(super) fn refutation_timeout(members: usize) -> RefutationTimeout {
     let digits = members.max(1).ilog10();
     RefutationTimeout {
         silent: suspicion_timeout(members),
@@ -77,18 +77,18 @@ impl RefutationTimeout {
         self.confirmed
     }
 
-    /// The time for this many accusers. It falls from `refused` to `confirmed` with the logarithm of the confirmations, as
-    /// in Lifeguard, so the first ones count most.
+    /// The time for this many accusers. It falls from `refused` to `confirmed` with the logarithm of the confirmations, as in
+    /// Lifeguard, so the first confirmations shorten it most.
     pub(super) fn of(&self, accusers: usize) -> Duration {
         if accusers == 0 {
             return self.silent;
         }
-        let all = self.accusers.saturating_sub(1);
-        if all == 0 {
+        let max_confirmations = self.accusers.saturating_sub(1);
+        if max_confirmations == 0 {
             return self.refused;
         }
-        let confirmations = accusers.saturating_sub(1).min(all);
-        let share = (confirmations as f64 + 1.0).ln() / (all as f64 + 1.0).ln();
+        let confirmations = accusers.saturating_sub(1).min(max_confirmations);
+        let share = (confirmations as f64 + 1.0).ln() / (max_confirmations as f64 + 1.0).ln();
         self.refused - self.refused.saturating_sub(self.confirmed).mul_f64(share)
     }
 }
@@ -111,7 +111,7 @@ pub(super) fn config(members: usize) -> foca::Config {
         remove_down_after: Some(REMEMBER_DOWN),
         max_packet_size: NonZeroUsize::new(MAX_PACKET).unwrap_or(one),
         notify_down_members: true,
-        // Exchanges compare the known members over open connections instead; see `gossip::members::lists`.
+        // Exchanges compare the known members over open connections instead; see `engine::members::lists`.
         periodic_announce: None,
         periodic_announce_to_down_members: Some(PeriodicParams {
             frequency: Duration::from_secs(20),

@@ -1,10 +1,10 @@
 //! foca, with its timers and an index of its members.
 //!
-//! Most of foca's errors are ignored. They concern single packets or timers (a probe cycle interrupted by a pause, a timer of a
+//! Most of foca's errors are ignored. They concern single packets or timers (a probe cycle interrupted by a stall, a timer of a
 //! past connection state), and the instance stays usable.
 
 use super::{LifeId, MAX_LIVES, mirror::Mirror, settings::config, timers::Timers};
-use crate::queue::USUAL;
+use crate::queue::RETAINED_CAPACITY;
 use bytes::Bytes;
 use foca::{
     AccumulatingRuntime, Foca, Identity as _, Member, NoCustomBroadcast, OwnedNotification, State, Timer,
@@ -16,11 +16,11 @@ use std::time::Duration;
 /// The state of a member according to failure detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
-    /// It answers, or nobody doubts it.
+    /// The member responds, or nobody suspects it.
     Alive,
-    /// It did not answer a probe, or refused connections, and may refute until the suspicion timeout ends.
+    /// The member did not acknowledge a probe, or refused connections, and may refute until the suspicion timeout ends.
     Suspect,
-    /// It was declared down, or has left.
+    /// The member was declared down, or has left.
     Down,
 }
 
@@ -34,9 +34,9 @@ impl From<State> for Liveness {
     }
 }
 
-/// What foca has to say after an input.
+/// foca's output after an input.
 #[derive(Default)]
-pub(super) struct Output {
+pub(super) struct FocaOutput {
     pub(super) packets: Vec<(LifeId, Bytes)>,
     pub(super) down: Vec<LifeId>,
     /// How often this node has renewed its identity.
@@ -83,7 +83,7 @@ impl Swim {
     }
 
     /// How many more lives may become known.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_capacity(&self) -> usize {
         self.max_lives.saturating_sub(self.foca.iter_membership_state().len())
     }
 
@@ -99,7 +99,7 @@ impl Swim {
         self.foca.leave_cluster(&mut self.runtime).ok();
     }
 
-    /// Applies `updates` to foca, which passes on those that change anything only if `is_gossiped`.
+    /// Applies `updates` to foca, which gossips the resulting changes only if `is_gossiped`.
     pub(super) fn apply(&mut self, updates: Vec<Member<LifeId>>, is_gossiped: bool) {
         self.foca.apply_many(updates.into_iter(), is_gossiped, &mut self.runtime).ok();
     }
@@ -126,11 +126,11 @@ impl Swim {
         &mut self,
         now: MonotonicTime,
         stretch: impl Fn(Duration) -> Duration,
-    ) -> Output {
-        let was_long = self.runtime.backlog() > USUAL;
-        let mut output = Output::default();
+    ) -> FocaOutput {
+        let had_large_backlog = self.runtime.backlog() > RETAINED_CAPACITY;
+        let mut output = FocaOutput::default();
         output.packets.extend(std::iter::from_fn(|| self.runtime.to_send()));
-        // foca announces itself to down members, which may include earlier lives of this very node.
+        // foca announces itself to down members, which may include earlier lives of this node itself.
         output.packets.retain(|(to, _)| to.node != self.own().node);
         while let Some((after, timer)) = self.runtime.to_schedule() {
             match timer {
@@ -154,14 +154,14 @@ impl Swim {
                 OwnedNotification::MemberUp(_) => has_grown = true,
                 OwnedNotification::MemberDown(life) => output.down.push(life),
                 OwnedNotification::Rejoin(_) => output.renewals += 1,
-                // A later life has replaced an earlier one of the same node; `lives` shows the new one.
+                // A later life has replaced an earlier life of the same node; the mirror picks that up.
                 OwnedNotification::Rename(..)
                 | OwnedNotification::Active
                 | OwnedNotification::Idle
                 | OwnedNotification::Defunct => {}
             }
         }
-        if was_long {
+        if had_large_backlog {
             // The runtime is empty now, but would keep its memory.
             self.runtime = AccumulatingRuntime::new();
         }
@@ -174,19 +174,20 @@ impl Swim {
         output
     }
 
-    /// Updates the mirror for the nodes whose tags satisfy `concerns`. `changed` gets each state before and after.
+    /// Updates the mirror for the nodes whose tags satisfy `is_affected`. `on_change` gets each state before and after.
     ///
     /// A tag is the `u64` that foca calls a node's address.
-    pub(super) fn compare(
+    pub(super) fn update_mirror(
         &mut self,
-        concerns: impl Fn(u64) -> bool,
-        mut changed: impl FnMut(Option<&Member<LifeId>>, &Member<LifeId>),
+        is_affected: impl Fn(u64) -> bool,
+        mut on_change: impl FnMut(Option<&Member<LifeId>>, &Member<LifeId>),
     ) {
         let own = self.own().addr();
-        let concerned = |member: &&Member<LifeId>| member.id().addr() != own && concerns(member.id().addr());
+        let concerned =
+            |member: &&Member<LifeId>| member.id().addr() != own && is_affected(member.id().addr());
         for member in self.foca.iter_membership_state().filter(concerned) {
-            if let Some(change) = self.mirror.take_over(member) {
-                changed(change.before.as_ref(), member);
+            if let Some(change) = self.mirror.update_from(member) {
+                on_change(change.before.as_ref(), member);
             }
         }
     }

@@ -5,16 +5,20 @@ use foca::Timer;
 use p2p_types::{tag::ByNode, time::MonotonicTime};
 use std::collections::BTreeMap;
 
-/// The due time of a timer, and a sequence number.
-type TimerKey = (MonotonicTime, u64);
+/// The position of a timer in the queue. The fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TimerKey {
+    at: MonotonicTime,
+    sequence: u64,
+}
 
-/// Timers that have not fired yet. Those due at the same time fire in the order in which they were set.
+/// Timers that have not fired yet. Timers due at the same time fire in the order in which they were set.
 #[derive(Default)]
 pub(super) struct Timers {
     pub(super) waiting: BTreeMap<TimerKey, Timer<LifeId>>,
     sequence: u64,
-    /// The timers by which foca forgets nodes that are down, one per node: a later life replaces an earlier one. There may
-    /// be any number of lives, and each timer runs for a day.
+    /// The timers by which foca forgets nodes that are down, one per node: a later life replaces an earlier life. There may be
+    /// any number of lives, and each timer runs for a day.
     removals: ByNode<TimerKey>,
     /// The timer of periodic gossip while there is no news. It would wake the node five times a second.
     resting: Option<(MonotonicTime, Timer<LifeId>)>,
@@ -30,10 +34,10 @@ impl Timers {
         }
     }
 
-    /// Adds a timer to those that wait. A timer that removes a node replaces the earlier one for that node.
+    /// Adds a timer to the queue. A timer that removes a node replaces the earlier timer for that node.
     fn push(&mut self, at: MonotonicTime, timer: Timer<LifeId>) {
         self.sequence += 1;
-        let key = (at, self.sequence);
+        let key = TimerKey { at, sequence: self.sequence };
         if let Timer::RemoveDown(life) = &timer
             && let Some(earlier) = self.removals.insert(life.node.clone(), key)
         {
@@ -52,12 +56,12 @@ impl Timers {
     }
 
     pub(super) fn next(&self) -> Option<MonotonicTime> {
-        self.waiting.keys().next().map(|(at, _)| *at)
+        self.waiting.keys().next().map(|key| key.at)
     }
 
     /// Takes the next timer that is due.
     pub(super) fn pop_due(&mut self, now: MonotonicTime) -> Option<Timer<LifeId>> {
-        let timer = self.waiting.first_entry().filter(|first| first.key().0 <= now)?.remove();
+        let timer = self.waiting.first_entry().filter(|first| first.key().at <= now)?.remove();
         if let Timer::RemoveDown(life) = &timer {
             self.removals.remove(&life.node);
         }

@@ -1,13 +1,13 @@
 //! Comparison of two stores by their hash trees.
 //!
 //! An owner that has long been gone is purged: its state is removed, and its version stays as a *floor*, which a state must
-//! exceed to be accepted. The floor gets the greatest hash, `ANY`, which bars the purged state itself. If the owner turns out to
-//! be a member again, the floor gets the least hash, so that this state may return.
+//! exceed to be accepted. The floor gets the greatest hash, `MAX_HASH`, which blocks the purged state itself. If the owner turns
+//! out to be a member again, the floor gets the least hash, so that this state may return.
 
 use super::{
     Keyring, MAX_OWNERS, Store,
-    store::{ANY, Version},
-    tree::{Hash, PARTS, Prefix, place_of},
+    store::{MAX_HASH, Version},
+    tree::{Hash, PARTS, Prefix, position_of},
 };
 use p2p_proto::v1::{Digest, DigestEntries, DigestEntry, DigestRange, digest_range::Content};
 use p2p_types::{Epoch, NodeId};
@@ -23,25 +23,25 @@ const MAX_DETAILS: usize = 1024;
 pub(crate) struct Comparison {
     /// Details of ranges that differ, to be sent back.
     pub ranges: Vec<DigestRange>,
-    /// Owners of which the other lacks the newest state: to be sent.
+    /// Owners of which the peer lacks the newest state: to be sent.
     pub newer_here: BTreeSet<NodeId>,
     /// Owners of which we lack the newest state: to be requested.
     pub newer_there: BTreeSet<NodeId>,
-    /// Owners held here that the other has purged.
+    /// Owners stored here that the peer has purged.
     pub purged_there: BTreeSet<NodeId>,
 }
 
 /// A purged owner. Digests name it, so that others do not send it.
-struct Purged {
+struct PurgedOwner {
     /// The position of the owner in the hash tree.
-    place: u64,
+    position: u64,
     owner: NodeId,
     floor: Version,
 }
 
-/// Whether `version` is a floor that bars the purged state from returning.
-fn is_barring_floor((.., hash): Version) -> bool {
-    hash == ANY
+/// Whether `version` is a floor that blocks the purged state from returning.
+fn is_blocking_floor(version: Version) -> bool {
+    version.hash == MAX_HASH
 }
 
 fn range(prefix: Prefix, content: Content) -> DigestRange {
@@ -49,14 +49,16 @@ fn range(prefix: Prefix, content: Content) -> DigestRange {
 }
 
 /// The entry that names a version of `owner`'s state.
-pub(crate) fn entry(owner: &NodeId, (epoch, sequence, hash): Version) -> DigestEntry {
+pub(crate) fn digest_entry(owner: &NodeId, version: Version) -> DigestEntry {
+    let Version { epoch, sequence, hash } = version;
     DigestEntry { owner: owner.to_string(), epoch: epoch.0, sequence, hash: hash.to_vec().into() }
 }
 
 /// The owner and version that `entry` names, unless it is malformed.
-pub(crate) fn read_entry(entry: &DigestEntry) -> Option<(NodeId, Version)> {
+pub(crate) fn read_digest_entry(entry: &DigestEntry) -> Option<(NodeId, Version)> {
     let hash = Hash::try_from(&*entry.hash).ok()?;
-    Some((entry.owner.parse().ok()?, (Epoch(entry.epoch), entry.sequence, hash)))
+    let owner = entry.owner.parse().ok()?;
+    Some((owner, Version { epoch: Epoch(entry.epoch), sequence: entry.sequence, hash }))
 }
 
 impl Store {
@@ -71,8 +73,8 @@ impl Store {
         self.tree.hash(Prefix::ROOT, &self.owners, keyring)
     }
 
-    /// The first message to a node that was just met. If this store has few owners, it names them all, so that the other can
-    /// send the rest at once.
+    /// The first message to a node that was just met. If this store has few owners, it names them all, so that the peer can send
+    /// the rest at once.
     pub(crate) fn opening(&mut self, keyring: &dyn Keyring) -> Digest {
         match self.entries(Prefix::ROOT, &self.purged(keyring)) {
             Some(entries) => Digest { ranges: vec![range(Prefix::ROOT, entries)], ..Digest::default() },
@@ -80,30 +82,31 @@ impl Store {
         }
     }
 
-    /// The purged owners whose states are barred. A state that may return is wanted, so its owner is left out.
-    fn purged(&self, keyring: &dyn Keyring) -> Vec<Purged> {
-        let floors = self.floors().iter().filter(|(_, floor)| is_barring_floor(**floor));
+    /// The purged owners whose states are blocked. A state that may return is wanted, so its owner is left out.
+    fn purged(&self, keyring: &dyn Keyring) -> Vec<PurgedOwner> {
+        let floors = self.floors().iter().filter(|(_, floor)| is_blocking_floor(**floor));
         floors
-            .map(|(owner, floor)| Purged {
-                place: place_of(owner, keyring),
+            .map(|(owner, floor)| PurgedOwner {
+                position: position_of(owner, keyring),
                 owner: owner.clone(),
                 floor: *floor,
             })
             .collect()
     }
 
-    /// The entries of a range with few owners: the states that are held, and the purged owners, which are not wanted.
-    /// `None` if the range has too many owners to name them.
-    fn entries(&self, prefix: Prefix, purged: &[Purged]) -> Option<Content> {
-        let held = self.tree.few(prefix)?;
-        let held = held.iter().filter_map(|owner| Some(entry(owner, self.owners.get(owner)?.version())));
-        let purged = purged.iter().filter(|purged| prefix.contains(purged.place));
-        let purged = purged.map(|purged| entry(&purged.owner, purged.floor));
-        Some(Content::Entries(DigestEntries { entries: held.chain(purged).collect() }))
+    /// The entries of a range with few owners: the stored states, and the purged owners, which are not wanted. `None` if the
+    /// range has too many owners to name them.
+    fn entries(&self, prefix: Prefix, purged: &[PurgedOwner]) -> Option<Content> {
+        let stored = self.tree.owners_if_few(prefix)?;
+        let stored =
+            stored.iter().filter_map(|owner| Some(digest_entry(owner, self.owners.get(owner)?.version())));
+        let purged = purged.iter().filter(|purged| prefix.contains(purged.position));
+        let purged = purged.map(|purged| digest_entry(&purged.owner, purged.floor));
+        Some(Content::Entries(DigestEntries { entries: stored.chain(purged).collect() }))
     }
 
     /// Describes a range one level deeper.
-    fn detail(&mut self, prefix: Prefix, purged: &[Purged], keyring: &dyn Keyring) -> DigestRange {
+    fn detail(&mut self, prefix: Prefix, purged: &[PurgedOwner], keyring: &dyn Keyring) -> DigestRange {
         let content = self.entries(prefix, purged).unwrap_or_else(|| {
             let hashes = prefix.parts().flat_map(|part| self.tree.hash(part, &self.owners, keyring));
             Content::Parts(hashes.collect::<Vec<u8>>().into())
@@ -115,15 +118,16 @@ impl Store {
     pub(crate) fn compare(&mut self, theirs: &Digest, keyring: &dyn Keyring) -> Comparison {
         let mut comparison = Comparison::default();
         let purged = self.purged(keyring);
-        let mut seen = BTreeSet::new();
+        let mut compared = BTreeSet::new();
         for range in theirs.ranges.iter().take(MAX_RANGES) {
             let Some(prefix) = Prefix::new(range.depth, range.digits) else { continue };
             let Some(content) = &range.content else { continue };
-            // Skips a range that an earlier one covers: honest nodes send none, and a response costs more than a question.
-            if prefix.and_above().any(|above| seen.contains(&above)) {
+            // Skips a range that an earlier range covers: honest nodes send no such range, and a response costs more than its
+            // request.
+            if prefix.with_ancestors().any(|ancestor| compared.contains(&ancestor)) {
                 continue;
             }
-            seen.insert(prefix);
+            compared.insert(prefix);
             match content {
                 Content::Hash(hash) => {
                     if **hash != self.tree.hash(prefix, &self.owners, keyring) {
@@ -144,7 +148,7 @@ impl Store {
         &mut self,
         prefix: Prefix,
         theirs: &[u8],
-        purged: &[Purged],
+        purged: &[PurgedOwner],
         keyring: &dyn Keyring,
         comparison: &mut Comparison,
     ) {
@@ -162,21 +166,21 @@ impl Store {
     /// Records for each owner in a range which side has the newer state.
     fn compare_entries(&self, prefix: Prefix, theirs: &[DigestEntry], comparison: &mut Comparison) {
         let theirs: BTreeMap<NodeId, Version> =
-            theirs.iter().take(MAX_OWNERS).filter_map(read_entry).collect();
+            theirs.iter().take(MAX_OWNERS).filter_map(read_digest_entry).collect();
         for owner in self.tree.owners(prefix) {
             let ours = self.owners.get(owner).map(|owner| owner.version());
             let there = theirs.get(owner).copied();
-            // An owner that the other does not name is `None`, which is less than any version. A barring floor has the greatest
+            // An owner that the peer does not name is `None`, which is less than any version. A blocking floor has the greatest
             // hash, so it is less than our state only if that has a later epoch or sequence.
             if there < ours {
                 comparison.newer_here.insert(owner.clone());
-            } else if there.is_some_and(is_barring_floor) {
+            } else if there.is_some_and(is_blocking_floor) {
                 comparison.purged_there.insert(owner.clone());
             }
         }
         for (owner, version) in &theirs {
             let our_version_or_floor = self.full_version(owner);
-            if Some(*version) > our_version_or_floor && !is_barring_floor(*version) {
+            if Some(*version) > our_version_or_floor && !is_blocking_floor(*version) {
                 comparison.newer_there.insert(owner.clone());
             }
         }

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Why an owner's state was refused. The store is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It cannot be decoded, or a required part is missing.
+    /// The state cannot be decoded, or a required part is missing.
     #[error("malformed: {0}")]
     Malformed(&'static str),
     /// The manifest belongs to another cluster.
@@ -34,12 +34,12 @@ pub enum Refusal {
         signer: String,
     },
     /// The certificate or the signature is invalid.
-    #[error("the manifest of {owner} is not trusted: {why}")]
+    #[error("the manifest of {owner} is not trusted: {reason}")]
     Untrusted {
         /// The node named in the manifest.
         owner: NodeId,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The records are not exactly those that the manifest lists.
     #[error("the records of {owner} do not match its manifest")]
@@ -48,12 +48,12 @@ pub enum Refusal {
         owner: NodeId,
     },
     /// A size limit is exceeded.
-    #[error("the state of {owner:?} is too large: {what}")]
+    #[error("the state of {owner:?} is too large: {limit}")]
     TooLarge {
         /// The owner of the state.
         owner: String,
         /// The exceeded limit.
-        what: &'static str,
+        limit: &'static str,
     },
     /// The owner is evicted from the cluster.
     #[error("{owner} is evicted")]
@@ -76,17 +76,17 @@ pub enum Refusal {
         owner: NodeId,
     },
     /// The store is full.
-    #[error("the record store is full ({what}); {owner} cannot be added")]
+    #[error("the record store is full ({limit}); {owner} cannot be added")]
     Full {
         /// The owner of the state.
         owner: NodeId,
         /// The exceeded limit.
-        what: &'static str,
+        limit: &'static str,
     },
 }
 
 impl Refusal {
-    /// The reason as one word, for metrics.
+    /// The reason as a label for metrics.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Malformed(_) => "malformed",
@@ -128,7 +128,7 @@ struct RawHeading {
     sequence: u64,
 }
 
-/// An owner's records, decoded and verified. This node's own are not verified.
+/// An owner's records, decoded and verified. This node's own records are not verified.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecordView {
     /// The owner's node record.
@@ -205,7 +205,7 @@ fn kind_of(service: &ServiceRecord) -> i32 {
     }
 }
 
-/// Whether its body is a [`ServiceRecord`].
+/// Whether the body of `record` is a [`ServiceRecord`].
 pub(super) fn is_service(record: &Record) -> bool {
     record.kind == EXTENDED_SERVICE || matches!(record.kind(), RecordKind::Service | RecordKind::Pattern)
 }
@@ -215,7 +215,7 @@ fn signed_bytes(manifest: &[u8]) -> Vec<u8> {
 }
 
 /// The size of a state for the limits.
-pub(super) fn weight(state: &OwnerState) -> usize {
+pub(super) fn size_of_state(state: &OwnerState) -> usize {
     state.manifest.len()
         + state.signature.len()
         + state.records.iter().map(|record| record.name.len() + record.body.len()).sum::<usize>()
@@ -225,7 +225,7 @@ impl Heading {
     /// Reads the owner and version of a state without verifying anything: enough to drop states that are already known.
     pub(crate) fn peek(state: &OwnerState, cluster: &ClusterId) -> Result<Self, Refusal> {
         if state.manifest.len() > MAX_OWNER_BYTES {
-            return Err(Refusal::TooLarge { owner: String::new(), what: "manifest" });
+            return Err(Refusal::TooLarge { owner: String::new(), limit: "manifest" });
         }
         let raw = RawHeading::decode(state.manifest.clone()).map_err(|_| Refusal::Malformed("manifest"))?;
         let text = |bytes| str::from_utf8(bytes).map_err(|_| Refusal::Malformed("manifest"));
@@ -244,12 +244,12 @@ impl Heading {
 
     /// Verifies the whole state that this heading belongs to, and decodes its records.
     pub(crate) fn open(&self, state: &OwnerState, keyring: &dyn Keyring) -> Result<RecordView, Refusal> {
-        self.check_caps(state)?;
+        self.check_limits(state)?;
         self.check_hashes(state, keyring)?;
         let (node, services) = self.decode(state)?;
         let signer = keyring
             .verify(&node.certificate_chain, &signed_bytes(&state.manifest), &state.signature)
-            .map_err(|why| Refusal::Untrusted { owner: self.owner.clone(), why })?;
+            .map_err(|reason| Refusal::Untrusted { owner: self.owner.clone(), reason })?;
         if signer.id.node() != Some(&self.owner) {
             return Err(Refusal::Owner { owner: self.owner.clone(), signer: signer.id.to_string() });
         }
@@ -264,37 +264,38 @@ impl Heading {
         Ok(view)
     }
 
-    fn check_caps(&self, state: &OwnerState) -> Result<(), Refusal> {
+    /// Checks the limits on the number and size of the records.
+    fn check_limits(&self, state: &OwnerState) -> Result<(), Refusal> {
         if state.records.len() > MAX_RECORDS {
             return Err(self.too_large("number of records"));
         }
         if state.records.iter().any(|record| record.body.len() > MAX_RECORD_BYTES) {
             return Err(self.too_large("one record"));
         }
-        if weight(state) > MAX_OWNER_BYTES {
+        if size_of_state(state) > MAX_OWNER_BYTES {
             return Err(self.too_large("all records together"));
         }
         Ok(())
     }
 
-    fn too_large(&self, what: &'static str) -> Refusal {
-        Refusal::TooLarge { owner: self.owner.to_string(), what }
+    fn too_large(&self, limit: &'static str) -> Refusal {
+        Refusal::TooLarge { owner: self.owner.to_string(), limit }
     }
 
     /// The records must be exactly those that the manifest lists, in the same order.
     fn check_hashes(&self, state: &OwnerState, keyring: &dyn Keyring) -> Result<(), Refusal> {
         let manifest = v1::Manifest::decode(&*state.manifest).map_err(|_| Refusal::Malformed("manifest"))?;
-        let same = manifest.entries.len() == state.records.len()
+        let is_equal = manifest.entries.len() == state.records.len()
             && manifest.entries.iter().zip(&state.records).all(|(entry, record)| {
                 entry.kind == record.kind
                     && entry.name == record.name
                     && *entry.hash == keyring.digest(&record.body)
             });
-        if same { Ok(()) } else { Err(Refusal::Records { owner: self.owner.clone() }) }
+        if is_equal { Ok(()) } else { Err(Refusal::Records { owner: self.owner.clone() }) }
     }
 
     /// Decodes the one node record, and the services, none of which may be repeated. Records of unknown kinds, from newer
-    /// releases, are kept but not interpreted.
+    /// releases, are stored but not interpreted.
     fn decode(
         &self,
         state: &OwnerState,

@@ -8,7 +8,7 @@
 //! - The state with the greater (epoch, sequence, hash of the manifest) replaces the other as a whole.
 //!   Merging is therefore commutative, associative and idempotent, and a record that the newer manifest does
 //!   not list is deleted: no tombstones, no resurrection.
-//! - Services outside the certificate's grant, and reserved names, are not shown.
+//! - Services outside the certificate's grant, and reserved names, are left out of the view.
 //! - Sizes are limited per record, per owner and in total.
 //!
 //! | term | meaning |
@@ -16,8 +16,8 @@
 //! | state | an owner's records with their manifest |
 //! | version | the (epoch, sequence, hash of the manifest) of a state |
 //! | purged | removed from the store, because the owner has long been gone |
-//! | floor | the version that a purged owner leaves behind; only a greater one is accepted |
-//! | place, range | the hash of an owner's id, and all places that begin with the same digits |
+//! | floor | the version that a purged owner leaves behind; only a greater version is accepted |
+//! | position, range | the hash of an owner's id, and all positions that begin with the same digits |
 //! | digest | a message that describes ranges, by their hashes or by naming their owners |
 //!
 //! The caller signs, verifies and hashes ([`Keyring`]); this crate contains no cryptography.
@@ -30,7 +30,7 @@ mod store;
 mod tests;
 mod tree;
 
-pub(crate) use compare::{Comparison, MAX_RANGES, entry, read_entry};
+pub(crate) use compare::{Comparison, MAX_RANGES, digest_entry, read_digest_entry};
 pub(crate) use manifest::Heading;
 pub use manifest::{OwnRecords, RecordView, Refusal};
 pub use store::Owner;
@@ -99,5 +99,5 @@ pub trait Keyring {
     }
 
     /// Remembers an opened state for [`Self::opened`].
-    fn keep_opened(&self, _opened: &Arc<Owner>) {}
+    fn cache_opened(&self, _opened: &Arc<Owner>) {}
 }

@@ -1,4 +1,4 @@
-//! One copy of each service record. The providers of a service mostly publish the same one.
+//! One copy of each service record. The providers of a service mostly publish the same record.
 
 use super::{RecordView, manifest::is_service};
 use bytes::Bytes;
@@ -14,10 +14,17 @@ const OVERHEAD: usize = 256;
 /// Records that nobody uses may take as many bytes as those in use, and this many more.
 const UNUSED_BYTES: usize = 256 * 1024;
 
+/// The shared copy of a service record. It lives as long as any owner's view uses it.
+#[derive(Debug)]
+struct SharedService {
+    name: ServiceName,
+    decoded: Weak<ServiceRecord>,
+}
+
 /// Decoded records and their names, by their body.
 #[derive(Debug, Default)]
 pub(super) struct SharedServices {
-    records: HashMap<Bytes, (ServiceName, Weak<ServiceRecord>)>,
+    records: HashMap<Bytes, SharedService>,
     /// What all entries take, used or not.
     bytes: usize,
     /// The value of `bytes` above which unused entries are dropped.
@@ -37,26 +44,27 @@ impl SharedServices {
         }
     }
 
-    /// Replaces one service with the known copy. If there is none, this one becomes it.
+    /// Replaces one service with the known copy. If there is no such copy, this service becomes the shared copy.
     fn share_record(&mut self, record: &mut Record, view: &mut RecordView) {
         let Some((name, decoded)) = view.services.get_key_value(record.name.as_str()) else { return };
-        if let Some((body, (name, known))) = self.records.get_key_value(&record.body)
-            && let Some(known) = known.upgrade()
+        if let Some((body, shared)) = self.records.get_key_value(&record.body)
+            && let Some(known) = shared.decoded.upgrade()
         {
             record.body = body.clone();
-            // An insertion alone would keep the old key.
-            view.services.remove(name);
-            view.services.insert(name.clone(), known);
+            // `insert` does not replace an existing key, and the name is to be shared, too.
+            view.services.remove(&shared.name);
+            view.services.insert(shared.name.clone(), known);
             return;
         }
-        let replaced = self.records.insert(record.body.clone(), (name.clone(), Arc::downgrade(decoded)));
+        let shared = SharedService { name: name.clone(), decoded: Arc::downgrade(decoded) };
+        let replaced = self.records.insert(record.body.clone(), shared);
         if replaced.is_none() {
             self.bytes += record.body.len() + OVERHEAD;
         }
     }
 
     fn drop_unused(&mut self) {
-        self.records.retain(|_, (_, decoded)| decoded.strong_count() > 0);
+        self.records.retain(|_, shared| shared.decoded.strong_count() > 0);
         self.bytes = self.records.keys().map(|body| body.len() + OVERHEAD).sum();
         self.sweep_above = 2 * self.bytes + UNUSED_BYTES;
     }

@@ -2,7 +2,7 @@
 
 use super::{
     Heading, Keyring, MAX_OWNERS, MAX_STORE_BYTES, RecordView, Refusal,
-    manifest::weight,
+    manifest::size_of_state,
     shared::SharedServices,
     tree::{Hash, Tree, hash_of},
 };
@@ -14,13 +14,18 @@ use std::{
 };
 
 /// The epoch, sequence and manifest hash that order an owner's states; the greatest wins. If an owner has signed two states with
-/// the same epoch and sequence, as after a restored backup, all nodes keep the one with the greater hash.
-pub(crate) type Version = (Epoch, u64, Hash);
+/// the same epoch and sequence, as after a restored backup, all nodes keep the state with the greater hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Version {
+    pub(crate) epoch: Epoch,
+    pub(crate) sequence: u64,
+    pub(crate) hash: Hash,
+}
 
-/// The greatest hash. As that of a floor, it keeps the purged state out.
-pub(super) const ANY: Hash = [u8::MAX; 16];
-/// The least hash. As that of a floor, it lets the purged state return.
-const NONE: Hash = [0; 16];
+/// The greatest hash. A floor with this hash keeps the purged state out.
+pub(super) const MAX_HASH: Hash = [u8::MAX; 16];
+/// The least hash. A floor with this hash lets the purged state return.
+const MIN_HASH: Hash = [0; 16];
 
 /// The newest state of an owner, verified.
 #[derive(Debug)]
@@ -39,7 +44,7 @@ pub struct Owner {
 
 impl Owner {
     pub(crate) fn version(&self) -> Version {
-        (self.epoch, self.sequence, self.hash)
+        Version { epoch: self.epoch, sequence: self.sequence, hash: self.hash }
     }
 }
 
@@ -90,11 +95,11 @@ impl Store {
         keyring: &dyn Keyring,
     ) -> Result<Merge, Refusal> {
         let heading = Heading::peek(&state, &self.cluster)?;
-        self.take(heading, state, unix_ms, keyring)
+        self.merge_with_heading(heading, state, unix_ms, keyring)
     }
 
     /// Like [`Self::merge`], for a state whose heading has already been read.
-    pub(crate) fn take(
+    pub(crate) fn merge_with_heading(
         &mut self,
         heading: Heading,
         mut state: OwnerState,
@@ -102,14 +107,14 @@ impl Store {
         keyring: &dyn Keyring,
     ) -> Result<Merge, Refusal> {
         let number = (heading.epoch, heading.sequence);
-        // Nearly all states are older than the known one or identical, and are not even hashed.
+        // Nearly all states are older than the known state or identical, and are not even hashed.
         if self.version(&heading.owner).is_some_and(|known| number < known)
             || self.owners.get(&heading.owner).is_some_and(|known| known.state.manifest == state.manifest)
         {
             return Ok(Merge::Known(heading.owner));
         }
         let hash = hash_of(&state.manifest, keyring);
-        let version = (heading.epoch, heading.sequence, hash);
+        let version = Version { epoch: heading.epoch, sequence: heading.sequence, hash };
         if self.full_version(&heading.owner).is_some_and(|known| version <= known) {
             return Ok(Merge::Known(heading.owner));
         }
@@ -126,7 +131,7 @@ impl Store {
                 self.services.share(&mut state, &mut view);
                 let Heading { epoch, sequence, .. } = heading;
                 let opened = Arc::new(Owner { epoch, sequence, hash, state, view: Arc::new(view) });
-                keyring.keep_opened(&opened);
+                keyring.cache_opened(&opened);
                 opened
             }
         };
@@ -135,18 +140,18 @@ impl Store {
         Ok(Merge::New(heading.owner))
     }
 
-    /// Stores a verified state in place of the owner's last one, unless it would demote a coordinator or exceed the store's
+    /// Stores a verified state instead of the owner's last state, unless it would demote a coordinator or exceed the store's
     /// limits.
     fn insert(&mut self, owner: &NodeId, opened: Arc<Owner>) -> Result<(), Refusal> {
-        // Otherwise an old certificate from before the promotion, or one by a stolen coordinator's CA, could displace a
-        // coordinator.
+        // Otherwise an old certificate from before the promotion, or a certificate from a stolen coordinator's CA, could displace
+        // a coordinator.
         let role = self.owners.get(owner).map(|owner| owner.view.signer.id.role);
         if role == Some(Role::Coordinator) && opened.view.signer.id.role != Role::Coordinator {
             return Err(Refusal::Role { owner: owner.clone(), epoch: opened.epoch });
         }
-        let old = self.owners.get(owner).map_or(0, |owner| weight(&owner.state));
-        let bytes = self.bytes - old + weight(&opened.state);
-        let full = |what| Err(Refusal::Full { owner: owner.clone(), what });
+        let old_bytes = self.owners.get(owner).map_or(0, |owner| size_of_state(&owner.state));
+        let bytes = self.bytes - old_bytes + size_of_state(&opened.state);
+        let full = |limit| Err(Refusal::Full { owner: owner.clone(), limit });
         if !self.owners.contains_key(owner) && self.owners.len() >= MAX_OWNERS {
             return full("number of owners");
         }
@@ -159,10 +164,10 @@ impl Store {
         Ok(())
     }
 
-    /// Updates the tree after a change to an owner. Only owners that are held and not banned take part in comparisons.
+    /// Updates the tree after a change to an owner. Only owners that are stored and not banned take part in comparisons.
     fn update_tree(&mut self, owner: &NodeId, keyring: &dyn Keyring) {
-        let compared = self.owners.contains_key(owner) && !self.banned.contains(owner);
-        self.tree.set(owner, compared, keyring);
+        let is_compared = self.owners.contains_key(owner) && !self.banned.contains(owner);
+        self.tree.set(owner, is_compared, keyring);
     }
 
     /// Replaces the set of owners that are excluded from comparisons: some nodes still have the states of evicted owners,
@@ -182,7 +187,7 @@ impl Store {
 
     /// The newest known (epoch, sequence) of `owner`, even if it was purged.
     pub(crate) fn version(&self, owner: &NodeId) -> Option<(Epoch, u64)> {
-        self.full_version(owner).map(|(epoch, sequence, _)| (epoch, sequence))
+        self.full_version(owner).map(|version| (version.epoch, version.sequence))
     }
 
     /// Like [`Self::version`], with the hash that distinguishes states with the same number.
@@ -197,9 +202,9 @@ impl Store {
 
     /// Whether the state of `owner`, if there is one, would still be accepted.
     pub(crate) fn verifies(&self, owner: &NodeId, keyring: &dyn Keyring) -> bool {
-        self.get(owner).is_none_or(|held| {
-            let heading = Heading { owner: owner.clone(), epoch: held.epoch, sequence: held.sequence };
-            heading.open(&held.state, keyring).is_ok()
+        self.get(owner).is_none_or(|stored| {
+            let heading = Heading { owner: owner.clone(), epoch: stored.epoch, sequence: stored.sequence };
+            heading.open(&stored.state, keyring).is_ok()
         })
     }
 
@@ -213,8 +218,8 @@ impl Store {
     /// the lowest node ids lose theirs first.
     pub(crate) fn purge(&mut self, owner: &NodeId, keyring: &dyn Keyring) {
         if let Some(gone) = self.owners.remove(owner) {
-            self.bytes -= weight(&gone.state);
-            self.floors.insert(owner.clone(), (gone.epoch, gone.sequence, ANY));
+            self.bytes -= size_of_state(&gone.state);
+            self.floors.insert(owner.clone(), Version { hash: MAX_HASH, ..gone.version() });
             self.update_tree(owner, keyring);
             if self.floors.len() > MAX_OWNERS {
                 self.floors.pop_first();
@@ -226,8 +231,8 @@ impl Store {
     /// long absence, and has nothing newer to offer. Repeated calls allow no more than that, since a false claim to be back
     /// must not let older states in.
     pub(crate) fn readmit(&mut self, owner: &NodeId) {
-        if let Some((.., hash)) = self.floors.get_mut(owner) {
-            *hash = NONE;
+        if let Some(floor) = self.floors.get_mut(owner) {
+            floor.hash = MIN_HASH;
         }
     }
 }

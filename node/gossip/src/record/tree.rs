@@ -1,13 +1,13 @@
 //! A hash tree over owners. Two stores find their differences by descending only where the hashes differ (Merkle 1987;
 //! anti-entropy over hash trees as in Dynamo, DeCandia et al. 2007).
 //!
-//! An owner's place is the hash of its id, read as 16 hexadecimal digits from the left. A [`Prefix`] of these digits denotes
-//! a range of places. The hash of a range depends only on its contents: it is zero for an empty range, the hash of the
-//! leaves in order for at most [`FEW`] owners, and the hash of the hashes of its 16 parts otherwise. A leaf is the hash of a
-//! manifest, which names the owner, epoch, sequence and every record.
+//! An owner's position is the hash of its id, read as 16 hexadecimal digits from the left. A [`Prefix`] of these digits denotes a
+//! range of positions. The hash of a range depends only on its contents: it is zero for an empty range, the hash of the leaves in
+//! order for at most [`FEW`] owners, and the hash of the hashes of its 16 parts otherwise. A leaf is the hash of a manifest,
+//! which names the owner, epoch, sequence and every record.
 //!
-//! Hashes of ranges with many owners are cached once they were requested, and dropped along the path of a change. So a
-//! change costs one hash per level, log16(n) in all, and those of the 16 smallest ranges beside it.
+//! Hashes of ranges with many owners are cached once they were requested, and dropped along the path of a change. So a change
+//! costs one hash per level, log16(n) in all, and the hashes of the 16 smallest ranges beside it.
 
 use super::{Keyring, Owner};
 use p2p_types::{NodeId, tag::ByNode};
@@ -28,7 +28,7 @@ pub(super) const PARTS: u64 = 16;
 /// The maximum depth of a prefix, in digits.
 const MAX_DEPTH: u8 = 15;
 
-/// A range of places: all that begin with the same digits.
+/// A range of positions: all that begin with the same digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Prefix {
     depth: u8,
@@ -37,7 +37,7 @@ pub(super) struct Prefix {
 }
 
 impl Prefix {
-    /// The range of all places.
+    /// The range of all positions.
     pub(super) const ROOT: Self = Self { depth: 0, digits: 0 };
 
     /// The prefix consisting of the first `depth` digits of `digits`. Returns `None` if `depth` is too great or a later
@@ -45,16 +45,16 @@ impl Prefix {
     pub(super) fn new(depth: u32, digits: u64) -> Option<Self> {
         let depth = u8::try_from(depth).ok().filter(|depth| *depth <= MAX_DEPTH)?;
         let prefix = Self::of(digits, depth);
-        (prefix.digits == digits).then_some(prefix)
+        if prefix.digits == digits { Some(prefix) } else { None }
     }
 
-    /// The range of `depth` digits that contains `place`.
-    fn of(place: u64, depth: u8) -> Self {
-        Self { depth, digits: place & !Self::below(depth) }
+    /// The range of `depth` digits that contains `position`.
+    fn of(position: u64, depth: u8) -> Self {
+        Self { depth, digits: position & !Self::mask_after(depth) }
     }
 
     /// A mask of the digits after the first `depth`.
-    fn below(depth: u8) -> u64 {
+    fn mask_after(depth: u8) -> u64 {
         u64::MAX.checked_shr(4 * u32::from(depth)).unwrap_or(0)
     }
 
@@ -77,18 +77,18 @@ impl Prefix {
     }
 
     /// The range itself and all ranges that contain it.
-    pub(super) fn and_above(self) -> impl Iterator<Item = Self> {
+    pub(super) fn with_ancestors(self) -> impl Iterator<Item = Self> {
         (0..=self.depth).map(move |depth| Self::of(self.digits, depth))
     }
 
-    /// Whether `place` lies in the range.
-    pub(super) fn contains(self, place: u64) -> bool {
-        Self::of(place, self.depth) == self
+    /// Whether `position` lies in the range.
+    pub(super) fn contains(self, position: u64) -> bool {
+        Self::of(position, self.depth) == self
     }
 }
 
-/// The place of an owner, which is the same in every tree.
-pub(super) fn place_of(owner: &NodeId, keyring: &dyn Keyring) -> u64 {
+/// The position of an owner, which is the same in every tree.
+pub(super) fn position_of(owner: &NodeId, keyring: &dyn Keyring) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = keyring.digest(owner.as_str().as_bytes());
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
@@ -104,33 +104,33 @@ fn truncated(digest: [u8; 32]) -> Hash {
     hash
 }
 
-/// The owners by place. Their states are kept in the store.
+/// The owners by position. Their states are in the store.
 #[derive(Debug, Default)]
 pub(super) struct Tree {
-    /// Every entry contains an owner. `None` sorts before all owners of a place and serves only as a bound in queries.
+    /// Every entry contains an owner. `None` sorts before all owners of a position and serves only as a bound in queries.
     leaves: BTreeSet<(u64, Option<NodeId>)>,
     /// The cached hashes of ranges with many owners.
-    known: BTreeMap<Prefix, Hash>,
+    cached: BTreeMap<Prefix, Hash>,
 }
 
 impl Tree {
     /// Records that an owner's state has changed, and whether it takes part in comparisons from now on.
-    pub(super) fn set(&mut self, owner: &NodeId, compared: bool, keyring: &dyn Keyring) {
-        let place = place_of(owner, keyring);
-        let leaf = (place, Some(owner.clone()));
-        if compared {
+    pub(super) fn set(&mut self, owner: &NodeId, is_compared: bool, keyring: &dyn Keyring) {
+        let position = position_of(owner, keyring);
+        let leaf = (position, Some(owner.clone()));
+        if is_compared {
             self.leaves.insert(leaf);
         } else {
             self.leaves.remove(&leaf);
         }
         for depth in 0..=MAX_DEPTH {
-            self.known.remove(&Prefix::of(place, depth));
+            self.cached.remove(&Prefix::of(position, depth));
         }
     }
 
     /// All owners in a range.
     pub(super) fn owners(&self, range: Prefix) -> impl Iterator<Item = &NodeId> {
-        let end = match (range.digits | Prefix::below(range.depth)).checked_add(1) {
+        let end = match (range.digits | Prefix::mask_after(range.depth)).checked_add(1) {
             Some(next) => Bound::Excluded((next, None)),
             None => Bound::Unbounded,
         };
@@ -139,25 +139,25 @@ impl Tree {
     }
 
     /// The owners in a range, if there are few or the range cannot be divided.
-    pub(super) fn few(&self, range: Prefix) -> Option<Vec<NodeId>> {
+    pub(super) fn owners_if_few(&self, range: Prefix) -> Option<Vec<NodeId>> {
         let limit = if range.depth < MAX_DEPTH { FEW + 1 } else { usize::MAX };
-        let found: Vec<_> = self.owners(range).take(limit).cloned().collect();
-        (found.len() < limit).then_some(found)
+        let owners: Vec<_> = self.owners(range).take(limit).cloned().collect();
+        if owners.len() < limit { Some(owners) } else { None }
     }
 
     /// The hash of a range, computed from `states`.
     pub(super) fn hash(&mut self, range: Prefix, states: &ByNode<Arc<Owner>>, keyring: &dyn Keyring) -> Hash {
-        if let Some(hash) = self.known.get(&range) {
+        if let Some(hash) = self.cached.get(&range) {
             return *hash;
         }
-        if let Some(owners) = self.few(range) {
+        if let Some(owners) = self.owners_if_few(range) {
             let leaves = owners.iter().filter_map(|owner| states.get(owner));
-            let text: Vec<u8> = leaves.flat_map(|state| state.hash).collect();
-            return if text.is_empty() { Hash::default() } else { truncated(keyring.digest(&text)) };
+            let bytes: Vec<u8> = leaves.flat_map(|state| state.hash).collect();
+            return if bytes.is_empty() { Hash::default() } else { truncated(keyring.digest(&bytes)) };
         }
-        let text: Vec<u8> = range.parts().flat_map(|part| self.hash(part, states, keyring)).collect();
-        let hash = truncated(keyring.digest(&text));
-        self.known.insert(range, hash);
+        let bytes: Vec<u8> = range.parts().flat_map(|part| self.hash(part, states, keyring)).collect();
+        let hash = truncated(keyring.digest(&bytes));
+        self.cached.insert(range, hash);
         hash
     }
 }

@@ -15,11 +15,11 @@ use std::sync::Arc;
 /// about twice, and a node keeps some hundred segments instead of one per revocation.
 const FOLD_AT: usize = 64;
 /// Segments with fewer live entries than this take part in folding.
-const FULL: usize = MAX_ENTRIES / 2;
+const FULL_SEGMENT_ENTRIES: usize = MAX_ENTRIES / 2;
 
 impl Segments {
-    /// Signs `entries` as the next ones in `own`'s log and stores them. The returned segments must be on disk before anybody
-    /// is told that the revocations are in force.
+    /// Signs `entries` as the next entries in `own`'s log and stores them. The returned segments must be on disk before the
+    /// revocations are confirmed to anybody.
     pub fn append(
         &mut self,
         own: &NodeId,
@@ -32,16 +32,16 @@ impl Segments {
         let log = self.latest_log(own).unwrap_or(unix_ms);
         let cluster = self.cluster.clone();
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
-        // Do not promise what others would have no room for.
-        self.check_room(own, log, &entries)?;
-        let mut made = Vec::new();
+        // Do not promise what others would have no capacity for.
+        self.check_capacity(own, log, &entries)?;
+        let mut signed = Vec::new();
         for run in entries.chunks(MAX_ENTRIES) {
             let highest = self.logs.get(&(own.clone(), log)).map_or(0, Log::highest);
             let span = Span { first: highest + 1, last: highest + run.len() as u64 };
-            made.push(self.sign_and_store(&author, log, span, run.to_vec())?);
-            self.untold.get_or_insert(span.first);
+            signed.push(self.sign_and_store(&author, log, span, run.to_vec())?);
+            self.first_unpublished.get_or_insert(span.first);
         }
-        Ok(made)
+        Ok(signed)
     }
 
     /// The log in which `own` signs at present, and its number.
@@ -62,14 +62,14 @@ impl Segments {
         entries: Vec<Revocation>,
     ) -> Result<Arc<RevocationSegment>, SegmentRefusal> {
         let segment = author.seal(log, span.first, span.last, entries);
-        // Do not keep what others would refuse.
+        // Do not store what others would refuse.
         let (heading, entries) = read(&segment, &self.cluster)?;
         self.insert(&heading, segment.clone(), &entries);
         Ok(Arc::new(segment))
     }
 
-    /// Once there are many small segments in `own`'s log, folds them into larger ones, without the entries that are
-    /// `is_void`: expired or otherwise obsolete. Returns the new segments; they replace the old ones.
+    /// Once there are many small segments in `own`'s log, folds them into larger segments, without the entries that are
+    /// `is_void`: expired or otherwise obsolete. Returns the new segments; they replace the old segments.
     pub(crate) fn fold(
         &mut self,
         own: &NodeId,
@@ -80,17 +80,17 @@ impl Segments {
     ) -> Result<Vec<Arc<RevocationSegment>>, SegmentRefusal> {
         let cluster = self.cluster.clone();
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
-        let mut made = Vec::new();
+        let mut signed = Vec::new();
         for run in self.foldable(own, is_void) {
-            made.push(self.sign_and_store(&author, run.log, run.span, run.entries)?);
+            signed.push(self.sign_and_store(&author, run.log, run.span, run.entries)?);
         }
-        Ok(made)
+        Ok(signed)
     }
 
     /// Signs `own`'s segments again if they were signed with another certificate than `chain`, which nodes that join after a
     /// rotation of the CA's root could not verify, or while the clock was ahead, which others refuse. Returns the new
     /// segments.
-    pub(crate) fn sign_anew(
+    pub(crate) fn renew_signatures(
         &mut self,
         own: &NodeId,
         unix_ms: u64,
@@ -101,27 +101,27 @@ impl Segments {
         let author = Author { cluster: &cluster, signer: own, keyring, chain, unix_s: unix_ms / 1000 };
         let latest = author.unix_s.saturating_add(MAX_SKEW.as_secs());
         let is_outdated =
-            |held: &StoredSegment| held.segment.certificate_chain != chain || held.issued_at > latest;
+            |stored: &StoredSegment| stored.segment.certificate_chain != chain || stored.issued_at > latest;
         let mut due = Vec::new();
         for (number, log) in self.logs_of(own) {
             // A log is always signed as a whole, because its age is that of its earliest signature.
-            if log.held.values().any(is_outdated) {
-                due.extend(log.held.values().map(|held| (number, held.segment.clone())));
+            if log.segments.values().any(is_outdated) {
+                due.extend(log.segments.values().map(|stored| (number, stored.segment.clone())));
             }
         }
-        let mut made = Vec::new();
+        let mut signed = Vec::new();
         for (number, segment) in due {
             let (heading, entries) = read(&segment, &self.cluster)?;
-            made.push(self.sign_and_store(&author, number, Span::of(&heading), entries)?);
+            signed.push(self.sign_and_store(&author, number, Span::of(&heading), entries)?);
         }
-        Ok(made)
+        Ok(signed)
     }
 
-    /// The runs of several segments, in those of `own`'s logs that have many small ones.
+    /// The runs of several segments, in each log of `own` that has many small segments.
     fn foldable(&self, own: &NodeId, is_void: &dyn Fn(&Revocation) -> bool) -> Vec<Run> {
         let mut runs = Vec::new();
         for (number, log) in self.logs_of(own) {
-            let small = log.held.values().filter(|held| held.entries < FULL).count();
+            let small = log.segments.values().filter(|stored| stored.entries < FULL_SEGMENT_ENTRIES).count();
             if small >= FOLD_AT {
                 runs.extend(self.runs_in(number, log, is_void));
             }
@@ -133,11 +133,11 @@ impl Segments {
     /// Divides the segments of a log into runs, each as long as possible.
     fn runs_in(&self, number: u64, log: &Log, is_void: &dyn Fn(&Revocation) -> bool) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
-        for (&span, held) in &log.held {
-            let Ok((_, mut live)) = read(&held.segment, &self.cluster) else { continue };
+        for (&span, stored) in &log.segments {
+            let Ok((_, mut live)) = read(&stored.segment, &self.cluster) else { continue };
             live.retain(|entry| !is_void(entry));
             match runs.last_mut() {
-                Some(run) if run.reaches(span, log) && run.takes(live.len()) => run.extend(span, live),
+                Some(run) if run.reaches(span, log) && run.can_take(live.len()) => run.extend(span, live),
                 Some(_) | None => runs.push(Run { log: number, span, segments: 1, entries: live }),
             }
         }
@@ -145,58 +145,59 @@ impl Segments {
     }
 
     /// Records that others may now know everything that was signed here.
-    pub(crate) fn mark_notified(&mut self) {
-        self.untold = None;
+    pub(crate) fn mark_published(&mut self) {
+        self.first_unpublished = None;
     }
 
-    /// Whether a member knows numbers of `own`'s present log that nobody was told of, as far as is known here. If so, the
-    /// log was set back, and others would take new segments with these numbers for old copies. Anybody can claim this, again
-    /// after each start. So it counts once per process, and only while most of the room for `own`'s revocations is free.
-    pub(crate) fn is_set_back(&self, own: &NodeId, theirs: &RevocationPositions) -> bool {
-        if self.reopened || !self.has_room_to_reopen(own) {
+    /// Whether a member knows numbers of `own`'s present log that, as far as is known here, were never published. If so, the log
+    /// was rolled back, and others would take new segments with these numbers for old copies. Any peer can claim this, again
+    /// after each start. So the claim is accepted once per process, and only while most of the capacity for `own`'s revocations
+    /// is free.
+    pub(crate) fn was_rolled_back(&self, own: &NodeId, theirs: &RevocationPositions) -> bool {
+        if self.reopened || !self.has_capacity_to_reopen(own) {
             return false;
         }
         let Some((number, present)) = self.present_log(own) else { return false };
-        let last_told = match self.untold {
-            Some(first_untold) => first_untold - 1,
+        let last_published = match self.first_unpublished {
+            Some(first) => first - 1,
             None => present.highest(),
         };
         let theirs = theirs.logs.iter().filter(|log| log.log == number && log.signer == own.as_str());
-        theirs.flat_map(|log| &log.held).any(|range| range.last > last_told)
+        theirs.flat_map(|log| &log.held).any(|range| range.last > last_published)
     }
 
     /// Whether `own` uses at most half of its logs, and a quarter of its revocations.
-    fn has_room_to_reopen(&self, own: &NodeId) -> bool {
+    fn has_capacity_to_reopen(&self, own: &NodeId) -> bool {
         let entries: usize = self.logs_of(own).map(|(_, log)| log.entries).sum();
         self.logs_of(own).count() <= MAX_LOGS / 2 && entries <= MAX_OF_SIGNER / 4
     }
 
-    /// Whether a segment in this coordinator's own name is not among those that it knows to have signed, although it uses
-    /// the same numbers, or later ones: as after a restored backup.
+    /// Whether a segment in this coordinator's own name is not among the segments that it knows to have signed, although it uses
+    /// the same numbers, or later numbers, as after a restored backup.
     pub(crate) fn contradicts(&self, own: &NodeId, segment: &RevocationSegment, unix_s: u64) -> bool {
         let Ok((theirs, their_entries)) = read(segment, &self.cluster) else { return false };
         if theirs.signer != *own {
             return false;
         }
-        // Later numbers count only until everything was signed again in a new log; otherwise two processes with one name
-        // would go on with that for ever.
-        let later_numbers_count = !self.reopened;
-        let Some((number, present)) = self.present_log(own) else { return later_numbers_count };
-        if later_numbers_count && (theirs.log, theirs.last) > (number, present.highest()) {
+        // Later numbers are a contradiction only until everything was signed again in a new log; otherwise two processes with one
+        // name would go on with that for ever.
+        let checks_later_numbers = !self.reopened;
+        let Some((number, present)) = self.present_log(own) else { return checks_later_numbers };
+        if checks_later_numbers && (theirs.log, theirs.last) > (number, present.highest()) {
             return true;
         }
-        // This coordinator signs nothing in an earlier log any more, and signing the present one again would not change what
-        // others hold there.
+        // This coordinator signs nothing in an earlier log any more, and signing the present log again would not change what
+        // others have there.
         if theirs.log != number {
             return false;
         }
         let their_span = Span::of(&theirs);
-        for (&span, held) in &present.held {
-            // A held segment that exceeds theirs has replaced it in a fold.
+        for (&span, stored) in &present.segments {
+            // A stored segment that exceeds theirs has replaced it in a fold.
             if !span.overlaps(their_span) || span.exceeds(their_span) {
                 continue;
             }
-            let Ok((_, entries)) = read(&held.segment, &self.cluster) else { continue };
+            let Ok((_, entries)) = read(&stored.segment, &self.cluster) else { continue };
             let agrees = if their_span.exceeds(span) {
                 // Small segments were folded into theirs, and a crash came before that reached the disk.
                 is_folded_into(&entries, &their_entries, unix_s)
@@ -215,7 +216,7 @@ impl Segments {
         self.latest_log(own).is_some_and(|log| Epoch(log).is_too_far_ahead(unix_ms))
     }
 
-    /// Opens a new log for `own` and signs everything from its present log, if any, again in the new one.
+    /// Opens a new log for `own` and signs everything from its present log, if any, again in the new log.
     pub(crate) fn reopen(
         &mut self,
         own: &NodeId,
@@ -229,21 +230,21 @@ impl Segments {
             Some(present) if !self.is_ahead(own, unix_ms) => unix_ms.max(present + 1),
             Some(_) | None => unix_ms,
         };
-        // Removed here, so that what others hold under its numbers counts as new.
+        // Removed here, so that the segments that others have under its numbers are merged as new.
         let before = present.map(|log| self.remove_log(own, log)).unwrap_or_default();
-        let read = before.iter().filter_map(|segment| read(segment, &self.cluster).ok());
-        let entries: Vec<Revocation> = read.flat_map(|(_, entries)| entries).collect();
+        let decoded = before.iter().filter_map(|segment| read(segment, &self.cluster).ok());
+        let entries: Vec<Revocation> = decoded.flat_map(|(_, entries)| entries).collect();
         // `append` continues the log with the highest number, even if it is empty.
         self.logs.entry((own.clone(), next)).or_default();
-        let made = self.append(own, entries, unix_ms, keyring, chain);
-        if made.is_err() {
+        let signed = self.append(own, entries, unix_ms, keyring, chain);
+        if signed.is_err() {
             // On failure, the old log is restored.
             self.remove_log(own, next);
             for segment in before {
                 self.load((*segment).clone()).ok();
             }
         }
-        made
+        signed
     }
 }
 
@@ -262,15 +263,15 @@ struct Run {
 }
 
 impl Run {
-    /// Whether all numbers between this run and the `next` segment of `log` have expired. A folded segment replaces all that
-    /// lie within it, so it must not span one that this node has never seen.
+    /// Whether all numbers between this run and the `next` segment of `log` have expired. A folded segment replaces all that lie
+    /// within it, so it must not span a segment that this node has never seen.
     fn reaches(&self, next: Span, log: &Log) -> bool {
         log.covered.covers(self.span.first, next.first)
     }
 
     /// Whether a segment with `live` remaining entries is small enough to be folded, and fits into this run.
-    fn takes(&self, live: usize) -> bool {
-        live < FULL && self.entries.len() + live <= MAX_ENTRIES
+    fn can_take(&self, live: usize) -> bool {
+        live < FULL_SEGMENT_ENTRIES && self.entries.len() + live <= MAX_ENTRIES
     }
 
     fn extend(&mut self, next: Span, live: Vec<Revocation>) {

@@ -13,11 +13,11 @@
 //! A coordinator numbers its revocations and signs runs of them as *segments*. [`Segments`] enforces these
 //! rules:
 //!
-//! - A segment counts only if a coordinator has signed it for itself, with a certificate that was valid at
-//!   that time. It does not matter who delivers it.
-//! - A segment replaces those of the same log that lie within its range, and only those. Of two with the same
-//!   range, the one signed later wins. Merging is therefore commutative, associative and idempotent: all
-//!   nodes that have seen the same segments keep the same ones.
+//! - A segment is accepted only if a coordinator has signed it for itself, with a certificate that was valid at that time. It
+//!   does not matter who delivers it.
+//! - A segment replaces exactly the segments of the same log that lie within its range. Of two segments with the same range, the
+//!   later signature wins. Merging is therefore commutative, associative and idempotent: all nodes that have seen the same
+//!   segments store the same segments.
 //! - Expired segments are dropped when the caller says what time it is, not while merging. Their numbers stay
 //!   covered, so that an old copy is not taken for news.
 //! - What a revocation forbids only grows until it expires: two revocations of one token or subject together
@@ -37,8 +37,10 @@ mod tests;
 
 pub use ban::Bans;
 pub use notice::Notice;
+pub(crate) use orphan::Orphaned;
 pub(crate) use ranges::Ranges;
 pub(crate) use segment::{SegmentHeading, SegmentRefusal};
+pub(crate) use store::NewSegment;
 pub use store::Segments;
 
 use std::time::Duration;
@@ -49,21 +51,21 @@ pub(crate) const SIGNATURE_CONTEXT: &[u8] = b"p2p.v1.Revocations\0";
 pub const MAX_ENTRIES: usize = 1024;
 /// The maximum size of a segment's body, in bytes.
 pub(crate) const MAX_BODY_BYTES: usize = 512 * 1024;
-/// The maximum number of revocations that are kept.
+/// The maximum number of revocations that are stored.
 pub const MAX_REVOCATIONS: usize = 1_000_000;
-/// The maximum number kept of one coordinator, so that a stolen one cannot fill the room of those that evict
-/// it.
+/// The maximum number of revocations of one coordinator, so that a stolen coordinator cannot use up the capacity that others need
+/// to evict it.
 pub(crate) const MAX_OF_SIGNER: usize = MAX_REVOCATIONS / 2;
-/// How many evictions and readmissions one coordinator may add after its room is full.
+/// How many evictions and readmissions one coordinator may add beyond [`MAX_OF_SIGNER`].
 pub(crate) const RESERVED: usize = 16_384;
-/// The maximum number of segments kept of one log. Its owner folds them long before.
+/// The maximum number of segments stored of one log. Its owner folds them long before.
 pub const MAX_SEGMENTS: usize = 4096;
-/// The maximum number of logs kept of one coordinator.
+/// The maximum number of logs stored of one coordinator.
 pub(crate) const MAX_LOGS: usize = 16;
-/// The maximum number of coordinators whose logs are kept.
+/// The maximum number of coordinators whose logs are stored.
 pub(crate) const MAX_SIGNERS: usize = 256;
-/// How long the numbers of another coordinator's log are kept after its last segment has expired: longer than
-/// any token lives.
+/// How long the numbers of another coordinator's log are retained after its last segment has expired: longer than any token
+/// lives.
 pub(crate) const EMPTY_KEPT: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 /// The maximum length of a `jti`, in bytes.
 pub(crate) const MAX_TOKEN_ID_BYTES: usize = 128;
@@ -74,10 +76,10 @@ pub(crate) const MAX_SUBJECT_BYTES: usize = 256;
 pub(crate) const MAX_COUNTER: u64 = 1 << 32;
 /// How far ahead of our clock a segment's signing time may lie.
 pub const MAX_SKEW: Duration = Duration::from_secs(5 * 60);
-/// The key of the fact by which a refusal says that its node waits for revocations that it has lost.
+/// The key of the error detail by which a refusal says that its node waits for revocations that it has lost.
 pub const STATE_LOST: &str = "state_lost";
 
-/// How long a revocation is kept after it has expired.
+/// How long a revocation is retained after it has expired.
 pub const EXPIRY_GRACE: Duration = Duration::from_secs(10 * 60);
 
 /// Whether a revocation that expires at `expires_at` (0: never) can be dropped at `unix_s`.

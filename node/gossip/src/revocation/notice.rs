@@ -1,4 +1,5 @@
-//! Log entries in the form of token ids. The two cannot be confused, because a real `jti` never has a space.
+//! Notices: log entries that are encoded as revoked token ids. A notice cannot be confused with a token id, because a real `jti`
+//! never has a space.
 
 use p2p_proto::v1::{Revocation, revocation::What};
 use p2p_types::{Epoch, NodeId};

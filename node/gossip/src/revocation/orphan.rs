@@ -6,25 +6,34 @@ use p2p_proto::v1::{Revocation, revocation::What};
 use p2p_types::NodeId;
 use std::collections::HashSet;
 
+/// The result of [`Segments::orphaned`].
+#[derive(Debug, PartialEq)]
+pub(crate) struct Orphaned {
+    /// The revocations to sign again.
+    pub(crate) entries: Vec<Revocation>,
+    /// The number of further revocations, for which there is no capacity.
+    pub(crate) left_out: usize,
+}
+
 impl Segments {
-    /// What `own` must revoke itself before a root is dropped: every revocation still in force of coordinators that do not
-    /// stay, unless it is already in `own`'s log. Also returns how many do not fit: half of `own`'s room stays free.
+    /// What `own` must revoke itself before a root is dropped: every revocation that still applies and whose coordinator does not
+    /// stay, unless it is already in `own`'s log. These revocations take at most half of `own`'s free capacity.
     pub(crate) fn orphaned(
         &self,
         own: &NodeId,
         stays: &dyn Fn(&NodeId) -> bool,
         bans: &Bans,
         unix_s: u64,
-    ) -> (Vec<Revocation>, usize) {
+    ) -> Orphaned {
         let signers = self.logs.keys().map(|(signer, _)| signer);
         let mut gone: Vec<&NodeId> = signers.filter(|signer| *signer != own && !stays(signer)).collect();
         gone.dedup();
         // Evicted coordinators come last: a thief may have filled their logs.
         gone.sort_by_key(|signer| bans.banned().contains(*signer));
         let mut known: HashSet<Revocation> = self.revoked_by(own).collect();
-        let own_room = MAX_OF_SIGNER.saturating_sub(known.len());
-        let shared_room = MAX_REVOCATIONS.saturating_sub(self.entries());
-        let room = own_room.min(shared_room) / 2;
+        let own_capacity = MAX_OF_SIGNER.saturating_sub(known.len());
+        let shared_capacity = MAX_REVOCATIONS.saturating_sub(self.entries());
+        let capacity = own_capacity.min(shared_capacity) / 2;
         let mut orphaned = Vec::new();
         for signer in gone {
             for entry in self.revoked_by(signer) {
@@ -33,25 +42,25 @@ impl Segments {
                 }
             }
         }
-        let left_out = orphaned.len().saturating_sub(room);
-        orphaned.truncate(room);
-        (orphaned, left_out)
+        let left_out = orphaned.len().saturating_sub(capacity);
+        orphaned.truncate(capacity);
+        Orphaned { entries: orphaned, left_out }
     }
 
     fn revoked_by(&self, signer: &NodeId) -> impl Iterator<Item = Revocation> {
-        let held = self.logs_of(signer).flat_map(|(_, log)| log.held.values());
-        held.filter_map(|held| read(&held.segment, &self.cluster).ok()).flat_map(|(_, entries)| entries)
+        let stored = self.logs_of(signer).flat_map(|(_, log)| log.segments.values());
+        stored.filter_map(|stored| read(&stored.segment, &self.cluster).ok()).flat_map(|(_, entries)| entries)
     }
 }
 
-/// Whether `own` signs an `entry` of `signer` again: only if it is still in force, and `own` may state it.
+/// Whether `own` signs an `entry` of `signer` again: only if it still applies, and `own` may state it.
 fn is_inherited(entry: &Revocation, signer: &NodeId, own: &NodeId, bans: &Bans, unix_s: u64) -> bool {
     match &entry.what {
         Some(What::Node(eviction)) => {
             let is_overruled = bans.is_overruled(signer, eviction) || bans.is_overruled(own, eviction);
             !is_overruled && !bans.banned().contains(signer) && eviction.node_id != own.as_str()
         }
-        // This signature would give weight to those of a coordinator that may not revoke admins.
+        // The signer may have had no right to revoke admins, and `own`'s signature would make its notice valid.
         Some(What::Token(_)) if matches!(Notice::of(entry), Some(Notice::RevokeAdmin(..))) => false,
         Some(What::Token(_) | What::Subject(_)) | None => !has_expired(entry.expires_at, unix_s),
     }

@@ -13,7 +13,7 @@ use prost::Message as _;
 /// Why a segment was refused. The store is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentRefusal {
-    /// It cannot be decoded, or its contents are invalid.
+    /// The segment cannot be decoded, or its contents are invalid.
     #[error("malformed revocations: {0}")]
     Malformed(&'static str),
     /// The revocations belong to another cluster.
@@ -35,12 +35,12 @@ pub enum SegmentRefusal {
         signer: String,
     },
     /// The certificate or the signature is invalid.
-    #[error("revocations by {named} are not trusted: {why}")]
+    #[error("revocations by {named} are not trusted: {reason}")]
     Untrusted {
         /// The coordinator that the segment names.
         named: NodeId,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// Signed more than [`MAX_SKEW`] ahead of our clock.
     #[error("revocations by {named} were signed in the future; check both clocks")]
@@ -49,17 +49,17 @@ pub enum SegmentRefusal {
         named: NodeId,
     },
     /// A limit is exceeded.
-    #[error("no room for more revocations by {named}: {what}")]
+    #[error("no room for more revocations by {named}: {limit}")]
     Full {
         /// The coordinator that the segment names.
         named: NodeId,
         /// The exceeded limit.
-        what: &'static str,
+        limit: &'static str,
     },
 }
 
 impl SegmentRefusal {
-    /// The reason as one word, for metrics.
+    /// The reason as a label for metrics.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Malformed(_) => "malformed",
@@ -155,7 +155,7 @@ pub(super) fn read(
     Ok((heading, body.entries))
 }
 
-/// Checks the sizes and ids in `entry`. Entries of unknown kinds, from newer releases, are kept but not interpreted.
+/// Checks the sizes and ids in `entry`. Entries of unknown kinds, from newer releases, are stored but not interpreted.
 fn check_entry(entry: &Revocation) -> Result<(), SegmentRefusal> {
     match &entry.what {
         Some(What::Token(id)) if id.is_empty() || id.len() > MAX_TOKEN_ID_BYTES => {
@@ -190,7 +190,7 @@ pub(super) fn verify(
     let message = signed_bytes(&segment.body);
     let signer = keyring
         .verify_at(&segment.certificate_chain, &message, &segment.signature, heading.issued_at)
-        .map_err(|why| SegmentRefusal::Untrusted { named: named(), why })?;
+        .map_err(|reason| SegmentRefusal::Untrusted { named: named(), reason })?;
     if signer.id.role != Role::Coordinator || signer.id.name != heading.signer {
         return Err(SegmentRefusal::Signer { named: named(), signer: signer.id.to_string() });
     }

@@ -31,7 +31,7 @@ impl Span {
         self.first <= other.last && self.last >= other.first
     }
 
-    /// Whether it has all numbers of `other`, and more.
+    /// Whether this span has all numbers of `other`, and more.
     pub(super) fn exceeds(self, other: Self) -> bool {
         self != other && self.first <= other.first && self.last >= other.last
     }
@@ -50,24 +50,24 @@ pub(super) struct StoredSegment {
 /// A log of a coordinator.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
-    /// The segments by their numbers. None lies within another.
-    pub(super) held: BTreeMap<Span, StoredSegment>,
-    /// All numbers that are held or have expired.
+    /// The segments by their numbers. No segment lies within another.
+    pub(super) segments: BTreeMap<Span, StoredSegment>,
+    /// All numbers that are stored or have expired.
     pub(super) covered: Ranges,
-    /// The number of revocations in all held segments.
+    /// The number of revocations in all stored segments.
     pub(super) entries: usize,
     /// When the log became empty, in Unix seconds; 0 while it holds a segment.
     empty_since: u64,
 }
 
 impl Log {
-    /// Whether a single held segment covers all these numbers.
+    /// Whether a single stored segment covers all these numbers.
     fn contains(&self, span: Span) -> bool {
-        let mut begun = self.held.range(..=Span { first: span.first, last: u64::MAX });
-        begun.any(|(held, _)| held.last >= span.last)
+        let mut starting_earlier = self.segments.range(..=Span { first: span.first, last: u64::MAX });
+        starting_earlier.any(|(stored, _)| stored.last >= span.last)
     }
 
-    /// The highest number that is held or has expired; 0 if there is none.
+    /// The highest number that is stored or has expired; 0 if there is none.
     pub(super) fn highest(&self) -> u64 {
         self.covered.highest().unwrap_or(0)
     }
@@ -75,10 +75,10 @@ impl Log {
     /// Drops the segments that lie within `span`.
     fn remove_within(&mut self, span: Span) {
         let starts = Span { first: span.first, last: 0 }..=Span { first: span.last, last: u64::MAX };
-        let begun_within = self.held.range(starts).map(|(held, _)| *held);
-        let within: Vec<Span> = begun_within.filter(|held| held.last <= span.last).collect();
-        for held in within {
-            if let Some(removed) = self.held.remove(&held) {
+        let starting_within = self.segments.range(starts).map(|(stored, _)| *stored);
+        let within: Vec<Span> = starting_within.filter(|stored| stored.last <= span.last).collect();
+        for stored in within {
+            if let Some(removed) = self.segments.remove(&stored) {
                 self.entries -= removed.entries;
             }
         }
@@ -86,9 +86,17 @@ impl Log {
 
     /// The time of the earliest signature among segments that had not expired at `unix_s`; 0 if there are none.
     fn signed_since(&self, unix_s: u64) -> u64 {
-        let live = self.held.values().filter(|held| held.expires_at == 0 || held.expires_at > unix_s);
-        live.map(|held| held.issued_at).min().unwrap_or(0)
+        let live =
+            self.segments.values().filter(|stored| stored.expires_at == 0 || stored.expires_at > unix_s);
+        live.map(|stored| stored.issued_at).min().unwrap_or(0)
     }
+}
+
+/// The contents of a segment that [`Segments::merge`] has stored.
+#[derive(Debug, PartialEq)]
+pub(crate) struct NewSegment {
+    pub(crate) heading: SegmentHeading,
+    pub(crate) entries: Vec<Revocation>,
 }
 
 /// All live segments of all coordinators.
@@ -97,8 +105,8 @@ pub struct Segments {
     pub(super) cluster: ClusterId,
     /// The logs by coordinator and number.
     pub(super) logs: BTreeMap<(NodeId, u64), Log>,
-    /// The first number signed here that nobody else has been told of yet.
-    pub(super) untold: Option<u64>,
+    /// The first number signed here that no other node can know yet.
+    pub(super) first_unpublished: Option<u64>,
     /// Whether this process has opened its present log itself. Nobody had used a number of it before.
     pub(super) reopened: bool,
 }
@@ -106,7 +114,7 @@ pub struct Segments {
 impl Segments {
     /// An empty store for `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
-        Self { cluster, logs: BTreeMap::new(), untold: None, reopened: false }
+        Self { cluster, logs: BTreeMap::new(), first_unpublished: None, reopened: false }
     }
 
     /// Merges a segment. If it was new, returns what it revokes; it should then be passed on.
@@ -115,15 +123,15 @@ impl Segments {
         segment: RevocationSegment,
         unix_s: u64,
         keyring: &dyn Keyring,
-    ) -> Result<Option<(SegmentHeading, Vec<Revocation>)>, SegmentRefusal> {
+    ) -> Result<Option<NewSegment>, SegmentRefusal> {
         let (heading, entries) = read(&segment, &self.cluster)?;
         if self.knows(&heading) {
             return Ok(None);
         }
         verify(&segment, &heading, unix_s, keyring)?;
-        self.check_room(&heading.signer, heading.log, &entries)?;
+        self.check_capacity(&heading.signer, heading.log, &entries)?;
         self.insert(&heading, segment, &entries);
-        Ok(Some((heading, entries)))
+        Ok(Some(NewSegment { heading, entries }))
     }
 
     /// Verifies that the coordinator named in the segment has signed it.
@@ -157,7 +165,7 @@ impl Segments {
         segment: RevocationSegment,
     ) -> Result<Option<Vec<Revocation>>, SegmentRefusal> {
         let (heading, entries) = read(&segment, &self.cluster)?;
-        // After a crash, folded segments may exist beside the one that they were folded into.
+        // After a crash, folded segments may exist beside the segment that they were folded into.
         let log = self.logs.get(&(heading.signer.clone(), heading.log));
         if log.is_some_and(|log| log.contains(Span::of(&heading))) {
             return Ok(None);
@@ -166,18 +174,18 @@ impl Segments {
         Ok(Some(entries))
     }
 
-    /// Whether the segment lies within a held one, is not newer than the held one with the same range, or has already
+    /// Whether the segment lies within a stored segment, is not newer than the stored segment with the same range, or has already
     /// expired here.
     fn knows(&self, heading: &SegmentHeading) -> bool {
         let Some(log) = self.logs.get(&(heading.signer.clone(), heading.log)) else { return false };
         let span = Span::of(heading);
-        if let Some(same) = log.held.get(&span) {
+        if let Some(same) = log.segments.get(&span) {
             return same.issued_at >= heading.issued_at;
         }
         if log.contains(span) {
             return true;
         }
-        let overlapped = log.held.keys().any(|held| held.overlaps(span));
+        let overlapped = log.segments.keys().any(|stored| stored.overlaps(span));
         !overlapped && log.covered.covers(span.first, span.last)
     }
 
@@ -188,33 +196,33 @@ impl Segments {
     }
 
     /// Checks that a further segment with `entries` fits into the log of `signer` with the number `log`.
-    pub(super) fn check_room(
+    pub(super) fn check_capacity(
         &self,
         signer: &NodeId,
         log: u64,
         entries: &[Revocation],
     ) -> Result<(), SegmentRefusal> {
-        let full = |what| Err(SegmentRefusal::Full { named: signer.clone(), what });
-        if !self.has_room_for_entries(signer, entries) {
+        let full = |limit| Err(SegmentRefusal::Full { named: signer.clone(), limit });
+        if !self.has_capacity_for_entries(signer, entries) {
             return full("number of revocations");
         }
         match self.logs.get(&(signer.clone(), log)) {
-            Some(log) if log.held.len() >= MAX_SEGMENTS => full("number of segments"),
-            None if !self.has_room_for_log(signer) => full("number of logs"),
+            Some(log) if log.segments.len() >= MAX_SEGMENTS => full("number of segments"),
+            None if !self.has_capacity_for_log(signer) => full("number of logs"),
             Some(_) | None => Ok(()),
         }
     }
 
-    fn has_room_for_entries(&self, signer: &NodeId, entries: &[Revocation]) -> bool {
+    fn has_capacity_for_entries(&self, signer: &NodeId, entries: &[Revocation]) -> bool {
         let of_signer: usize = self.logs_of(signer).map(|(_, log)| log.entries).sum();
-        // Evictions find room when nothing else does: if a thief has filled it, an eviction must empty it.
+        // Evictions have reserved capacity: if a thief has filled the store, it must still be possible to evict the thief.
         if entries.iter().all(|entry| matches!(entry.what, Some(What::Node(_)))) {
             return of_signer + entries.len() <= MAX_OF_SIGNER + RESERVED;
         }
         of_signer + entries.len() <= MAX_OF_SIGNER && self.entries() + entries.len() <= MAX_REVOCATIONS
     }
 
-    fn has_room_for_log(&self, signer: &NodeId) -> bool {
+    fn has_capacity_for_log(&self, signer: &NodeId) -> bool {
         let logs = self.logs_of(signer).count();
         if logs > 0 {
             return logs < MAX_LOGS;
@@ -223,7 +231,7 @@ impl Segments {
         signers.len() < MAX_SIGNERS
     }
 
-    /// Stores a segment in place of those that lie within it.
+    /// Stores a segment instead of the segments that lie within it.
     pub(super) fn insert(
         &mut self,
         heading: &SegmentHeading,
@@ -235,32 +243,32 @@ impl Segments {
         log.covered.add(span.first, span.last);
         log.remove_within(span);
         log.entries += entries.len();
-        let held = StoredSegment {
+        let stored = StoredSegment {
             segment: Arc::new(segment),
             entries: entries.len(),
             issued_at: heading.issued_at,
             expires_at: last_expiry(entries),
         };
-        log.held.insert(span, held);
+        log.segments.insert(span, stored);
     }
 
     pub(super) fn remove_log(&mut self, signer: &NodeId, log: u64) -> Vec<Arc<RevocationSegment>> {
         let removed = self.logs.remove(&(signer.clone(), log)).unwrap_or_default();
-        removed.held.into_values().map(|held| held.segment).collect()
+        removed.segments.into_values().map(|stored| stored.segment).collect()
     }
 
-    /// The segments held under the numbers of `segment` whose contents differ from it.
-    pub(crate) fn instead_of(&self, segment: &RevocationSegment) -> Vec<Arc<RevocationSegment>> {
+    /// The segments stored under the numbers of `segment` whose contents differ from it.
+    pub(crate) fn conflicting_segments(&self, segment: &RevocationSegment) -> Vec<Arc<RevocationSegment>> {
         let Ok((heading, entries)) = read(segment, &self.cluster) else { return Vec::new() };
         let span = Span::of(&heading);
         let Some(log) = self.logs.get(&(heading.signer, heading.log)) else { return Vec::new() };
         let mut others = Vec::new();
-        for (held_span, held) in &log.held {
-            if held_span.overlaps(span)
-                && let Ok((_, held_entries)) = read(&held.segment, &self.cluster)
-                && held_entries != entries
+        for (stored_span, stored) in &log.segments {
+            if stored_span.overlaps(span)
+                && let Ok((_, stored_entries)) = read(&stored.segment, &self.cluster)
+                && stored_entries != entries
             {
-                others.push(held.segment.clone());
+                others.push(stored.segment.clone());
             }
         }
         others
@@ -268,7 +276,7 @@ impl Segments {
 
     /// When the newest of the segments was signed, in Unix seconds.
     pub(crate) fn newest_signature(&self) -> Option<u64> {
-        self.logs.values().flat_map(|log| log.held.values()).map(|held| held.issued_at).max()
+        self.logs.values().flat_map(|log| log.segments.values()).map(|stored| stored.issued_at).max()
     }
 
     /// Drops segments whose entries have all expired; nothing else drops any. Returns whether there were any.
@@ -276,10 +284,10 @@ impl Segments {
         let before = self.len();
         for log in self.logs.values_mut() {
             let entries = &mut log.entries;
-            log.held.retain(|_, held| {
-                let gone = has_expired(held.expires_at, unix_s);
+            log.segments.retain(|_, stored| {
+                let gone = has_expired(stored.expires_at, unix_s);
                 if gone {
-                    *entries -= held.entries;
+                    *entries -= stored.entries;
                 }
                 !gone
             });
@@ -287,11 +295,11 @@ impl Segments {
         self.len() != before
     }
 
-    /// Forgets the numbers of other coordinators' logs that have been empty for [`EMPTY_KEPT`]. Most of these coordinators
-    /// are gone, and new ones need the room.
+    /// Forgets the numbers of other coordinators' logs that have been empty for [`EMPTY_KEPT`]. Most of these coordinators are
+    /// gone, and new coordinators need the capacity.
     pub(crate) fn forget_empty(&mut self, own: &NodeId, unix_s: u64) {
         self.logs.retain(|(signer, _), log| {
-            if !log.held.is_empty() {
+            if !log.segments.is_empty() {
                 log.empty_since = 0;
                 return true;
             }
@@ -304,7 +312,7 @@ impl Segments {
 
     /// The number of segments.
     pub(crate) fn len(&self) -> usize {
-        self.logs.values().map(|log| log.held.len()).sum()
+        self.logs.values().map(|log| log.segments.len()).sum()
     }
 
     /// Whether there are no segments.
@@ -320,10 +328,10 @@ impl Segments {
 
     /// All segments, ordered by coordinator, log and number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<RevocationSegment>> {
-        self.logs.values().flat_map(|log| log.held.values().map(|held| &held.segment))
+        self.logs.values().flat_map(|log| log.segments.values().map(|stored| &stored.segment))
     }
 
-    /// Describes what this node holds at `unix_s`.
+    /// Describes the numbers that this node has of every log at `unix_s`.
     pub(crate) fn positions(&self, reply_wanted: bool, unix_s: u64) -> RevocationPositions {
         let logs = self.logs.iter().map(|((signer, number), log)| RevocationPosition {
             signer: signer.to_string(),
@@ -335,8 +343,8 @@ impl Segments {
         RevocationPositions { logs: logs.collect(), reply_wanted, incomplete: false }
     }
 
-    /// The segments that the sender of `theirs` lacks at `unix_s`. Segments that were merely signed again go only to a node
-    /// that asks, not to one that answers: if it always seems to lack them, it would answer again and be sent them again
+    /// The segments that the sender of `theirs` lacks at `unix_s`. Segments that were merely signed again are sent only for a
+    /// request, not for a response. Otherwise a node that always seems to lack them would respond again and be sent them again
     /// without end.
     pub(crate) fn lacking(
         &self,
@@ -344,20 +352,22 @@ impl Segments {
         unix_s: u64,
         keyring: &dyn Keyring,
     ) -> Vec<Arc<RevocationSegment>> {
-        let asks = theirs.reply_wanted;
-        // A node whose clock is behind still counts what has just expired here.
+        let is_request = theirs.reply_wanted;
+        // A node whose clock is behind still includes segments that have just expired here in its `signed_since`.
         let latest = unix_s.saturating_sub(MAX_SKEW.as_secs());
         let their_logs = read_positions(theirs);
         let nothing = TheirLog::default();
         let mut lacking = Vec::new();
         for (id, log) in &self.logs {
             let known = their_logs.get(id).unwrap_or(&nothing);
-            // All of ours was signed later than some of theirs, with a certificate that they may need to convince others.
-            let sends_all = asks && known.signed_since != 0 && log.signed_since(latest) > known.signed_since;
+            // All our segments of this log were signed later than some of theirs. The peer may need the newer certificate, so
+            // that other nodes accept the segments from it.
+            let sends_all =
+                is_request && known.signed_since != 0 && log.signed_since(latest) > known.signed_since;
             let mut segments = Vec::new();
-            for (span, held) in &log.held {
+            for (span, stored) in &log.segments {
                 if sends_all || !known.covered.covers(span.first, span.last) {
-                    segments.push(held.segment.clone());
+                    segments.push(stored.segment.clone());
                 }
             }
             if !segments.is_empty() && self.is_trusted(log, unix_s, keyring) {
@@ -367,12 +377,12 @@ impl Segments {
         lacking
     }
 
-    /// Whether others would accept the contents of a log. If a coordinator that is gone signed them under a root that has
-    /// since been replaced, they still count at nodes that knew them before, but everybody else refuses them.
+    /// Whether others would accept the contents of a log. If a coordinator that is gone signed them under a root that has since
+    /// been replaced, the contents still apply at nodes that knew them before, but everybody else refuses them.
     fn is_trusted(&self, log: &Log, unix_s: u64, keyring: &dyn Keyring) -> bool {
-        let newest = log.held.values().max_by_key(|held| held.issued_at);
-        newest.is_some_and(|held| {
-            !matches!(self.verify(&held.segment, unix_s, keyring), Err(SegmentRefusal::Untrusted { .. }))
+        let newest = log.segments.values().max_by_key(|stored| stored.issued_at);
+        newest.is_some_and(|stored| {
+            !matches!(self.verify(&stored.segment, unix_s, keyring), Err(SegmentRefusal::Untrusted { .. }))
         })
     }
 }
@@ -385,7 +395,7 @@ fn last_expiry(entries: &[Revocation]) -> u64 {
     entries.iter().map(|entry| entry.expires_at).max().unwrap_or(1)
 }
 
-/// What another node says that it has of a log.
+/// What another node reports to have of a log.
 #[derive(Default)]
 struct TheirLog {
     covered: Ranges,

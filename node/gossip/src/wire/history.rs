@@ -1,28 +1,30 @@
-//! Compression across the frames of a stream. One state has little repetition, but it differs little from those before it.
+//! Compression across the frames of a stream. One state has little repetition, but it differs little from the states before it.
 
 use super::envelope::{EnvelopeError, open_after, seal_after};
 use bytes::Bytes;
 use p2p_proto::v1::GossipFrame;
 
-/// The feature by which a node announces in its hello that it keeps a [`History`] of this stream. It holds only if both
-/// hellos name it.
+/// The feature by which a node announces in its hello that it keeps a [`History`] of this stream. The feature is used only if
+/// both hellos name it.
 pub const FEATURE_LZ4_HISTORY: &str = "lz4-history";
 
-/// The end of the messages that were compressed in one direction of a stream: the dictionary of the next one.
+/// The end of the messages that were compressed in one direction of a stream: the dictionary of the next message.
 ///
-/// The sender and the receiver keep one each. They stay equal as long as every frame that is sealed is opened, in order.
+/// The sender and the receiver each have a history. The two stay equal as long as every frame that is sealed is opened, in order.
 #[derive(Debug, Default)]
-pub struct History(Vec<u8>);
+pub struct History {
+    dictionary: Vec<u8>,
+}
 
 impl History {
-    /// How many bytes are kept, from the first compressed message on. Both ends must agree, so another size needs another
+    /// How many bytes are retained, from the first compressed message on. Both ends must agree, so another size needs another
     /// feature.
     // For states of under 2 KB, a history of 64 KiB would save at most one percentage point more.
     pub const BYTES: usize = 16 * 1024;
 
     /// As [`seal`](super::seal), but the frame may refer to earlier messages.
     pub fn seal(&mut self, message: Bytes, threshold: Option<usize>) -> GossipFrame {
-        let frame = seal_after(&self.0, message.clone(), threshold);
+        let frame = seal_after(&self.dictionary, message.clone(), threshold);
         if !frame.lz4.is_empty() {
             self.append(&message);
         }
@@ -36,7 +38,7 @@ impl History {
     /// If the frame is invalid, or refers to more than this history holds. The stream must then end.
     pub fn open(&mut self, frame: GossipFrame) -> Result<Bytes, EnvelopeError> {
         let is_compressed = !frame.lz4.is_empty();
-        let message = open_after(&self.0, frame)?;
+        let message = open_after(&self.dictionary, frame)?;
         if is_compressed {
             self.append(&message);
         }
@@ -46,9 +48,10 @@ impl History {
     /// Appends `message`, and keeps only the last [`Self::BYTES`], in a buffer that never grows beyond them.
     fn append(&mut self, message: &[u8]) {
         let end = &message[message.len().saturating_sub(Self::BYTES)..];
-        self.0.drain(..(self.0.len() + end.len()).saturating_sub(Self::BYTES));
-        self.0.reserve_exact(Self::BYTES - self.0.len());
-        self.0.extend_from_slice(end);
+        let surplus = (self.dictionary.len() + end.len()).saturating_sub(Self::BYTES);
+        self.dictionary.drain(..surplus);
+        self.dictionary.reserve_exact(Self::BYTES - self.dictionary.len());
+        self.dictionary.extend_from_slice(end);
     }
 }
 
@@ -97,7 +100,7 @@ mod tests {
         let mut receiver = History::default();
         receiver.open(sender.seal(message(1, 1_024), Some(1_024))).unwrap();
         receiver.open(sender.seal(message(1, 5_000), None)).unwrap();
-        assert_eq!([sender.0.capacity(), receiver.0.capacity()], [0, 0]);
+        assert_eq!([sender.dictionary.capacity(), receiver.dictionary.capacity()], [0, 0]);
     }
 
     proptest! {
@@ -114,8 +117,8 @@ mod tests {
                 }
                 prop_assert_eq!(receiver.open(frame), Ok(message));
                 let end = &compressed[compressed.len().saturating_sub(History::BYTES)..];
-                prop_assert!(sender.0 == end && receiver.0 == end);
-                prop_assert!(receiver.0.capacity() <= History::BYTES);
+                prop_assert!(sender.dictionary == end && receiver.dictionary == end);
+                prop_assert!(receiver.dictionary.capacity() <= History::BYTES);
             }
         }
 

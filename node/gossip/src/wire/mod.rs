@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `envelope` | the frame around a message: when to compress, and what a receiver accepts |
-//! | `history` | the earlier messages of a stream, with which the next one is compressed |
+//! | `history` | the earlier messages of a stream, with which the next message is compressed |
 //! | `lz4` | compression and decompression of LZ4 blocks |
 //!
 //! This module does not interpret messages; [`crate::engine`] does.

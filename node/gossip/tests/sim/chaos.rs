@@ -46,14 +46,14 @@ fn chaos(seed: u64, count: usize) -> (World, Vec<(usize, u64)>) {
     let (end, limit) = (MonotonicTime::at(secs(120)), 2 * count);
     let (mut version, mut revoked) = (0, Vec::new());
     while world.now < end {
-        let pause = Duration::from_millis(world.rng().random_range(50..6000));
+        let delay = Duration::from_millis(world.rng().random_range(50..6000));
         let before = world.epochs();
-        world.run(pause);
+        world.run(delay);
         nothing_goes_back(&before, &world);
         let count = world.processes.len();
         let index = world.rng().random_range(0..count);
         let fault = *FAULTS.choose(world.rng()).expect("some");
-        world.note(Happening::Act(format!("fault: {fault:?} at n{index}")));
+        world.record(Happening::Action(format!("fault: {fault:?} at n{index}")));
         match fault {
             // One seed always stays up, as in any cluster that is meant to recover by itself.
             Crash { refuses } if index != 0 && world.processes[index].running => world.crash(index, refuses),
@@ -65,8 +65,8 @@ fn chaos(seed: u64, count: usize) -> (World, Vec<(usize, u64)>) {
             }
             Heal => heal(&mut world),
             Stall => {
-                let pause = Duration::from_millis(world.rng().random_range(500..8000));
-                world.processes[index].stalled = world.now + pause;
+                let delay = Duration::from_millis(world.rng().random_range(500..8000));
+                world.processes[index].stalled = world.now + delay;
             }
             Clock => world.processes[index].clock = world.rng().random_range(-120_000..120_000),
             Change => {
@@ -147,7 +147,7 @@ fn campaign() {
     let (seeds, sizes) = (range("SIM_SEEDS", "0..1000"), range("SIM_NODES", "3..65"));
     let (started, all) = (Instant::now(), seeds.clone().count());
     let (mut longest, mut failed) = ((Duration::ZERO, 0), Vec::new());
-    let (mut shown, span) = (Instant::now(), (sizes.end - sizes.start).max(1));
+    let (mut printed_at, span) = (Instant::now(), (sizes.end - sizes.start).max(1));
     for (done, seed) in (1..).zip(seeds.clone()) {
         let count = (sizes.start + seed % span) as usize;
         match std::panic::catch_unwind(|| survives(seed, count)) {
@@ -160,8 +160,8 @@ fn campaign() {
                 failed.push(seed);
             }
         }
-        if shown.elapsed() >= secs(10) || done == all {
-            shown = Instant::now();
+        if printed_at.elapsed() >= secs(10) || done == all {
+            printed_at = Instant::now();
             let (elapsed, left) = (started.elapsed(), (all - done) as u32);
             let still = elapsed / done as u32 * left;
             println!(

@@ -40,18 +40,18 @@ pub fn records(owner: &NodeId, services: usize, version: u64) -> OwnRecords {
 pub type Opened = Mutex<HashMap<u64, Arc<Owner>>>;
 
 thread_local! {
-    static SHOWN: RefCell<HashMap<NodeId, Arc<MemberView>>> = RefCell::default();
+    static INTERNED: RefCell<HashMap<NodeId, Arc<MemberView>>> = RefCell::default();
 }
 
 /// Interns the view of a member, since most nodes show the same.
 pub fn once(member: MemberView) -> Arc<MemberView> {
     let node = member.records.signer.id.node().filter(|_| member.rtt.get().is_none()).cloned();
     let Some(node) = node else { return Arc::new(member) };
-    SHOWN.with_borrow_mut(|shown| {
-        let known = shown.get(&node).filter(|known| ***known == member).cloned();
+    INTERNED.with_borrow_mut(|interned| {
+        let known = interned.get(&node).filter(|known| ***known == member).cloned();
         known.unwrap_or_else(|| {
             let member = Arc::new(member);
-            shown.insert(node, member.clone());
+            interned.insert(node, member.clone());
             member
         })
     })

@@ -89,10 +89,10 @@ impl Links {
             self.close(from, to);
             return None;
         }
-        let (mut late, mut pause) = (Duration::ZERO, RETRANSMIT);
+        let (mut late, mut delay) = (Duration::ZERO, RETRANSMIT);
         while chance(weather.loss) {
-            late += pause;
-            pause *= 2;
+            late += delay;
+            delay *= 2;
         }
         let (swapped, twice) = (chance(weather.swap), chance(weather.double));
         let mut at = now + self.trip(rng) + late;

@@ -105,8 +105,8 @@ impl History {
 
     /// As `p2pctl cluster forget`, which also retires a member that is only cut off.
     fn forget(&mut self, index: usize) {
-        let asked = (0..self.hosts.len()).filter(|other| self.world.can_reach(0, *other));
-        if let Some(last) = asked.filter_map(|other| self.hosts[other].seen.get(&index).copied()).max() {
+        let reachable = (0..self.hosts.len()).filter(|other| self.world.can_reach(0, *other));
+        if let Some(last) = reachable.filter_map(|other| self.hosts[other].seen.get(&index).copied()).max() {
             self.sign(&Notice::Retire(self.world.processes[index].node.clone(), last));
             self.retired.entry(index).and_modify(|known| *known = last.max(*known)).or_insert(last);
         }

@@ -17,13 +17,13 @@ impl<T> Queue<T> {
     }
 
     pub fn push(&mut self, at: MonotonicTime, item: T) {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.items.push(None);
             self.items.len() as u32 - 1
         });
-        self.items[place as usize] = Some(item);
+        self.items[slot as usize] = Some(item);
         self.sequence += 1;
-        self.heap.push(Reverse((at, self.sequence, place)));
+        self.heap.push(Reverse((at, self.sequence, slot)));
     }
 
     /// Takes the next item that is due by `end`.
@@ -32,9 +32,9 @@ impl<T> Queue<T> {
         if *at > end {
             return None;
         }
-        let Reverse((at, _, place)) = self.heap.pop()?;
-        self.free.push(place);
-        let item = self.items[place as usize].take().expect("it waits");
+        let Reverse((at, _, slot)) = self.heap.pop()?;
+        self.free.push(slot);
+        let item = self.items[slot as usize].take().expect("it waits");
         Some((at, item))
     }
 }

@@ -33,7 +33,8 @@ pub fn restart(world: &mut World, index: usize) {
     world.restart(index);
     world.with(index, |engine, _, _| {
         engine.load_revocation_positions(&positions);
-        let (_, refused) = engine.load_revocations(segments.iter().map(|kept| (**kept).clone()).collect());
+        let (_, refused) =
+            engine.load_revocations(segments.iter().map(|segment| (**segment).clone()).collect());
         assert!(refused.is_empty(), "{refused:?}");
     });
 }

@@ -49,11 +49,11 @@ fn introduce(newcomer: &mut Process, to: &mut Process, now: MonotonicTime, unix_
     let theirs = hello(&cluster(), to.engine.own(), None);
     let peer = negotiate(&cluster(), &newcomer.node, &to.node, &theirs).expect("of one release");
     newcomer.engine.connected(now, &peer);
-    tell(newcomer, to, now, unix_ms);
-    tell(to, newcomer, now, unix_ms);
+    deliver_to(newcomer, to, now, unix_ms);
+    deliver_to(to, newcomer, now, unix_ms);
 }
 
-fn tell(from: &mut Process, to: &mut Process, now: MonotonicTime, unix_ms: u64) {
+fn deliver_to(from: &mut Process, to: &mut Process, now: MonotonicTime, unix_ms: u64) {
     let mut news = sent(from, now, unix_ms, &to.node);
     news.retain(|message| matches!(message, Kind::Membership(_)));
     learn(to, now, unix_ms, &from.node, &news);
@@ -61,11 +61,11 @@ fn tell(from: &mut Process, to: &mut Process, now: MonotonicTime, unix_ms: u64) 
 
 /// The member lists that a node sends to one that it has just met.
 fn lists(of: &mut Process, now: MonotonicTime, unix_ms: u64) -> Vec<Kind> {
-    let stranger = Life { node: "stranger".parse().expect("a node id"), ..(**of.engine.own()).clone() };
-    let theirs = hello(&cluster(), &stranger.clone().into(), None);
-    let peer = negotiate(&cluster(), &of.node, &stranger.node, &theirs).expect("of one release");
+    let unknown = Life { node: "stranger".parse().expect("a node id"), ..(**of.engine.own()).clone() };
+    let theirs = hello(&cluster(), &unknown.clone().into(), None);
+    let peer = negotiate(&cluster(), &of.node, &unknown.node, &theirs).expect("of one release");
     of.engine.connected(now, &peer);
-    let mut lists = sent(of, now, unix_ms, &stranger.node);
+    let mut lists = sent(of, now, unix_ms, &unknown.node);
     lists.retain(|message| matches!(message, Kind::MemberList(_)));
     lists
 }

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, env, fmt, time::Duration};
 /// former would displace everything else, and the latter are needed in full to follow the run.
 const EVENTS: usize = 60;
 const MESSAGES: usize = 20;
-const ACTS: usize = 500;
+const ACTIONS: usize = 500;
 
 /// Something that happened to a node. Nodes are identified by their number.
 pub enum Happening {
@@ -31,7 +31,7 @@ pub enum Happening {
         event: Box<Event>,
     },
     /// An action of the simulator.
-    Act(String),
+    Action(String),
 }
 
 impl fmt::Display for Happening {
@@ -41,7 +41,7 @@ impl fmt::Display for Happening {
             Self::Met { own, other } => write!(out, "n{own} meets n{other}"),
             Self::Refused { own, by } => write!(out, "n{own} is refused by {by}"),
             Self::Event { own, event } => write!(out, "n{own}: {event:?}"),
-            Self::Act(act) => out.write_str(act),
+            Self::Action(action) => out.write_str(action),
         }
     }
 }
@@ -51,32 +51,32 @@ pub struct Tail {
     /// Each with a sequence number.
     events: VecDeque<(u64, Duration, Happening)>,
     messages: VecDeque<(u64, Duration, Happening)>,
-    acts: VecDeque<(u64, Duration, Happening)>,
+    actions: VecDeque<(u64, Duration, Happening)>,
     happened: u64,
 }
 
 impl Tail {
-    pub fn push(&mut self, at: Duration, what: Happening) {
+    pub fn push(&mut self, at: Duration, happening: Happening) {
         self.happened += 1;
-        let (kept, limit) = match what {
+        let (queue, limit) = match happening {
             Happening::Message { .. } => (&mut self.messages, MESSAGES),
-            Happening::Act(_) => (&mut self.acts, ACTS),
+            Happening::Action(_) => (&mut self.actions, ACTIONS),
             Happening::Met { .. } | Happening::Refused { .. } | Happening::Event { .. } => {
                 (&mut self.events, EVENTS)
             }
         };
-        if kept.len() >= limit {
-            kept.pop_front();
+        if queue.len() >= limit {
+            queue.pop_front();
         }
-        kept.push_back((self.happened, at, what));
+        queue.push_back((self.happened, at, happening));
     }
 }
 
 impl fmt::Display for Tail {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut all: Vec<_> = self.events.iter().chain(&self.messages).chain(&self.acts).collect();
+        let mut all: Vec<_> = self.events.iter().chain(&self.messages).chain(&self.actions).collect();
         all.sort_by_key(|(number, ..)| *number);
-        all.into_iter().try_for_each(|(_, at, what)| writeln!(out, "  {at:?} {what}"))
+        all.into_iter().try_for_each(|(_, at, happening)| writeln!(out, "  {at:?} {happening}"))
     }
 }
 
@@ -84,9 +84,9 @@ impl fmt::Display for Tail {
 fn a_failed_run_prints_its_seed_its_faults_and_its_last_events() {
     if env::var_os(ALONE).is_some() {
         let mut world = World::of(12, 42);
-        world.note(Happening::Act("the first fault".to_owned()));
+        world.record(Happening::Action("the first fault".to_owned()));
         world.run(secs(10));
-        world.note(Happening::Act("the last fault".to_owned()));
+        world.record(Happening::Action("the last fault".to_owned()));
         panic!("on purpose");
     }
     let failed = run_alone("tail::a_failed_run_prints_its_seed_its_faults_and_its_last_events");

@@ -123,7 +123,7 @@ impl World {
             | Event::Evidence(_)
             | Event::EpochRaised { .. } => {}
         }
-        self.note(Happening::Event { own: index, event: Box::new(event) });
+        self.record(Happening::Event { own: index, event: Box::new(event) });
     }
 
     pub(super) fn mark(&mut self, code: u64, from: usize, to: usize) {
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// Records it in case the run fails.
-    pub fn note(&mut self, what: Happening) {
-        self.tail.push(self.now.elapsed(), what);
+    pub fn record(&mut self, happening: Happening) {
+        self.tail.push(self.now.elapsed(), happening);
     }
 }

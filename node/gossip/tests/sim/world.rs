@@ -112,7 +112,7 @@ impl Drop for World {
     }
 }
 
-fn word(kind: &Kind) -> (&'static str, u64) {
+fn label_and_code(kind: &Kind) -> (&'static str, u64) {
     match kind {
         Kind::Hello(_) => ("hello", 1),
         Kind::Membership(_) => ("membership", 2),
@@ -228,7 +228,7 @@ impl World {
         let engine = self.engine(&own);
         let process = &mut self.processes[index];
         (process.engine, process.running, process.wake) = (engine, true, None);
-        self.note(Happening::Act(format!("n{index} starts again")));
+        self.record(Happening::Action(format!("n{index} starts again")));
         self.publish(index, 0);
     }
 
@@ -237,7 +237,7 @@ impl World {
         let process = &mut self.processes[index];
         (process.running, process.refuses) = (false, refuses);
         let node = process.node.clone();
-        self.note(Happening::Act(format!("n{index} crashes")));
+        self.record(Happening::Action(format!("n{index} crashes")));
         // Peers with a connection see it break, dial again, and are refused.
         let peers: Vec<usize> =
             (0..self.processes.len()).filter(|peer| self.links.is_open(*peer, index)).collect();
@@ -333,16 +333,16 @@ impl World {
             }
             Input::Message { from, message } => {
                 let peer = self.processes[from].node.clone();
-                let (kind, code) = word(&message);
+                let (kind, code) = label_and_code(&message);
                 self.mark(code, from, to);
-                self.note(Happening::Message { kind, from, to });
+                self.record(Happening::Message { kind, from, to });
                 if self.processes[to].engine.receive(now, unix_ms, &peer, *message).is_err() {
                     self.tally.refused += 1;
                 }
             }
             Input::Connected { with } => {
                 self.mark(20, with, to);
-                self.note(Happening::Met { own: to, other: with });
+                self.record(Happening::Met { own: to, other: with });
                 self.meet(to, with);
             }
             Input::Connecting { to: target, retries } => self.connect(to, target, retries),
@@ -350,7 +350,7 @@ impl World {
                 self.processes[to].engine.dial_failed(now, &node);
                 self.mark(21, to, to);
                 self.processes[to].engine.refused(now, &node);
-                self.note(Happening::Refused { own: to, by: node });
+                self.record(Happening::Refused { own: to, by: node });
             }
         }
         self.settle(to);

@@ -6,13 +6,13 @@
 //! | gone | gone down, or left |
 //! | stopped | left, that is, shut down in order |
 //! | overdue | been stopped for `member_absent_after` or longer |
-//! | retired | left, and said that it is not coming back |
+//! | retired | left, and announced that it is not coming back |
 //! | dismissed | been retired or evicted by a coordinator |
-//! | ephemeral | said that nobody need miss it, so it is never expected |
-//! | permanent | said that it is not ephemeral |
+//! | ephemeral | declared that its absence is no problem, so it is never expected |
+//! | permanent | declared that it is not ephemeral |
 //!
-//! A member is neither ephemeral nor permanent if its join did not tell, or if it was stored without `is_permanent`. Such a
-//! member is expected only for a day after it has gone, and no finding is made when it stops.
+//! A member is neither ephemeral nor permanent if its join did not declare either, or if it was stored without `is_permanent`.
+//! Such a member is expected only for a day after it has gone, and no finding is made when it stops.
 
 use super::{
     MemberView, View,
@@ -25,7 +25,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// The maximum number of members in the list.
 const MEMBERS_MAX: usize = 4096;
-/// The number of service names that its members share equally.
+/// The maximum number of service names in the list. Each member gets an equal share.
 const SERVICES_MAX: usize = 65_536;
 
 /// The expected members of one node.
@@ -36,47 +36,49 @@ pub struct Expectations {
     pub absent_after: Duration,
     /// For each member that has just retired, the services whose last instance it had.
     last_instances: BTreeMap<NodeId, Vec<ServiceName>>,
-    /// Whether `members` has changed since the caller cleared this.
+    /// Whether `members` has changed since the caller saved them and cleared this flag.
     pub is_unsaved: bool,
 }
 
 impl Expectations {
-    /// The roll of a start at `unix_ms`. A stopped member that was not overdue gets its time anew: all hosts may have been off.
-    pub fn new(mut saved: ExpectedMembers, unix_ms: u64) -> Self {
-        for member in saved.values_mut().filter(|member| member.has_stopped && !member.is_overdue) {
+    /// Continues with the `restored` members when this node starts, at `unix_ms`. For a stopped member that was not overdue yet,
+    /// `absent_after` starts again, because all hosts may have been off.
+    pub fn new(mut restored: ExpectedMembers, unix_ms: u64) -> Self {
+        for member in restored.values_mut().filter(|member| member.has_stopped && !member.is_overdue) {
             member.down_since = Some(unix_ms);
         }
         Self {
-            members: saved,
+            members: restored,
             absent_after: Duration::MAX,
             last_instances: BTreeMap::new(),
             is_unsaved: true,
         }
     }
 
-    /// Takes over what `view` shows. `is_dismissed` says whether a coordinator has retired or evicted a start of a member.
+    /// Updates the list from `view`. `is_dismissed` says whether a coordinator has retired or evicted a start of a member.
     pub fn follow(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
         let services_per_member = SERVICES_MAX / view.members.len().max(self.members.len()).max(1);
         for (node, member) in &view.members {
-            let known = self.members.get(node);
-            if is_gone(member) && known.is_some_and(|known| known.epoch > member.epoch) {
+            let saved = self.members.get(node);
+            if is_gone(member) && saved.is_some_and(|saved| saved.epoch > member.epoch) {
                 // A peer has passed on the records of an earlier start.
                 continue;
             }
-            let is_over = is_gone(member) && (has_retired(member) || is_dismissed(node, member.epoch));
-            if is_over || member.evicted || is_ephemeral(member) {
+            let is_gone_for_good =
+                is_gone(member) && (has_retired(member) || is_dismissed(node, member.epoch));
+            if is_gone_for_good || member.evicted || is_ephemeral(member) {
                 self.remove(view, node, member);
                 continue;
             }
-            let entry = entry(member, known, services_per_member);
-            if known != Some(&entry) {
+            let entry = entry_for(member, saved, services_per_member);
+            if saved != Some(&entry) {
                 self.is_unsaved = true;
                 self.members.insert(node.clone(), entry);
             }
         }
         self.last_instances
             .retain(|node, _| view.members.get(node).is_some_and(|member| has_retired(member)));
-        self.age(view, unix_ms, is_dismissed);
+        self.mark_overdue_and_expire(view, unix_ms, is_dismissed);
     }
 
     /// Stops expecting `node`. If it has retired, remembers the services that no other member provides.
@@ -94,9 +96,14 @@ impl Expectations {
         }
     }
 
-    /// Marks the members that are overdue, and drops those that are no longer expected.
-    fn age(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
-        let before = self.members.len();
+    /// Marks the members that are overdue, and drops the members that are no longer expected.
+    fn mark_overdue_and_expire(
+        &mut self,
+        view: &View,
+        unix_ms: u64,
+        is_dismissed: impl Fn(&NodeId, Epoch) -> bool,
+    ) {
+        let count_before = self.members.len();
         self.members.retain(|node, member| {
             let down_since = member.down_since.unwrap_or(unix_ms);
             let gone_for = Duration::from_millis(unix_ms.saturating_sub(down_since));
@@ -105,7 +112,7 @@ impl Expectations {
                 member.is_overdue = is_overdue;
                 self.is_unsaved = true;
             }
-            // `follow` has decided about the members that the view shows.
+            // `follow` has decided about the members in the view.
             if view.members.contains_key(node) {
                 return true;
             }
@@ -113,7 +120,7 @@ impl Expectations {
             !has_expired && !is_dismissed(node, member.epoch)
         });
         self.drop_surplus();
-        self.is_unsaved |= self.members.len() != before;
+        self.is_unsaved |= self.members.len() != count_before;
     }
 
     /// A list of more than [`MEMBERS_MAX`] drops the members that have been gone longest.
@@ -122,13 +129,13 @@ impl Expectations {
         if surplus == 0 {
             return;
         }
-        let mut by_end: Vec<_> = self
+        let mut by_down_since: Vec<_> = self
             .members
             .iter()
             .map(|(node, member)| (member.down_since.unwrap_or(u64::MAX), node.clone()))
             .collect();
-        by_end.sort_unstable();
-        for (_, node) in by_end.iter().take(surplus) {
+        by_down_since.sort_unstable();
+        for (_, node) in by_down_since.iter().take(surplus) {
             self.members.remove(node);
         }
     }
@@ -138,8 +145,10 @@ impl Expectations {
         let overdue_after = millis(self.absent_after);
         let expired_after = millis(PURGE_AFTER) + 1;
         let mut next = u64::MAX;
-        for end in self.members.values().filter_map(|member| member.down_since) {
-            for deadline in [end.saturating_add(overdue_after), end.saturating_add(expired_after)] {
+        for down_since in self.members.values().filter_map(|member| member.down_since) {
+            for deadline in
+                [down_since.saturating_add(overdue_after), down_since.saturating_add(expired_after)]
+            {
                 if deadline > unix_ms {
                     next = next.min(deadline);
                 }
@@ -172,7 +181,7 @@ impl Expectations {
         self.get(node).map(|entry| entry.epoch).max(view.members.get(node).map(|member| member.epoch))
     }
 
-    /// The expected members that `view` lacks. Those without `down_since` may still be booting.
+    /// The expected members that `view` lacks. Members without `down_since` may still be booting.
     pub fn absent<'a>(&'a self, view: &'a View) -> impl Iterator<Item = (&'a NodeId, &'a ExpectedMember)> {
         self.members.iter().filter(|(node, _)| !view.members.contains_key(*node))
     }
@@ -186,7 +195,7 @@ impl Expectations {
         Some(member.down_since?.saturating_add(millis(self.absent_after)))
     }
 
-    /// Whether the instance of `service` at `node` counts as missing: the node is expected back, or has retired with the
+    /// Whether the instance of `service` at `node` is reported as missing: the node is expected back, or has retired with the
     /// service's last instance. Call this only for a node that has left.
     pub fn misses(&self, node: &NodeId, service: &str) -> bool {
         self.members.contains_key(node)
@@ -209,12 +218,12 @@ pub fn is_gone(member: &MemberView) -> bool {
     matches!(member.state, MemberState::Down | MemberState::Left)
 }
 
-/// Whether `member` says that nobody need miss it.
+/// Whether `member` has declared that its absence is no problem.
 pub fn is_ephemeral(member: &MemberView) -> bool {
     member.records.node.ephemeral == Some(true)
 }
 
-/// Whether `member` has said in its last record that it is not coming back.
+/// Whether `member` has announced in its last record that it is not coming back.
 pub fn has_retired(member: &MemberView) -> bool {
     member.state == MemberState::Left && member.records.node.retired
 }
@@ -223,23 +232,23 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Since when `member` is gone. A time that is `known` for the same start is kept, because the view counts from this node's
-/// start at the earliest.
-fn down_since(member: &MemberView, known: Option<&ExpectedMember>) -> Option<u64> {
+/// Since when `member` is gone. A `saved` time for the same start takes precedence, because no time in the view is earlier than
+/// this node's own start.
+fn down_since(member: &MemberView, saved: Option<&ExpectedMember>) -> Option<u64> {
     if !is_gone(member) {
         return None;
     }
-    if let Some(known) = known
-        && known.epoch == member.epoch
-        && known.down_since.is_some()
+    if let Some(saved) = saved
+        && saved.epoch == member.epoch
+        && saved.down_since.is_some()
     {
-        return known.down_since;
+        return saved.down_since;
     }
     Some(member.since_unix_ms)
 }
 
-/// What is saved of `member`, with at most `services_max` of its services. `known` is what was saved before.
-fn entry(member: &MemberView, known: Option<&ExpectedMember>, services_max: usize) -> ExpectedMember {
+/// The entry to save for `member`, with at most `services_max` of its services. `saved` is its previous entry.
+fn entry_for(member: &MemberView, saved: Option<&ExpectedMember>, services_max: usize) -> ExpectedMember {
     let record = &member.records.node;
     let mut services = Vec::with_capacity(member.records.services.len().min(services_max));
     let mut withdrawn = BTreeMap::new();
@@ -255,11 +264,11 @@ fn entry(member: &MemberView, known: Option<&ExpectedMember>, services_max: usiz
         zone: record.zone.clone(),
         address: record.addresses.first().cloned(),
         services,
-        down_since: down_since(member, known),
+        down_since: down_since(member, saved),
         is_permanent: record.ephemeral == Some(false),
         keeps_name: record.keeps_name,
         has_stopped: member.state == MemberState::Left,
-        is_overdue: known.is_some_and(|known| known.is_overdue),
+        is_overdue: saved.is_some_and(|saved| saved.is_overdue),
         withdrawn,
     }
 }

@@ -52,7 +52,7 @@ fn having_seen(members: impl IntoIterator<Item = (NodeId, MemberView)>) -> Expec
     expected
 }
 
-/// The roll of a node that starts alone at `unix_ms`.
+/// The expectations of a node that starts without peers at `unix_ms`.
 fn restarted(expected: &Expectations, unix_ms: u64) -> Expectations {
     let mut expected = Expectations::new(expected.to_save(&node("own")), unix_ms);
     expected.give_up(|_| true, unix_ms);

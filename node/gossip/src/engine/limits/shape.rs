@@ -12,18 +12,18 @@ use prost::{
 
 /// The number of elements that any message may have: as many as there may be owners.
 const FREE_ELEMENTS: usize = crate::record::MAX_OWNERS;
-/// Beyond those, a message must have this many bytes per element. The shortest element that honest nodes send in large
-/// numbers, an entry of a digest, takes 30 bytes. A decoded element takes up to 96 bytes, so a message takes at most 1.5 MiB
-/// plus seven times its own length.
+/// Beyond [`FREE_ELEMENTS`], a message must have this many bytes per element. The shortest element that honest nodes send in
+/// large numbers, an entry of a digest, takes 30 bytes. A decoded element takes up to 96 bytes, so a message takes at most 1.5
+/// MiB plus seven times its own length.
 const BYTES_PER_ELEMENT: usize = 16;
 
 /// Why a message was refused. Hardly any memory was allocated for it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// It cannot be decoded.
+    /// The message cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] DecodeError),
-    /// It would take many times its own length in memory.
+    /// The message would take many times its own length in memory.
     #[error("the message has {elements} elements in {bytes} bytes; no node sends so many in so few")]
     Dense {
         /// The number of elements in its lists, including their fields.
@@ -34,7 +34,7 @@ pub enum MessageError {
 }
 
 impl MessageError {
-    /// The reason as one word, for metrics.
+    /// The reason as a label for metrics.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Malformed(_) => "malformed",
@@ -49,7 +49,7 @@ impl MessageError {
 ///
 /// If the bytes are not a message, or if it is crafted to take up memory.
 pub fn decode(payload: &[u8]) -> Result<Option<Kind>, MessageError> {
-    let elements = elements(payload);
+    let elements = count_elements(payload);
     if elements > FREE_ELEMENTS + payload.len() / BYTES_PER_ELEMENT {
         return Err(MessageError::Dense { elements, bytes: payload.len() });
     }
@@ -57,20 +57,21 @@ pub fn decode(payload: &[u8]) -> Result<Option<Kind>, MessageError> {
 }
 
 /// Counts the elements of a message's lists. The count stops where the bytes become invalid, and so will decoding.
-fn elements(message: &[u8]) -> usize {
+fn count_elements(message: &[u8]) -> usize {
     let mut count = 0;
-    walk(message, &mut |kind, content| count += fields(content, depth(kind)));
+    for_each_field(message, &mut |kind, content| count += count_fields(content, list_depth(kind)));
     count
 }
 
 /// The nesting depth of the lists in a kind of message, given by its field number in `GossipMessage`.
-fn depth(kind: u32) -> usize {
+fn list_depth(kind: u32) -> usize {
     match kind {
-        // Features; owners; signatures.
+        // `Hello`: features. `StatesRequest`: owners. `TrustBundle`: signatures.
         1 | 5 | 8 => 1,
-        // States and their records; segments and their certificates; logs and their ranges; a policy and its certificates.
+        // `States`: states and their records. `Revocations`: segments and their certificates. `RevocationPositions`: logs and
+        // their ranges. `Policy`: a policy and its certificates.
         3 | 6 | 7 | 14 => 2,
-        // Ranges, their lists, and the entries of these.
+        // `Digest`: ranges, their lists, and the entries of these.
         4 => 3,
         _ => 0,
     }
@@ -78,17 +79,17 @@ fn depth(kind: u32) -> usize {
 
 /// Counts fields down to `depth`. Bytes and strings are indistinguishable from messages here, and may count as a few extra
 /// fields.
-fn fields(message: &[u8], depth: usize) -> usize {
+fn count_fields(message: &[u8], depth: usize) -> usize {
     if depth == 0 {
         return 0;
     }
     let mut count = 0;
-    walk(message, &mut |_, content| count += 1 + fields(content, depth - 1));
+    for_each_field(message, &mut |_, content| count += 1 + count_fields(content, depth - 1));
     count
 }
 
-/// Calls `found` with the number and content of each field. Fields that are not length-delimited have empty content.
-fn walk(mut message: &[u8], found: &mut dyn FnMut(u32, &[u8])) {
+/// Calls `visit` with the number and content of each field. Fields that are not length-delimited have empty content.
+fn for_each_field(mut message: &[u8], visit: &mut dyn FnMut(u32, &[u8])) {
     while message.has_remaining() {
         let Ok((number, wire_type)) = decode_key(&mut message) else { return };
         if wire_type == WireType::LengthDelimited {
@@ -96,13 +97,13 @@ fn walk(mut message: &[u8], found: &mut dyn FnMut(u32, &[u8])) {
             let Some((content, rest)) = length.and_then(|length| message.split_at_checked(length)) else {
                 return;
             };
-            found(number, content);
+            visit(number, content);
             message = rest;
         } else {
             if skip_field(wire_type, number, &mut message, DecodeContext::default()).is_err() {
                 return;
             }
-            found(number, &[]);
+            visit(number, &[]);
         }
     }
 }

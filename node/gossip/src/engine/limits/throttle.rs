@@ -3,7 +3,7 @@
 use p2p_types::{MonotonicTime, bucket::LeakyBucket};
 use std::time::Duration;
 
-/// How many batches may follow each other without a pause.
+/// How many batches may follow each other without a delay.
 const BURST: u32 = 8;
 
 /// When the next batch may go.
@@ -14,7 +14,7 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// For one batch per `interval` in the long run.
+    /// A throttle for one batch per `interval` in the long run.
     pub fn new(interval: Duration) -> Self {
         Self { interval, bucket: LeakyBucket::default() }
     }
@@ -29,7 +29,7 @@ impl Throttle {
         self.count_as(now, self.interval);
     }
 
-    /// Records a batch that costs `interval` in place of the usual one. A debt beyond the burst is forgiven first.
+    /// Records a batch that costs `interval` instead of the usual interval. A debt beyond the burst is forgiven first.
     pub(crate) fn count_as(&mut self, now: MonotonicTime, interval: Duration) {
         self.bucket.cap(now, self.interval * BURST);
         self.bucket.add(now, interval);

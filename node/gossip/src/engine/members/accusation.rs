@@ -1,7 +1,7 @@
 //! Reports of refused connections, exchanged between members.
 
 use crate::{
-    engine::{FrameError, context::Context, limits::error_budget::Accusing},
+    engine::{FrameError, context::Context, limits::error_budget::AccusationCheck},
     membership::Accusation,
 };
 use p2p_proto::v1::{self, gossip_message::Kind};
@@ -10,7 +10,7 @@ use p2p_types::{Epoch, MonotonicTime, NodeId};
 /// Sends the accusations that failure detection has made.
 pub(crate) fn send(cx: &mut Context) {
     while let Some((to, accusation)) = cx.membership.next_accusation() {
-        cx.send(&to, Kind::Accusation(message(&accusation)));
+        cx.send(&to, Kind::Accusation(to_message(&accusation)));
     }
 }
 
@@ -23,27 +23,29 @@ pub(crate) fn receive(
 ) -> Result<(), FrameError> {
     let node: NodeId = message.node_id.parse()?;
     // Only the known life of a node can be accused. `instance` is the random number that identifies its process.
-    let Some((life, _)) = cx.membership.get(&node) else { return Ok(()) };
-    let is_named = life.epoch == Epoch(message.epoch)
+    let Some(life) = cx.membership.life_of(&node) else { return Ok(()) };
+    let is_same_life = life.epoch == Epoch(message.epoch)
         && life.generation == message.generation
         && life.instance == message.instance;
-    if !is_named {
+    if !is_same_life {
         return Ok(());
     }
     let life = life.clone();
-    // Incarnations have 16 bits, so an accusation with a greater one is ignored.
+    // Incarnations have 16 bits, so an accusation with a greater number is ignored.
     let Ok(incarnation) = u16::try_from(message.incarnation) else { return Ok(()) };
-    match cx.error_budget.accuses(now, peer, &node, cx.membership.active_count()) {
-        Accusing::Heard => cx.membership.accused(now, peer, &Accusation { life, incarnation }),
-        Accusing::Again => {}
-        Accusing::TooMany => {
-            return Err(FrameError::Flood { peer: peer.clone(), what: "accusations" });
+    match cx.error_budget.check_accusation(now, peer, &node, cx.membership.active_count()) {
+        AccusationCheck::Accepted => {
+            cx.membership.receive_accusation(now, peer, &Accusation { life, incarnation })
+        }
+        AccusationCheck::Repeated => {}
+        AccusationCheck::TooMany => {
+            return Err(FrameError::Flood { peer: peer.clone(), excess: "accusations" });
         }
     }
     Ok(())
 }
 
-fn message(accusation: &Accusation) -> v1::Accusation {
+fn to_message(accusation: &Accusation) -> v1::Accusation {
     let life = &accusation.life;
     v1::Accusation {
         node_id: life.node.to_string(),

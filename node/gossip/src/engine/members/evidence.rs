@@ -8,9 +8,9 @@ use p2p_proto::v1::MemberState;
 use p2p_types::{MonotonicTime, NodeId, tag::ByNode};
 use std::{collections::VecDeque, sync::Arc};
 
-/// The maximum number of pieces of evidence kept per member; the oldest are dropped.
+/// The maximum number of pieces of evidence stored per member; the oldest are dropped.
 pub(crate) const EVIDENCE_PER_MEMBER: usize = 16;
-/// The maximum number of pieces of evidence that a node keeps in total; the oldest are dropped.
+/// The maximum number of pieces of evidence that a node stores in total; the oldest are dropped.
 pub(crate) const EVIDENCE_LIMIT: usize = 4096;
 
 /// A piece of evidence that has changed or confirmed a member's state in this node's view.
@@ -42,27 +42,28 @@ impl EvidenceLog {
         Self { entries: VecDeque::new(), counts: ByNode::default(), limit }
     }
 
-    /// Appends `evidence`. If its member has too many entries, the oldest of those makes room; if the log is full, the oldest
-    /// of all.
+    /// Appends `evidence`. If its member has too many entries, that member's oldest entry is dropped. If the log is full, the
+    /// oldest entry of all is dropped.
     fn add(&mut self, evidence: Arc<Evidence>) {
         let count = self.counts.entry(evidence.node.clone()).or_default();
         *count += 1;
         if *count > EVIDENCE_PER_MEMBER {
-            let oldest = self.entries.iter().position(|entry| entry.node == evidence.node);
-            self.forget(oldest);
+            if let Some(oldest) = self.entries.iter().position(|entry| entry.node == evidence.node) {
+                self.remove(oldest);
+            }
         } else if self.entries.len() >= self.limit {
-            self.forget(Some(0));
+            self.remove(0);
         }
         self.entries.push_back(evidence);
     }
 
-    /// Removes the entry at the index `place`, if there is one.
-    fn forget(&mut self, place: Option<usize>) {
-        let Some(gone) = place.and_then(|place| self.entries.remove(place)) else { return };
-        if let Some(count) = self.counts.get_mut(&gone.node) {
+    /// Removes the entry at `index`, if there is one.
+    fn remove(&mut self, index: usize) {
+        let Some(removed) = self.entries.remove(index) else { return };
+        if let Some(count) = self.counts.get_mut(&removed.node) {
             *count -= 1;
             if *count == 0 {
-                self.counts.remove(&gone.node);
+                self.counts.remove(&removed.node);
             }
         }
     }
@@ -78,31 +79,31 @@ impl EvidenceLog {
     /// Adds what failure detection has found since the last call.
     pub(crate) fn add_findings(&mut self, cx: &mut Context, now: MonotonicTime, unix_ms: u64, view: &View) {
         while let Some(finding) = cx.membership.next_finding() {
-            // An evicted member is shown as down until it is readmitted, so further findings are irrelevant.
+            // An evicted member is down in the view until it is readmitted, so further findings are irrelevant.
             if finding.node == *cx.node() || cx.is_banned(&finding.node) {
                 continue;
             }
-            let age = u64::try_from(now.since(finding.at).as_millis()).unwrap_or(u64::MAX);
-            let shown = view.members.get(&finding.node).map(|member| member.state);
-            let has_left = shown == Some(MemberState::Left);
-            let state = |liveness| match liveness {
+            let age_ms = u64::try_from(now.since(finding.at).as_millis()).unwrap_or(u64::MAX);
+            let state_in_view = view.members.get(&finding.node).map(|member| member.state);
+            let has_left = state_in_view == Some(MemberState::Left);
+            let state_of = |liveness| match liveness {
                 Liveness::Alive => MemberState::Alive,
                 Liveness::Suspect => MemberState::Suspect,
                 Liveness::Down if has_left => MemberState::Left,
                 Liveness::Down => MemberState::Down,
             };
             let from = match finding.from {
-                Some(liveness) => Some(state(liveness)),
+                Some(liveness) => Some(state_of(liveness)),
                 // Failure detection forgets a dead member long before the view does.
-                None if has_left || shown == Some(MemberState::Down) => shown,
+                None if has_left || state_in_view == Some(MemberState::Down) => state_in_view,
                 None => None,
             };
             self.report(
                 cx,
                 Evidence {
-                    unix_ms: unix_ms.saturating_sub(age),
+                    unix_ms: unix_ms.saturating_sub(age_ms),
                     from,
-                    to: state(finding.to),
+                    to: state_of(finding.to),
                     node: finding.node,
                     reason: finding.reason,
                 },
@@ -133,7 +134,7 @@ impl EvidenceLog {
     fn report(&mut self, cx: &mut Context, evidence: Evidence) {
         let evidence = Arc::new(evidence);
         self.add(evidence.clone());
-        cx.output.note(Event::Evidence(evidence));
+        cx.output.push_event(Event::Evidence(evidence));
     }
 }
 
@@ -154,14 +155,14 @@ mod tests {
         for at in 1..1_000 {
             log.add(about("flapping", at));
         }
-        let newest: Vec<u64> = log.about(&node("flapping")).iter().map(|kept| kept.unix_ms).collect();
+        let newest: Vec<u64> = log.about(&node("flapping")).iter().map(|evidence| evidence.unix_ms).collect();
         assert_eq!(newest, Vec::from_iter(984..1_000));
         assert_eq!(log.about(&node("calm")).len(), 1);
         assert_eq!(log.entries.len(), 17);
     }
 
     #[test]
-    fn what_is_kept_of_all_is_bounded() {
+    fn the_whole_log_is_bounded() {
         let mut log = EvidenceLog::new(EVIDENCE_LIMIT);
         let count = 2 * EVIDENCE_LIMIT as u64;
         for at in 0..count {

@@ -1,10 +1,10 @@
 //! Members that are down or have left, and when they are forgotten.
 //!
-//! A node that has known a member alive counts a day from its end, whatever others say. A node that came later only has a
-//! copy of the member's records and does not know when the member went. If it counted a day of its own, its copy would
-//! outlast all others, and the next newcomer would copy it: with one newcomer or restart a day, nobody would ever be
-//! forgotten. So such a node also forgets a member when the digests of [`WITNESSES`] other nodes show that they have. One of
-//! them may lie, but the first honest one has counted the day.
+//! A node that has known a member alive forgets it a day after it has gone, whatever others say. A node that joined later only
+//! has a copy of the member's records and does not know when the member went. If that node waited a day of its own, its copy
+//! would outlast all others, and the next newcomer would copy it: with one newcomer or restart a day, nobody would ever be
+//! forgotten. So such a node also forgets a member when the digests of [`WITNESSES`] other nodes lack it. One witness may lie,
+//! but the first honest witness has waited the full day.
 
 use p2p_types::{MonotonicTime, NodeId};
 use std::{
@@ -21,15 +21,17 @@ const VERIFIED_FOR: Duration = Duration::from_secs(30);
 
 /// The members that are gone. See the module documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Gone(BTreeMap<NodeId, End>);
+pub(crate) struct Gone {
+    departures: BTreeMap<NodeId, Departure>,
+}
 
-/// The end of a member.
+/// What is known of a member that is down or has left.
 #[derive(Debug)]
-struct End {
-    /// When this node noticed it.
-    noticed: MonotonicTime,
+struct Departure {
+    /// When this node noticed that the member is gone.
+    noticed_at: MonotonicTime,
     /// Whether this node has known the member alive.
-    witnessed: bool,
+    was_known_alive: bool,
     /// Other nodes that have forgotten the member, at most [`WITNESSES`].
     forgotten_by: BTreeSet<NodeId>,
     verified: Option<Verification>,
@@ -43,12 +45,12 @@ struct Verification {
 }
 
 impl Gone {
-    /// Records that `node` is down or has left. `witnessed` says whether this node has known it alive.
-    pub(crate) fn add(&mut self, now: MonotonicTime, node: NodeId, witnessed: bool) {
-        // A member that leaves after it was declared down has ended only once.
-        self.0.entry(node).or_insert(End {
-            noticed: now,
-            witnessed,
+    /// Records that `node` is down or has left. `was_known_alive` says whether this node has known it alive.
+    pub(crate) fn add(&mut self, now: MonotonicTime, node: NodeId, was_known_alive: bool) {
+        // A member that leaves after it was declared down keeps its first departure.
+        self.departures.entry(node).or_insert(Departure {
+            noticed_at: now,
+            was_known_alive,
             forgotten_by: BTreeSet::new(),
             verified: None,
         });
@@ -56,43 +58,44 @@ impl Gone {
 
     /// Records that `node` is a member again.
     pub(crate) fn remove(&mut self, node: &NodeId) {
-        self.0.remove(node);
+        self.departures.remove(node);
     }
 
     /// Records that `peer` has forgotten `node`.
-    pub(crate) fn forgotten_by(&mut self, peer: &NodeId, node: &NodeId) {
-        if let Some(end) = self.0.get_mut(node)
-            && end.forgotten_by.len() < WITNESSES
+    pub(crate) fn record_forgotten_by(&mut self, peer: &NodeId, node: &NodeId) {
+        if let Some(departure) = self.departures.get_mut(node)
+            && departure.forgotten_by.len() < WITNESSES
         {
-            end.forgotten_by.insert(peer.clone());
+            departure.forgotten_by.insert(peer.clone());
         }
     }
 
-    /// Runs `verify` on the records of a `node` that is gone, at most once per [`VERIFIED_FOR`]. Returns whether they are still
-    /// trusted, as those of all other nodes are.
+    /// Runs `verify` on the records of a `node` that is gone, at most once per [`VERIFIED_FOR`]. Returns whether the records are
+    /// still trusted. For a node that is not gone, returns true without verifying.
     pub(crate) fn check_trust(
         &mut self,
         now: MonotonicTime,
         node: &NodeId,
         verify: impl FnOnce() -> bool,
     ) -> bool {
-        let Some(end) = self.0.get_mut(node) else { return true };
-        if let Some(last) = &end.verified
+        let Some(departure) = self.departures.get_mut(node) else { return true };
+        if let Some(last) = &departure.verified
             && now.since(last.at) < VERIFIED_FOR
         {
             return last.has_passed;
         }
         let has_passed = verify();
-        end.verified = Some(Verification { at: now, has_passed });
+        departure.verified = Some(Verification { at: now, has_passed });
         has_passed
     }
 
     /// Takes the members that must be forgotten now.
     pub(crate) fn take_due(&mut self, now: MonotonicTime) -> Vec<NodeId> {
-        let is_due = |end: &End| {
-            now.since(end.noticed) > PURGE_AFTER || (!end.witnessed && end.forgotten_by.len() >= WITNESSES)
+        let is_due = |departure: &Departure| {
+            now.since(departure.noticed_at) > PURGE_AFTER
+                || (!departure.was_known_alive && departure.forgotten_by.len() >= WITNESSES)
         };
-        self.0.extract_if(.., |_, end| is_due(end)).map(|(node, _)| node).collect()
+        self.departures.extract_if(.., |_, departure| is_due(departure)).map(|(node, _)| node).collect()
     }
 }
 
@@ -108,11 +111,11 @@ mod tests {
     }
 
     #[test]
-    fn who_has_known_a_member_alive_counts_the_day_itself() {
+    fn a_member_that_was_known_alive_is_forgotten_after_a_day() {
         let (mut gone, x) = (Gone::default(), node("x"));
         gone.add(at(1), x.clone(), true);
         for liar in ["a", "b", "c"] {
-            gone.forgotten_by(&node(liar), &x);
+            gone.record_forgotten_by(&node(liar), &x);
         }
         // Its announcement that it is leaving was merely late.
         gone.add(at(2), x.clone(), true);
@@ -122,22 +125,22 @@ mod tests {
     }
 
     #[test]
-    fn who_came_later_forgets_a_member_once_two_others_have() {
+    fn a_newcomer_forgets_a_member_once_two_others_have() {
         let (mut gone, x) = (Gone::default(), node("x"));
-        gone.forgotten_by(&node("a"), &x);
+        gone.record_forgotten_by(&node("a"), &x);
         gone.add(at(23), x.clone(), false);
         for _ in 0..3 {
-            gone.forgotten_by(&node("liar"), &x);
+            gone.record_forgotten_by(&node("liar"), &x);
         }
         assert_eq!(gone.take_due(at(24)), [], "one witness is not enough");
-        gone.forgotten_by(&node("a"), &x);
+        gone.record_forgotten_by(&node("a"), &x);
         assert_eq!(gone.take_due(at(24)), std::slice::from_ref(&x));
 
         gone.add(at(25), x.clone(), false);
-        gone.forgotten_by(&node("a"), &x);
+        gone.record_forgotten_by(&node("a"), &x);
         gone.remove(&x);
         gone.add(at(26), x.clone(), false);
-        gone.forgotten_by(&node("b"), &x);
+        gone.record_forgotten_by(&node("b"), &x);
         assert_eq!(gone.take_due(at(27)), [], "the first witness spoke of an earlier end");
         assert_eq!(gone.take_due(at(51)), [x]);
     }

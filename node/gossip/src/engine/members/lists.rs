@@ -1,4 +1,4 @@
-//! Comparison of member lists, for changes that gossip has missed or never told a newcomer.
+//! Comparison of member lists, for changes that gossip has missed, or that happened before a node joined.
 
 use crate::{engine::context::Context, membership::LifeId};
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use p2p_proto::v1::{Digest, gossip_message::Kind};
 use p2p_types::{MonotonicTime, NodeId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The minimum time between two lists sent to the same peer, whether it asks or answers.
+/// The minimum time between two lists sent to the same peer, whether its digest is a request or a response.
 const LIST_DELAY: Duration = Duration::from_millis(500);
 /// The length of the hash of a list.
 const HASH_BYTES: usize = 16;
@@ -15,7 +15,7 @@ const HASH_BYTES: usize = 16;
 pub(crate) struct MemberLists {
     last_hash: Option<ListHash>,
     /// When each peer was last sent a list.
-    listed: BTreeMap<NodeId, MonotonicTime>,
+    sent_at: BTreeMap<NodeId, MonotonicTime>,
 }
 
 /// The hash of one version of the member list.
@@ -26,9 +26,10 @@ struct ListHash {
 }
 
 impl MemberLists {
-    /// The hash of the members that this node knows. The result is kept until they change.
+    /// The hash of the members that this node knows. The result is cached until they change.
     pub(crate) fn hash(&mut self, cx: &Context) -> Bytes {
-        let (version, own) = cx.membership.roll_version();
+        let version = cx.membership.member_list_version();
+        let own = cx.membership.own();
         if let Some(last) = &self.last_hash
             && last.version == version
             && last.own == *own
@@ -43,24 +44,26 @@ impl MemberLists {
 
     /// Sends the member list to a peer whose hash differs. If the peer still knows more, it then sends its own.
     pub(crate) fn compare(&mut self, cx: &mut Context, now: MonotonicTime, peer: &NodeId, theirs: &Digest) {
-        // A list costs more than the question.
-        self.listed.retain(|_, at| now.since(*at) < LIST_DELAY);
-        if theirs.members.len() != HASH_BYTES || self.listed.contains_key(peer) {
+        // A list is far larger than the digest that causes it, so lists are rate-limited per peer.
+        self.sent_at.retain(|_, at| now.since(*at) < LIST_DELAY);
+        if theirs.members.len() != HASH_BYTES || self.sent_at.contains_key(peer) {
             return;
         }
         let members = self.hash(cx);
-        let Some(life) = cx.membership.get(peer).map(|(life, _)| life.clone()) else { return };
+        let Some(life) = cx.membership.life_of(peer).cloned() else { return };
         if members == theirs.members {
             return;
         }
         send_list(cx, &life);
-        self.listed.insert(peer.clone(), now);
+        self.sent_at.insert(peer.clone(), now);
+        // `answer` marks this digest as a response, so that the peer sends its list and no further digest.
         if !theirs.answer {
             cx.send(&life, Kind::Digest(Digest { members, answer: true, ..Digest::default() }));
         }
     }
 }
 
+/// Sends the list of all active members, in as many parts as necessary.
 pub(crate) fn send_list(cx: &mut Context, to: &LifeId) {
     for part in cx.membership.list_for(to) {
         cx.send(to, Kind::MemberList(part));

@@ -1,11 +1,11 @@
 //! The active view: the few members that a node stays in touch with.
 //!
 //! News, comparisons and probes only go to them, so that n nodes keep n log n connections instead of n². They are a uniform
-//! sample of the members, of the size given by [`fan_out`]: each newcomer replaces one of them with the probability that a
-//! fresh sample would contain it (reservoir sampling, Vitter 1985). If members were chosen in the order in which they come,
-//! everybody would choose those that joined first, and nobody the last ones. A directed random graph of that degree reaches
-//! all nodes with the same probability as pushes to as many fresh random members. One neighbour is replaced every
-//! [`ROTATE_DELAY`], so that no unlucky draw lasts.
+//! sample of the members, of the size given by [`fan_out`]: each newcomer replaces one of them with the probability that a fresh
+//! sample would contain it (reservoir sampling, Vitter 1985). If members were chosen in the order in which they come, every node
+//! would choose the earliest members, and no node the latest. A directed random graph of that degree reaches all nodes with the
+//! same probability as pushes to as many fresh random members. One neighbour is replaced every [`ROTATE_DELAY`], so that no
+//! unlucky draw lasts.
 //!
 //! While many nodes join, most of the sample is soon replaced, and each neighbour costs a handshake. So a node then takes only a
 //! few, and makes up for the pushes that it misses by comparing often.
@@ -27,35 +27,43 @@ const REDRAW_DELAY: Duration = Duration::from_secs(3);
 const GROWTH_DELAY: Duration = Duration::from_secs(6);
 /// The number of neighbours that a node takes during that wait.
 const FAN_OUT_WHILE_GROWING: usize = 3;
-/// A cluster of up to this many never waits: half of its members are in any sample.
+/// A cluster of up to this many members never waits: half of its members are in any sample.
 const SMALL_CLUSTER: usize = 16;
 /// How long a newly connected node also receives news: others may not have chosen it as a neighbour yet.
 const GUEST_TIME: Duration = Duration::from_secs(10);
-/// The maximum number of guests; the latest ones stay.
+/// The maximum number of guests; the newest guests stay.
 const GUESTS: usize = 4;
 
+/// A newly connected node, which receives news for [`GUEST_TIME`] even if it is no neighbour.
+#[derive(Debug)]
+struct Guest {
+    node: NodeId,
+    until: MonotonicTime,
+}
+
+/// The active view. Its sample follows each change of the members, but takes effect only at intervals.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
-    /// The neighbours that are in effect.
+    /// The current neighbours.
     chosen: Vec<NodeId>,
-    /// The present sample, which takes effect at `redraw_at`.
-    drawn: Vec<NodeId>,
-    redraw_at: MonotonicTime,
-    /// Newly connected nodes, and until when they are guests.
-    guests: VecDeque<(NodeId, MonotonicTime)>,
+    /// The next neighbours: the sample, which takes effect at `apply_sample_at`.
+    sample: Vec<NodeId>,
+    apply_sample_at: MonotonicTime,
+    /// Newly connected nodes, oldest first.
+    guests: VecDeque<Guest>,
     /// All members that have been considered for the sample.
-    met: BTreeSet<NodeId>,
+    population: BTreeSet<NodeId>,
     rotate_at: MonotonicTime,
     /// The number of members from which growth is measured.
-    size: usize,
-    /// The end of the wait after they last grew by an eighth.
+    size_before_growth: usize,
+    /// The end of the wait after the cluster last grew by an eighth.
     growing_until: Option<MonotonicTime>,
 }
 
 impl Neighbours {
     /// The number of members.
     pub(crate) fn count(&self) -> usize {
-        self.met.len()
+        self.population.len()
     }
 
     /// Whether the cluster has just grown. Pushes may then have missed this node, because nodes had few neighbours.
@@ -63,33 +71,41 @@ impl Neighbours {
         self.growing_until.is_some_and(|until| now < until + GROWTH_DELAY)
     }
 
-    /// Lets the sample take effect, as far as it is due. `missing` members are known, but their records are not here yet.
-    fn choose(&mut self, cx: &Context, now: MonotonicTime, missing: usize) {
-        let members = self.met.len();
-        self.size = self.size.min(members);
-        let has_grown = members > self.size + self.size / 8;
+    /// Starts the wait for growth if the cluster has grown by an eighth. `missing` is as for [`Self::apply_sample`].
+    fn detect_growth(&mut self, cx: &Context, now: MonotonicTime, missing: usize) {
+        let members = self.population.len();
+        self.size_before_growth = self.size_before_growth.min(members);
+        let has_grown = members > self.size_before_growth + self.size_before_growth / 8;
         if has_grown && members + missing > SMALL_CLUSTER {
-            self.size = members;
+            self.size_before_growth = members;
             // The wait is `GROWTH_DELAY`, or on a busy host four stretched intervals.
-            self.redraw_at = now + 4 * cx.membership.stretch(GROWTH_DELAY / 4);
-            self.growing_until = Some(self.redraw_at);
+            self.apply_sample_at = now + 4 * cx.membership.stretch(GROWTH_DELAY / 4);
+            self.growing_until = Some(self.apply_sample_at);
         }
-        if now >= self.redraw_at && self.chosen != self.drawn {
-            self.redraw_at = now + cx.membership.stretch(REDRAW_DELAY);
-            self.chosen.clone_from(&self.drawn);
+    }
+
+    /// Lets the sample take effect if that is due, and fills free slots from it in any case. `missing` is the number of known
+    /// members whose records have not arrived.
+    fn apply_sample(&mut self, cx: &Context, now: MonotonicTime, missing: usize) {
+        self.detect_growth(cx, now, missing);
+        let members = self.population.len();
+        if now >= self.apply_sample_at && self.chosen != self.sample {
+            self.apply_sample_at = now + cx.membership.stretch(REDRAW_DELAY);
+            self.chosen.clone_from(&self.sample);
         }
         let is_growing = self.growing_until.is_some_and(|until| now < until);
-        // A newcomer has only its seed. If all kept that, or took the first members of its snapshot, those nodes would drown.
-        // So a newcomer waits for the records of half of the members, and then replaces the seed from its sample.
+        // A newcomer has only its seed. If all newcomers stayed with the seed, or took the first members of its snapshot, those
+        // nodes would be overloaded. So a newcomer waits for the records of half of the members, and then replaces the seed from
+        // its sample.
         if is_growing && self.chosen.len() == 1 {
             if missing > members {
                 return;
             }
             self.chosen.clear();
         }
-        let places = if is_growing { FAN_OUT_WHILE_GROWING } else { fan_out(members) };
-        for node in &self.drawn {
-            if self.chosen.len() < places && !self.chosen.contains(node) {
+        let slots = if is_growing { FAN_OUT_WHILE_GROWING } else { fan_out(members) };
+        for node in &self.sample {
+            if self.chosen.len() < slots && !self.chosen.contains(node) {
                 self.chosen.push(node.clone());
             }
         }
@@ -105,18 +121,18 @@ impl Neighbours {
 
     /// The present lives of the guests that are no neighbours.
     pub(crate) fn guests(&self, cx: &Context) -> Vec<LifeId> {
-        lives(cx, self.guests.iter().map(|(node, _)| node).filter(|node| !self.chosen.contains(node)))
+        lives(cx, self.guests.iter().map(|guest| &guest.node).filter(|node| !self.chosen.contains(node)))
     }
 
-    /// Those who receive news: the neighbours and the guests.
+    /// The recipients of news: the neighbours and the guests.
     pub(crate) fn audience(&self, cx: &Context) -> Vec<LifeId> {
         [self.chosen(cx), self.guests(cx)].concat()
     }
 
     /// Makes `node`, which has just connected, a guest.
-    pub(crate) fn welcome(&mut self, now: MonotonicTime, node: &NodeId) {
-        self.guests.retain(|(guest, _)| guest != node);
-        self.guests.push_back((node.clone(), now + GUEST_TIME));
+    pub(crate) fn add_guest(&mut self, now: MonotonicTime, node: &NodeId) {
+        self.guests.retain(|guest| guest.node != *node);
+        self.guests.push_back(Guest { node: node.clone(), until: now + GUEST_TIME });
         if self.guests.len() > GUESTS {
             self.guests.pop_front();
         }
@@ -124,59 +140,59 @@ impl Neighbours {
 
     /// Updates the sample after a member has appeared, disappeared or changed.
     pub(crate) fn update(&mut self, cx: &mut Context, node: &NodeId) {
-        let takes_part = cx.takes_part(node);
-        let was_met = self.met.contains(node);
-        if takes_part && !was_met {
-            self.meet(cx, node);
-        } else if was_met && !takes_part {
-            self.met.remove(node);
+        let is_eligible = cx.gossips_with(node);
+        let was_eligible = self.population.contains(node);
+        if is_eligible && !was_eligible {
+            self.add_to_population(cx, node);
+        } else if was_eligible && !is_eligible {
+            self.population.remove(node);
             self.chosen.retain(|chosen| chosen != node);
-            self.drawn.retain(|drawn| drawn != node);
+            self.sample.retain(|other| other != node);
         }
     }
 
     /// Draws a new member into the sample with the probability that a fresh sample would contain it.
-    fn meet(&mut self, cx: &mut Context, node: &NodeId) {
-        self.met.insert(node.clone());
-        if self.drawn.len() < fan_out(self.met.len()) {
-            self.drawn.push(node.clone());
+    fn add_to_population(&mut self, cx: &mut Context, node: &NodeId) {
+        self.population.insert(node.clone());
+        if self.sample.len() < fan_out(self.population.len()) {
+            self.sample.push(node.clone());
             return;
         }
-        let place = cx.rng.random_range(0..self.met.len());
-        if place < self.drawn.len() {
-            self.drawn[place] = node.clone();
+        let slot = cx.rng.random_range(0..self.population.len());
+        if slot < self.sample.len() {
+            self.sample[slot] = node.clone();
         }
     }
 
     /// Whether the active view changes now although no member has.
-    pub(crate) fn rotates(&self, now: MonotonicTime) -> bool {
-        let guest_leaves = self.guests.front().is_some_and(|(_, until)| now >= *until);
-        guest_leaves || now >= self.rotate_at || (now >= self.redraw_at && self.chosen != self.drawn)
+    pub(crate) fn is_change_due(&self, now: MonotonicTime) -> bool {
+        let guest_leaves = self.guests.front().is_some_and(|guest| now >= guest.until);
+        guest_leaves || now >= self.rotate_at || (now >= self.apply_sample_at && self.chosen != self.sample)
     }
 
-    /// Fills missing places, regularly replaces a neighbour, and tells failure detection whom to probe. `missing` is as for
-    /// [`Self::choose`].
+    /// Fills free slots, regularly replaces a neighbour, and passes the neighbours to failure detection, which probes them.
+    /// `missing` is as for [`Self::apply_sample`].
     pub(crate) fn refill(&mut self, cx: &mut Context, now: MonotonicTime, missing: usize) {
-        let wanted = fan_out(self.met.len());
+        let wanted = fan_out(self.population.len());
         if now >= self.rotate_at {
             self.rotate_at = now + ROTATE_DELAY;
-            if self.drawn.len() >= wanted {
-                self.drawn.swap_remove(cx.rng.random_range(0..self.drawn.len()));
+            if self.sample.len() >= wanted {
+                self.sample.swap_remove(cx.rng.random_range(0..self.sample.len()));
             }
         }
-        if self.drawn.len() < wanted.min(self.met.len()) {
-            let others = self.met.iter().filter(|node| !self.drawn.contains(node));
-            let more = others.cloned().sample(&mut cx.rng, wanted - self.drawn.len());
-            self.drawn.extend(more);
+        if self.sample.len() < wanted.min(self.population.len()) {
+            let others = self.population.iter().filter(|node| !self.sample.contains(node));
+            let more = others.cloned().sample(&mut cx.rng, wanted - self.sample.len());
+            self.sample.extend(more);
         }
-        self.guests.retain(|(_, until)| now < *until);
-        self.choose(cx, now, missing);
+        self.guests.retain(|guest| now < guest.until);
+        self.apply_sample(cx, now, missing);
         cx.membership.set_neighbours(self.chosen(cx), self.guests(cx));
     }
 }
 
 fn lives<'a>(cx: &Context, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<LifeId> {
-    nodes.filter_map(|node| cx.membership.get(node).map(|(life, _)| life.clone())).collect()
+    nodes.filter_map(|node| cx.membership.life_of(node).cloned()).collect()
 }
 
 /// The number of random members to which a change is pushed, and to which each of them passes it on once. With ln(n) + c of

@@ -15,10 +15,10 @@ use std::{
     time::Duration,
 };
 
-/// How long an owner that failure detection has not mentioned is not shown, since it may be about to join.
+/// How long an owner that failure detection has not mentioned stays out of the view, since it may be about to join.
 const UNSEEN_GRACE: Duration = Duration::from_secs(10);
 
-/// A change of the state that the view shows of a member.
+/// A change of a member's state in the view.
 pub(crate) struct Transition {
     /// `None` if the member is new.
     pub(crate) from: Option<MemberState>,
@@ -32,27 +32,27 @@ pub(crate) struct Roster {
     /// Nodes whose entry may have changed.
     dirty: BTreeSet<NodeId>,
     /// Owners whose start failure detection does not know yet, and since when their records are here.
-    unmet: BTreeMap<NodeId, MonotonicTime>,
-    /// Owners that are not shown yet, with the time when they will be.
+    undetected_since: BTreeMap<NodeId, MonotonicTime>,
+    /// Owners whose entry waits for failure detection, with the end of that wait.
     hidden: BTreeMap<NodeId, MonotonicTime>,
     /// The earliest of these times.
     hidden_until: Option<MonotonicTime>,
-    /// This node's own life as shown in `view`.
-    shown: Option<LifeId>,
+    /// This node's own life as it is in `view`.
+    own_life: Option<LifeId>,
     keep: fn(MemberView) -> Arc<MemberView>,
 }
 
 impl Roster {
-    /// `keep` is [`EngineConfig::keep`](crate::engine::EngineConfig::keep).
+    /// `keep` is the function of that name in [`EngineConfig`](crate::engine::EngineConfig).
     pub(crate) fn new(keep: fn(MemberView) -> Arc<MemberView>) -> Self {
         Self {
             view: Snapshots::default(),
             has_changed: false,
             dirty: BTreeSet::new(),
-            unmet: BTreeMap::new(),
+            undetected_since: BTreeMap::new(),
             hidden: BTreeMap::new(),
             hidden_until: None,
-            shown: None,
+            own_life: None,
             keep,
         }
     }
@@ -65,46 +65,48 @@ impl Roster {
         self.has_changed
     }
 
-    /// The present view, which from now on counts as unchanged.
+    /// Returns the present view, and resets [`Self::has_changed`].
     pub(crate) fn take_view(&mut self) -> &Arc<View> {
         self.has_changed = false;
         self.view()
     }
 
-    /// Whether the view has another live member, and all owners whose records are here and who may be alive. Nodes pass on the
-    /// records of members that are gone, too, but no list of members names those.
+    /// Whether the view has another live member, and every owner that has records here and may be alive. Nodes also pass on the
+    /// records of members that are gone, which no member list names. So once a whole list has arrived, the remaining owners are
+    /// not waited for.
     pub(crate) fn is_complete(&self, cx: &Context) -> bool {
         let members = &self.view().members;
         if !members.iter().any(|(node, member)| node != cx.node() && member.serves()) {
             return false;
         }
-        cx.membership.has_whole_list() || self.unmet.keys().all(|node| members.contains_key(node))
+        cx.membership.has_whole_list() || self.undetected_since.keys().all(|node| members.contains_key(node))
     }
 
     /// Records that the entry of `node` may have changed.
-    pub(crate) fn mark(&mut self, node: NodeId) {
+    pub(crate) fn mark_dirty(&mut self, node: NodeId) {
         self.dirty.insert(node);
     }
 
     /// Records a new state of `owner`. If failure detection does not know its present start yet, it will in a moment.
-    pub(crate) fn arrived(&mut self, cx: &Context, now: MonotonicTime, owner: NodeId) {
-        let started = cx.store.get(&owner).map(|owner| owner.epoch);
-        let known = cx.membership.get(&owner).map(|(life, _)| life.epoch);
-        if known < started {
-            self.unmet.insert(owner.clone(), now);
+    pub(crate) fn record_arrival(&mut self, cx: &Context, now: MonotonicTime, owner: NodeId) {
+        let records_epoch = cx.store.get(&owner).map(|owner| owner.epoch);
+        let detected_epoch = cx.membership.life_of(&owner).map(|life| life.epoch);
+        // `None` is less than any epoch.
+        if detected_epoch < records_epoch {
+            self.undetected_since.insert(owner.clone(), now);
         }
-        self.mark(owner);
+        self.mark_dirty(owner);
     }
 
     pub(crate) fn next_deadline(&self) -> Option<MonotonicTime> {
         self.hidden_until
     }
 
-    /// Marks the hidden owners that must be shown now.
+    /// Marks the hidden owners whose wait has ended, so that their entries are updated.
     pub(crate) fn tick(&mut self, now: MonotonicTime) {
         if self.hidden_until.is_some_and(|until| until <= now) {
-            let shown = self.hidden.extract_if(.., |_, until| *until <= now);
-            self.dirty.extend(shown.map(|(node, _)| node));
+            let due = self.hidden.extract_if(.., |_, until| *until <= now);
+            self.dirty.extend(due.map(|(node, _)| node));
             self.hidden_until = self.hidden.values().min().copied();
         }
     }
@@ -113,11 +115,11 @@ impl Roster {
     /// records.
     pub(crate) fn take_dirty(&mut self, cx: &mut Context, now: MonotonicTime) -> BTreeSet<NodeId> {
         self.dirty.append(&mut cx.evictions.take_changed());
-        cx.membership.introduce(now, self.dirty.iter().filter(|node| cx.store.get(node).is_some()));
+        cx.membership.apply_unverified(now, self.dirty.iter().filter(|node| cx.store.get(node).is_some()));
         self.dirty.append(&mut cx.membership.take_changed());
-        if self.shown.as_ref() != Some(cx.membership.own()) {
-            self.shown = Some(cx.membership.own().clone());
-            self.mark(cx.node().clone());
+        if self.own_life.as_ref() != Some(cx.membership.own()) {
+            self.own_life = Some(cx.membership.own().clone());
+            self.mark_dirty(cx.node().clone());
         }
         std::mem::take(&mut self.dirty)
     }
@@ -138,7 +140,7 @@ impl Roster {
         let from = before.map(|before| before.state);
         let to = member.state;
         if from == Some(MemberState::Left) && matches!(to, MemberState::Alive | MemberState::Suspect) {
-            cx.evictions.returned(node, member.epoch);
+            cx.evictions.record_return(node, member.epoch);
         }
         self.has_changed = true;
         self.view.edit([node.clone()]).members.insert(node.clone(), (self.keep)(member));
@@ -149,10 +151,10 @@ impl Roster {
     }
 
     pub(crate) fn remove(&mut self, node: NodeId) {
-        self.unmet.remove(&node);
+        self.undetected_since.remove(&node);
         self.view.edit([node.clone()]).members.remove(&node);
         self.has_changed = true;
-        self.mark(node);
+        self.mark_dirty(node);
     }
 
     /// Computes the entry for `node`. Returns `None` until its records have arrived.
@@ -164,9 +166,9 @@ impl Roster {
         node: &NodeId,
         before: Option<&MemberView>,
     ) -> Option<MemberView> {
-        let life = Detected::of(cx, node);
+        let life = DetectedLife::of(cx, node);
         if life.is_some() {
-            self.unmet.remove(node);
+            self.undetected_since.remove(node);
         }
         let owner = cx.store.get(node)?;
         let evicted = cx.is_banned(node);
@@ -181,8 +183,8 @@ impl Roster {
         } else if let Some(life) = life {
             life.state()
         } else if let Some(until) = self.may_join_until(now, node) {
-            // A new node stays hidden, and one that was gone stays so, until it has really joined.
-            self.poll_again_at(until, node);
+            // A new node stays hidden, and a node that was gone keeps its state, until it has really joined.
+            self.schedule_update(until, node);
             before?.state
         } else {
             MemberState::Down
@@ -197,7 +199,7 @@ impl Roster {
 
         let since_unix_ms = match before {
             Some(before) if before.state == state => before.since_unix_ms,
-            // The time stays, or calls would wait for the member as for one that has just left.
+            // The time is not reset. Otherwise calls would wait for the member as if it had just left and might restart.
             Some(before) if is_gone_for_good && before.state == MemberState::Down => before.since_unix_ms,
             // The member was alive before this node heard of it, and its epoch is the time of its start.
             None if state == MemberState::Alive => epoch.0.min(unix_ms),
@@ -215,19 +217,24 @@ impl Roster {
         })
     }
 
-    /// For how long this node has had records of an owner that failure detection must hear of, or it is shown as down.
-    pub(crate) fn awaits_life_for(&self, now: MonotonicTime) -> Option<Duration> {
-        self.unmet.values().map(|since| now.since(*since)).filter(|waited| *waited < UNSEEN_GRACE).max()
+    /// The longest time that an owner with records here has been unknown to failure detection. Owners that have exceeded
+    /// [`UNSEEN_GRACE`] are left out: the view has them as down.
+    pub(crate) fn longest_wait_for_detection(&self, now: MonotonicTime) -> Option<Duration> {
+        self.undetected_since
+            .values()
+            .map(|since| now.since(*since))
+            .filter(|waited| *waited < UNSEEN_GRACE)
+            .max()
     }
 
     /// Until when failure detection may still hear of an owner whose records are here.
     fn may_join_until(&self, now: MonotonicTime, node: &NodeId) -> Option<MonotonicTime> {
-        let until = *self.unmet.get(node)? + UNSEEN_GRACE;
+        let until = *self.undetected_since.get(node)? + UNSEEN_GRACE;
         if now < until { Some(until) } else { None }
     }
 
     /// Makes [`Self::tick`] mark `node` for another update `at` that time.
-    fn poll_again_at(&mut self, at: MonotonicTime, node: &NodeId) {
+    fn schedule_update(&mut self, at: MonotonicTime, node: &NodeId) {
         self.hidden.insert(node.clone(), at);
         self.hidden_until = Some(self.hidden_until.map_or(at, |first| first.min(at)));
     }
@@ -235,21 +242,21 @@ impl Roster {
 
 /// What failure detection knows of a member's present life.
 #[derive(Clone, Copy)]
-struct Detected {
+struct DetectedLife {
     epoch: Epoch,
     address: SocketAddr,
     liveness: Liveness,
 }
 
-impl Detected {
-    /// Returns `None` if no life of `node` is known, or only one from before its records.
+impl DetectedLife {
+    /// Returns `None` if no life of `node` is known, or only a life that is older than its records.
     fn of(cx: &Context, node: &NodeId) -> Option<Self> {
         let (life, liveness) = if node == cx.node() {
             (cx.membership.own(), Liveness::Alive)
         } else {
             cx.membership.get(node)?
         };
-        // An earlier life says nothing about the one whose records are here.
+        // An earlier life says nothing about the life whose records are here.
         if cx.store.get(node).is_some_and(|owner| life.epoch < owner.epoch) {
             return None;
         }
@@ -265,8 +272,8 @@ impl Detected {
     }
 }
 
-/// Whether a coordinator's notice says that this start of a member is not expected back. Such a member is shown as left, and
-/// without services.
+/// Whether a coordinator's notice says that this start of a member is not expected back. Such a member appears in the view as
+/// left, and without services.
 fn is_retired_or_forgotten(cx: &Context, node: &NodeId, epoch: Epoch, state: MemberState) -> bool {
     match state {
         MemberState::Down => {

@@ -1,4 +1,4 @@
-//! What coordinators have said about members: that they are evicted, or are not expected back.
+//! Coordinators' statements about members: that they are evicted, or are not expected back.
 
 use crate::revocation::{Bans, Notice, has_expired};
 use p2p_proto::v1::{Revocation, revocation::What};
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(crate) struct Evictions {
     bans: Bans,
-    /// The starts of members that are not expected back, with the expiry of their notices.
+    /// The starts of members that are not expected back, with the expiry of their notices in Unix seconds.
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
     /// The highest epoch up to which each member is retired.
     retired: BTreeMap<NodeId, Epoch>,
@@ -22,10 +22,10 @@ impl Evictions {
     }
 
     /// Records a coordinator's statements about nodes. Evictions take effect with the next [`Self::decide`].
-    pub(crate) fn hear(&mut self, signer: &NodeId, entries: &[Revocation]) {
+    pub(crate) fn record(&mut self, signer: &NodeId, entries: &[Revocation]) {
         for entry in entries {
             if let Some(What::Node(eviction)) = &entry.what {
-                self.bans.hear(signer, eviction);
+                self.bans.record(signer, eviction);
             } else if let Some(Notice::Forget(node, epoch)) = Notice::of(entry) {
                 let expires_at = self.forgotten.entry((node.clone(), epoch)).or_default();
                 *expires_at = entry.expires_at.max(*expires_at);
@@ -50,6 +50,7 @@ impl Evictions {
         std::mem::take(&mut self.changed)
     }
 
+    /// Whether a coordinator has stated that this start of `node` is not expected back.
     pub(crate) fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
         self.forgotten.contains_key(&(node.clone(), epoch))
     }
@@ -60,7 +61,7 @@ impl Evictions {
     }
 
     /// Drops the notice about a member that is back, so that its next failure is news.
-    pub(crate) fn returned(&mut self, node: &NodeId, epoch: Epoch) {
+    pub(crate) fn record_return(&mut self, node: &NodeId, epoch: Epoch) {
         self.forgotten.remove(&(node.clone(), epoch));
     }
 

@@ -1,53 +1,70 @@
 //! The time by which revocations expire.
 //!
 //! Revocations that expired by a clock that is corrected later would be lost for good: here, and everywhere once a coordinator
-//! has folded and signed its log. So only time that has verifiably passed counts.
+//! has folded and signed its log. So this clock never advances faster than the monotonic clock.
 
 use p2p_types::MonotonicTime;
 
+/// A monotonic time, and the Unix seconds that it stands for.
+#[derive(Clone, Copy, Debug)]
+struct Origin {
+    at: MonotonicTime,
+    unix_s: u64,
+}
+
+/// Whether the wall clock is trusted to have been right when this node started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum WallClockTrust {
+    #[default]
+    Assumed,
+    Doubted,
+    /// Another host's clock has agreed with it.
+    Confirmed,
+}
+
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ExpiryClock {
-    /// The monotonic time and the Unix seconds from which passed time is counted: the first reading, unless the clock was
-    /// doubted.
-    origin: Option<(MonotonicTime, u64)>,
-    /// Whether another host has confirmed the wall clock; `None` while that is not in question.
-    is_confirmed: Option<bool>,
-    lived_s: u64,
+    /// The point from which elapsed time is measured: the first reading, unless the wall clock was doubted.
+    origin: Option<Origin>,
+    trust: WallClockTrust,
+    expiry_s: u64,
     wall_s: u64,
 }
 
 impl ExpiryClock {
-    /// The wall clock's `unix_s`, unless it has jumped ahead since the first call.
-    pub(in crate::engine) fn lived_until(&mut self, now: MonotonicTime, unix_s: u64) -> u64 {
-        let (since, then) = *self.origin.get_or_insert((now, unix_s));
-        unix_s.min(then.saturating_add(now.since(since).as_secs()))
+    /// The wall clock's `unix_s`, but no later than the origin plus the monotonic time since then.
+    pub(in crate::engine) fn expiry_time(&mut self, now: MonotonicTime, unix_s: u64) -> u64 {
+        let origin = *self.origin.get_or_insert(Origin { at: now, unix_s });
+        unix_s.min(origin.unix_s.saturating_add(now.since(origin.at).as_secs()))
     }
 
-    /// Counts from `signed_at`, if that is earlier, until [`Self::confirm`]. Only the first call counts.
+    /// Measures time from `signed_at`, if that is earlier, until [`Self::confirm`]. Has no effect once the wall clock was doubted
+    /// or confirmed.
     pub(super) fn doubt(&mut self, now: MonotonicTime, unix_s: u64, signed_at: Option<u64>) {
-        if self.is_confirmed.is_none() {
-            let then = self.lived_until(now, unix_s).min(signed_at.unwrap_or(unix_s));
-            self.is_confirmed = Some(false);
-            self.origin = Some((now, then));
+        if self.trust == WallClockTrust::Assumed {
+            let earliest = self.expiry_time(now, unix_s).min(signed_at.unwrap_or(unix_s));
+            self.trust = WallClockTrust::Doubted;
+            self.origin = Some(Origin { at: now, unix_s: earliest });
         }
     }
 
-    /// Records that another host's clock agrees with `unix_s`. If the wall clock was in doubt, time counts from it again.
+    /// Records that another host's clock agrees with `unix_s`. If the wall clock was doubted, it becomes the origin again.
     pub(in crate::engine) fn confirm(&mut self, now: MonotonicTime, unix_s: u64) {
-        if self.is_confirmed.replace(true) == Some(false) {
-            self.origin = Some((now, unix_s));
+        if self.trust == WallClockTrust::Doubted {
+            self.origin = Some(Origin { at: now, unix_s });
         }
+        self.trust = WallClockTrust::Confirmed;
     }
 
-    /// Records the present time, for the steps that are not told it.
+    /// Records the present time, for the steps that do not get it as an argument.
     pub(in crate::engine) fn advance(&mut self, now: MonotonicTime, unix_s: u64) {
         self.wall_s = unix_s;
-        self.lived_s = self.lived_until(now, unix_s);
+        self.expiry_s = self.expiry_time(now, unix_s);
     }
 
-    /// [`Self::lived_until`] at the last [`Self::advance`].
-    pub(super) fn lived_s(&self) -> u64 {
-        self.lived_s
+    /// [`Self::expiry_time`] at the last [`Self::advance`].
+    pub(super) fn expiry_s(&self) -> u64 {
+        self.expiry_s
     }
 
     /// The wall clock at the last [`Self::advance`].

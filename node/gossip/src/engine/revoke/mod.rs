@@ -6,7 +6,7 @@ mod clock;
 mod exchange;
 
 use super::{Effect, Event, context::Context};
-use crate::revocation::{SegmentRefusal, Segments, has_expired};
+use crate::revocation::{Orphaned, SegmentRefusal, Segments, has_expired};
 use bytes::Bytes;
 use clock::ExpiryClock;
 use p2p_proto::v1::{Revocation, RevocationPositions, RevocationSegment, revocation::What};
@@ -19,30 +19,30 @@ use std::{
 pub(super) struct Revocations {
     segments: Segments,
     clock: ExpiryClock,
-    spread: Spread,
+    spread: SpreadState,
 }
 
 /// The state of spreading revocations.
 #[derive(Debug, Default)]
-struct Spread {
+struct SpreadState {
     unpushed: Vec<Unpushed>,
     push_at: Option<MonotonicTime>,
-    /// The signatures of this coordinator's own segments that are not on its disk yet. They are not sent to anybody: after a
-    /// crash, their numbers would be used again.
-    unkept: BTreeSet<Bytes>,
+    /// The signatures of this coordinator's own segments that are not on its disk yet. These segments are not sent to anybody:
+    /// after a crash, their numbers would be used again.
+    unsaved: BTreeSet<Bytes>,
     /// When to compare with a neighbour after a push.
-    extra_at: Option<MonotonicTime>,
-    unanswered: BTreeMap<NodeId, Unanswered>,
-    /// The peers that were asked for everything that they hold, until `compared` is set.
+    extra_comparison_at: Option<MonotonicTime>,
+    unconfirmed: BTreeMap<NodeId, Unconfirmed>,
+    /// The peers from which all lacking segments were requested, until `compared` is set.
     comparing: BTreeSet<NodeId>,
-    /// Whether a peer that lacks nothing has answered, and all that it sent was accepted.
+    /// Whether a peer that lacks nothing has responded, and all that it sent was accepted.
     compared: bool,
     /// Whether this node had lost revocations when it started.
-    lost: bool,
-    /// The number of peers that were asked for all revocations in this node's name.
-    own_asked: u32,
+    has_lost_revocations: bool,
+    /// The number of peers from which all revocations in this node's name were requested.
+    own_log_requests: u32,
     /// Refusals that were reported: the hash of the signature, and the reason.
-    refused: BTreeSet<([u8; 32], &'static str)>,
+    reported_refusals: BTreeSet<([u8; 32], &'static str)>,
 }
 
 /// A segment that is still to be pushed.
@@ -53,16 +53,20 @@ struct Unpushed {
     from: Option<NodeId>,
 }
 
-/// A member that has not yet confirmed that it holds what it was sent.
+/// A member that has not yet confirmed that it has the segments that were pushed to it.
 #[derive(Debug)]
-struct Unanswered {
-    ask_at: MonotonicTime,
-    times_asked: u32,
+struct Unconfirmed {
+    request_at: MonotonicTime,
+    requests: u32,
 }
 
 impl Revocations {
     pub(super) fn new(cluster: ClusterId) -> Self {
-        Self { segments: Segments::new(cluster), clock: ExpiryClock::default(), spread: Spread::default() }
+        Self {
+            segments: Segments::new(cluster),
+            clock: ExpiryClock::default(),
+            spread: SpreadState::default(),
+        }
     }
 
     pub(super) fn segments(&self) -> &Segments {
@@ -73,7 +77,7 @@ impl Revocations {
         &mut self.clock
     }
 
-    /// Counts time from the newest signature that is held, until another host confirms the clock.
+    /// Measures time from the newest stored signature, until another host confirms the clock.
     pub(super) fn doubt_clock(&mut self, now: MonotonicTime, unix_s: u64) {
         self.clock.doubt(now, unix_s, self.segments.newest_signature());
     }
@@ -83,16 +87,19 @@ impl Revocations {
     }
 
     pub(super) fn mark_lost(&mut self) {
-        self.spread.lost = true;
+        self.spread.has_lost_revocations = true;
     }
 
-    /// What this node holds of every log. The positions are `incomplete` while revocations that it has lost may still be
-    /// lacking.
+    /// The numbers that this node has of every log. The positions are `incomplete` while revocations that it has lost may still
+    /// be lacking.
     pub(super) fn positions(&self, reply_wanted: bool) -> RevocationPositions {
         // Uses the wall clock, as others do. A host that was suspended keeps expired revocations longer by its own time; it
         // would seem to lack what is signed later elsewhere, and would be sent all of it at each comparison.
         let positions = self.segments.positions(reply_wanted, self.clock.wall_s());
-        RevocationPositions { incomplete: self.spread.lost && !self.spread.compared, ..positions }
+        RevocationPositions {
+            incomplete: self.spread.has_lost_revocations && !self.spread.compared,
+            ..positions
+        }
     }
 
     pub(super) fn load_positions(&mut self, positions: &RevocationPositions) {
@@ -113,32 +120,32 @@ impl Revocations {
                 Ok(entries) => {
                     let entries = entries.unwrap_or_default();
                     if let Some(signer) = signer {
-                        cx.evictions.hear(&signer, &entries);
+                        cx.evictions.record(&signer, &entries);
                     }
                     loaded.extend(entries);
                 }
                 Err(refusal) => refused.push(refusal),
             }
         }
-        cx.decide_bans();
+        cx.apply_evictions();
         (loaded, refused)
     }
 
     /// The revocations of coordinators that are gone or `left_behind`.
     pub(super) fn orphaned(&self, cx: &mut Context, left_behind: &BTreeSet<NodeId>) -> Vec<Revocation> {
         let own = cx.node().clone();
-        let stays = |signer: &NodeId| cx.takes_part(signer) && !left_behind.contains(signer);
-        let (orphaned, left_out) =
-            self.segments.orphaned(&own, &stays, cx.evictions.bans(), self.clock.lived_s());
+        let stays = |signer: &NodeId| cx.gossips_with(signer) && !left_behind.contains(signer);
+        let Orphaned { entries, left_out } =
+            self.segments.orphaned(&own, &stays, cx.evictions.bans(), self.clock.expiry_s());
         if left_out > 0 {
-            let what = "some revocations by coordinators that are gone are left out";
-            let refusal = SegmentRefusal::Full { named: own.clone(), what };
-            cx.output.note(Event::RevocationsRefused { from: own, refusal });
+            let limit = "some revocations by coordinators that are gone are left out";
+            let refusal = SegmentRefusal::Full { named: own.clone(), limit };
+            cx.output.push_event(Event::RevocationsRefused { from: own, refusal });
         }
-        orphaned
+        entries
     }
 
-    /// Signs `entries` and stores them. They are held back until [`Self::release`].
+    /// Signs `entries` and stores them. They are not sent until [`Self::release`].
     pub(super) fn sign(
         &mut self,
         cx: &mut Context,
@@ -147,21 +154,21 @@ impl Revocations {
         chain: &[Bytes],
     ) -> Result<Vec<Arc<RevocationSegment>>, SegmentRefusal> {
         let own = cx.node().clone();
-        let made = self.segments.append(&own, entries.clone(), unix_ms, cx.keyring.as_ref(), chain)?;
-        cx.evictions.hear(&own, &entries);
-        cx.decide_bans();
-        self.spread.unkept.extend(made.iter().map(|segment| segment.signature.clone()));
-        Ok(made)
+        let signed = self.segments.append(&own, entries.clone(), unix_ms, cx.keyring.as_ref(), chain)?;
+        cx.evictions.record(&own, &entries);
+        cx.apply_evictions();
+        self.spread.unsaved.extend(signed.iter().map(|segment| segment.signature.clone()));
+        Ok(signed)
     }
 
-    /// Spreads segments made by [`Self::sign`], except those that were signed again under other numbers in the meantime.
+    /// Spreads segments made by [`Self::sign`], except segments that were signed again under other numbers in the meantime.
     pub(super) fn release(
         &mut self,
         cx: &Context,
         now: MonotonicTime,
         mut segments: Vec<Arc<RevocationSegment>>,
     ) {
-        segments.retain(|segment| self.spread.unkept.remove(&segment.signature));
+        segments.retain(|segment| self.spread.unsaved.remove(&segment.signature));
         self.push_own(cx, now, segments);
     }
 
@@ -170,23 +177,24 @@ impl Revocations {
         if segments.is_empty() {
             return;
         }
-        // Evictions are also announced by calls, possibly before this is sent.
+        // Other nodes may learn of these segments before the push, because evictions are also announced by calls.
         if cx.membership.active_count() > 0 {
-            self.segments.mark_notified();
+            self.segments.mark_published();
         }
         self.spread.unpushed.extend(segments.into_iter().map(|segment| Unpushed { segment, from: None }));
         self.spread.push_at.get_or_insert(now);
     }
 
-    /// Drops what has expired, and with a `chain` folds this coordinator's log. Returns whether the segments have changed.
-    pub(super) fn tidy(
+    /// Drops what has expired. A coordinator passes its certificate `chain`, and then also signs again what others would refuse,
+    /// and folds its small segments. Returns whether the segments have changed.
+    pub(super) fn prune(
         &mut self,
         cx: &mut Context,
         now: MonotonicTime,
         unix_ms: u64,
         chain: Option<&[Bytes]>,
     ) -> bool {
-        let unix_s = self.clock.lived_until(now, unix_ms / 1000);
+        let unix_s = self.clock.expiry_time(now, unix_ms / 1000);
         let own = cx.node().clone();
         let mut changed = self.segments.expire(unix_s);
         self.segments.forget_empty(&own, unix_s);
@@ -196,51 +204,62 @@ impl Revocations {
             self.reissue(cx, now, unix_ms);
             changed = true;
         }
-        match self.segments.sign_anew(&own, unix_ms, cx.keyring.as_ref(), chain) {
-            Ok(made) => {
-                changed |= !made.is_empty();
-                self.push_own(cx, now, made);
-            }
-            Err(refusal) => cx.output.note(Event::RevocationsRefused { from: own.clone(), refusal }),
-        }
+        let renewed = self.segments.renew_signatures(&own, unix_ms, cx.keyring.as_ref(), chain);
+        changed |= self.push_or_report(cx, now, renewed);
         let bans = cx.evictions.bans();
         let is_void = |entry: &Revocation| {
             has_expired(entry.expires_at, unix_s)
                 || matches!(&entry.what, Some(What::Node(node)) if bans.is_overruled(&own, node))
         };
-        match self.segments.fold(&own, unix_ms, cx.keyring.as_ref(), chain, &is_void) {
-            Ok(made) => {
-                changed |= !made.is_empty();
-                self.push_own(cx, now, made);
-            }
-            Err(refusal) => cx.output.note(Event::RevocationsRefused { from: own, refusal }),
-        }
+        let folded = self.segments.fold(&own, unix_ms, cx.keyring.as_ref(), chain, &is_void);
+        changed |= self.push_or_report(cx, now, folded);
         changed
     }
 
-    /// Signs all of this coordinator's revocations again under new numbers. Somebody holds other contents signed by it under
-    /// numbers that it has also used, or might use, and each side would keep its own version for ever.
+    /// Pushes the segments that this coordinator has signed again, or reports why that failed. Returns whether there were any.
+    fn push_or_report(
+        &mut self,
+        cx: &mut Context,
+        now: MonotonicTime,
+        result: Result<Vec<Arc<RevocationSegment>>, SegmentRefusal>,
+    ) -> bool {
+        match result {
+            Ok(segments) => {
+                let has_segments = !segments.is_empty();
+                self.push_own(cx, now, segments);
+                has_segments
+            }
+            Err(refusal) => {
+                let from = cx.node().clone();
+                cx.output.push_event(Event::RevocationsRefused { from, refusal });
+                false
+            }
+        }
+    }
+
+    /// Signs all of this coordinator's revocations again under new numbers. A peer has other contents signed by this coordinator,
+    /// under numbers that it has also used or might use. Without new numbers, each side would keep its own version for ever.
     fn reissue(&mut self, cx: &mut Context, now: MonotonicTime, unix_ms: u64) {
         let own = cx.node().clone();
         let Some(chain) = cx.store.get(&own).map(|owner| owner.view.node.certificate_chain.clone()) else {
             return;
         };
         match self.segments.reopen(&own, unix_ms, cx.keyring.as_ref(), &chain) {
-            Ok(made) => {
+            Ok(signed) => {
                 // Own segments under the old numbers are no longer pushed: at other nodes, they would replace the other contents.
-                self.spread.unkept.clear();
+                self.spread.unsaved.clear();
                 self.spread.unpushed.retain(|unpushed| unpushed.from.is_some());
-                for segment in &made {
-                    cx.output.act(Effect::Revoked {
+                for segment in &signed {
+                    cx.output.push_effect(Effect::Revoked {
                         segment: segment.clone(),
                         entries: Vec::new(),
                         signed_at: unix_ms / 1000,
                     });
                 }
-                self.push_own(cx, now, made);
-                cx.output.note(Event::RevocationsReissued);
+                self.push_own(cx, now, signed);
+                cx.output.push_event(Event::RevocationsReissued);
             }
-            Err(refusal) => cx.output.note(Event::RevocationsRefused { from: own, refusal }),
+            Err(refusal) => cx.output.push_event(Event::RevocationsRefused { from: own, refusal }),
         }
     }
 }

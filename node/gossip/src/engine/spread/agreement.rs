@@ -6,21 +6,21 @@ use std::time::Duration;
 /// The outcome of comparisons with other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
-    /// The first comparison that found a difference since the last one that found none.
+    /// When the current series of comparisons that found a difference began.
     since: Option<MonotonicTime>,
 }
 
 impl Agreement {
     /// Records a comparison of another node's digest with this node's records.
-    pub(crate) fn compared(&mut self, now: MonotonicTime, same: bool) {
-        if same {
+    pub(crate) fn record_comparison(&mut self, now: MonotonicTime, is_equal: bool) {
+        if is_equal {
             self.since = None;
         } else if self.since.is_none() {
             self.since = Some(now);
         }
     }
 
-    /// How long every comparison has found a difference; zero if the last one found none.
+    /// How long every comparison has found a difference; zero if the last comparison found no difference.
     pub(crate) fn differs_for(&self, now: MonotonicTime) -> Duration {
         self.since.map(|since| now.since(since)).unwrap_or_default()
     }
@@ -35,10 +35,10 @@ mod tests {
         let (mut agreement, at) =
             (Agreement::default(), |seconds| MonotonicTime::at(Duration::from_secs(seconds)));
         assert_eq!(agreement.differs_for(at(9)), Duration::ZERO);
-        agreement.compared(at(10), false);
-        agreement.compared(at(12), false);
+        agreement.record_comparison(at(10), false);
+        agreement.record_comparison(at(12), false);
         assert_eq!(agreement.differs_for(at(15)), Duration::from_secs(5));
-        agreement.compared(at(16), true);
+        agreement.record_comparison(at(16), true);
         assert_eq!(agreement.differs_for(at(20)), Duration::ZERO);
     }
 }

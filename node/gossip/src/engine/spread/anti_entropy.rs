@@ -2,7 +2,7 @@
 
 use super::{
     agreement::Agreement,
-    states::{self, REPAIRED_PASSED_ON},
+    states::{self, MAX_FORWARDED_REPAIRS},
 };
 use crate::{
     engine::{
@@ -26,11 +26,11 @@ use std::{
 
 /// The delay of an additional comparison after a change of members.
 pub(crate) const COMPARE_SOON: Duration = Duration::from_secs(1);
-/// For how many such delays a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison,
-/// and a peer asks again while they are on their way.
+/// For how many such delays a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison, and
+/// a peer repeats its request while the states are on their way.
 const SNAPSHOT_DELAYS: u32 = 3;
-/// After comparing with neighbours for this long without hearing of a member, a node compares with one that it has just been
-/// connected to. Its records of the neighbours may lack the relays through which they can be reached.
+/// After comparing with neighbours for this long without hearing of a member, a node compares with a guest instead: a peer that
+/// has just connected. The node's records of the neighbours may lack the relays through which they can be reached.
 const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
 
 /// The hashes of the many states that a peer was just sent. The peer is not sent them again `until` then.
@@ -68,34 +68,34 @@ impl AntiEntropy {
         self.agreement.differs_for(now)
     }
 
-    /// Records a new stream with `peer`. What was sent over an earlier one may be lost.
+    /// Records a new stream with `peer`. What was sent over an earlier stream may be lost.
     pub(crate) fn connected(&mut self, peer: &NodeId) {
         self.snapshots.remove(peer);
     }
 
     /// Begins a comparison with a peer that was just met.
-    pub(crate) fn open(cx: &mut Context, peer: &LifeId) {
+    pub(crate) fn compare_with_new_peer(cx: &mut Context, peer: &LifeId) {
         let digest = cx.store.opening(cx.keyring.as_ref());
         cx.send(peer, Kind::Digest(digest));
         send_list(cx, peer);
     }
 
-    /// Begins a comparison with the next neighbour, and returns it. `waited` is how long this node has had records of an owner
-    /// that failure detection does not know.
+    /// Begins a comparison with the next neighbour, and returns it. `detection_wait` is the longest time that this node has had
+    /// records of an owner that failure detection does not know.
     pub(crate) fn exchange(
         &mut self,
         cx: &mut Context,
         now: MonotonicTime,
         neighbours: &Neighbours,
-        waited: Option<Duration>,
+        detection_wait: Option<Duration>,
     ) -> Option<NodeId> {
-        if waited.is_some() || neighbours.grew_recently(now) {
+        if detection_wait.is_some() || neighbours.grew_recently(now) {
             self.compare_soon(cx, now);
         }
         let guests = neighbours.guests(cx);
-        let are_neighbours_silent = waited.is_some_and(|waited| waited > NEIGHBOURS_SILENT);
+        let are_neighbours_silent = detection_wait.is_some_and(|wait| wait > NEIGHBOURS_SILENT);
         let peers = if are_neighbours_silent && !guests.is_empty() { guests } else { neighbours.chosen(cx) };
-        // Peers take turns, because chance may pass over the only one that can be reached for many seconds.
+        // Peers take turns, because chance may pass over the only peer that can be reached for many seconds.
         self.exchanges = self.exchanges.wrapping_add(1);
         if peers.is_empty() {
             return None;
@@ -115,21 +115,21 @@ impl AntiEntropy {
         digest: &Digest,
         gone: &mut Gone,
     ) {
-        let found = cx.store.compare(digest, cx.keyring.as_ref());
-        for owner in &found.purged_there {
-            gone.forgotten_by(peer, owner);
+        let comparison = cx.store.compare(digest, cx.keyring.as_ref());
+        for owner in &comparison.purged_there {
+            gone.record_forgotten_by(peer, owner);
         }
         // A digest without ranges only concerns members.
         if !digest.ranges.is_empty() {
-            self.agreement.compared(now, agrees(cx, &found));
+            self.agreement.record_comparison(now, agrees(cx, &comparison));
         }
         self.lists.compare(cx, now, peer, digest);
-        self.respond(cx, now, peer, found.newer_here, gone);
-        states::request(cx, peer, &Vec::from_iter(found.newer_there));
-        let mut ranges = found.ranges.into_iter().peekable();
+        self.respond(cx, now, peer, comparison.newer_here, gone);
+        states::request(cx, peer, &Vec::from_iter(comparison.newer_there));
+        let mut ranges = comparison.ranges.into_iter().peekable();
         while ranges.peek().is_some() {
             let ranges = ranges.by_ref().take(MAX_RANGES).collect();
-            cx.send_known(peer, Kind::Digest(Digest { ranges, ..Digest::default() }));
+            cx.send_to_node(peer, Kind::Digest(Digest { ranges, ..Digest::default() }));
         }
     }
 
@@ -144,24 +144,24 @@ impl AntiEntropy {
     ) {
         // The peer would refuse states that no longer verify, and stop listening to this node if there are many.
         owners.retain(|owner| gone.check_trust(now, owner, || cx.store.verifies(owner, cx.keyring.as_ref())));
-        self.tidy(now);
+        self.prune(now);
         let snapshot = self.snapshots.get(to);
         let mut unsent = Vec::new();
         for owner in owners {
-            let Some(held) = cx.store.get(&owner) else { continue };
-            let was_just_sent = snapshot.is_some_and(|snapshot| snapshot.states.contains(&held.hash));
+            let Some(stored) = cx.store.get(&owner) else { continue };
+            let was_just_sent = snapshot.is_some_and(|snapshot| snapshot.states.contains(&stored.hash));
             if !was_just_sent {
-                unsent.push((owner, held));
+                unsent.push((owner, stored));
             }
         }
-        let sizes = unsent.iter().map(|(_, held)| held.state.encoded_len());
+        let sizes = unsent.iter().map(|(_, stored)| stored.state.encoded_len());
         let granted = cx.responses.grant(now, to, sizes);
         unsent.truncate(granted);
-        if unsent.len() > REPAIRED_PASSED_ON {
+        if unsent.len() > MAX_FORWARDED_REPAIRS {
             let until = now + SNAPSHOT_DELAYS * cx.membership.stretch(COMPARE_SOON);
             let snapshot =
                 self.snapshots.entry(to.clone()).or_insert(SentSnapshot { states: BTreeSet::new(), until });
-            snapshot.states.extend(unsent.iter().map(|(_, held)| held.hash));
+            snapshot.states.extend(unsent.iter().map(|(_, stored)| stored.hash));
         }
         let owners: Vec<NodeId> = unsent.into_iter().map(|(owner, _)| owner).collect();
         let is_response = true;
@@ -169,15 +169,16 @@ impl AntiEntropy {
     }
 
     /// Forgets the snapshots that may be sent again.
-    pub(crate) fn tidy(&mut self, now: MonotonicTime) {
+    pub(crate) fn prune(&mut self, now: MonotonicTime) {
         self.snapshots.retain(|_, snapshot| now < snapshot.until);
     }
 }
 
-/// Whether both nodes have the same records of all live members. Those of a departed one may differ until it is forgotten:
-/// a node that starts after its certificate has ended cannot verify them.
-fn agrees(cx: &Context, found: &Comparison) -> bool {
-    let is_live =
-        |owner: &NodeId| owner == cx.node() || cx.membership.is_active(owner) || cx.membership.awaits(owner);
-    found.ranges.is_empty() && !found.newer_here.iter().chain(&found.newer_there).any(is_live)
+/// Whether both nodes have the same records of all live members. The records of a departed member may differ until it is
+/// forgotten: a node that starts after its certificate has ended cannot verify them.
+fn agrees(cx: &Context, comparison: &Comparison) -> bool {
+    let is_live = |owner: &NodeId| {
+        owner == cx.node() || cx.membership.is_active(owner) || cx.membership.awaits_records(owner)
+    };
+    comparison.ranges.is_empty() && !comparison.newer_here.iter().chain(&comparison.newer_there).any(is_live)
 }

@@ -1,7 +1,7 @@
 //! How new states spread: the owner pushes its state, the others offer its version, and whoever lacks it requests it.
 
 use super::{
-    states::{self, REPAIRED_PASSED_ON},
+    states::{self, MAX_FORWARDED_REPAIRS},
     wanted::Wanted,
 };
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
         members::neighbours::Neighbours,
     },
     membership::epoch_above,
-    record::{Hash, Heading, Merge, Refusal, Version, entry, hash_of, read_entry},
+    record::{Hash, Heading, Merge, Refusal, Version, digest_entry, hash_of, read_digest_entry},
 };
 use p2p_proto::v1::{DigestEntry, OwnerState, OwnerStates, gossip_message::Kind};
 use p2p_types::{Epoch, MonotonicTime, NodeId};
@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 /// The maximum number of versions in a message.
 const VERSIONS_PER_MESSAGE: usize = 2048;
 /// The number of refused states after which the rest of a message is ignored.
-pub(crate) const REFUSED_OF_ONE: usize = 64;
+pub(crate) const MAX_REFUSALS_PER_MESSAGE: usize = 64;
 /// The interval between pushes while changes keep coming. Neighbours push at different times, so news still travels much faster.
 const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -29,7 +29,7 @@ pub(crate) struct Dissemination {
     unpushed: BTreeMap<NodeId, Option<NodeId>>,
     push_at: Option<MonotonicTime>,
     /// Limits how often this node pushes.
-    pushes: Throttle,
+    push_throttle: Throttle,
     /// Limits how much is passed on for each owner.
     pace: Pace,
     wanted: Wanted<NodeId, Version>,
@@ -40,7 +40,7 @@ pub(crate) struct Dissemination {
 pub(crate) struct Received {
     /// The owners of the states that were new.
     pub(crate) owners: Vec<NodeId>,
-    /// The epoch that this node must reach, because others hold a state in its name with another role.
+    /// The epoch that this node must reach, because others have a state in its name with another role.
     pub(crate) own_epoch: Option<Epoch>,
     /// Set if the rest of the message was ignored, because the peer's states were refused so often.
     pub(crate) error: Option<FrameError>,
@@ -51,7 +51,7 @@ impl Dissemination {
         Self {
             unpushed: BTreeMap::new(),
             push_at: None,
-            pushes: Throttle::new(PUSH_INTERVAL),
+            push_throttle: Throttle::new(PUSH_INTERVAL),
             pace: Pace::of_owners(),
             wanted: Wanted::default(),
         }
@@ -64,7 +64,7 @@ impl Dissemination {
     /// Schedules the push of a state that this node has published.
     pub(crate) fn published(&mut self, cx: &Context, now: MonotonicTime) {
         self.unpushed.insert(cx.node().clone(), None);
-        self.push_by(now);
+        self.schedule_push(now);
     }
 
     /// Stores the states that are new and valid, and requests the versions that are offered and new.
@@ -76,43 +76,38 @@ impl Dissemination {
         peer: &NodeId,
         message: OwnerStates,
     ) -> Received {
-        // A few missing states are news that a push has lost; many are a snapshot, which the others have.
-        let pass_on = !message.answer || message.states.len() <= REPAIRED_PASSED_ON;
+        // Pushed states are passed on. So is a response with a few states, which are news that a push has lost. A response with
+        // many states is a snapshot, which the other nodes have already.
+        let pass_on = !message.answer || message.states.len() <= MAX_FORWARDED_REPAIRS;
         let mut received = Received::default();
         let mut refused = 0;
         for state in message.states {
             if cx.error_budget.is_spent(now, peer) {
-                received.error = Some(FrameError::Flood { peer: peer.clone(), what: "bad records" });
+                received.error = Some(FrameError::Flood { peer: peer.clone(), excess: "bad records" });
                 return received;
             }
-            if !cx.error_budget.remembers_none()
-                && cx.error_budget.was_just_refused(now, &whole_hash(cx, &state))
-            {
+            if was_just_refused(cx, now, &state) {
                 continue;
             }
             match merge(cx, state.clone(), unix_ms) {
                 Ok(Merge::Known(_)) => {}
                 Ok(Merge::New(owner)) => {
-                    let held = cx.store.full_version(&owner);
-                    let was_wanted = self.wanted.arrived(now, &owner, |offered| Some(*offered) > held);
+                    let stored = cx.store.full_version(&owner);
+                    let was_wanted =
+                        self.wanted.record_arrival(now, &owner, |offered| Some(*offered) > stored);
                     if was_wanted || pass_on {
                         self.unpushed.insert(owner.clone(), Some(peer.clone()));
-                        self.push_by((now + PUSH_DELAY).max(self.pushes.due()));
+                        self.schedule_push((now + PUSH_DELAY).max(self.push_throttle.due()));
                     }
                     report_hidden_services(cx, &owner);
                     received.owners.push(owner);
                 }
                 Err(refusal) => {
-                    if let Refusal::Role { owner, epoch } = &refusal
-                        && owner == cx.node()
-                    {
-                        // Nodes that got this state before ours ignore what we publish, until ours has a higher epoch.
-                        received.own_epoch = received.own_epoch.max(Some(epoch_above(*epoch)));
-                    }
-                    let again = cx.error_budget.refused(now, peer, whole_hash(cx, &state));
-                    cx.output.note(Event::Refused { from: peer.clone(), refusal, again });
+                    received.own_epoch = received.own_epoch.max(own_epoch_required_by(cx, &refusal));
+                    let again = cx.error_budget.record_refusal(now, peer, whole_hash(cx, &state));
+                    cx.output.push_event(Event::Refused { from: peer.clone(), refusal, again });
                     refused += 1;
-                    if refused >= REFUSED_OF_ONE {
+                    if refused >= MAX_REFUSALS_PER_MESSAGE {
                         break;
                     }
                 }
@@ -122,7 +117,7 @@ impl Dissemination {
         received
     }
 
-    /// Requests from `peer` the offered versions that are new, unless another peer was already asked for their owner.
+    /// Requests from `peer` the offered versions that are new, unless a request for the same owner is in flight.
     fn receive_versions(
         &mut self,
         cx: &mut Context,
@@ -131,9 +126,9 @@ impl Dissemination {
         versions: &[DigestEntry],
     ) {
         let mut owners = Vec::new();
-        for (owner, version) in versions.iter().take(VERSIONS_PER_MESSAGE).filter_map(read_entry) {
+        for (owner, version) in versions.iter().take(VERSIONS_PER_MESSAGE).filter_map(read_digest_entry) {
             let is_news = Some(version) > cx.store.full_version(&owner) && !cx.is_banned(&owner);
-            if is_news && self.wanted.offered(now, &owner, peer, version) {
+            if is_news && self.wanted.record_offer(now, &owner, peer, version) {
                 owners.push(owner);
             }
         }
@@ -150,7 +145,7 @@ impl Dissemination {
         }
     }
 
-    /// Pushes what waits, for the last time.
+    /// Pushes the waiting states one last time, before this node leaves.
     pub(crate) fn flush(&mut self, cx: &mut Context, now: MonotonicTime, neighbours: &Neighbours) {
         if self.push_at.is_some() {
             self.push(cx, now, neighbours);
@@ -158,28 +153,30 @@ impl Dissemination {
         self.push_at = None;
     }
 
-    pub(crate) fn tidy(&mut self, now: MonotonicTime) {
-        self.pace.tidy(now);
+    pub(crate) fn prune(&mut self, now: MonotonicTime) {
+        self.pace.prune(now);
     }
 
     /// Schedules a push at `at`, unless one is due earlier.
-    fn push_by(&mut self, at: MonotonicTime) {
+    fn schedule_push(&mut self, at: MonotonicTime) {
         self.push_at = Some(self.push_at.map_or(at, |due| due.min(at)));
     }
 
-    /// Pushes new states to neighbours and guests, except to the sender: this node's own whole, since nobody has it yet, and of
-    /// the others their versions. If another owner publishes without end, its newest state waits until it is due.
+    /// Pushes new states to neighbours and guests, except to the sender. This node's own state is sent whole, since nobody has it
+    /// yet. Of other owners' states, only the versions are offered. If another owner publishes too often, its newest state waits
+    /// until `pace` allows it.
     fn push(&mut self, cx: &mut Context, now: MonotonicTime, neighbours: &Neighbours) {
         let is_due =
             |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
         let unpushed: BTreeMap<_, _> = self.unpushed.extract_if(.., is_due).collect();
         if !unpushed.is_empty() {
-            self.pushes.count_as(now, cx.membership.stretch(PUSH_INTERVAL));
+            self.push_throttle.count_as(now, cx.membership.stretch(PUSH_INTERVAL));
         }
-        self.push_at = self.unpushed.keys().map(|owner| self.pace.due(owner).max(self.pushes.due())).min();
+        self.push_at =
+            self.unpushed.keys().map(|owner| self.pace.due(owner).max(self.push_throttle.due())).min();
         for owner in unpushed.keys() {
             let bytes = cx.store.get(owner).map_or(0, |owner| owner.state.encoded_len());
-            self.pace.count(now, owner, bytes);
+            self.pace.charge(now, owner, bytes);
         }
         for target in neighbours.audience(cx) {
             push_to(cx, &target.node, &unpushed);
@@ -187,7 +184,7 @@ impl Dissemination {
     }
 }
 
-/// Pushes the states of the `unpushed` owners to `target`, except its own and those that it has sent.
+/// Pushes the states of the `unpushed` owners to `target`, except the target's own state and the states that came from it.
 fn push_to(cx: &mut Context, target: &NodeId, unpushed: &BTreeMap<NodeId, Option<NodeId>>) {
     // A target of which this node has no records yet gets whole states.
     let takes_versions = cx.store.get(target).is_some();
@@ -200,18 +197,30 @@ fn push_to(cx: &mut Context, target: &NodeId, unpushed: &BTreeMap<NodeId, Option
         let is_published_here = sender.is_none();
         if is_published_here || !takes_versions {
             whole.push(owner.clone());
-        } else if let Some(held) = cx.store.get(owner) {
-            versions.push(entry(owner, held.version()));
+        } else if let Some(stored) = cx.store.get(owner) {
+            versions.push(digest_entry(owner, stored.version()));
         }
     }
     let is_response = false;
     states::send(cx, target, &whole, is_response);
     for chunk in versions.chunks(VERSIONS_PER_MESSAGE) {
-        cx.send_known(
+        cx.send_to_node(
             target,
             Kind::States(OwnerStates { versions: chunk.to_vec(), ..OwnerStates::default() }),
         );
     }
+}
+
+/// Whether `state` was refused so recently that it is not verified again.
+fn was_just_refused(cx: &Context, now: MonotonicTime, state: &OwnerState) -> bool {
+    cx.error_budget.has_refused_states() && cx.error_budget.was_just_refused(now, &whole_hash(cx, state))
+}
+
+/// The epoch that this node must reach if a state in its name was refused for its role. Nodes that got that state before ours
+/// ignore what we publish, until ours has a higher epoch.
+fn own_epoch_required_by(cx: &Context, refusal: &Refusal) -> Option<Epoch> {
+    let Refusal::Role { owner, epoch } = refusal else { return None };
+    if owner == cx.node() { Some(epoch_above(*epoch)) } else { None }
 }
 
 /// Merges `state` into the store, unless its owner is evicted.
@@ -220,14 +229,18 @@ fn merge(cx: &mut Context, state: OwnerState, unix_ms: u64) -> Result<Merge, Ref
     if cx.is_banned(&heading.owner) {
         return Err(Refusal::Evicted { owner: heading.owner });
     }
-    cx.store.take(heading, state, unix_ms, cx.keyring.as_ref())
+    cx.store.merge_with_heading(heading, state, unix_ms, cx.keyring.as_ref())
 }
 
+/// Reports the services that `owner` publishes although its certificate does not grant them.
 fn report_hidden_services(cx: &mut Context, owner: &NodeId) {
     if let Some(stored) = cx.store.get(owner)
         && !stored.view.not_granted.is_empty()
     {
-        cx.output.note(Event::NotGranted { owner: owner.clone(), services: stored.view.not_granted.clone() });
+        cx.output.push_event(Event::NotGranted {
+            owner: owner.clone(),
+            services: stored.view.not_granted.clone(),
+        });
     }
 }
 

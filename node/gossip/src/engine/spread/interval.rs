@@ -1,9 +1,9 @@
 //! The interval between comparisons of records: the more gossip a node receives anyway, the longer it is.
 //!
-//! The load is the mean rate of received gossip frames over [`PERIOD`], without those of failure detection,
-//! which say nothing about how much there is to repair. A load of up to [`QUIET`] asks for the shortest
-//! interval, one from [`BUSY`] on for the longest, with linear interpolation in between. After each period,
-//! the interval moves towards that target by at most a fifth, so that a single burst changes little.
+//! The load is the mean rate of received gossip frames over [`PERIOD`], without those of failure detection, which say nothing
+//! about how much there is to repair. A load of up to [`QUIET`] leads to the shortest interval, and a load from [`BUSY`] on to
+//! the longest, with linear interpolation in between. After each period, the interval moves towards that target by at most a
+//! fifth, so that a single burst changes little.
 
 use p2p_proto::v1::gossip_message::Kind;
 use p2p_types::MonotonicTime;
@@ -27,8 +27,8 @@ pub struct IntervalSettings {
 }
 
 impl IntervalSettings {
-    /// An interval that starts at `current` and stays between `min` and `max`. A `max` below `min` counts as
-    /// `min`, and a `current` outside the bounds as the nearest bound.
+    /// An interval that starts at `current` and stays between `min` and `max`. A `max` below `min` is raised to `min`, and
+    /// `current` is clamped to the bounds.
     pub fn new(min: Duration, current: Duration, max: Duration) -> Self {
         let max = max.max(min);
         Self { min, current: current.clamp(min, max), max }
@@ -39,7 +39,7 @@ impl IntervalSettings {
         Self::new(interval, interval, interval)
     }
 
-    /// The interval that a load of `load` frames per second asks for.
+    /// The target interval for a load of `load` frames per second.
     fn target(&self, load: f64) -> Duration {
         let share = ((load - QUIET) / (BUSY - QUIET)).clamp(0.0, 1.0);
         (self.min + (self.max - self.min).mul_f64(share)).min(self.max)
@@ -67,14 +67,14 @@ impl AdaptiveInterval {
         self.current
     }
 
-    /// Frames per second over the last complete period; zero before the first one has ended.
+    /// Frames per second over the last complete period; zero before the first period has ended.
     pub(crate) fn load(&self) -> f64 {
         self.load
     }
 
     /// Counts a received frame. `None` stands for a kind that only newer releases know.
-    pub(crate) fn count(&mut self, kind: Option<&Kind>) {
-        let counts = match kind {
+    pub(crate) fn count_frame(&mut self, kind: Option<&Kind>) {
+        let is_load = match kind {
             Some(Kind::Membership(_) | Kind::Accusation(_)) => false,
             Some(
                 Kind::Hello(_)
@@ -89,7 +89,7 @@ impl AdaptiveInterval {
             )
             | None => true,
         };
-        self.frames = self.frames.saturating_add(u64::from(counts));
+        self.frames = self.frames.saturating_add(u64::from(is_load));
     }
 
     /// The time when [`Self::tick`] has something to do.
@@ -102,8 +102,7 @@ impl AdaptiveInterval {
         let since = *self.since.get_or_insert(now);
         let elapsed = now.since(since);
         if elapsed >= PERIOD {
-            // The time that has really passed: a process that was stopped for an hour received no frames in
-            // it.
+            // The time that has really passed: a process that was stopped for an hour received no frames in that hour.
             self.load = self.frames as f64 / elapsed.as_secs_f64();
             self.frames = 0;
             self.since = Some(now);
@@ -113,9 +112,9 @@ impl AdaptiveInterval {
 
     /// Moves the interval towards the target for the present load, by at most a fifth.
     fn step(&mut self) {
-        let most = self.current / STEP_PARTS;
+        let max_step = self.current / STEP_PARTS;
         let target = self.settings.target(self.load);
-        self.current = target.clamp(self.current.saturating_sub(most), self.current + most);
+        self.current = target.clamp(self.current.saturating_sub(max_step), self.current + max_step);
     }
 }
 
@@ -142,15 +141,15 @@ mod tests {
 
     /// Runs `periods` periods with `frames` frames in each, and returns the interval after each of them.
     fn run(interval: &mut AdaptiveInterval, start: u64, periods: u64, frames: u64) -> Vec<Duration> {
-        let mut seen = Vec::new();
+        let mut intervals = Vec::new();
         for period in start..start + periods {
             interval.tick(MonotonicTime::at(PERIOD * u32::try_from(period).expect("small")));
-            (0..frames).for_each(|_| interval.count(Some(&digest())));
+            (0..frames).for_each(|_| interval.count_frame(Some(&digest())));
             let end = MonotonicTime::at(PERIOD * u32::try_from(period + 1).expect("small"));
             interval.tick(end);
-            seen.push(interval.current());
+            intervals.push(interval.current());
         }
-        seen
+        intervals
     }
 
     #[test]
@@ -177,7 +176,7 @@ mod tests {
     #[test]
     fn a_quiet_node_shortens_its_interval_step_by_step() {
         let mut interval = AdaptiveInterval::new(defaults());
-        assert_eq!(interval.current(), seconds(10), "starts where it was told");
+        assert_eq!(interval.current(), seconds(10), "starts at the configured value");
         // 59 frames in 60 s are less than one per second.
         let steps: Vec<u128> = run(&mut interval, 0, 5, 59).iter().map(Duration::as_millis).collect();
         assert_eq!(steps, [8_000, 6_400, 5_120, 5_000, 5_000]);
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn all_but_failure_detection_counts() {
+    fn all_frames_but_failure_detection_are_load() {
         let mut interval = AdaptiveInterval::new(defaults());
         let counted = [
             (Some(Kind::Membership(bytes::Bytes::new())), 0),
@@ -230,7 +229,7 @@ mod tests {
             (None, 9),
         ];
         for (kind, frames) in counted {
-            interval.count(kind.as_ref());
+            interval.count_frame(kind.as_ref());
             assert_eq!(interval.frames, frames, "{kind:?}");
         }
     }
@@ -239,7 +238,7 @@ mod tests {
     fn a_late_look_takes_the_mean_over_what_passed() {
         let mut interval = AdaptiveInterval::new(defaults());
         interval.tick(MonotonicTime::at(Duration::ZERO));
-        (0..1_200).for_each(|_| interval.count(None));
+        (0..1_200).for_each(|_| interval.count_frame(None));
         // Over one minute this would be 20 per second; over ten it is 2. The interval moves by one step, not
         // by ten.
         interval.tick(MonotonicTime::at(seconds(600)));
@@ -279,10 +278,10 @@ mod tests {
             let mut interval = AdaptiveInterval::new(settings);
             let mut now = MonotonicTime::at(Duration::ZERO);
             interval.tick(now);
-            for (frames, pause) in loads {
+            for (frames, delay) in loads {
                 let before = interval.current();
-                (0..frames).for_each(|_| interval.count(None));
-                now = now + Duration::from_millis(pause);
+                (0..frames).for_each(|_| interval.count_frame(None));
+                now = now + Duration::from_millis(delay);
                 interval.tick(now);
                 let after = interval.current();
                 prop_assert!((settings.min..=settings.max).contains(&after), "{after:?} of {settings:?}");

@@ -10,24 +10,24 @@ use std::{collections::BTreeSet, time::Duration};
 const DELAY: Duration = Duration::from_millis(500);
 /// The interval doubles up to this while no record arrives: the response may be large, and on its way.
 const DELAY_MAX: Duration = Duration::from_secs(2);
-/// The maximum number of owners that are asked directly for their own missing records at once.
-const AT_ONCE: usize = 8;
-/// The maximum number of owners whose records a neighbour is asked for at once.
-const ASKED: usize = 256;
-/// Every so many requests, the owners themselves are asked.
-const FROM_OWNERS: u32 = 10;
+/// The maximum number of owners that get a direct request for their own records at once.
+const MAX_DIRECT_REQUESTS: usize = 8;
+/// The maximum number of owners in one request to a neighbour.
+const MAX_OWNERS_PER_REQUEST: usize = 256;
+/// One round of requests in this many goes to the owners themselves instead of a neighbour.
+const DIRECT_REQUEST_EVERY: u32 = 10;
 
 #[derive(Debug)]
 pub(crate) struct Missing {
     owners: BTreeSet<NodeId>,
     due: MonotonicTime,
-    pause: Duration,
+    backoff: Duration,
     requests: u32,
 }
 
 impl Missing {
     pub(crate) fn new() -> Self {
-        Self { owners: BTreeSet::new(), due: MonotonicTime::default(), pause: DELAY, requests: 0 }
+        Self { owners: BTreeSet::new(), due: MonotonicTime::default(), backoff: DELAY, requests: 0 }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -48,15 +48,15 @@ impl Missing {
     }
 
     /// Records a new state of `owner`. If it was missing, the others are probably on their way too.
-    pub(crate) fn arrived(&mut self, cx: &Context, now: MonotonicTime, owner: &NodeId) {
+    pub(crate) fn record_arrival(&mut self, cx: &Context, now: MonotonicTime, owner: &NodeId) {
         if self.owners.contains(owner) {
-            self.wait(cx, now);
+            self.postpone(cx, now);
         }
     }
 
-    /// Gives the records time to arrive by themselves.
-    pub(crate) fn wait(&mut self, cx: &Context, now: MonotonicTime) {
-        self.pause = DELAY;
+    /// Postpones the next request, to give the records time to arrive by themselves.
+    pub(crate) fn postpone(&mut self, cx: &Context, now: MonotonicTime) {
+        self.backoff = DELAY;
         self.due = now + cx.membership.stretch(DELAY);
     }
 
@@ -64,27 +64,28 @@ impl Missing {
         self.owners.clear();
     }
 
-    /// Requests the records if that is due: usually all from one neighbour, and regularly some from their owners. They are
-    /// chosen at random, so that a few that never respond do not hold up the others.
+    /// Requests the records if that is due: usually all from one neighbour, and regularly some from their owners. The owners are
+    /// chosen at random, so that a few that never respond do not block the others.
     pub(crate) fn tick(&mut self, cx: &mut Context, now: MonotonicTime, neighbours: &Neighbours) {
         if self.next_deadline().is_none_or(|due| now < due) {
             return;
         }
-        self.pause = (2 * self.pause).min(DELAY_MAX);
-        self.due = now + cx.membership.stretch(self.pause);
+        self.backoff = (2 * self.backoff).min(DELAY_MAX);
+        self.due = now + cx.membership.stretch(self.backoff);
+        // A node that still lacks records is not ready to judge others, so its first probe waits.
         cx.membership.warm_up(now);
-        let missing = self.owners.iter().cloned().sample(&mut cx.rng, ASKED);
+        let missing = self.owners.iter().cloned().sample(&mut cx.rng, MAX_OWNERS_PER_REQUEST);
         // A member whose records were purged may have nothing newer to offer, so the store must accept those again.
         for node in &missing {
             cx.store.readmit(node);
         }
         self.requests += 1;
         match neighbours.chosen(cx).choose(&mut cx.rng) {
-            Some(neighbour) if !self.requests.is_multiple_of(FROM_OWNERS) => {
+            Some(neighbour) if !self.requests.is_multiple_of(DIRECT_REQUEST_EVERY) => {
                 states::request(cx, &neighbour.node, &missing)
             }
             Some(_) | None => {
-                for node in missing.iter().take(AT_ONCE) {
+                for node in missing.iter().take(MAX_DIRECT_REQUESTS) {
                     states::request(cx, node, std::slice::from_ref(node));
                 }
             }
@@ -92,12 +93,12 @@ impl Missing {
     }
 }
 
-/// Whether `node` is another member, or is said to be one, and this node has no records of its present start.
+/// Whether `node` is another member, or is reported as a member, and this node has no records of its present start.
 fn lacks_records(cx: &Context, node: &NodeId) -> bool {
-    let is_member = cx.membership.is_active(node) || cx.membership.awaits(node);
+    let is_member = cx.membership.is_active(node) || cx.membership.awaits_records(node);
     if !is_member || node == cx.node() || cx.is_banned(node) {
         return false;
     }
     let Some(owner) = cx.store.get(node) else { return true };
-    cx.membership.get(node).is_some_and(|(life, _)| owner.epoch < life.epoch)
+    cx.membership.life_of(node).is_some_and(|life| owner.epoch < life.epoch)
 }

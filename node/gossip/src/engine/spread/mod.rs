@@ -3,11 +3,11 @@
 //! | file | what it decides |
 //! |---|---|
 //! | `own` | when this node signs a new state |
-//! | `dissemination` `wanted` | which states are accepted, pushed and offered; from whom an offered one is requested |
+//! | `dissemination` `wanted` | which states are accepted, pushed and offered; from whom an offered state is requested |
 //! | `anti_entropy` `interval` `agreement` | how records are compared, how often, and how long they have differed |
 //! | `missing` | how the records of a known member are obtained |
 //! | `states` | the messages that all of these send |
-//! | `policy` | which version of the policy this node holds |
+//! | `policy` | which version of the policy this node has |
 
 mod agreement;
 pub(super) mod anti_entropy;

@@ -7,7 +7,7 @@ use crate::{
 use p2p_types::MonotonicTime;
 use std::time::Duration;
 
-/// How long a node without relays blames itself. After that, it may be the relays that are gone.
+/// How long a node that has lost its relays assumes that its own network is at fault. After that, the relays may be gone.
 const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -49,8 +49,8 @@ impl OwnState {
         let own = cx.membership.own();
         let state = records.seal(&cx.cluster, &own.node, own.epoch, self.sequence, cx.keyring.as_ref());
         let merged = cx.store.merge(state, unix_ms, cx.keyring.as_ref())?;
-        // A node that has lost its relays has probably lost its network, and accuses nobody for a while. With a relay, that
-        // ends now.
+        // A node that has lost its relays has probably lost its network, and accuses nobody for a while. As soon as it has a
+        // relay, that assumption ends.
         if !records.node.relays.is_empty() {
             cx.membership.assume_cut_off(now);
         } else if !self.records.node.relays.is_empty() {

@@ -9,15 +9,15 @@ use p2p_proto::v1::{PolicyOffer, PolicyStamp, SignedPolicy, gossip_message::Kind
 use p2p_types::{MonotonicTime, NodeId};
 use std::{cmp::Ordering, collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How long a peer is not sent the same document again, and is ignored after it has sent a bad one.
+/// How long a peer is not sent the same document again, and is ignored after it has sent an invalid document.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// What a node holds of the policy.
+/// A node's version of the policy, and what it knows of other versions.
 #[derive(Clone, Debug, Default)]
 pub struct HeldPolicy {
     /// The newest version.
     pub current: Option<Arc<Revision>>,
-    /// A version that this node held, and that lost to one applied on the other side of a partition.
+    /// A former version of this node, which lost to a version that was applied on the other side of a partition.
     pub discarded: Option<Arc<Revision>>,
     /// Why the last offer was refused, unless another was accepted since.
     pub refusal: Option<PolicyRefusal>,
@@ -27,6 +27,7 @@ pub struct HeldPolicy {
     pub offered: u64,
 }
 
+/// Revisions are compared by pointer, which is cheaper than comparing their documents.
 impl PartialEq for HeldPolicy {
     fn eq(&self, other: &Self) -> bool {
         let pointer = |revision: &Option<Arc<Revision>>| revision.as_ref().map(Arc::as_ptr);
@@ -38,22 +39,23 @@ impl PartialEq for HeldPolicy {
     }
 }
 
+/// This node's copy of the policy, and the state of its exchange with peers.
 #[derive(Debug, Default)]
 pub(crate) struct Replica {
-    held: HeldPolicy,
+    state: HeldPolicy,
     /// When this node, in contact with a peer, first knew of the discarded version, in Unix milliseconds.
     conflict_noticed_ms: Option<u64>,
     /// When each peer was last sent the document.
-    sent: BTreeMap<NodeId, MonotonicTime>,
-    /// When each peer last sent a bad one.
-    refused: BTreeMap<NodeId, MonotonicTime>,
+    sent_at: BTreeMap<NodeId, MonotonicTime>,
+    /// When each peer last sent an invalid document.
+    refused_at: BTreeMap<NodeId, MonotonicTime>,
     /// The request for a newer version. There is only one policy, so the subject is `()`.
     wanted: Wanted<(), PolicyStamp>,
 }
 
 impl Replica {
-    pub(crate) fn held(&self) -> &HeldPolicy {
-        &self.held
+    pub(crate) fn state(&self) -> &HeldPolicy {
+        &self.state
     }
 
     pub(crate) fn next_deadline(&self) -> Option<MonotonicTime> {
@@ -72,52 +74,53 @@ impl Replica {
         if Revision::order(&new.stamp) <= Revision::order(&self.stamp()) {
             return;
         }
-        if let Some(old) = self.held.current.take()
+        if let Some(old) = self.state.current.take()
             && old.stamp.digest != new.stamp.digest
         {
             self.track_conflict(old, &new);
         }
-        self.held.current = Some(new);
-        self.held.refusal = None;
-        self.sent.clear();
+        self.state.current = Some(new);
+        self.state.refusal = None;
+        self.sent_at.clear();
         for peer in neighbours.audience(cx) {
             self.send_stamp(cx, &peer.node);
         }
     }
 
-    /// Keeps the `old` version as discarded if the `new` one conflicts with it. Otherwise the new one resolves any earlier
-    /// conflict.
+    /// Stores the `old` version as discarded if the `new` version conflicts with it. Otherwise the new version resolves any
+    /// earlier conflict.
     fn track_conflict(&mut self, old: Arc<Revision>, new: &Revision) {
         // A version from before the conflict was known has merely arrived late, and cannot have resolved it.
         let is_late = self.conflict_noticed_ms.is_some_and(|noticed| new.content.applied_at_ms < noticed);
         if new.conflicts_with(&old) {
-            self.held.discarded = Some(old);
+            self.state.discarded = Some(old);
             self.conflict_noticed_ms = None;
         } else if !is_late {
-            self.held.discarded = None;
+            self.state.discarded = None;
             self.conflict_noticed_ms = None;
         }
     }
 
-    /// The stamp of the held version, or the default, which is older than any.
+    /// The stamp of the current version, or the default, which is older than any.
     fn stamp(&self) -> PolicyStamp {
-        self.held.current.as_ref().map(|held| held.stamp.clone()).unwrap_or_default()
+        self.state.current.as_ref().map(|current| current.stamp.clone()).unwrap_or_default()
     }
 
-    /// Tells `peer` which version this node holds, or that it holds none. A peer with a newer version responds with that.
+    /// Sends `peer` the stamp of this node's version, or the default stamp. A peer with a newer version responds with its
+    /// document.
     pub(crate) fn send_stamp(&self, cx: &mut Context, peer: &NodeId) {
-        cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(self.stamp()), policy: None }));
+        cx.send_to_node(peer, Kind::Policy(PolicyOffer { stamp: Some(self.stamp()), policy: None }));
     }
 
     /// Sends the document to a peer that has just connected and may lack it. That precedes all records, so a node that knows
     /// any member also knows the policy.
     pub(crate) fn introduce(&self, cx: &mut Context, peer: &Peer, view: &View) {
-        let Some(held) = &self.held.current else { return };
-        let holds_a_policy = view.members.get(&peer.identity.node).is_some_and(|member| {
+        let Some(current) = &self.state.current else { return };
+        let has_a_policy = view.members.get(&peer.identity.node).is_some_and(|member| {
             member.current && member.epoch == peer.identity.epoch && member.records.node.policy.is_some()
         });
-        let policy = if holds_a_policy { None } else { Some(held.signed.clone()) };
-        let offer = PolicyOffer { stamp: Some(held.stamp.clone()), policy };
+        let policy = if has_a_policy { None } else { Some(current.signed.clone()) };
+        let offer = PolicyOffer { stamp: Some(current.stamp.clone()), policy };
         cx.send(&peer.identity, Kind::Policy(offer));
     }
 
@@ -131,16 +134,16 @@ impl Replica {
         offer: PolicyOffer,
         neighbours: &Neighbours,
     ) {
-        for peers in [&mut self.sent, &mut self.refused] {
+        for peers in [&mut self.sent_at, &mut self.refused_at] {
             peers.retain(|_, at| now.since(*at) < DELAY);
         }
-        if self.refused.contains_key(peer) {
+        if self.refused_at.contains_key(peer) {
             return;
         }
         let ours = self.stamp();
         let theirs = offer.stamp.unwrap_or_default();
         if Revision::is_credible(theirs.version, unix_ms) {
-            self.held.offered = self.held.offered.max(theirs.version);
+            self.state.offered = self.state.offered.max(theirs.version);
         }
         match Revision::order(&theirs).cmp(&Revision::order(&ours)) {
             Ordering::Equal => {}
@@ -153,40 +156,40 @@ impl Replica {
                 },
             },
         }
-        if self.held.discarded.is_some() {
+        if self.state.discarded.is_some() {
             self.conflict_noticed_ms.get_or_insert(unix_ms);
         }
     }
 
-    /// Sends the held document to a peer that is behind, unless that was just sent it.
+    /// Sends the current document to a peer that is behind, at most once per [`DELAY`].
     fn send_document(&mut self, cx: &mut Context, now: MonotonicTime, peer: &NodeId, stamp: PolicyStamp) {
-        if self.sent.contains_key(peer) {
+        if self.sent_at.contains_key(peer) {
             return;
         }
-        self.sent.insert(peer.clone(), now);
-        let policy = self.held.current.as_ref().map(|held| held.signed.clone());
-        cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(stamp), policy }));
+        self.sent_at.insert(peer.clone(), now);
+        let policy = self.state.current.as_ref().map(|current| current.signed.clone());
+        cx.send_to_node(peer, Kind::Policy(PolicyOffer { stamp: Some(stamp), policy }));
     }
 
     /// Requests an `offered` version, unless a request is in flight. This node's older stamp is the request.
     fn request(&mut self, cx: &mut Context, now: MonotonicTime, peer: &NodeId, offered: PolicyStamp) {
-        if self.wanted.offered(now, &(), peer, offered) {
+        if self.wanted.record_offer(now, &(), peer, offered) {
             self.send_stamp(cx, peer);
         }
     }
 
-    /// Adopts a verified version that a peer has sent. Only offers of newer ones are still wanted.
+    /// Adopts a verified version that a peer has sent. Only offers of newer versions are still wanted.
     fn accept(&mut self, cx: &mut Context, now: MonotonicTime, revision: Revision, neighbours: &Neighbours) {
         self.adopt(cx, Arc::new(revision), neighbours);
-        let held = self.stamp();
-        self.wanted.arrived(now, &(), |offered| Revision::order(offered) > Revision::order(&held));
+        let current = self.stamp();
+        self.wanted.record_arrival(now, &(), |offered| Revision::order(offered) > Revision::order(&current));
     }
 
     /// Records why a document from `peer` was refused, and ignores that peer for [`DELAY`].
     fn refuse(&mut self, now: MonotonicTime, peer: &NodeId, refusal: PolicyRefusal) {
-        self.refused.insert(peer.clone(), now);
-        self.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));
-        self.held.refusal = Some(refusal);
+        self.refused_at.insert(peer.clone(), now);
+        self.state.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));
+        self.state.refusal = Some(refusal);
     }
 }
 

@@ -4,22 +4,26 @@ use crate::engine::context::Context;
 use p2p_proto::v1::{OwnerStates, StatesRequest, gossip_message::Kind};
 use p2p_types::NodeId;
 
-/// Up to this many states in a response are passed on like pushed ones. More are a snapshot, of which none is.
-pub(crate) const REPAIRED_PASSED_ON: usize = 4;
+/// Up to this many states in a response are passed on like pushed states. A larger response is a snapshot, and is not passed on.
+pub(crate) const MAX_FORWARDED_REPAIRS: usize = 4;
 /// The maximum number of bytes of states or revocations in a message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Sends the stored states of `owners`. `answer` says that `to` has asked for them, or lacks them.
-pub(crate) fn send(cx: &mut Context, to: &NodeId, owners: &[NodeId], answer: bool) {
+/// Sends the stored states of `owners`. `is_response` says that `to` has requested them, or that its digest lacks them.
+pub(crate) fn send(cx: &mut Context, to: &NodeId, owners: &[NodeId], is_response: bool) {
     for states in chunks(owners.iter().filter_map(|owner| Some(&cx.store.get(owner)?.state))) {
-        cx.send_known(to, Kind::States(OwnerStates { states, answer, ..OwnerStates::default() }));
+        cx.send_to_node(
+            to,
+            Kind::States(OwnerStates { states, answer: is_response, ..OwnerStates::default() }),
+        );
     }
 }
 
+/// Requests the newest states of `owners`, unless there are none.
 pub(crate) fn request(cx: &mut Context, from: &NodeId, owners: &[NodeId]) {
     if !owners.is_empty() {
         let owners = owners.iter().map(NodeId::to_string).collect();
-        cx.send_known(from, Kind::StatesRequest(StatesRequest { owners }));
+        cx.send_to_node(from, Kind::StatesRequest(StatesRequest { owners }));
     }
 }
 

@@ -9,7 +9,7 @@ fn accuse(net: &mut Net, message: Accusation) -> Result<(), FrameError> {
 }
 
 #[test]
-fn an_accusation_counts_for_the_life_that_it_names() {
+fn an_accusation_applies_to_the_life_that_it_names() {
     let mut net = Net::joined(4, 30);
     let life = net.processes[3].engine.own().clone();
     let good = Accusation {

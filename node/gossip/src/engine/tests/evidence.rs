@@ -11,11 +11,11 @@ use std::assert_matches;
 /// The chain of evidence about `name` at process `index`, from the last time that the member was alive.
 fn chain(net: &Net, index: usize, name: &str) -> Vec<(u64, Option<i32>, i32, Reason)> {
     let all = net.processes[index].engine.evidence(&node(name));
-    let start = all.iter().rposition(|kept| kept.from == Some(Alive)).unwrap_or(0);
-    let state = |kept: &super::super::Evidence| {
-        (kept.unix_ms, kept.from.map(i32::from), i32::from(kept.to), kept.reason.clone())
+    let start = all.iter().rposition(|entry| entry.from == Some(Alive)).unwrap_or(0);
+    let state = |entry: &super::super::Evidence| {
+        (entry.unix_ms, entry.from.map(i32::from), i32::from(entry.to), entry.reason.clone())
     };
-    all[start..].iter().map(|kept| state(kept)).collect()
+    all[start..].iter().map(|entry| state(entry)).collect()
 }
 
 fn is_hearsay(reason: &Reason) -> bool {
@@ -56,7 +56,7 @@ fn a_member_that_falls_silent_is_down_by_a_probe_or_a_rumour_and_time() {
 }
 
 #[test]
-fn a_refused_dial_and_its_refutation_are_told() {
+fn a_refused_dial_and_its_refutation_are_reported() {
     let mut net = Net::joined(4, 21);
     net.run(secs(3));
     net.with(0, |engine, now, _| engine.refused(now, &node("n2")));
@@ -70,7 +70,7 @@ fn a_refused_dial_and_its_refutation_are_told() {
 }
 
 #[test]
-fn a_return_and_a_departure_are_told() {
+fn a_return_and_a_departure_are_reported() {
     let mut net = Net::joined(4, 22);
     let first = &net.processes[0].engine.evidence(&node("n3"))[0];
     assert_eq!((first.from, first.to), (None, Alive));
@@ -81,8 +81,8 @@ fn a_return_and_a_departure_are_told() {
     let back = net.start(life("n3", 90_000, 2003));
     net.until(secs(5), "return", Net::all_alive);
     let epoch = life("n3", 90_000, 2003).epoch;
-    let told = net.processes[0].engine.evidence(&node("n3"));
-    let last = told.last().expect("evidence");
+    let evidence = net.processes[0].engine.evidence(&node("n3"));
+    let last = evidence.last().expect("evidence");
     assert_eq!((last.from, last.to), (Some(Down), Alive));
     assert_matches!(&last.reason, Reason::NewLife { epoch: e, generation: 0, .. } if *e == epoch, "{last:?}");
 
@@ -90,14 +90,14 @@ fn a_return_and_a_departure_are_told() {
     net.until(secs(2), "leaving", |net| net.all_see(&node("n3"), Left));
     net.with(back, |engine, now, _| engine.leave(now));
     net.run(secs(2));
-    let told = net.processes[0].engine.evidence(&node("n3"));
-    let reasons: Vec<_> = told.iter().skip_while(|kept| kept.reason != Reason::Leaving).collect();
+    let evidence = net.processes[0].engine.evidence(&node("n3"));
+    let reasons: Vec<_> = evidence.iter().skip_while(|entry| entry.reason != Reason::Leaving).collect();
     assert_eq!((reasons[0].from, reasons[0].to), (Some(Alive), Left));
-    assert!(reasons.iter().all(|kept| kept.to == Left), "it stays so: {reasons:?}");
-    assert!(told.iter().all(|kept| kept.unix_ms >= START_MS));
+    assert!(reasons.iter().all(|entry| entry.to == Left), "it stays so: {reasons:?}");
+    assert!(evidence.iter().all(|entry| entry.unix_ms >= START_MS));
     let itself = net.processes[back].engine.evidence(&node("n3"));
     assert!(
-        itself.iter().all(|kept| kept.reason == Reason::Leaving),
+        itself.iter().all(|entry| entry.reason == Reason::Leaving),
         "there is no other evidence about itself: {itself:?}"
     );
 }

@@ -10,15 +10,15 @@ use p2p_proto::v1::{MemberState, gossip_message::Kind};
 use p2p_types::{MonotonicTime, NodeId};
 use rand::{SeedableRng, rngs::StdRng};
 
-fn alone(own: LifeId) -> Membership {
+fn without_members(own: LifeId) -> Membership {
     Membership::new(own, START_MS, StdRng::seed_from_u64(1))
 }
 
 /// Member lists in which `liar` tells `to` about `count` nodes that do not exist.
 fn inventions(liar: LifeId, to: &LifeId, round: usize, count: usize) -> Vec<Bytes> {
-    let mut liar = alone(liar);
+    let mut liar = without_members(liar);
     for invented in (0..count).map(|i| life(&format!("x{round}-{i}"), 0, 1)) {
-        let mut invented = alone(invented);
+        let mut invented = without_members(invented);
         invented.announce(MonotonicTime::default(), liar.own().clone());
         let (_, packet) = invented.next_packet().expect("an announcement");
         let everybody = |_: &NodeId| true;

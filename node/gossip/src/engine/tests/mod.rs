@@ -207,10 +207,10 @@ fn a_newcomer_remembers_the_dead_no_longer_than_the_others() {
 
 #[test]
 fn a_restart_on_another_address_is_alive_again_at_once() {
-    for pause in [0, 500, 60_000] {
+    for delay in [0, 500, 60_000] {
         let mut net = Net::joined(16, 3);
         net.crash(4);
-        net.run(Duration::from_millis(pause));
+        net.run(Duration::from_millis(delay));
         net.start(life("n4", 1_000_000, 2004));
         let epoch = Epoch(START_MS + 1_000_000);
         let back = |net: &Net| {
@@ -232,12 +232,12 @@ fn a_node_whose_clock_fell_back_takes_an_epoch_above_the_one_known() {
     let known = net.start(life("late", 5_000, 2000));
     net.until(secs(3), "join", Net::all_alive);
     let above = epoch_above(Epoch(START_MS + 5_000));
-    for pause in [1, 30] {
+    for delay in [1, 30] {
         let mut again = Net::joined(6, 4);
         let old = again.start(life("late", 5_000, 2000));
         again.until(secs(3), "join", Net::all_alive);
         again.crash(old);
-        again.run(secs(pause));
+        again.run(secs(delay));
         let back = again.start(life("late", 1_000, 2001));
         measured("raised epoch", again.until(secs(3), "return", Net::all_alive));
         assert_eq!(again.processes[back].persisted, [above]);

@@ -64,7 +64,7 @@ pub(super) struct Net {
     /// The bytes of records among them.
     pub(super) record_bytes: usize,
     /// The number of questions for revocations among them.
-    pub(super) questions: u64,
+    pub(super) requests: u64,
     /// Two processes between which a firewall rejects all connections.
     pub(super) rejected: Option<(usize, usize)>,
     /// How far all wall clocks have been put ahead, as after their hosts were suspended.
@@ -94,7 +94,7 @@ impl Net {
             messages: 0,
             bytes: 0,
             record_bytes: 0,
-            questions: 0,
+            requests: 0,
             rejected: None,
             skipped: Duration::ZERO,
             seed,
@@ -369,8 +369,8 @@ impl Net {
         if let Kind::States(states) = &message {
             self.record_bytes += states.encoded_len();
         }
-        if matches!(&message, Kind::RevocationPositions(held) if held.reply_wanted) {
-            self.questions += 1;
+        if matches!(&message, Kind::RevocationPositions(positions) if positions.reply_wanted) {
+            self.requests += 1;
         }
         if self.rejects(from, to) {
             return self.enqueue(Input::Refused { by: from, node: to.clone() });

@@ -52,9 +52,9 @@ fn a_node_that_signs_large_states_without_end_has_others_pass_on_one_a_second() 
         |net: &Net| net.running().all(|(_, p)| p.engine.members()[&node("n3")].records.services.len() == 2);
     net.until(Duration::from_millis(200), "the changes of others spread as fast as ever", arrived);
 
-    let held = |net: &Net| {
+    let all_have_newest = |net: &Net| {
         let newest = net.running().map(|(_, p)| p.engine.cx.store.version(&thief));
         newest.collect::<BTreeSet<_>>() == BTreeSet::from([Some((Epoch(START_MS), sequence))])
     };
-    net.until(secs(3), "the newest state reaches all", held);
+    net.until(secs(3), "the newest state reaches all", all_have_newest);
 }

@@ -18,15 +18,15 @@ fn chain(role: &str, at: usize) -> Vec<bytes::Bytes> {
 
 /// The next version at process `at`, signed in `role`.
 fn next(net: &Net, at: usize, role: &str, document: &str) -> Revision {
-    let held = net.processes[at].engine.policy().current.as_ref();
+    let stored = net.processes[at].engine.policy().current.as_ref();
     let content = PolicyContent {
         cluster_id: cluster().to_string(),
-        version: held.map_or(0, |held| held.content.version) + 1,
+        version: stored.map_or(0, |stored| stored.content.version) + 1,
         applied_at_ms: net.unix_ms(),
         document: document.to_owned(),
         ..PolicyContent::default()
     };
-    let content = held.map_or(content.clone(), |held| held.followed_by(content));
+    let content = stored.map_or(content.clone(), |stored| stored.followed_by(content));
     let keyring = TestKeyring::of(&net.processes[at].node);
     Revision::sign(content.encode_to_vec().into(), net.unix_ms(), chain(role, at), &keyring)
         .expect("well-formed")
@@ -38,7 +38,7 @@ pub(super) fn apply(net: &mut Net, at: usize, document: &str) {
 }
 
 fn document(net: &Net, at: usize) -> Option<&str> {
-    net.processes[at].engine.policy().current.as_ref().map(|held| held.content.document.as_str())
+    net.processes[at].engine.policy().current.as_ref().map(|stored| stored.content.document.as_str())
 }
 
 pub(super) fn all_hold(net: &Net, text: &str) -> bool {
@@ -107,8 +107,8 @@ fn only_a_coordinator_that_is_not_evicted_can_sign() {
         net.processes[0].engine.policy().clone()
     };
     let by_worker = next(&net, 1, "worker", "open");
-    let held = offer(&mut net, by_worker);
-    assert!(matches!(held.refusal, Some(PolicyRefusal::Signer(_))) && !held.orphaned);
+    let stored = offer(&mut net, by_worker);
+    assert!(matches!(stored.refusal, Some(PolicyRefusal::Signer(_))) && !stored.orphaned);
     let mut altered = next(&net, 1, "coordinator", "open");
     altered.signed.signed_at_ms += 1;
     assert_matches!(offer(&mut net, altered).refusal, Some(PolicyRefusal::Untrusted(_)));
@@ -149,7 +149,7 @@ fn the_loser_is_kept_if_the_winning_versions_arrive_one_by_one() {
 }
 
 #[test]
-fn a_node_that_has_missed_the_first_policy_asks_at_its_next_exchange() {
+fn a_missed_first_policy_is_requested_at_the_next_exchange() {
     for seed in 0..20 {
         let mut net = Net::joined(12, seed);
         net.processes[11].island = 1;

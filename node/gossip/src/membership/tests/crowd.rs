@@ -181,7 +181,7 @@ impl Crowd {
             }
             Input::Accusation { from, to, accusation } => {
                 let peer = self.nodes[from].membership.own().node.clone();
-                self.nodes[to].membership.accused(now, &peer, &accusation);
+                self.nodes[to].membership.receive_accusation(now, &peer, &accusation);
             }
             Input::Refused { by, node } => {
                 let node = self.nodes[node].membership.own().node.clone();
@@ -251,6 +251,6 @@ impl Membership {
     /// Adds `others` as alive, as if they had always been known.
     fn meet(&mut self, now: MonotonicTime, others: impl Iterator<Item = LifeId>) {
         self.swim.apply(others.map(Member::alive).collect(), false);
-        self.settle(now, &Cause::Upkeep);
+        self.sync_all_members(now, &Cause::Upkeep);
     }
 }

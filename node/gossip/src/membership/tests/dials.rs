@@ -56,7 +56,7 @@ fn a_verdict_on_hearsay_waits_for_a_dial_that_does_not_come_at_once() {
 }
 
 #[test]
-fn a_probe_fails_only_after_its_dial_has_begun() {
+fn a_probe_fails_only_after_its_dial_has_started() {
     let Group { now, mut nodes, .. } = Group::joined(3);
     let [own, n1, _] = &mut nodes[..] else { panic!() };
     run(own, n1, now, now + secs(30));
@@ -75,7 +75,7 @@ fn two_nodes_that_suspect_each_other_stop_telling_each_other_so() {
         own.set_neighbours(vec![n2.own().clone()], Vec::new());
         own.refused(now, &node(other));
     }
-    n0.tell(n1.own(), Vec::new());
+    n0.send_updates(n1.own(), Vec::new());
     assert!((0..4).any(|_| pass(n0, n1, now) + pass(n1, n0, now) == 0));
     assert!(n0.lives().chain(n1.lives()).all(|(_, liveness)| liveness == Liveness::Alive));
 }

@@ -24,7 +24,7 @@ pub(super) struct Group {
 }
 
 /// The failure detector of a life that knows no others.
-pub(super) fn alone(own: LifeId) -> Membership {
+pub(super) fn without_members(own: LifeId) -> Membership {
     let rng = StdRng::seed_from_u64(u64::from(own.instance));
     Membership::new(own, START_MS, rng)
 }
@@ -48,7 +48,7 @@ impl Group {
     }
 
     pub(super) fn join(&mut self, own: LifeId) {
-        let mut node = alone(own);
+        let mut node = without_members(own);
         if let Some(first) = self.nodes.first() {
             node.announce(self.now, first.own().clone());
         }

@@ -13,7 +13,7 @@ fn healthy(count: u16) -> Group {
 }
 
 #[test]
-fn who_is_cut_off_has_a_bad_score_until_others_answer_again_and_they_have_a_good_one() {
+fn only_the_isolated_node_has_a_bad_score_until_others_respond_again() {
     let mut group = healthy(4);
     group.muted.insert(1);
     group.until(secs(8), |group| group.nodes[1].local_health() >= 4);

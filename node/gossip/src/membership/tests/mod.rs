@@ -135,7 +135,7 @@ fn every_node_times_a_suspicion_also_when_the_one_that_raised_it_dies() {
 }
 
 #[test]
-fn a_refused_dial_makes_suspect_at_once_and_once_per_pause() {
+fn a_refused_dial_makes_suspect_at_once_and_once_per_delay() {
     let mut group = Group::joined(3);
     let refuse = |group: &mut Group| {
         group.nodes[0].refused(group.now, &node("n1"));
@@ -152,7 +152,7 @@ fn a_refused_dial_makes_suspect_at_once_and_once_per_pause() {
 }
 
 #[test]
-fn who_leaves_is_down_at_once_and_answers_nothing() {
+fn a_node_that_leaves_is_down_at_once_and_does_not_respond() {
     let mut group = Group::joined(4);
     let (now, first) = (group.now, group.nodes[0].own().clone());
     group.nodes[2].leave(now);
@@ -234,10 +234,10 @@ fn a_new_identity_probes_again_even_if_nobody_heard_of_it() {
 }
 
 #[test]
-fn who_is_held_is_silent_and_declares_nobody_down_because_of_it() {
+fn a_suspended_node_is_silent_and_declares_nobody_down() {
     let mut group = Group::joined(4);
     let until = group.now + secs(30);
-    group.nodes[1].hold(until);
+    group.nodes[1].suspend(until);
     for _ in 0..60 {
         assert_eq!(group.nodes[1].active_count(), 3);
         assert!(group.nodes[1].next_packet().is_none());
@@ -250,7 +250,7 @@ fn who_is_held_is_silent_and_declares_nobody_down_because_of_it() {
 }
 
 #[test]
-fn what_is_kept_about_members_does_not_outgrow_them() {
+fn the_state_per_member_is_bounded() {
     let mut group = Group::joined(4);
     for round in 0..30 {
         group.muted.insert(3);
@@ -261,14 +261,14 @@ fn what_is_kept_about_members_does_not_outgrow_them() {
         let (first, now) = (group.nodes[0].own().clone(), group.now);
         group.nodes[3].announce(now, first);
         group.run(secs(6));
-        let kept = &group.nodes[0];
-        assert!(kept.rtts.len() <= 3 && kept.refusals.len() <= 3, "round {round}");
-        assert!(kept.suspicions.0.len() <= 3 && kept.outbox.is_empty());
+        let membership = &group.nodes[0];
+        assert!(membership.rtts.len() <= 3 && membership.refusals.len() <= 3, "round {round}");
+        assert!(membership.suspicions.by_node.len() <= 3 && membership.outbox.is_empty());
         // foca's own timers, and one per node declared down, which runs for a day.
         assert!(
-            kept.swim.timers.waiting.len() <= 16,
+            membership.swim.timers.waiting.len() <= 16,
             "{} timers in round {round}",
-            kept.swim.timers.waiting.len()
+            membership.swim.timers.waiting.len()
         );
     }
     assert!(group.nodes[0].rtt(&node("n1")).get().is_some());

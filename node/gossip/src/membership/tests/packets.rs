@@ -3,7 +3,7 @@
 use super::{
     super::{Life, LifeId, Liveness, MAX_PACKET, Membership, PacketError},
     anybody,
-    group::{Group, alone},
+    group::{Group, without_members},
 };
 use crate::testing::{START_MS, life, node};
 use bytes::BufMut;
@@ -43,7 +43,7 @@ fn ahead() -> LifeId {
 
 #[test]
 fn a_packet_in_another_name_than_the_connections_is_refused() {
-    let mut n0 = alone(life("n0", 0, 1000));
+    let mut n0 = without_members(life("n0", 0, 1000));
     let packet = packet(life("n2", 0, 1002), &n0, Message::Announce, &[]);
     let error = refused(&mut n0, &packet);
     assert_matches!(error, PacketError::ForeignSource { .. });
@@ -51,8 +51,8 @@ fn a_packet_in_another_name_than_the_connections_is_refused() {
 }
 
 #[test]
-fn a_life_that_starts_more_than_a_day_ahead_is_refused_and_who_tells_of_it_is_heard() {
-    let mut n0 = alone(life("n0", 0, 1000));
+fn a_life_more_than_a_day_ahead_is_refused_but_its_reporter_is_not() {
+    let mut n0 = without_members(life("n0", 0, 1000));
     let source = packet(ahead(), &n0, Message::Announce, &[]);
     let error = refused(&mut n0, &source);
     assert_matches!(error, PacketError::EpochAhead { .. });
@@ -74,7 +74,7 @@ fn a_life_that_starts_more_than_a_day_ahead_is_refused_and_who_tells_of_it_is_he
 /// By its clock, its own life and those of others then start in the far future.
 #[test]
 fn a_node_whose_clock_falls_back_by_days_hears_and_is_heard() {
-    let (mut n0, n1) = (alone(life("n0", 0, 1000)), life("n1", 0, 1001));
+    let (mut n0, n1) = (without_members(life("n0", 0, 1000)), life("n1", 0, 1001));
     for (unix_ms, message) in [(START_MS, Message::Announce), (0, Message::Ping(1))] {
         let packet = packet(n1.clone(), &n0, message, &[]);
         n0.receive(MonotonicTime::default(), unix_ms, &n1.node, &packet, anybody).expect("taken");
@@ -84,7 +84,7 @@ fn a_node_whose_clock_falls_back_by_days_hears_and_is_heard() {
 
 #[test]
 fn a_packet_with_anything_behind_its_members_is_refused_whole() {
-    let mut n0 = alone(life("n0", 0, 1000));
+    let mut n0 = without_members(life("n0", 0, 1000));
     let mut long = packet(life("n1", 0, 1001), &n0, Message::Gossip, &[Member::alive(life("n2", 0, 1002))]);
     long.push(0);
     assert_eq!(refused(&mut n0, &long).to_string(), "membership packet refused: 1 trailing bytes");
@@ -94,8 +94,8 @@ fn a_packet_with_anything_behind_its_members_is_refused_whole() {
 }
 
 #[test]
-fn later_lives_of_this_node_are_shown_and_not_declared_down() {
-    let mut n0 = alone(life("n0", 5, 1000));
+fn later_lives_of_this_node_are_reported_and_not_declared_down() {
+    let mut n0 = without_members(life("n0", 5, 1000));
     let news = [
         Member::alive(life("n0", 9, 2000)),
         Member::alive(life("n2", 0, 1002)),
@@ -110,8 +110,8 @@ fn later_lives_of_this_node_are_shown_and_not_declared_down() {
 }
 
 #[test]
-fn a_full_member_list_takes_no_strangers_but_still_hears_its_members() {
-    let mut n0 = alone(life("n0", 0, 1000));
+fn a_full_member_list_refuses_only_unknown_nodes() {
+    let mut n0 = without_members(life("n0", 0, 1000));
     n0.swim.max_lives = 3;
     let many: Vec<_> = (2..9).map(|i| Member::alive(life(&format!("n{i}"), 0, 1000 + i))).collect();
     let from_n1 = |n0: &Membership, members: &[_]| packet(life("n1", 0, 1001), n0, Message::Gossip, members);
@@ -122,13 +122,13 @@ fn a_full_member_list_takes_no_strangers_but_still_hears_its_members() {
     n0.receive(now, START_MS, &n1, &rest, anybody).expect("taken without the strangers");
     assert_eq!(n0.get(&node("n2")).map(|(_, liveness)| liveness), Some(Liveness::Suspect));
     assert_eq!(n0.lives().count(), 3, "nobody was added");
-    let stranger = packet(life("n9", 0, 1009), &n0, Message::Announce, &[]);
-    let error = n0.receive(now, START_MS, &node("n9"), &stranger, anybody).expect_err("no room");
+    let unknown = packet(life("n9", 0, 1009), &n0, Message::Announce, &[]);
+    let error = n0.receive(now, START_MS, &node("n9"), &unknown, anybody).expect_err("no room");
     assert_eq!(error.to_string(), "membership packet refused: the member list is full");
 }
 
 #[test]
-fn a_flood_of_turn_undead_renews_once_per_pause() {
+fn a_flood_of_turn_undead_renews_once_per_delay() {
     let mut group = Group::joined(2);
     for _ in 0..300 {
         let packet = packet(life("n1", 0, 1001), &group.nodes[0], Message::TurnUndead, &[]);
@@ -140,27 +140,28 @@ fn a_flood_of_turn_undead_renews_once_per_pause() {
 }
 
 #[test]
-fn a_flood_of_gossip_that_this_life_is_down_renews_once_per_pause() {
+fn a_flood_of_gossip_that_this_life_is_down_renews_once_per_delay() {
     let last = u16::MAX;
-    for said in [&[(0, State::Down)][..], &[(last, State::Suspect)], &[(last - 1, State::Suspect); 2]] {
+    for updates in [&[(0, State::Down)][..], &[(last, State::Suspect)], &[(last - 1, State::Suspect); 2]] {
         let mut group = Group::joined(2);
         for _ in 0..300 {
             let own = group.nodes[0].own().clone();
-            let said: Vec<_> = said.iter().map(|(at, state)| Member::new(own.clone(), *at, *state)).collect();
-            let packet = packet(life("n1", 0, 1001), &group.nodes[0], Message::Gossip, &said);
+            let updates: Vec<_> =
+                updates.iter().map(|(at, state)| Member::new(own.clone(), *at, *state)).collect();
+            let packet = packet(life("n1", 0, 1001), &group.nodes[0], Message::Gossip, &updates);
             let now = group.now;
             group.nodes[0].receive(now, START_MS, &node("n1"), &packet, anybody).expect("taken");
             group.run(Duration::from_millis(10));
         }
         let renewals = group.nodes[0].renewals();
-        assert!((1..=4).contains(&renewals), "{renewals} renewals in 3 s by {said:?}");
+        assert!((1..=4).contains(&renewals), "{renewals} renewals in 3 s by {updates:?}");
     }
 }
 
 /// Each life that is down is remembered for a day.
 #[test]
 fn lives_without_end_that_have_all_ended_take_no_more_room_than_one() {
-    let mut n0 = alone(life("n0", 0, 1000));
+    let mut n0 = without_members(life("n0", 0, 1000));
     for round in 0..1_000 {
         let n1 = |later: u64| life("n1", round * 41 + later, 1001);
         let ended: Vec<_> = (1..=40).map(|later| Member::down(n1(later))).collect();
@@ -177,7 +178,7 @@ fn lives_without_end_that_have_all_ended_take_no_more_room_than_one() {
 /// version, not new golden bytes.
 #[test]
 fn the_encoding_is_the_one_that_released_nodes_speak() {
-    let mut n0 = alone(life("n0", 1, 1000));
+    let mut n0 = without_members(life("n0", 1, 1000));
     n0.announce(MonotonicTime::default(), life("n1", 2, 1001));
     let (_, announce) = n0.next_packet().expect("an announce");
     assert_eq!(hex(&announce), ANNOUNCE);
@@ -209,7 +210,7 @@ fn hex(bytes: &[u8]) -> String {
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let mut n0 = alone(life("n0", 0, 1000));
+        let mut n0 = without_members(life("n0", 0, 1000));
         if let Err(error) = n0.receive(MonotonicTime::default(), START_MS, &node("n1"), &bytes, anybody) {
             prop_assert!(!error.to_string().is_empty());
         }
@@ -256,9 +257,9 @@ proptest! {
 }
 
 #[test]
-fn who_lists_a_life_that_has_ended_is_told_so() {
+fn a_peer_that_lists_an_ended_life_is_corrected() {
     let (n0, n1, n2) = (life("n0", 0, 1000), life("n1", 0, 1001), life("n2", 0, 1002));
-    let (mut n0, mut n1) = (alone(n0), alone(n1));
+    let (mut n0, mut n1) = (without_members(n0), without_members(n1));
     let now = MonotonicTime::default();
     // n0 has missed that n2 is down.
     let alive = packet(n1.own().clone(), &n0, Message::Gossip, &[Member::alive(n2.clone())]);
@@ -267,14 +268,14 @@ fn who_lists_a_life_that_has_ended_is_told_so() {
     n1.receive(now, START_MS, &node("n0"), &down, anybody).expect("taken");
     while n0.next_packet().or_else(|| n1.next_packet()).is_some() {}
     for part in n0.list_for(&n1.own().clone()) {
-        n1.take_list(now, START_MS, &node("n0"), &part, anybody).expect("taken");
+        n1.receive_list(now, START_MS, &node("n0"), &part, anybody).expect("taken");
     }
-    let (to, told) = n1.next_packet().expect("a contradiction");
+    let (to, message) = n1.next_packet().expect("a contradiction");
     assert_eq!(to, *n0.own());
     assert!(n0.is_active(&node("n2")));
-    n0.receive(now, START_MS, &node("n1"), &told, anybody).expect("taken");
-    let asked: Vec<_> = std::iter::from_fn(|| n0.next_packet()).map(|(to, _)| to.node.clone()).collect();
-    assert!(n0.is_active(&node("n2")) && asked.contains(&node("n2")), "n2 may refute first");
+    n0.receive(now, START_MS, &node("n1"), &message, anybody).expect("taken");
+    let recipients: Vec<_> = std::iter::from_fn(|| n0.next_packet()).map(|(to, _)| to.node.clone()).collect();
+    assert!(n0.is_active(&node("n2")) && recipients.contains(&node("n2")), "n2 may refute first");
     while let Some(due) = n0.next_deadline().filter(|due| *due <= now + Duration::from_secs(6)) {
         n0.tick(due);
     }
@@ -285,23 +286,23 @@ fn who_lists_a_life_that_has_ended_is_told_so() {
 /// Seen in a cluster: a node that started together with 127 others heard a suspicion but missed its refutation, and ten
 /// seconds later declared the living member down for all.
 #[test]
-fn who_repeats_a_suspicion_that_was_refuted_is_told_so() {
+fn a_peer_that_repeats_a_refuted_suspicion_is_corrected() {
     let (n0, n1, n2) = (life("n0", 0, 1000), life("n1", 0, 1001), life("n2", 0, 1002));
-    let (mut n0, mut n1) = (alone(n0), alone(n1));
+    let (mut n0, mut n1) = (without_members(n0), without_members(n1));
     let now = MonotonicTime::default();
     let hear = |hearer: &mut Membership, speaker: &LifeId, incarnation, state| {
-        let told = Member::new(n2.clone(), incarnation, state);
-        let told = packet(speaker.clone(), hearer, Message::Gossip, &[told]);
-        hearer.receive(now, START_MS, &speaker.node, &told, anybody).expect("taken");
+        let message = Member::new(n2.clone(), incarnation, state);
+        let message = packet(speaker.clone(), hearer, Message::Gossip, &[message]);
+        hearer.receive(now, START_MS, &speaker.node, &message, anybody).expect("taken");
     };
     hear(&mut n0, n1.own(), 1, State::Alive);
     hear(&mut n1, n0.own(), 0, State::Suspect);
     while n0.next_packet().or_else(|| n1.next_packet()).is_some() {}
     hear(&mut n0, n1.own(), 0, State::Suspect);
-    let (to, told) = n0.next_packet().expect("a contradiction");
+    let (to, message) = n0.next_packet().expect("a contradiction");
     assert_eq!(to, *n1.own());
     assert_eq!(n1.get(&n2.node), Some((&n2, Liveness::Suspect)));
-    n1.receive(now, START_MS, &node("n0"), &told, anybody).expect("taken");
+    n1.receive(now, START_MS, &node("n0"), &message, anybody).expect("taken");
     assert_eq!(n1.get(&n2.node), Some((&n2, Liveness::Alive)));
     hear(&mut n0, n1.own(), 2, State::Suspect);
     assert_eq!(n0.get(&n2.node), Some((&n2, Liveness::Suspect)), "a later suspicion is news");
@@ -310,14 +311,14 @@ fn who_repeats_a_suspicion_that_was_refuted_is_told_so() {
 #[test]
 fn a_list_brings_members_and_no_doubts() {
     let (n0, n1, n2) = (life("n0", 0, 1000), life("n1", 0, 1001), life("n2", 0, 1002));
-    let (mut n0, mut n1) = (alone(n0), alone(n1));
+    let (mut n0, mut n1) = (without_members(n0), without_members(n1));
     let now = MonotonicTime::default();
     let suspect = Member::new(n2.clone(), 0, State::Suspect);
-    let told = packet(n1.own().clone(), &n0, Message::Gossip, &[suspect]);
-    n0.receive(now, START_MS, &node("n1"), &told, anybody).expect("taken");
+    let message = packet(n1.own().clone(), &n0, Message::Gossip, &[suspect]);
+    n0.receive(now, START_MS, &node("n1"), &message, anybody).expect("taken");
     assert_eq!(n0.get(&n2.node), Some((&n2, Liveness::Suspect)));
     for part in n0.list_for(&n1.own().clone()) {
-        n1.take_list(now, START_MS, &node("n0"), &part, anybody).expect("taken");
+        n1.receive_list(now, START_MS, &node("n0"), &part, anybody).expect("taken");
     }
     assert_eq!(n1.get(&n2.node), Some((&n2, Liveness::Alive)));
 }

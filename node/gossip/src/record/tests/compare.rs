@@ -222,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn the_tree_is_of_what_is_held_in_whatever_order_it_came(
+    fn the_tree_does_not_depend_on_the_order_of_arrival(
         (states, shuffled) in any_states().prop_flat_map(|states| (Just(states.clone()), Just(states).prop_shuffle())),
     ) {
         let (mut one, mut other) = (store(), store());

@@ -200,7 +200,7 @@ fn malformed_states_are_refused() {
     let other_name = v1::ServiceRecord { name: "x.Other".into(), ..Default::default() }.encode_to_vec();
     let twice = v1::ServiceRecord { name: "x.A".into(), ..Default::default() }.encode_to_vec();
     let bad_name = v1::ServiceRecord { name: "no name".into(), ..Default::default() }.encode_to_vec();
-    for (state, why) in [
+    for (state, reason) in [
         (no_manifest, "manifest"),
         (resigned(state("a", 1, 1, &[]), "a", |manifest| manifest.owner = "A/B".into()), "owner"),
         (no_node, "no node record"),
@@ -212,7 +212,7 @@ fn malformed_states_are_refused() {
         (with_record(service_kind, "x.A", twice), "service record"),
         (with_record(service_kind, "no name", bad_name), "service name"),
     ] {
-        assert_eq!(refused(state), (format!("malformed: {why}"), "malformed"));
+        assert_eq!(refused(state), (format!("malformed: {reason}"), "malformed"));
     }
 }
 

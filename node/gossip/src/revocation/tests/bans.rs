@@ -20,7 +20,7 @@ fn bans(words: &[(u8, u8, u64, bool)]) -> Bans {
             at: NOW,
             ..NodeEviction::default()
         };
-        bans.hear(&node(&format!("c{signer}")), &eviction);
+        bans.record(&node(&format!("c{signer}")), &eviction);
     }
     bans.decide();
     bans
@@ -37,9 +37,9 @@ fn the_higher_counter_decides_and_of_equal_ones_the_ban() {
     assert_eq!(banned(&[(0, 1, 2, false), (2, 1, 2, true)]), ["c1"]);
     assert_eq!(banned(&[(0, 1, 2, true), (2, 1, 3, false)]), ["c1"]);
     assert_eq!(bans(&[(0, 1, 5, false)]).next_counter(&node("c1")), 6);
-    let word = |counter| NodeEviction { node_id: "c1".into(), counter, ..NodeEviction::default() };
+    let statement = |counter| NodeEviction { node_id: "c1".into(), counter, ..NodeEviction::default() };
     let bans = bans(&[(0, 1, 2, true)]);
-    assert!(bans.is_overruled(&node("c0"), &word(1)) && !bans.is_overruled(&node("c0"), &word(2)));
+    assert!(bans.is_overruled(&node("c0"), &statement(1)) && !bans.is_overruled(&node("c0"), &statement(2)));
 }
 
 #[test]
@@ -57,34 +57,34 @@ fn a_stolen_coordinator_stops_counting_once_it_is_evicted_itself() {
 /// Statements with a counter above the maximum are refused.
 #[test]
 fn no_counter_keeps_a_node_from_being_evicted() {
-    let said = (0, 1, MAX_COUNTER, true);
-    let counter = bans(&[said]).next_counter(&node("c1"));
-    assert_eq!((counter, banned(&[said, (2, 1, counter, false)])), (MAX_COUNTER, vec!["c1".to_owned()]));
+    let stated = (0, 1, MAX_COUNTER, true);
+    let counter = bans(&[stated]).next_counter(&node("c1"));
+    assert_eq!((counter, banned(&[stated, (2, 1, counter, false)])), (MAX_COUNTER, vec!["c1".to_owned()]));
 }
 
 #[test]
-fn an_id_that_was_handed_over_stays_so_unless_who_said_it_is_evicted() {
-    let word = |counter, readmitted, held_since| {
+fn a_reassignment_lasts_unless_its_signer_is_evicted() {
+    let statement = |counter, readmitted, held_since| {
         let node_id = "w".to_owned();
         NodeEviction { node_id, counter, readmitted, held_since, ..NodeEviction::default() }
     };
     let since = |at: u64| BTreeMap::from([(node("w"), at)]);
     let (c0, c1, mut bans) = (node("c0"), node("c1"), Bans::default());
-    let handed_over = word(2, true, 100);
-    for said in [&word(1, false, 0), &handed_over, &word(3, false, 0), &word(4, true, 0)] {
-        bans.hear(&c0, said);
+    let handed_over = statement(2, true, 100);
+    for stated in [&statement(1, false, 0), &handed_over, &statement(3, false, 0), &statement(4, true, 0)] {
+        bans.record(&c0, stated);
     }
-    bans.hear(&c1, &word(1, true, 200));
+    bans.record(&c1, &statement(1, true, 200));
     bans.decide();
     assert_eq!(*bans.held_since(), since(200));
     assert!(bans.banned().is_empty());
-    assert!(!bans.is_overruled(&c0, &handed_over) && bans.is_overruled(&c0, &word(3, false, 0)));
+    assert!(!bans.is_overruled(&c0, &handed_over) && bans.is_overruled(&c0, &statement(3, false, 0)));
 
     let thief = NodeEviction { node_id: "c1".to_owned(), counter: 1, ..NodeEviction::default() };
-    bans.hear(&c0, &thief);
+    bans.record(&c0, &thief);
     assert!(bans.decide().is_some());
     assert_eq!(*bans.held_since(), since(100));
-    bans.hear(&c0, &word(5, true, 101));
+    bans.record(&c0, &statement(5, true, 101));
     assert!(bans.is_overruled(&c0, &handed_over));
     // Reassigning the id of an evicted coordinator would make valid again what its CA has issued.
     assert!(bans.was_worker(&node("w")) && !bans.was_worker(&c1));
@@ -92,7 +92,7 @@ fn an_id_that_was_handed_over_stays_so_unless_who_said_it_is_evicted() {
 
 proptest! {
     #[test]
-    fn who_is_banned_does_not_depend_on_the_order_of_words(
+    fn bans_do_not_depend_on_the_order_of_statements(
         words in proptest::collection::vec((0_u8..4, 0_u8..4, 1_u64..4, any::<bool>()), 0..12),
         seed in any::<u64>(),
     ) {

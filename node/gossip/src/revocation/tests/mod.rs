@@ -191,7 +191,7 @@ fn numbers_used_twice_are_noticed_and_signed_anew() {
     assert!(store.contradicts(&own, &seal("c", log + 1, (1, 2), vec![token("x", 0)]), NOW));
     assert_eq!(merge(&mut store, seal("c", log, (1, 2), vec![token("x", 0)])), Ok(true));
     assert_eq!(tokens(&store), ["a", "x"].map(str::to_owned).into());
-    // Others may hold something else under the old numbers for as long as it is in force.
+    // Others may hold something else under the old numbers for as long as it applies.
     let other = seal("c", log, (1, 2), vec![token("y", 0)]);
     assert!(!store.contradicts(&own, &other, NOW), "otherwise, each start could open another log");
     append(&mut store, "c", vec![token("b", 0)]);
@@ -216,12 +216,12 @@ fn who_has_lost_all_goes_on_in_a_log_of_its_own() {
 }
 
 #[test]
-fn who_says_that_it_knows_more_of_a_log_is_believed_while_there_is_room() {
+fn a_claim_to_know_more_of_a_log_is_accepted_while_there_is_capacity() {
     let own = node("c");
     let knows = |store: &Segments, log, last| {
         let held = vec![RevocationRange { first: 1, last }];
         let log = RevocationPosition { signer: "c".to_owned(), log, held, ..Default::default() };
-        store.is_set_back(&own, &RevocationPositions { logs: vec![log], ..Default::default() })
+        store.was_rolled_back(&own, &RevocationPositions { logs: vec![log], ..Default::default() })
     };
     let mut store = store();
     assert!(!knows(&store, 1, 9), "this one has signed nothing");
@@ -233,7 +233,7 @@ fn who_says_that_it_knows_more_of_a_log_is_believed_while_there_is_room() {
     assert!(!knows(&store, most - 1, 3), "nothing is signed there any more");
     append(&mut store, "c", vec![token("new", 0)]);
     assert!(knows(&store, most, 3), "nobody was told yet");
-    store.mark_notified();
+    store.mark_published();
     assert!(knows(&store, most, 4) && !knows(&store, most, 3));
     assert_eq!(merge(&mut store, seal("c", most + 1, (1, 1), vec![])), Ok(true));
     assert!(!knows(&store, most + 1, 2), "half of the logs are reserved");
@@ -275,8 +275,8 @@ fn what_was_folded_before_a_crash_is_no_contradiction() {
 fn all_that_is_on_disk_is_taken_back() {
     let mut restarted = store();
     for log in 1..=MAX_LOGS as u64 + 1 {
-        let kept = restarted.load(seal("c", log, (1, 1), vec![token(log, 0)]));
-        assert!(kept.expect("its own").is_some());
+        let saved = restarted.load(seal("c", log, (1, 1), vec![token(log, 0)]));
+        assert!(saved.expect("its own").is_some());
     }
     assert_eq!(restarted.entries(), MAX_LOGS + 1);
 }
@@ -287,10 +287,10 @@ fn numbers_of_what_has_expired_are_not_used_again_after_a_restart() {
     append(&mut store, "c", vec![token("long", 0)]);
     append(&mut store, "c", vec![token("short", NOW + 5)]);
     store.expire(NOW + 3600);
-    let (kept, positions) = (store.iter().cloned().collect::<Vec<_>>(), store.positions(false, NOW));
+    let (saved, positions) = (store.iter().cloned().collect::<Vec<_>>(), store.positions(false, NOW));
     let mut restarted = self::store();
     restarted.load_positions(&positions);
-    for segment in kept {
+    for segment in saved {
         restarted.load((*segment).clone()).expect("its own").expect("kept");
     }
     append(&mut restarted, "c", vec![token("next", 0)]);
@@ -309,10 +309,10 @@ fn another_certificate_signs_the_whole_log_anew_and_the_later_signature_wins_eve
     }
     let old: Vec<RevocationSegment> = reader.iter().map(|segment| (**segment).clone()).collect();
     let (keyring, later) = (TestKeyring::of(&own), START_MS + 60_000);
-    let same = store.sign_anew(&own, later, &keyring, &chain(Role::Coordinator, "c")).expect("signed");
+    let same = store.renew_signatures(&own, later, &keyring, &chain(Role::Coordinator, "c")).expect("signed");
     assert!(same.is_empty(), "nothing has changed");
     let renewed = [chain(Role::Coordinator, "c"), vec![Bytes::from_static(b"another CA")]].concat();
-    let made = store.sign_anew(&own, later, &keyring, &renewed).expect("signed");
+    let made = store.renew_signatures(&own, later, &keyring, &renewed).expect("signed");
     assert_eq!((made.len(), store.len(), store.entries()), (2, 2, 2));
     // A reader that missed the push is sent everything once, and nothing after that.
     assert!(sent(&store, &reader.positions(false, NOW)).is_empty(), "only who asks is sent what it knows");
@@ -355,8 +355,8 @@ proptest! {
             for segment in segments {
                 merge(&mut store, segment.clone()).expect("good");
             }
-            let kept: Vec<RevocationSegment> = store.iter().map(|segment| (**segment).clone()).collect();
-            (kept, store.entries(), store.positions(false, NOW))
+            let saved: Vec<RevocationSegment> = store.iter().map(|segment| (**segment).clone()).collect();
+            (saved, store.entries(), store.positions(false, NOW))
         };
         let mut shuffled = [segments.clone(), segments.clone()].concat();
         shuffled.shuffle(&mut rand::rngs::StdRng::seed_from_u64(seed));
@@ -431,7 +431,7 @@ fn a_fold_may_leave_out_only_what_has_expired() {
 }
 
 #[test]
-fn a_part_of_a_held_segment_is_no_contradiction() {
+fn a_part_of_a_stored_segment_is_no_contradiction() {
     let mut store = store();
     append(&mut store, "c", vec![token("a", 0), token("b", 0)]);
     assert!(!store.contradicts(&node("c"), &seal("c", START_MS, (2, 2), vec![token("x", 0)]), NOW));

@@ -4,7 +4,10 @@ use super::{
     super::{Bans, RESERVED},
     *,
 };
-use crate::record::{Keyring, Signer};
+use crate::{
+    record::{Keyring, Signer},
+    revocation::Orphaned,
+};
 
 /// The root that `gone`'s certificates lead to is no longer trusted.
 struct Rotated(TestKeyring);
@@ -50,14 +53,14 @@ fn what_coordinators_that_are_gone_have_revoked_is_signed_once_more_before_their
         ],
     );
     append(&mut store, "thief", vec![token("of-the-thief", 0), eviction("x", 1)]);
-    bans.hear(&own, &NodeEviction { node_id: "thief".into(), counter: 1, ..NodeEviction::default() });
+    bans.record(&own, &NodeEviction { node_id: "thief".into(), counter: 1, ..NodeEviction::default() });
     bans.decide();
     let orphaned = |store: &Segments| store.orphaned(&own, &|signer| *signer == node("stays"), &bans, NOW);
-    let (entries, over) = orphaned(&store);
+    let Orphaned { entries, left_out } = orphaned(&store);
     let expected = [token("leaked", 0), eviction("w", 1), token("of-the-thief", 0)];
-    assert_eq!((&*entries, over), (&expected[..], 0));
+    assert_eq!((&*entries, left_out), (&expected[..], 0));
     append(&mut store, "c", entries);
-    assert_eq!(orphaned(&store), (vec![], 0), "once is enough");
+    assert_eq!(orphaned(&store), Orphaned { entries: vec![], left_out: 0 }, "once is enough");
 
     // A node that joins under the new root is not sent, again and again, what it would refuse.
     let rotated = Rotated(TestKeyring::of(&own));
@@ -73,8 +76,8 @@ fn what_coordinators_that_are_gone_have_revoked_is_signed_once_more_before_their
 fn a_thief_that_has_filled_its_log_does_not_fill_that_of_its_heir() {
     let (own, mut store) = (node("c"), store());
     append(&mut store, "thief", (0..MAX_OF_SIGNER).map(|number| token(number, 0)).collect());
-    let (entries, over) = store.orphaned(&own, &|_| false, &Bans::default(), NOW);
-    assert_eq!((entries.len(), over), (MAX_OF_SIGNER / 2, MAX_OF_SIGNER / 2));
+    let Orphaned { entries, left_out } = store.orphaned(&own, &|_| false, &Bans::default(), NOW);
+    assert_eq!((entries.len(), left_out), (MAX_OF_SIGNER / 2, MAX_OF_SIGNER / 2));
     append(&mut store, "c", entries);
     append(&mut store, "c", (0..RESERVED).map(|number| token(format!("n{number}"), 0)).collect());
 }

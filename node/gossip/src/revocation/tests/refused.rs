@@ -4,7 +4,7 @@ use super::*;
 use std::assert_matches;
 
 #[test]
-fn nobody_fills_the_room_of_the_others() {
+fn one_coordinator_cannot_use_up_the_capacity_of_others() {
     let mut store = store();
     let runs = u64::try_from(MAX_OF_SIGNER / MAX_ENTRIES).expect("small");
     let run = vec![token("t", 0); MAX_ENTRIES];

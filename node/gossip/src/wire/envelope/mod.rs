@@ -16,30 +16,30 @@ pub const MAX_RATIO: usize = 255;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
     /// Plain and compressed content at once, or a length without compressed content.
-    #[error("the frame holds {plain} plain and {lz4} compressed bytes, with a declared length of {said}")]
+    #[error("the frame holds {plain} plain and {lz4} compressed bytes, with a declared length of {declared}")]
     Ambiguous {
         /// The size of the plain content in bytes.
         plain: usize,
         /// The size of the compressed content in bytes.
         lz4: usize,
         /// The declared length of the uncompressed message.
-        said: u32,
+        declared: u32,
     },
     /// The declared length exceeds [`MAX_FRAME`].
-    #[error("the frame declares a message of {said} bytes, at most {MAX_FRAME} are allowed")]
+    #[error("the frame declares a message of {declared} bytes, at most {MAX_FRAME} are allowed")]
     TooLarge {
         /// The declared length in bytes.
-        said: u32,
+        declared: u32,
     },
     /// The compressed content cannot expand to the declared length.
     #[error(
-        "the frame declares that {lz4} compressed bytes hold {said}, more than {MAX_RATIO} times as many"
+        "the frame declares that {lz4} compressed bytes hold {declared}, more than {MAX_RATIO} times as many"
     )]
     Ratio {
         /// The size of the compressed content in bytes.
         lz4: usize,
         /// The declared length in bytes.
-        said: u32,
+        declared: u32,
     },
     /// The compressed content is invalid or has another length.
     #[error(transparent)]
@@ -47,7 +47,7 @@ pub enum EnvelopeError {
 }
 
 impl EnvelopeError {
-    /// The reason as one word, for metrics.
+    /// The reason as a label for metrics.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Ambiguous { .. } => "envelope",
@@ -58,8 +58,8 @@ impl EnvelopeError {
     }
 }
 
-/// Wraps an encoded message in a frame. A message larger than `threshold` bytes is compressed if that makes
-/// the frame smaller; without a threshold, none is.
+/// Wraps an encoded message in a frame. A message larger than `threshold` bytes is compressed if that makes the frame smaller;
+/// without a threshold, no message is compressed.
 pub fn seal(message: Bytes, threshold: Option<usize>) -> GossipFrame {
     seal_after(&[], message, threshold)
 }
@@ -89,17 +89,17 @@ pub fn open(frame: GossipFrame) -> Result<Bytes, EnvelopeError> {
 
 /// [`open`] for a frame that may refer to `dictionary`.
 pub(super) fn open_after(dictionary: &[u8], frame: GossipFrame) -> Result<Bytes, EnvelopeError> {
-    let GossipFrame { payload, lz4, uncompressed_length: said } = frame;
-    if lz4.is_empty() && said == 0 {
+    let GossipFrame { payload, lz4, uncompressed_length: declared } = frame;
+    if lz4.is_empty() && declared == 0 {
         return Ok(payload);
     }
     if lz4.is_empty() || !payload.is_empty() {
-        return Err(EnvelopeError::Ambiguous { plain: payload.len(), lz4: lz4.len(), said });
+        return Err(EnvelopeError::Ambiguous { plain: payload.len(), lz4: lz4.len(), declared });
     }
-    let length = usize::try_from(said).ok().filter(|length| *length <= MAX_FRAME);
-    let length = length.ok_or(EnvelopeError::TooLarge { said })?;
+    let length = usize::try_from(declared).ok().filter(|length| *length <= MAX_FRAME);
+    let length = length.ok_or(EnvelopeError::TooLarge { declared })?;
     if length > lz4.len().saturating_mul(MAX_RATIO) {
-        return Err(EnvelopeError::Ratio { lz4: lz4.len(), said });
+        return Err(EnvelopeError::Ratio { lz4: lz4.len(), declared });
     }
     Ok(lz4::decompress(&lz4, length, dictionary)?.into())
 }

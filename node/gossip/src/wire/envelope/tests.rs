@@ -114,12 +114,12 @@ proptest! {
         valid in any_frame(),
         payload in prop::option::weighted(0.2, prop::collection::vec(any::<u8>(), 0..4)),
         lz4 in prop::option::weighted(0.3, prop::collection::vec(any::<u8>(), 0..300)),
-        said in prop::option::weighted(0.3, prop_oneof![0_u32..3_000, any::<u32>()]),
+        declared in prop::option::weighted(0.3, prop_oneof![0_u32..3_000, any::<u32>()]),
     ) {
         let frame = GossipFrame {
             payload: payload.map_or(valid.payload, Bytes::from),
             lz4: lz4.map_or(valid.lz4, Bytes::from),
-            uncompressed_length: said.unwrap_or(valid.uncompressed_length),
+            uncompressed_length: declared.unwrap_or(valid.uncompressed_length),
         };
         let limit = frame.payload.len().max(frame.lz4.len() * MAX_RATIO).min(MAX_FRAME);
         if let Ok(message) = open(frame) {

@@ -9,18 +9,18 @@ pub enum BlockError {
     #[error("the bytes are not an LZ4 block")]
     Malformed,
     /// The block holds more than the declared length.
-    #[error("the LZ4 block holds more than the declared {said} bytes")]
+    #[error("the LZ4 block holds more than the declared {declared} bytes")]
     Longer {
         /// The declared length in bytes.
-        said: usize,
+        declared: usize,
     },
     /// The block holds less than the declared length.
-    #[error("the LZ4 block holds {holds} bytes, not the declared {said}")]
+    #[error("the LZ4 block holds {actual} bytes, not the declared {declared}")]
     Shorter {
         /// The declared length in bytes.
-        said: usize,
+        declared: usize,
         /// The actual length in bytes.
-        holds: usize,
+        actual: usize,
     },
 }
 
@@ -29,13 +29,13 @@ pub(super) fn compress(text: &[u8], dictionary: &[u8]) -> Vec<u8> {
     block::compress_with_dict(text, dictionary)
 }
 
-/// Decompresses a block of `said` bytes. The caller must bound `said`, since that much memory is allocated.
-pub(super) fn decompress(block: &[u8], said: usize, dictionary: &[u8]) -> Result<Vec<u8>, BlockError> {
-    let mut text = vec![0; said];
+/// Decompresses a block of `declared` bytes. The caller must bound `declared`, since that much memory is allocated.
+pub(super) fn decompress(block: &[u8], declared: usize, dictionary: &[u8]) -> Result<Vec<u8>, BlockError> {
+    let mut text = vec![0; declared];
     match block::decompress_into_with_dict(block, &mut text, dictionary) {
-        Ok(holds) if holds == said => Ok(text),
-        Ok(holds) => Err(BlockError::Shorter { said, holds }),
-        Err(DecompressError::OutputTooSmall { .. }) => Err(BlockError::Longer { said }),
+        Ok(actual) if actual == declared => Ok(text),
+        Ok(actual) => Err(BlockError::Shorter { declared, actual }),
+        Err(DecompressError::OutputTooSmall { .. }) => Err(BlockError::Longer { declared }),
         Err(_) => Err(BlockError::Malformed),
     }
 }

@@ -46,7 +46,7 @@ fn blocks_of_the_reference_library_are_read() {
 }
 
 #[test]
-fn what_is_no_block_is_told_by_what_is_wrong() {
+fn an_invalid_block_is_refused_with_its_reason() {
     let cases: [(&[u8], usize, BlockError); 6] = [
         // Five literals declared, four present.
         (b"\x50hell", 5, BlockError::Malformed),
@@ -55,11 +55,11 @@ fn what_is_no_block_is_told_by_what_is_wrong() {
         // Half an offset, and an offset that points before the start.
         (&[0x10, b'a', 1], 9, BlockError::Malformed),
         (&[0x10, b'a', 2, 0, 0x00], 5, BlockError::Malformed),
-        (b"\x50hello", 4, BlockError::Longer { said: 4 }),
-        (b"\x50hello", 6, BlockError::Shorter { said: 6, holds: 5 }),
+        (b"\x50hello", 4, BlockError::Longer { declared: 4 }),
+        (b"\x50hello", 6, BlockError::Shorter { declared: 6, actual: 5 }),
     ];
-    for (block, said, error) in cases {
-        assert_eq!(decompress(block, said, &[]), Err(error), "{block:?} as {said}");
+    for (block, declared, error) in cases {
+        assert_eq!(decompress(block, declared, &[]), Err(error), "{block:?} as {declared}");
     }
 }
 
@@ -85,9 +85,9 @@ proptest! {
     }
 
     #[test]
-    fn a_wrong_length_is_refused(text in any_text(), said in 0_usize..100_000) {
-        prop_assume!(said != text.len());
-        prop_assert!(decompress(&compress(&text, &[]), said, &[]).is_err());
+    fn a_wrong_length_is_refused(text in any_text(), declared in 0_usize..100_000) {
+        prop_assume!(declared != text.len());
+        prop_assert!(decompress(&compress(&text, &[]), declared, &[]).is_err());
     }
 
     #[test]
@@ -106,9 +106,9 @@ proptest! {
     }
 
     #[test]
-    fn noise_does_no_harm(block in prop::collection::vec(any::<u8>(), 0..600), said in 0_usize..5_000) {
-        if let Ok(read) = decompress(&block, said, &[]) {
-            prop_assert_eq!(read.len(), said);
+    fn noise_does_no_harm(block in prop::collection::vec(any::<u8>(), 0..600), declared in 0_usize..5_000) {
+        if let Ok(read) = decompress(&block, declared, &[]) {
+            prop_assert_eq!(read.len(), declared);
         }
     }
 }

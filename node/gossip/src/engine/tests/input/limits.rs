@@ -1,11 +1,11 @@
-//! Peers that send bad records or ask questions without end, and a caller that takes nothing.
+//! Peers that send bad records or requests without end, and a caller that takes nothing.
 
 use super::{
     super::{Net, secs},
     drain, engine, receive, sealed, state, states,
 };
 use crate::{
-    engine::{Effect, Event, output::QUEUE_LIMIT, spread::dissemination::REFUSED_OF_ONE},
+    engine::{Effect, Event, output::QUEUE_LIMIT, spread::dissemination::MAX_REFUSALS_PER_MESSAGE},
     testing::{START_MS, at_ms, life, node, records},
 };
 use p2p_proto::v1::{
@@ -15,21 +15,21 @@ use p2p_proto::v1::{
 use p2p_types::Epoch;
 
 #[test]
-fn a_state_that_is_refused_is_told_of_once_and_verified_again_after_a_while() {
+fn a_refused_state_is_reported_once_and_verified_again_later() {
     let mut engine = engine(life("n0", 0, 1000));
     drain(&mut engine);
     let mut forged = state("n5", 0, 1);
     forged.signature = b"x".as_slice().into();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for ms in (0..=5_000).step_by(500) {
         receive(&mut engine, at_ms(ms), states(vec![forged.clone()]));
         for event in drain(&mut engine).1 {
             if let Event::Refused { again, .. } = event {
-                told.push((ms, again));
+                reported.push((ms, again));
             }
         }
     }
-    assert_eq!(told, [(0, false), (5_000, true)]);
+    assert_eq!(reported, [(0, false), (5_000, true)]);
     // The genuine state is a different one.
     receive(&mut engine, at_ms(5_000), states(vec![state("n5", 0, 1)]));
     assert_eq!(engine.known_epoch(&node("n5")), Some(Epoch(START_MS)));
@@ -60,11 +60,11 @@ const FLOOD: &str = "n1 sends more bad records than this node accepts";
 #[test]
 fn what_nobody_drains_is_bounded_and_the_loss_is_reported() {
     let mut engine = engine(life("n0", 0, 1000));
-    let asked = Kind::StatesRequest(StatesRequest { owners: vec!["n0".into()] });
+    let request = Kind::StatesRequest(StatesRequest { owners: vec!["n0".into()] });
     // So many peers that each of them gets a response.
     for number in 0..QUEUE_LIMIT + 100 {
         let peer = node(&format!("p{}", number / 100));
-        engine.receive(at_ms(0), START_MS, &peer, asked.clone()).expect("taken");
+        engine.receive(at_ms(0), START_MS, &peer, request.clone()).expect("taken");
     }
     let (effects, events) = drain(&mut engine);
     assert_eq!(effects.len(), QUEUE_LIMIT);
@@ -75,7 +75,7 @@ fn what_nobody_drains_is_bounded_and_the_loss_is_reported() {
         manifest: number.to_be_bytes().to_vec().into(),
         ..OwnerState::default()
     };
-    for message in 0..QUEUE_LIMIT / REFUSED_OF_ONE + 5 {
+    for message in 0..QUEUE_LIMIT / MAX_REFUSALS_PER_MESSAGE + 5 {
         let some = (0..100).map(|number| bad(message * 100 + number)).collect();
         let peer = node(&format!("p{}", message / 5));
         engine.receive(at_ms(0), START_MS, &peer, states(some)).expect("taken");
@@ -84,9 +84,9 @@ fn what_nobody_drains_is_bounded_and_the_loss_is_reported() {
     assert_eq!((events.len(), events.last()), (QUEUE_LIMIT, Some(&Event::Overflow)));
 }
 
-/// A question of a few bytes asks for everything.
+/// A request of a few bytes can be for all records.
 #[test]
-fn who_asks_for_everything_without_end_is_told_so_much_and_the_others_as_ever() {
+fn responses_are_limited_per_peer() {
     let mut engine = engine(life("n0", 0, 1000));
     let mut large = records(&node("n5"), &["demo.S"]);
     large.services[0].labels.insert("text".into(), "x".repeat(60_000));
@@ -99,18 +99,18 @@ fn who_asks_for_everything_without_end_is_told_so_much_and_the_others_as_ever() 
         Effect::Send { message, .. } => message.encoded_len(),
         Effect::DialSeeds | Effect::PersistEpoch(_) | Effect::Revoked { .. } | Effect::Banned(_) => 0,
     };
-    let mut mib_told = |peer: &str, now| {
+    let mut mib_sent = |peer: &str, now| {
         for _ in 0..1_000 {
             engine.receive(now, START_MS, &node(peer), question.clone()).expect("heard");
         }
         (drain(&mut engine).0.iter().map(bytes).sum::<usize>() + (1 << 19)) >> 20
     };
-    let told = [("n1", 0), ("n1", 1_000), ("n2", 1_000)].map(|(peer, ms)| mib_told(peer, at_ms(ms)));
-    assert_eq!(told, [16, 4, 16]);
+    let sent = [("n1", 0), ("n1", 1_000), ("n2", 1_000)].map(|(peer, ms)| mib_sent(peer, at_ms(ms)));
+    assert_eq!(sent, [16, 4, 16]);
 }
 
 #[test]
-fn a_peer_is_sent_the_list_of_members_now_and_then_also_if_it_says_that_it_answers() {
+fn member_lists_are_rate_limited_for_requests_and_responses() {
     let mut net = Net::joined(3, 4);
     let (now, engine) = (net.now, &mut net.processes[0].engine);
     for (second, answer) in [(1, false), (2, true)] {

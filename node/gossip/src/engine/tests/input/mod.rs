@@ -208,10 +208,10 @@ fn a_member_gone_for_a_day_is_forgotten_and_welcome_again() {
     now = now + engine.cx.membership.stretch(Duration::from_secs(1));
     engine.tick(now);
     engine.settle(now, START_MS);
-    let asks = drain(engine).0.into_iter().any(|effect| {
+    let is_requested = drain(engine).0.into_iter().any(|effect| {
         matches!(effect, Effect::Send { message: Kind::StatesRequest(request), .. } if request.owners == ["n1"])
     });
-    assert!(asks, "its records are requested from some neighbour");
+    assert!(is_requested, "its records are requested from some neighbour");
     receive(engine, now, states(vec![old]));
     assert_eq!(engine.members()[&node("n1")].state, MemberState::Alive);
 }

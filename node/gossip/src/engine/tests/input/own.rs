@@ -32,20 +32,20 @@ fn records_that_cannot_be_published_leave_the_ones_before_in_place() {
 }
 
 #[test]
-fn a_told_epoch_is_ignored_if_it_is_ours_older_or_absurd() {
-    for told in [None, Some(0), Some(START_MS), Some(u64::MAX), Some(START_MS + Epoch::MAX_AHEAD_MS + 1)] {
+fn a_claimed_epoch_is_ignored_if_it_is_ours_older_or_absurd() {
+    for claimed in [None, Some(0), Some(START_MS), Some(u64::MAX), Some(START_MS + Epoch::MAX_AHEAD_MS + 1)] {
         let mut engine = engine(life("n0", 0, 1000));
-        engine.connected(at_ms(1), &peer(told.map(Epoch)));
+        engine.connected(at_ms(1), &peer(claimed.map(Epoch)));
         engine.settle(at_ms(1), START_MS);
-        assert_eq!(engine.own().epoch, Epoch(START_MS), "told {told:?}");
+        assert_eq!(engine.own().epoch, Epoch(START_MS), "told {claimed:?}");
     }
 }
 
 #[test]
-fn an_absurd_told_epoch_does_not_hide_the_next_one() {
+fn an_absurd_claimed_epoch_does_not_hide_the_next_claim() {
     let mut engine = engine(life("n0", 0, 1000));
-    for (ms, told) in [(1, u64::MAX), (2, START_MS + 50)] {
-        engine.connected(at_ms(ms), &peer(Some(Epoch(told))));
+    for (ms, claimed) in [(1, u64::MAX), (2, START_MS + 50)] {
+        engine.connected(at_ms(ms), &peer(Some(Epoch(claimed))));
         engine.settle(at_ms(ms), START_MS);
     }
     assert_eq!(engine.own().epoch, Epoch(START_MS + 51));
@@ -84,14 +84,15 @@ fn claims_of_a_later_life_that_nobody_proves_do_not_silence_a_node() {
     let mut raised = 0;
     for round in 1..=100_u64 {
         let now = at_ms(round * 100);
-        let told = Epoch(engine.own().epoch.0 + 1);
-        engine.connected(now, &peer(Some(told)));
+        let claimed = Epoch(engine.own().epoch.0 + 1);
+        engine.connected(now, &peer(Some(claimed)));
         engine.settle(now, START_MS);
         let (effects, events) = drain(&mut engine);
         assert!(!events.contains(&Event::DuplicateNode));
         raised += events.iter().filter(|event| matches!(event, Event::EpochRaised { .. })).count();
-        let answered = |effect: &Effect| matches!(effect, Effect::Send { message: Kind::Membership(_), .. });
-        assert!(effects.iter().any(answered), "round {round}");
+        let is_response =
+            |effect: &Effect| matches!(effect, Effect::Send { message: Kind::Membership(_), .. });
+        assert!(effects.iter().any(is_response), "round {round}");
     }
     assert_eq!(raised, 1, "once in ten seconds");
     // A state signed with its own key is proof, and three of them are enough.

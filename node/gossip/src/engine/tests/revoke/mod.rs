@@ -81,18 +81,18 @@ fn a_revocation_spreads_over_the_connections_that_are_there() {
 
 /// A node may have missed the first revocation, while nobody had chosen it as a neighbour.
 #[test]
-fn who_has_no_revocations_asks_for_them_at_each_exchange() {
+fn a_node_without_revocations_requests_them_at_each_exchange() {
     let mut net = Net::joined(3, 8);
     net.run(secs(5));
-    let before = net.questions;
+    let before = net.requests;
     net.run(secs(5));
-    let asked = net.questions - before;
-    assert!((12..=18).contains(&asked), "{asked} questions of three nodes in five intervals");
+    let sent = net.requests - before;
+    assert!((12..=18).contains(&sent), "{sent} requests of three nodes in five intervals");
 }
 
 /// If the coordinator crashed now, it would use the number again.
 #[test]
-fn nobody_is_told_what_is_not_on_disk_yet() {
+fn unsaved_revocations_are_not_sent() {
     let mut net = Net::joined(4, 5);
     revoke(&mut net, 0, vec![token("before")]);
     let written = chain("n0");
@@ -115,7 +115,7 @@ fn a_node_that_joins_later_learns_all_that_is_revoked() {
 }
 
 #[test]
-fn an_evicted_node_is_shown_down_heard_no_more_and_comes_back_only_when_readmitted() {
+fn an_evicted_node_is_down_and_ignored_until_readmitted() {
     let mut net = Net::joined(5, 6);
     net.run(secs(2));
     let (n0, n4) = (node("n0"), node("n4"));
@@ -137,8 +137,8 @@ fn an_evicted_node_is_shown_down_heard_no_more_and_comes_back_only_when_readmitt
     for process in &net.processes[..4] {
         let member = &process.engine.members()[&n4];
         assert!(member.evicted && !member.records.services.keys().any(|name| name.as_str() == "evil.S"));
-        let told = process.engine.evidence(&n4);
-        assert_eq!(told.last().map(|last| &last.reason), Some(&Reason::Evicted), "{told:?}");
+        let reported = process.engine.evidence(&n4);
+        assert_eq!(reported.last().map(|last| &last.reason), Some(&Reason::Evicted), "{reported:?}");
     }
     let counter = net.with(0, |engine, _, _| engine.next_ban_counter(&n4));
     assert_eq!(counter, 2);
@@ -248,7 +248,7 @@ fn who_is_evicted_is_decided_once_for_all_evictions_that_come_together() {
         let effects = std::iter::from_fn(|| engine.next_effect());
         effects.filter(|effect| matches!(effect, Effect::Banned(_))).count()
     };
-    let told = net.with(1, |engine, now, unix_ms| {
+    let reported = net.with(1, |engine, now, unix_ms| {
         let segments = RevocationSegments { segments: segments.clone() };
         assert_eq!(engine.enforce(now, unix_ms, &node("n0"), segments).ok(), Some(true));
         decisions(engine)
@@ -258,11 +258,11 @@ fn who_is_evicted_is_decided_once_for_all_evictions_that_come_together() {
         assert_eq!(engine.load_revocations(segments).0.len(), 20_000);
         decisions(engine)
     });
-    assert_eq!((told, loaded), (1, 1));
+    assert_eq!((reported, loaded), (1, 1));
 }
 
 #[test]
-fn nodes_that_have_lost_revocations_are_told_them_by_one_that_has_not() {
+fn lost_revocations_are_restored_from_a_complete_peer() {
     let mut net = Net::new(16);
     for index in 0..2 {
         net.start(life(&format!("n{index}"), 0, 1000 + index));
@@ -349,7 +349,7 @@ fn a_clock_that_has_jumped_ahead_forgets_nothing() {
 }
 
 #[test]
-fn revocations_of_a_worker_are_refused_and_told_of() {
+fn revocations_of_a_worker_are_refused_and_reported() {
     let mut net = Net::joined(3, 9);
     let worker = vec![certificate(&SpiffeId::new(cluster(), Role::Worker, node("n2")).to_string(), &[])];
     let forged = net.with(2, |engine, _, unix_ms| engine.revoke(unix_ms, vec![token("t")], &worker));

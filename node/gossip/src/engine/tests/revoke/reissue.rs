@@ -11,7 +11,7 @@ use p2p_proto::v1::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Publishes a coordinator's certificate for process `index`, so that others accept what it signs again.
-fn show_as_coordinator(net: &mut Net, index: usize) {
+fn publish_as_coordinator(net: &mut Net, index: usize) {
     let name = net.processes[index].node.clone();
     let mut own = records(&name, &["demo.S"]);
     own.node.certificate_chain = chain(name.as_str());
@@ -29,7 +29,7 @@ fn disk(net: &mut Net) -> (RevocationPositions, Vec<RevocationSegment>) {
 /// Restarts n0 with these contents on its disk. It has no seed; others find it.
 fn start_again(net: &mut Net, (positions, segments): (RevocationPositions, Vec<RevocationSegment>)) -> usize {
     let started = net.start(life("n0", net.unix_ms() - START_MS, 1000));
-    show_as_coordinator(net, started);
+    publish_as_coordinator(net, started);
     net.with(started, |engine, _, _| {
         engine.load_revocation_positions(&positions);
         assert!(engine.load_revocations(segments).1.is_empty(), "its own");
@@ -69,7 +69,7 @@ fn a_coordinator_whose_state_was_set_back_loses_nothing() {
 
 /// Others know its number but hold nothing under it, and would take the new revocation for an old copy.
 #[test]
-fn what_it_revokes_under_a_number_of_what_has_expired_counts_everywhere() {
+fn a_revocation_under_an_expired_number_applies_everywhere() {
     for before_it_hears_of_others in [true, false] {
         let mut net = Net::joined(4, 19);
         revoke(&mut net, 0, vec![token("kept")]);
@@ -129,7 +129,7 @@ fn claim(net: &mut Net, last: u64) {
 #[test]
 fn a_liar_has_a_coordinator_sign_all_anew_once_at_most() {
     let mut net = Net::joined(3, 21);
-    show_as_coordinator(&mut net, 0);
+    publish_as_coordinator(&mut net, 0);
     revoke(&mut net, 0, vec![token("t")]);
     net.run(secs(1));
     for last in [1_000, 2_000, u64::MAX] {
@@ -143,9 +143,9 @@ fn a_liar_has_a_coordinator_sign_all_anew_once_at_most() {
 
 /// Under its old number, it would replace what others hold under that number.
 #[test]
-fn what_is_being_written_while_all_is_signed_anew_is_told_under_its_new_number_only() {
+fn a_revocation_unsaved_during_a_reissue_is_sent_only_under_its_new_number() {
     let mut net = Net::joined(3, 22);
-    show_as_coordinator(&mut net, 0);
+    publish_as_coordinator(&mut net, 0);
     revoke(&mut net, 0, vec![token("t")]);
     net.run(secs(1));
     let made = net.with(0, |engine, _, unix_ms| engine.revoke(unix_ms, vec![token("written")], &chain("n0")));
@@ -157,7 +157,7 @@ fn what_is_being_written_while_all_is_signed_anew_is_told_under_its_new_number_o
 }
 
 #[test]
-fn what_was_signed_while_the_clock_was_ahead_counts_everywhere_once_it_is_right() {
+fn revocations_signed_in_the_future_apply_once_the_clock_is_corrected() {
     const HOUR_MS: u64 = 3600 * 1000;
     for ahead_ms in [HOUR_MS, 40 * 24 * HOUR_MS] {
         let mut net = Net::joined(3, 12);
