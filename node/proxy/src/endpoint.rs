@@ -55,8 +55,9 @@ pub struct Endpoint {
     pub(crate) state: EndpointState,
     /// Calls and streams from this node.
     pub(crate) in_flight: AtomicU32,
-    /// Its healthy instances, and the most that any endpoint of its service has.
+    /// The number of its healthy instances.
     instances: AtomicU32,
+    /// The most healthy instances that any endpoint of its service has.
     most_instances: AtomicU32,
     ejections: Counter,
 }
@@ -66,7 +67,7 @@ pub struct Endpoint {
 pub struct Snapshot {
     /// The state of its circuit breaker.
     pub circuit: CircuitState,
-    /// Calls from here that have not been answered completely.
+    /// Calls from here that have no complete response yet.
     pub in_flight: usize,
     /// The average latency; `None` without recent measurements.
     pub latency: Option<Duration>,
@@ -99,7 +100,7 @@ impl Endpoint {
         self.service.as_ref().map_or("", ServiceName::as_str)
     }
 
-    /// Its process, if that is behind this node.
+    /// Its process, if the process is behind this node.
     pub(crate) fn upstream(&self) -> Option<&Upstream> {
         match &self.transport {
             Transport::Upstream(upstream) => Some(upstream),
@@ -142,7 +143,7 @@ impl Endpoint {
     }
 
     /// Sets the `service` that it provides, and the counter of ejections.
-    pub(super) fn of(self, service: Option<ServiceName>, ejections: Counter) -> Self {
+    pub(super) fn with_service(self, service: Option<ServiceName>, ejections: Counter) -> Self {
         Self { service, ejections, ..self }
     }
 
@@ -196,32 +197,32 @@ impl Endpoint {
         &self,
         now: MonotonicTime,
         method: &MethodState,
-        ticket: &mut EndpointGuard,
+        guard: &mut EndpointGuard,
         outcome: CallOutcome,
-        took: Option<Duration>,
+        latency: Option<Duration>,
     ) {
-        // The calls of built-in services name their node, so it is never ejected.
+        // The calls of built-in services name their node, so the node is never ejected: a failure is recorded as a mere refusal.
         let outcome =
             if self.service.is_none() && outcome.class().failed { CallOutcome::Refused } else { outcome };
-        self.report(self.state.end(now, method, ticket, outcome, took));
+        self.report_change(self.state.end(now, method, guard, outcome, latency));
     }
 
     /// Records that a connection to it works again.
     pub(crate) fn reached(&self) {
-        self.report(self.state.reached());
+        self.report_change(self.state.reached());
     }
 
     /// Logs and counts an ejection or its end, and has the health of a process checked soon.
-    fn report(&self, change: Option<Change>) {
+    fn report_change(&self, change: Option<Change>) {
         let Some(change) = change else { return };
         let service = self.service();
         match change {
             Change::Ejected { again: true, .. } => {
                 self.ejections.inc();
             }
-            Change::Ejected { why, pause, again: false } => {
+            Change::Ejected { why: reason, pause: duration, again: false } => {
                 self.ejections.inc();
-                p2p_types::warn!(peer.id = %self.node, %service, upstream = self.upstream_name(), seconds = pause.as_secs(), %why, "provider ejected: its calls fail");
+                p2p_types::warn!(peer.id = %self.node, %service, upstream = self.upstream_name(), seconds = duration.as_secs(), why = %reason, "provider ejected: its calls fail");
             }
             Change::Restored => {
                 p2p_types::info!(peer.id = %self.node, %service, upstream = self.upstream_name(), "provider restored: its calls succeed again");

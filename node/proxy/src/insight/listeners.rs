@@ -15,11 +15,11 @@ use tokio::time::Instant;
 
 /// The length of a stored reason, in characters. It may quote the caller's request.
 const REASON_MAX: usize = 400;
-/// The period in which a listener must have admitted nothing to be a finding.
+/// The period in which a listener must have admitted nothing before the self-diagnosis reports it.
 const PERIOD: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
-struct Refusals {
+struct ListenerRefusals {
     count: u64,
     /// The times of the last [`CALLS_MIN`] refusals, the oldest first.
     times: VecDeque<Instant>,
@@ -30,7 +30,7 @@ struct Refusals {
 #[derive(Debug, Default)]
 pub struct ListenerActivity {
     connections: GuardCount,
-    refusals: Mutex<Refusals>,
+    refusals: Mutex<ListenerRefusals>,
     /// When it last admitted a request.
     pub admitted: Arc<LastUse>,
     /// The connections whose data was dropped.
@@ -60,7 +60,7 @@ impl ListenerActivity {
         lock(&self.refusals).last = Some(ListenerRefusal { time: Some(SystemTime::now().into()), reason });
     }
 
-    /// The last reason, if the listener has refused at least [`CALLS_MIN`] requests within `PERIOD`, and admitted none.
+    /// The last reason, if the listener has refused at least [`CALLS_MIN`] requests within `PERIOD`, and admitted no request.
     pub fn why_refusing_all(&self) -> Option<String> {
         let refusals = lock(&self.refusals);
         let recent = refusals.times.iter().filter(|time| time.elapsed() < PERIOD).count() as u64;
@@ -75,7 +75,7 @@ impl ListenerActivity {
         self.dropped.add();
     }
 
-    /// The number of such clients, if the last one is recent.
+    /// The number of clients whose data was dropped, if the last drop is recent.
     pub fn recently_dropped(&self) -> Option<u64> {
         self.dropped.get()
     }
@@ -99,7 +99,7 @@ impl Insight {
         &self.refused_connections
     }
 
-    /// Makes `activity` that of the listener at `address`, as long as it exists.
+    /// Registers `activity` for the listener at `address`, until the activity is dropped.
     pub fn show_listener(&self, address: SocketAddr, activity: &Arc<ListenerActivity>) {
         let mut listeners = lock(&self.listeners);
         listeners.retain(|_, activity| activity.strong_count() > 0);

@@ -1,28 +1,28 @@
-//! What the calls that enter the cluster here do. No other node counts them.
+//! Statistics and records of the calls that enter the cluster here. No other node counts them.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `mod` | the calls in flight, and the statistics of those that have ended |
-//! | `trail` | what is learned about one call on its way |
+//! | `mod` | the calls in flight, and the statistics of the calls that have ended |
+//! | `tracked_call` | what is learned about one call on its way |
 //! | `totals` | the metrics by service |
 //! | `unserved` | the calls that have found no instance |
 //! | `records` | the records of single calls, for taps and the access log |
 //! | `listeners` | the connections and refusals of each listener |
-//! | `recent` | counts of events that are a finding for a while |
+//! | `recent` | counts of events that the self-diagnosis reports for a while |
 
 mod listeners;
 mod recent;
 mod records;
 mod totals;
-mod trail;
+mod tracked_call;
 mod unserved;
 
 pub use listeners::ListenerActivity;
 pub use recent::RecentCount;
 pub use records::AccessLog;
 pub(crate) use totals::ServiceCollector;
-pub use trail::StatsGuard;
-pub(crate) use trail::{INSTANCE, Trail, reason_in};
+pub use tracked_call::StatsGuard;
+pub(crate) use tracked_call::{INSTANCE, TrackedCall, reason_in};
 
 use crate::{
     registry::traffic::Traffic,
@@ -48,14 +48,14 @@ use std::{
 use tonic::Code;
 use unserved::Unserved;
 
-/// Threads count apart, so that they seldom wait for each other.
+/// Threads count in separate shards, so that they seldom wait for each other.
 const SHARDS: usize = 4;
 /// The limit of rows in a node's statistics.
 const ROWS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 struct Shard {
-    in_flight: Slab<Arc<Trail>>,
+    in_flight: Slab<Arc<TrackedCall>>,
     ended: Window,
     /// What was counted since the last scrape.
     unexported: totals::Totals,
@@ -73,7 +73,7 @@ pub struct Insight {
     refused_connections: RecentCount,
 }
 
-/// The code under which metrics count a call. An HTTP error travels in a call that is OK, and must not count as that.
+/// The code under which metrics count a call. An HTTP error travels in a call that is OK, and must not be counted as OK.
 pub(crate) fn counted_code(code: Code, outcome: CallOutcome) -> Code {
     match (code, outcome) {
         (Code::Ok, CallOutcome::ClientError) => Code::FailedPrecondition,
@@ -103,7 +103,7 @@ impl Insight {
         }
     }
 
-    /// Follows a call of `path` until the result is dropped, unless the method is the node's own.
+    /// Tracks a call of `path` until the result is dropped, unless the method is the node's own.
     pub fn track(
         self: &Arc<Self>,
         path: &MethodPath,
@@ -114,35 +114,38 @@ impl Insight {
         if !Traffic::counts(path) {
             return None;
         }
-        let trail = Arc::new(Trail::new(path.clone(), streaming, call_id.cloned(), now));
+        let tracked_call = Arc::new(TrackedCall::new(path.clone(), streaming, call_id.cloned(), now));
         let shard = own_shard();
-        let place = lock(&self.shards[shard]).in_flight.insert(trail.clone());
-        Some(StatsGuard { insight: self.clone(), trail, shard, place, ended: None })
+        let slab_key = lock(&self.shards[shard]).in_flight.insert(tracked_call.clone());
+        Some(StatsGuard { insight: self.clone(), tracked_call, shard, slab_key, ended: None })
     }
 
-    fn moment(&self, now: Instant) -> MonotonicTime {
+    fn monotonic_time(&self, now: Instant) -> MonotonicTime {
         MonotonicTime::at(now.saturating_duration_since(self.started))
     }
 
     /// The calls of the service or pattern `name` that have failed for want of an instance `within` this time.
     pub fn count_unserved(&self, name: &ServiceName, within: Duration) -> CountUnservedResponse {
-        lock(&self.unserved).count(self.moment(Instant::now()), name, within)
+        lock(&self.unserved).count(self.monotonic_time(Instant::now()), name, within)
     }
 
     /// The calls of the last minute, and those in flight.
     pub fn stats(&self) -> Table {
-        let (mut table, now) = (Table::new(ROWS_MAX), self.moment(Instant::now()));
+        let mut table = Table::new(ROWS_MAX);
+        let now = self.monotonic_time(Instant::now());
         for shard in &self.shards {
             let shard = lock(shard);
-            let in_flight: Vec<Arc<Trail>> = shard.in_flight.iter().map(|(_, trail)| trail.clone()).collect();
+            let in_flight: Vec<Arc<TrackedCall>> =
+                shard.in_flight.iter().map(|(_, tracked_call)| tracked_call.clone()).collect();
             let rows = shard.ended.rows(now);
             drop(shard);
             rows.for_each(|row| table.add(&row));
-            for trail in in_flight {
-                // An open stream counts as a success at the time of its opening. Rows have times relative to now.
-                let opened =
-                    trail.stream_opened().map(|at| Window::stamp(self.moment(at)) - Window::stamp(now));
-                trail.count(&mut table, |row| {
+            for tracked_call in in_flight {
+                // An open stream is treated as a success at the time of its opening. Rows have times relative to now.
+                let opened = tracked_call
+                    .stream_opened()
+                    .map(|at| Window::stamp(self.monotonic_time(at)) - Window::stamp(now));
+                tracked_call.update_rows(&mut table, |row| {
                     row.in_flight += 1;
                     row.last_success_ms = row.last_success_ms.max(opened);
                 });

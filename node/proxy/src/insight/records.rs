@@ -22,20 +22,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 const TAPS_MAX: usize = 32;
 /// The maximum number of records that wait for a tap's reader.
-const QUEUE: usize = 1024;
+const QUEUED_MAX: usize = 1024;
 
 /// The sending side of a [`Tap`].
 #[derive(Debug)]
-struct Watcher {
+struct TapSender {
     request: TapRequest,
     methods: Option<MethodGlob>,
     records: mpsc::Sender<CallRecord>,
-    /// The records that found the queue full, since the reader was last told of any.
+    /// The records that found the queue full, since the last report of missed records.
     missed: AtomicU64,
 }
 
-impl Watcher {
-    /// Whether `record` passes the filters of the tap. A caller matches by its full name, or by the last part of that.
+impl TapSender {
+    /// Whether `record` passes the filters of the tap. A caller matches by its full name, or by the last part of the name.
     fn wants(&self, record: &CallRecord) -> bool {
         let TapRequest { caller, slower_than_seconds, .. } = &self.request;
         let short_name = record.caller.rsplit([':', '/']).next();
@@ -46,8 +46,8 @@ impl Watcher {
 
     /// Queues `record`, or counts it as missed: no call waits for a slow reader.
     fn send(&self, record: &CallRecord) {
-        if let Ok(place) = self.records.try_reserve() {
-            place.send(record.clone());
+        if let Ok(permit) = self.records.try_reserve() {
+            permit.send(record.clone());
         } else {
             self.missed.fetch_add(1, Ordering::Relaxed);
         }
@@ -64,14 +64,14 @@ pub struct AccessLog {
 #[derive(Clone, Debug, Default)]
 struct Readers {
     log: Option<Arc<AccessLog>>,
-    taps: Vec<Arc<Watcher>>,
+    taps: Vec<Arc<TapSender>>,
 }
 
 #[derive(Debug)]
 pub(super) struct Records {
     readers: ArcSwap<Readers>,
     /// One permit for each tap that may still be opened.
-    room: Arc<Semaphore>,
+    tap_permits: Arc<Semaphore>,
     lines: LineCounts,
 }
 
@@ -79,7 +79,7 @@ impl Records {
     pub(super) fn new(metrics: &Metrics) -> Self {
         let lines = LineCounts::default();
         lines.register(metrics, "access_log_lines", "the access log");
-        Self { readers: ArcSwap::default(), room: Arc::new(Semaphore::new(TAPS_MAX)), lines }
+        Self { readers: ArcSwap::default(), tap_permits: Arc::new(Semaphore::new(TAPS_MAX)), lines }
     }
 
     fn change(&self, change: impl Fn(&mut Readers)) {
@@ -90,7 +90,7 @@ impl Records {
         });
     }
 
-    /// Hands out the record of a call, which is made only if somebody may want it.
+    /// Passes the record of a call to the access log and the taps. The record is built only if one of them may want it.
     pub(super) fn offer(&self, is_ok: bool, record: impl FnOnce() -> CallRecord) {
         let readers = self.readers.load();
         let record = LazyCell::new(record);
@@ -114,15 +114,15 @@ impl Records {
 #[derive(Debug)]
 pub struct Tap {
     insight: Arc<Insight>,
-    watcher: Arc<Watcher>,
+    tap_sender: Arc<TapSender>,
     records: mpsc::Receiver<CallRecord>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Tap {
     /// The next call, or how many were left out.
     pub async fn next(&mut self) -> Option<Event> {
-        match self.watcher.missed.swap(0, Ordering::Relaxed) {
+        match self.tap_sender.missed.swap(0, Ordering::Relaxed) {
             0 => self.records.recv().await.map(Event::Call),
             missed => Some(Event::Missed(missed)),
         }
@@ -131,7 +131,7 @@ impl Tap {
 
 impl Drop for Tap {
     fn drop(&mut self) {
-        self.insight.records.change(|readers| readers.taps.retain(|tap| !Arc::ptr_eq(tap, &self.watcher)));
+        self.insight.records.change(|readers| readers.taps.retain(|tap| !Arc::ptr_eq(tap, &self.tap_sender)));
     }
 }
 
@@ -144,11 +144,11 @@ impl Insight {
             methods = Some(glob.map_err(|error| Fault::new(Reason::InvalidArgument, error.to_string()))?);
         }
         let full = |_| Fault::new(Reason::TooManyCalls, format!("{TAPS_MAX} taps are open at {}", self.node));
-        let place = self.records.room.clone().try_acquire_owned().map_err(full)?;
-        let (sender, records) = mpsc::channel(QUEUE);
-        let watcher = Arc::new(Watcher { request, methods, records: sender, missed: AtomicU64::new(0) });
-        self.records.change(|readers| readers.taps.push(watcher.clone()));
-        Ok(Tap { insight: self.clone(), watcher, records, _place: place })
+        let permit = self.records.tap_permits.clone().try_acquire_owned().map_err(full)?;
+        let (sender, records) = mpsc::channel(QUEUED_MAX);
+        let tap_sender = Arc::new(TapSender { request, methods, records: sender, missed: AtomicU64::new(0) });
+        self.records.change(|readers| readers.taps.push(tap_sender.clone()));
+        Ok(Tap { insight: self.clone(), tap_sender, records, _permit: permit })
     }
 
     /// Opens the access log of `config`. It blocks.
@@ -179,11 +179,11 @@ mod tests {
     use p2p_types::method::StreamingKind;
 
     #[tokio::test]
-    async fn a_tap_that_is_not_read_is_told_how_many_of_its_calls_it_has_missed() {
+    async fn a_tap_that_is_not_read_reports_how_many_calls_it_has_missed() {
         let insight = Arc::new(Insight::new("w1".parse().unwrap(), &Metrics::default()));
         let request = TapRequest { methods: "shop.Stock/*".to_owned(), ..TapRequest::default() };
         let mut tap = insight.tap(request).unwrap();
-        for path in ["shop.Stock/Get", "shop.Orders/Get"].repeat(QUEUE + 7) {
+        for path in ["shop.Stock/Get", "shop.Orders/Get"].repeat(QUEUED_MAX + 7) {
             drop(insight.track(
                 &path.parse().unwrap(),
                 StreamingKind::Unary,
@@ -192,7 +192,7 @@ mod tests {
             ));
         }
         assert_eq!(tap.next().await, Some(Event::Missed(7)));
-        assert_eq!(tap.records.len(), QUEUE);
+        assert_eq!(tap.records.len(), QUEUED_MAX);
         drop(tap);
         assert!(insight.records.readers.load().taps.is_empty());
     }

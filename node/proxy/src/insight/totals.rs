@@ -1,4 +1,4 @@
-//! The metrics by service. Unlike those by method, they count what the statistics count, and outlast a service's hosts.
+//! The metrics by service. Unlike the metrics by method, they count what the statistics count, and outlast a service's hosts.
 
 use super::Insight;
 use crate::registry::Registry;
@@ -31,17 +31,17 @@ pub(super) struct Total {
 }
 
 impl Total {
-    fn add(&mut self, more: Self) {
-        self.successes += more.successes;
-        self.failures += more.failures;
-        self.request_bytes += more.request_bytes;
-        self.response_bytes += more.response_bytes;
-        for (status, count) in more.errors {
+    fn add(&mut self, addition: Self) {
+        self.successes += addition.successes;
+        self.failures += addition.failures;
+        self.request_bytes += addition.request_bytes;
+        self.response_bytes += addition.response_bytes;
+        for (status, count) in addition.errors {
             *self.errors.entry(status).or_default() += count;
         }
     }
 
-    /// The calls by the name of their status. Those without an error count as OK.
+    /// The calls by the name of their status. Calls without an error are listed as OK.
     fn by_code(&self) -> Vec<(&'static str, u64)> {
         let ok = self.successes + self.failures - self.errors.values().sum::<u64>();
         self.errors.clone().into_iter().chain([("OK", ok)]).collect()
@@ -53,7 +53,7 @@ impl Total {
 pub(super) struct Totals(BTreeMap<String, Total>);
 
 impl Totals {
-    /// Applies `change` to the sums of `service`, or to those of [`OTHERS`] if there is no room for another service.
+    /// Applies `change` to the sums of `service`, or to the sums of [`OTHERS`] if the limit of services is reached.
     pub(super) fn update(&mut self, service: &str, change: impl FnOnce(&mut Total)) {
         if let Some(total) = self.0.get_mut(service) {
             return change(total);
@@ -80,7 +80,7 @@ impl Totals {
     }
 }
 
-/// Moves the sums of the threads into the exported ones at each scrape, so that no call has to look up its series.
+/// Moves the sums of the threads into the exported sums at each scrape, so that no call has to look up its series.
 #[derive(Debug)]
 pub(crate) struct ServiceCollector {
     insight: Arc<Insight>,
@@ -94,7 +94,7 @@ impl ServiceCollector {
     }
 
     /// Drops the series of services that are no longer known, and adds what the shards have counted since the last scrape. A
-    /// service counts under its own name, or else under a pattern that includes it, or else under [`OTHERS`].
+    /// service is counted under its own name, or else under a pattern that includes it, or else under [`OTHERS`].
     fn refresh(&self, exported: &mut Totals) {
         let known = self.registry.service_names();
         exported.0.retain(|name, _| name == OTHERS || known.contains(name));
@@ -105,9 +105,9 @@ impl ServiceCollector {
         for shard in &self.insight.shards {
             let new = std::mem::take(&mut lock(shard).unexported);
             // The statistics also have the node's own Echo.
-            for (service, more) in new.0.into_iter().filter(|(service, _)| !service.starts_with("p2p.")) {
+            for (service, addition) in new.0.into_iter().filter(|(service, _)| !service.starts_with("p2p.")) {
                 let name = crate::registry::names(&service).find(|name| known.contains(name));
-                exported.update(name.as_deref().unwrap_or(OTHERS), |total| total.add(more));
+                exported.update(name.as_deref().unwrap_or(OTHERS), |total| total.add(addition));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! When calls have failed for want of an instance. A deploy asks for its whole duration, which the statistics do not cover.
+//! When calls have failed for want of an instance. A deploy queries its whole duration, which the statistics do not cover.
 
 use p2p_proto::v1::CountUnservedResponse;
 use p2p_types::{MonotonicTime, ServiceName};
@@ -104,7 +104,7 @@ mod tests {
             let path = "shop.Orders/Get".parse().unwrap();
             let call = insight.track(&path, StreamingKind::Unary, None, Instant::now()).unwrap();
             if is_sent {
-                call.trail.attempt(&insight.node, None);
+                call.tracked_call.record_attempt(&insight.node, None);
             }
             call.fail(&Fault::new(reason, "it has failed"));
             drop(call);

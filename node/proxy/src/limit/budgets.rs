@@ -3,7 +3,7 @@
 
 use super::{
     Labels, RateClass,
-    budget::{Budget, Ledger},
+    budget::{Budget, Ledger, Rate},
 };
 use governor::clock::Clock;
 use p2p_auth::Caller;
@@ -24,23 +24,24 @@ pub(super) struct Rule<C: Clock> {
 impl<C: Clock> Rule<C> {
     /// Whether the rule applies to a call of the method `path` by `caller`.
     pub(super) fn applies_to(&self, path: &str, caller: &Caller) -> bool {
-        let method = self.rule.methods.as_ref().is_none_or(|methods| methods.matches_in_any_case(path));
+        let matches_method =
+            self.rule.methods.as_ref().is_none_or(|methods| methods.matches_in_any_case(path));
         let clients = &self.rule.clients;
-        method && (clients.is_empty() || clients.iter().any(|who| includes(who, caller)))
+        matches_method && (clients.is_empty() || clients.iter().any(|allowed| includes(allowed, caller)))
     }
 }
 
-/// Whether `who` includes `caller`. In `access`, what anonymous callers may do is open to everybody; a limit for them must not
-/// apply to others.
-fn includes(who: &Allow, caller: &Caller) -> bool {
-    if *who == Allow::Anonymous {
+/// Whether `allowed` includes `caller`. In `access`, what anonymous callers may do is open to everybody; a limit for them must
+/// not apply to others.
+fn includes(allowed: &Allow, caller: &Caller) -> bool {
+    if *allowed == Allow::Anonymous {
         return caller.principal == Principal::Anonymous && caller.workload().is_none();
     }
     // What a token permits is up to the access policy; here it only identifies the caller.
-    Requester { in_scope: true, ..caller.requester("") }.is(who)
+    Requester { in_scope: true, ..caller.requester("") }.is(allowed)
 }
 
-/// The budgets in force.
+/// The current budgets.
 pub(super) struct Budgets<C: Clock> {
     pub(super) enabled: bool,
     classes: [Option<Arc<Budget<C>>>; RateClass::ALL.len()],
@@ -57,18 +58,22 @@ impl<C: Clock> Default for Budgets<C> {
 }
 
 impl<C: Clock + Clone> Budgets<C> {
-    /// The budgets of `config`; those that `self` already has are kept.
-    pub(super) fn with(&self, config: &Config, ledger: &Ledger<C>) -> Self {
+    /// The budgets of `config`; a budget of `self` whose limit is unchanged is reused.
+    pub(super) fn reconfigured(&self, config: &Config, ledger: &Ledger<C>) -> Self {
         let classes = RateClass::ALL.map(|class| {
-            let (per_minute, burst) = settings(config, class);
-            let known = self.class(class).filter(|budget| budget.is_of(per_minute, burst));
-            known.cloned().or_else(|| Budget::new(per_minute, burst, ledger).map(Arc::new))
+            let Rate { per_minute, burst } = configured_rate(config, class);
+            if let Some(budget) = self.class(class)
+                && budget.has_rate(per_minute, burst)
+            {
+                return Some(budget.clone());
+            }
+            Budget::new(per_minute, burst, ledger).map(Arc::new)
         });
         // An unchanged rule keeps its budget. Each budget is taken only once, in case a rule is listed twice.
-        let mut known: Vec<&Rule<C>> = self.own.iter().chain(&self.shared).collect();
+        let mut previous: Vec<&Rule<C>> = self.own.iter().chain(&self.shared).collect();
         let rules = config.rate_limit_overrides.0.iter().map(|rule| {
-            let budget = match known.iter().position(|known| known.rule == *rule) {
-                Some(at) => known.swap_remove(at).budget.clone(),
+            let budget = match previous.iter().position(|old| old.rule == *rule) {
+                Some(index) => previous.swap_remove(index).budget.clone(),
                 None => Budget::new(rule.requests, rule.burst.get(), ledger).map(Arc::new),
             };
             Rule { rule: rule.clone(), budget }
@@ -81,13 +86,13 @@ impl<C: Clock + Clone> Budgets<C> {
         self.classes[class as usize].as_ref()
     }
 
-    /// The rule that gives each client its own budget for calls of the method `path`: the first that applies.
-    pub(super) fn own(&self, path: &str, caller: &Caller) -> Option<&Rule<C>> {
+    /// The rule that gives each client its own budget for calls of the method `path`: the first rule that applies.
+    pub(super) fn own_rule(&self, path: &str, caller: &Caller) -> Option<&Rule<C>> {
         self.own.iter().find(|rule| rule.applies_to(path, caller))
     }
 
-    /// The rules with budgets that clients share, as far as they apply.
-    pub(super) fn shared(&self, path: &str, caller: &Caller) -> impl Iterator<Item = &Rule<C>> {
+    /// The shared rules that apply to a call of the method `path` by `caller`.
+    pub(super) fn shared_rules(&self, path: &str, caller: &Caller) -> impl Iterator<Item = &Rule<C>> {
         self.shared.iter().filter(move |rule| rule.applies_to(path, caller))
     }
 
@@ -118,26 +123,27 @@ impl LimitMetrics {
     }
 
     /// Sets the gauges to the limits of `config`, or to 0 for a class without a limit.
-    pub(super) fn show(&self, config: &Config) {
+    pub(super) fn publish(&self, config: &Config) {
         for class in RateClass::ALL {
-            let (requests, burst) = match settings(config, class) {
-                (requests, burst) if config.rate_limit_enabled && requests > 0 => (requests, burst),
-                _ => (0, 0),
-            };
+            let mut rate = configured_rate(config, class);
+            if !config.rate_limit_enabled || rate.per_minute == 0 {
+                rate = Rate { per_minute: 0, burst: 0 };
+            }
             let labels = Labels { class: class.as_str() };
-            self.requests.get_or_create(&labels).set(requests.into());
-            self.burst.get_or_create(&labels).set(burst.into());
+            self.requests.get_or_create(&labels).set(rate.per_minute.into());
+            self.burst.get_or_create(&labels).set(rate.burst.into());
         }
     }
 }
 
-/// Requests per minute and burst of a class.
-fn settings(config: &Config, class: RateClass) -> (u32, u32) {
-    match class {
+/// The rate that `config` sets for `class`.
+fn configured_rate(config: &Config, class: RateClass) -> Rate {
+    let (per_minute, burst) = match class {
         RateClass::Rpc => (config.rate_limit_rpc_requests, config.rate_limit_rpc_burst),
         RateClass::Health => (config.rate_limit_health_requests, config.rate_limit_health_burst),
         RateClass::Metrics => (config.rate_limit_metrics_requests, config.rate_limit_metrics_burst),
         RateClass::Grpc => (config.rate_limit_grpc_requests, config.rate_limit_grpc_burst),
         RateClass::Default => (config.rate_limit_default_requests, config.rate_limit_default_burst),
-    }
+    };
+    Rate { per_minute, burst }
 }

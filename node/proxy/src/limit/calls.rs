@@ -2,7 +2,7 @@
 
 use super::{
     Client,
-    count::{Count, Exit, Full},
+    count::{Count, LimitReached, ReleaseGate},
     keys::Key,
 };
 use p2p_telemetry::Metrics;
@@ -22,8 +22,8 @@ use std::{
     time::Duration,
 };
 
-/// When a client with too many calls should retry: about when one of them may have ended.
-const DELAY: Duration = Duration::from_millis(100);
+/// When a client with too many calls should retry: about when one of its calls may have ended.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of streams of anonymous callers that watch health, in total and per client. They do not count as calls: such
 /// clients may keep them open as long as they like, and could use up all capacity.
 const WATCHES_MAX: usize = 1024;
@@ -33,8 +33,8 @@ const ADMINS_PART: usize = 16;
 /// Maximum number of vital calls per client, far more than anybody needs. They do not count as calls either, and nodes
 /// have no stream limit.
 const VITAL_PER_CLIENT: usize = 1024;
-/// A node leaves one place free for other nodes per this many of its own TCP connections, up to [`TCP_RESERVE_MAX`]. A client
-/// leaves twice as many. A fixed share would not do: one pool may be the only user, or others may hold the rest already.
+/// A node leaves one slot free for other nodes per this many of its own TCP connections, up to [`TCP_RESERVE_MAX`]. A client
+/// leaves twice as many. A fixed share would not do: one pool may be the only user, or others may have the rest already.
 const TCP_RESERVE_PART: usize = 16;
 const TCP_RESERVE_MAX: usize = 96;
 
@@ -68,8 +68,8 @@ pub enum Weight {
 pub(super) struct Calls {
     all_max: AtomicUsize,
     client_max: AtomicUsize,
-    /// The limits as metrics.
-    shown: [Gauge; 2],
+    all_max_gauge: Gauge,
+    client_max_gauge: Gauge,
     calls: Count,
     watches: Count,
     /// The watches of workloads and of callers with credentials.
@@ -81,12 +81,13 @@ pub(super) struct Calls {
     tcp_clients: Count,
     tcp_max: AtomicUsize,
     tcp_open: Gauge,
-    /// The calls (index 0) and the TCP connections (index 1) that wait for an instance. They count in the totals above, too.
-    queues: [Count; 2],
+    /// The calls and the TCP connections that wait for an instance. They are part of the totals above, too.
+    queued_calls: Count,
+    queued_tcp: Count,
     queued: Gauge,
     watching: Gauge,
     refused: Family<Labels, Counter>,
-    under_way: Gauge,
+    in_progress: Gauge,
 }
 
 impl Calls {
@@ -108,13 +109,12 @@ impl Calls {
         Arc::new(Self {
             all_max: AtomicUsize::new(0),
             client_max: AtomicUsize::new(0),
-            shown: [
-                metrics.create("calls_limit", "Maximum number of calls and requests in progress (calls_max)"),
-                metrics.create(
-                    "calls_per_client_limit",
-                    "Maximum number of calls in progress per client (calls_per_client_max)",
-                ),
-            ],
+            all_max_gauge: metrics
+                .create("calls_limit", "Maximum number of calls and requests in progress (calls_max)"),
+            client_max_gauge: metrics.create(
+                "calls_per_client_limit",
+                "Maximum number of calls in progress per client (calls_per_client_max)",
+            ),
             calls: Count::default(),
             watches: Count::default(),
             identified_watches: Count::default(),
@@ -124,7 +124,8 @@ impl Calls {
             tcp_max: AtomicUsize::new(0),
             tcp_open: metrics
                 .create("tcp_connections", "Connections of TCP services that enter or end at this node"),
-            queues: Default::default(),
+            queued_calls: Count::default(),
+            queued_tcp: Count::default(),
             queued: metrics.create(
                 "calls_queued",
                 "Calls and TCP connections that wait for an instance (queue_timeout)",
@@ -135,7 +136,7 @@ impl Calls {
                 "Calls refused because too many were in progress, by the limit that was reached",
                 limits.map(|limit| Labels { limit }),
             ),
-            under_way: metrics.create(
+            in_progress: metrics.create(
                 "calls_under_way",
                 "Calls and requests in progress, without health checks, scrapes and gossip",
             ),
@@ -144,12 +145,10 @@ impl Calls {
 
     /// Allows `all_max` calls, and `client_max` per client, from now on. Calls in progress continue.
     pub(super) fn limit_to(&self, all_max: NonZeroU32, client_max: NonZeroU32) {
-        for (limit, value) in [(&self.all_max, all_max), (&self.client_max, client_max)] {
-            limit.store(value.get() as usize, Ordering::Relaxed);
-        }
-        for (gauge, value) in self.shown.iter().zip([all_max, client_max]) {
-            gauge.set(value.get().into());
-        }
+        self.all_max.store(all_max.get() as usize, Ordering::Relaxed);
+        self.client_max.store(client_max.get() as usize, Ordering::Relaxed);
+        self.all_max_gauge.set(all_max.get().into());
+        self.client_max_gauge.set(client_max.get().into());
     }
 
     /// Counts a call until the slot is dropped.
@@ -159,11 +158,11 @@ impl Calls {
     /// [`Reason::TooManyCalls`] at the client's limit, which is checked first, and [`Reason::Overloaded`] at the node's. A
     /// node that has used its share also gets the latter, because its clients' calls can go elsewhere.
     pub(super) fn enter(self: &Arc<Self>, weight: Weight, client: impl Hash) -> Result<Slot, Fault> {
-        let [all_max, client_max] =
-            [&self.all_max, &self.client_max].map(|limit| limit.load(Ordering::Relaxed));
+        let all_max = self.all_max.load(Ordering::Relaxed);
+        let client_max = self.client_max.load(Ordering::Relaxed);
         let half = all_max.div_ceil(2);
-        // `room` limits the calls of all clients together, and `own` those of this client.
-        let (room, own) = match weight {
+        // `capacity` limits the calls of all clients together, and `own_max` the calls of this client.
+        let (capacity, own_max) = match weight {
             Weight::Vital => return self.enter_vital(client),
             Weight::Watch => return self.enter_watch(client),
             Weight::Admin => (all_max.saturating_add(all_max.div_ceil(ADMINS_PART)), client_max),
@@ -171,29 +170,29 @@ impl Calls {
             Weight::Client => (all_max, client_max),
             Weight::Anonymous => (half, client_max),
         };
-        match self.calls.enter(client, room, own) {
+        match self.calls.enter(client, capacity, own_max) {
             Ok(key) => {
-                self.under_way.inc();
-                Ok(Slot { calls: self.clone(), kind: Kind::Call, key })
+                self.in_progress.inc();
+                Ok(Slot { calls: self.clone(), kind: SlotKind::Call, key })
             }
-            Err(Full::Client) if weight == Weight::Forwarded => Err(self.refuse(
+            Err(LimitReached::Client) if weight == Weight::Forwarded => Err(self.refuse(
                 "peer",
                 Reason::Overloaded,
                 format!("this node has {half} calls from your node in progress, the maximum per node (half of calls_max); try another"),
             )),
-            Err(Full::Client) => Err(self.refuse(
+            Err(LimitReached::Client) => Err(self.refuse(
                 "client",
                 Reason::TooManyCalls,
                 format!("this client has {client_max} calls in progress, the maximum per client (calls_per_client_max)"),
             )),
-            Err(Full::All) if room < all_max => Err(self.refuse(
+            Err(LimitReached::All) if capacity < all_max => Err(self.refuse(
                 "strangers",
                 Reason::Overloaded,
                 format!(
-                    "this node has {room} calls in progress, and reserves the other half of calls_max for callers with a certificate or token; try another"
+                    "this node has {capacity} calls in progress, and reserves the other half of calls_max for callers with a certificate or token; try another"
                 ),
             )),
-            Err(Full::All) => Err(self.refuse(
+            Err(LimitReached::All) => Err(self.refuse(
                 "node",
                 Reason::Overloaded,
                 format!(
@@ -203,66 +202,73 @@ impl Calls {
         }
     }
 
-    /// Allows `most` TCP connections, but no more than half of the limit of open files, so that the node stays reachable.
-    pub(super) fn limit_tcp_to(&self, most: NonZeroU32) {
+    /// Allows `connections_max` TCP connections, but no more than half of the limit of open files, so that the node stays
+    /// reachable.
+    pub(super) fn limit_tcp_to(&self, connections_max: NonZeroU32) {
         let files = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit / 2).ok());
-        self.tcp_max.store(files.unwrap_or(usize::MAX).min(most.get() as usize), Ordering::Relaxed);
+        self.tcp_max
+            .store(files.unwrap_or(usize::MAX).min(connections_max.get() as usize), Ordering::Relaxed);
     }
 
-    /// Counts a connection of `client` that has entered the cluster at `node`. A node leaves room for other nodes, and a client
-    /// for the other clients of its node.
+    /// Counts a connection of `client` that has entered the cluster at `node`. A node leaves capacity for other nodes, and a
+    /// client for the other clients of its node.
     pub(super) fn enter_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Result<Slot, Fault> {
-        let most = self.tcp_max.load(Ordering::Relaxed);
+        let connections_max = self.tcp_max.load(Ordering::Relaxed);
         let node_reserve = |own: usize| own.div_ceil(TCP_RESERVE_PART).min(TCP_RESERVE_MAX);
         let client_reserve = |own: usize| (2 * own).div_ceil(TCP_RESERVE_PART).min(2 * TCP_RESERVE_MAX);
         let refuse = |full, others: &str| {
             let limit = "its maximum (connections_max, or half its limit of open files)";
-            let why = match full {
-                Full::Client => format!(
-                    "this node is near {most} TCP connections, {limit}, and keeps the rest for other {others}"
+            let message = match full {
+                LimitReached::Client => format!(
+                    "this node is near {connections_max} TCP connections, {limit}, and keeps the rest for other {others}"
                 ),
-                Full::All => format!("this node has {most} TCP connections, {limit}"),
+                LimitReached::All => format!("this node has {connections_max} TCP connections, {limit}"),
             };
-            self.refuse("tcp", Reason::Overloaded, why)
+            self.refuse("tcp", Reason::Overloaded, message)
         };
-        let client = self.tcp_clients.enter_leaving((&node, client), most, client_reserve);
+        let client = self.tcp_clients.enter_with_reserve((&node, client), connections_max, client_reserve);
         let client = client.map_err(|full| refuse(full, "clients"))?;
-        let key = self.tcp.enter_leaving(node, most, node_reserve).map_err(|full| {
+        let key = self.tcp.enter_with_reserve(node, connections_max, node_reserve).map_err(|full| {
             self.tcp_clients.leave(client);
             refuse(full, "nodes")
         })?;
         self.tcp_open.inc();
-        Ok(Slot { calls: self.clone(), kind: Kind::Tcp { client }, key })
+        Ok(Slot { calls: self.clone(), kind: SlotKind::Tcp { client }, key })
     }
 
     /// Counts a connection that was admitted before, whatever the limit.
-    pub(super) fn keep_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Slot {
+    pub(super) fn add_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Slot {
         let client = self.tcp_clients.add((&node, client));
         self.tcp_open.inc();
-        Slot { calls: self.clone(), kind: Kind::Tcp { client }, key: self.tcp.add(node) }
+        Slot { calls: self.clone(), kind: SlotKind::Tcp { client }, key: self.tcp.add(node) }
     }
 
-    /// Counts a call or a TCP connection of `client` that waits for an instance. Those get half of the node's limit, so that
-    /// calls of other services go on, and one client's calls get half of that.
+    /// Counts a call or a TCP connection of `client` that waits for an instance. Waiting calls get half of the node's limit, so
+    /// that calls of other services go on, and one client's waiting calls get half of that.
     pub(super) fn enter_queue(self: &Arc<Self>, client: &Client, is_tcp: bool) -> Result<Slot, Fault> {
         let (limit, setting) =
             if is_tcp { (&self.tcp_max, "connections_max") } else { (&self.all_max, "calls_max") };
         let half = limit.load(Ordering::Relaxed) / 2;
-        // Anonymous clients have only half of the node's room to begin with.
-        let room = if client.is_stranger() { half / 2 } else { half };
+        // Anonymous clients have only half of the node's capacity to begin with.
+        let capacity = if client.is_stranger() { half / 2 } else { half };
         // TCP connections have no limit per client here.
-        let own = if is_tcp { usize::MAX } else { room.div_ceil(2) };
-        let key = self.queues[usize::from(is_tcp)].enter(client, room, own).map_err(|full| {
-            let (who, count) = match full {
-                Full::Client => ("client", own),
-                Full::All => ("node", room),
+        let own_max = if is_tcp { usize::MAX } else { capacity.div_ceil(2) };
+        let queue = if is_tcp { &self.queued_tcp } else { &self.queued_calls };
+        let key = queue.enter(client, capacity, own_max).map_err(|full| {
+            let (holder, count) = match full {
+                LimitReached::Client => ("client", own_max),
+                LimitReached::All => ("node", capacity),
             };
-            let why = format!(
-                "no instance can take the call now, and this {who} has {count} calls waiting already ({setting})"
+            let message = format!(
+                "no instance can take the call now, and this {holder} has {count} calls waiting already ({setting})"
             );
-            self.refuse("queue", Reason::NoProvider, why)
+            self.refuse("queue", Reason::NoProvider, message)
         })?;
-        let kind = if is_tcp { Kind::QueuedTcp } else { Kind::QueuedCall { client: self.calls.key(client) } };
+        let kind = if is_tcp {
+            SlotKind::QueuedTcp
+        } else {
+            SlotKind::QueuedCall { client: self.calls.key(client) }
+        };
         Ok(Slot { calls: self.clone(), kind, key })
     }
 
@@ -271,21 +277,21 @@ impl Calls {
         self.client_max.load(Ordering::Relaxed).div_ceil(2)
     }
 
-    /// Counts a health watch of an anonymous caller, or one that comes from another node.
+    /// Counts a health watch that comes from an anonymous caller or from another node.
     fn enter_watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         let refused = |reason, message| Err(self.refuse("watches", reason, message));
         match self.watches.enter(client, WATCHES_MAX, WATCHES_PER_CLIENT) {
             Ok(key) => {
                 self.watching.inc();
-                Ok(Slot { calls: self.clone(), kind: Kind::Watch, key })
+                Ok(Slot { calls: self.clone(), kind: SlotKind::Watch, key })
             }
-            Err(Full::Client) => refused(
+            Err(LimitReached::Client) => refused(
                 Reason::TooManyCalls,
                 format!(
                     "this client has {WATCHES_PER_CLIENT} streams that watch health, the maximum per client; use Check"
                 ),
             ),
-            Err(Full::All) => refused(
+            Err(LimitReached::All) => refused(
                 Reason::Overloaded,
                 format!(
                     "this node has {WATCHES_MAX} streams that watch health, its maximum; try another, or use Check"
@@ -294,32 +300,32 @@ impl Calls {
         }
     }
 
-    /// Counts a health watch of a workload, or of a caller with credentials. Each channel with `healthCheckConfig` holds one, so
-    /// there is as much room for them as for calls.
+    /// Counts a health watch of a workload, or of a caller with credentials. Each channel with `healthCheckConfig` keeps a watch
+    /// open, so watches have the same limits as calls.
     pub(super) fn enter_identified_watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         let all_max = self.all_max.load(Ordering::Relaxed);
         let client_max = self.client_max.load(Ordering::Relaxed);
         let key = self.identified_watches.enter(client, all_max, client_max).map_err(|full| match full {
-            Full::Client => self.refuse(
+            LimitReached::Client => self.refuse(
                 "watches",
                 Reason::TooManyCalls,
                 format!("this client has {client_max} health watches, the maximum per client (calls_per_client_max)"),
             ),
-            Full::All => self.refuse(
+            LimitReached::All => self.refuse(
                 "watches",
                 Reason::Overloaded,
                 format!("this node has {all_max} health watches, its maximum (calls_max); try another"),
             ),
         })?;
         self.watching.inc();
-        Ok(Slot { calls: self.clone(), kind: Kind::IdentifiedWatch, key })
+        Ok(Slot { calls: self.clone(), kind: SlotKind::IdentifiedWatch, key })
     }
 
     /// Counts a vital call, which is limited only per client.
     fn enter_vital(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         match self.vital.enter(client, usize::MAX, VITAL_PER_CLIENT) {
-            Ok(key) => Ok(Slot { calls: self.clone(), kind: Kind::Vital, key }),
-            Err(Full::Client | Full::All) => Err(self.refuse(
+            Ok(key) => Ok(Slot { calls: self.clone(), kind: SlotKind::Vital, key }),
+            Err(LimitReached::Client | LimitReached::All) => Err(self.refuse(
                 "vital",
                 Reason::TooManyCalls,
                 format!("this client has {VITAL_PER_CLIENT} such calls in progress, the maximum per client"),
@@ -336,13 +342,13 @@ impl Calls {
     fn refuse(&self, limit: &'static str, reason: Reason, message: String) -> Fault {
         self.refused.get_or_create(&Labels { limit }).inc();
         let mut fault = Fault::new(reason, message);
-        fault.retry_after = (reason == Reason::TooManyCalls).then_some(DELAY);
+        fault.retry_after = (reason == Reason::TooManyCalls).then_some(RETRY_AFTER);
         fault
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum SlotKind {
     Call,
     Watch,
     IdentifiedWatch,
@@ -357,34 +363,40 @@ enum Kind {
 #[must_use]
 pub struct Slot {
     calls: Arc<Calls>,
-    kind: Kind,
+    kind: SlotKind,
     key: Key,
 }
 
 impl Slot {
-    /// Shows the call in `p2p_calls_queued`, and exempts it from `calls_per_client_max`, until the result is dropped. A call
+    /// Counts the call in `p2p_calls_queued`, and exempts it from `calls_per_client_max`, until the result is dropped. A call
     /// that is on its way to an instance keeps its slot in the queue, but does not wait.
-    pub(crate) fn count_as_waiting(&self) -> Waiting<'_> {
+    pub(crate) fn count_as_waiting(&self) -> WaitingGuard<'_> {
         self.calls.queued.inc();
         let mut exempt = None;
-        if let Kind::QueuedCall { client } = self.kind {
-            exempt = Some((client, self.calls.calls.begin_waiting(client)));
+        if let SlotKind::QueuedCall { client } = self.kind {
+            exempt = Some(Exemption { client, gate: self.calls.calls.begin_waiting(client) });
         }
-        Waiting { calls: &self.calls, exempt }
+        WaitingGuard { calls: &self.calls, exempt }
     }
 }
 
 /// See [`Slot::count_as_waiting`].
-pub(crate) struct Waiting<'a> {
+pub(crate) struct WaitingGuard<'a> {
     calls: &'a Calls,
-    /// The client against whose limit the call does not count. `None` for a TCP connection, and after the call's release.
-    exempt: Option<(Key, Arc<Exit>)>,
+    /// `None` for a TCP connection, and after the call's release.
+    exempt: Option<Exemption>,
 }
 
-impl Waiting<'_> {
-    /// Counts the call as running, unless its client has too many of those. Returns whether the call may leave the queue.
+/// A waiting call's exemption from the limit of its client.
+struct Exemption {
+    client: Key,
+    gate: Arc<ReleaseGate>,
+}
+
+impl WaitingGuard<'_> {
+    /// Marks the call as running, unless its client has too many calls running. Returns whether the call may leave the queue.
     pub(crate) fn try_release(&mut self) -> bool {
-        if let Some((client, _)) = &self.exempt
+        if let Some(Exemption { client, .. }) = &self.exempt
             && !self.calls.calls.stop_waiting_if(*client, self.calls.release_max())
         {
             return false;
@@ -394,19 +406,19 @@ impl Waiting<'_> {
     }
 
     /// Waits, behind the client's earlier calls, until [`Self::try_release`] is worth another try.
-    pub(crate) async fn await_room(&self) {
-        let Some((client, exit)) = &self.exempt else { return };
-        let _first = exit.first.lock().await;
+    pub(crate) async fn await_fewer_running(&self) {
+        let Some(Exemption { client, gate }) = &self.exempt else { return };
+        let _first = gate.first.lock().await;
         while self.calls.calls.running(*client) >= self.calls.release_max() {
-            exit.fewer_running.notified().await;
+            gate.fewer_running.notified().await;
         }
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.calls.queued.dec();
-        if let Some((client, _)) = &self.exempt {
+        if let Some(Exemption { client, .. }) = &self.exempt {
             self.calls.calls.stop_waiting_if(*client, usize::MAX);
         }
     }
@@ -416,26 +428,26 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let (calls, key) = (&self.calls, self.key);
         match self.kind {
-            Kind::Call => {
-                calls.under_way.dec();
+            SlotKind::Call => {
+                calls.in_progress.dec();
                 calls.calls.leave(key);
             }
-            Kind::Watch => {
+            SlotKind::Watch => {
                 calls.watching.dec();
                 calls.watches.leave(key);
             }
-            Kind::IdentifiedWatch => {
+            SlotKind::IdentifiedWatch => {
                 calls.watching.dec();
                 calls.identified_watches.leave(key);
             }
-            Kind::Vital => calls.vital.leave(key),
-            Kind::Tcp { client } => {
+            SlotKind::Vital => calls.vital.leave(key),
+            SlotKind::Tcp { client } => {
                 calls.tcp_clients.leave(client);
                 calls.tcp_open.dec();
                 calls.tcp.leave(key);
             }
-            Kind::QueuedCall { .. } => calls.queues[0].leave(key),
-            Kind::QueuedTcp => calls.queues[1].leave(key),
+            SlotKind::QueuedCall { .. } => calls.queued_calls.leave(key),
+            SlotKind::QueuedTcp => calls.queued_tcp.leave(key),
         }
     }
 }
@@ -461,22 +473,22 @@ mod tests {
     }
 
     #[test]
-    fn a_client_reaches_its_own_limit_and_leaves_room_for_others() {
+    fn a_client_at_its_own_limit_leaves_capacity_for_others() {
         let calls = calls(3, 2);
-        let first = calls.enter(Weight::Client, "a").expect("room");
-        let _second = calls.enter(Weight::Client, "a").expect("room");
+        let first = calls.enter(Weight::Client, "a").expect("admitted");
+        let _second = calls.enter(Weight::Client, "a").expect("admitted");
         let refused = calls.enter(Weight::Client, "a").expect_err("too many");
-        assert_eq!((refused.reason, refused.retry_after), (Reason::TooManyCalls, Some(DELAY)));
-        let _other = calls.enter(Weight::Client, "b").expect("room");
+        assert_eq!((refused.reason, refused.retry_after), (Reason::TooManyCalls, Some(RETRY_AFTER)));
+        let _other = calls.enter(Weight::Client, "b").expect("admitted");
         assert_eq!(reason(calls.enter(Weight::Client, "c")), Reason::Overloaded);
         drop(first);
-        let _again = calls.enter(Weight::Client, "a").expect("room again");
+        let _again = calls.enter(Weight::Client, "a").expect("admitted again");
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "client" }).get(), 1);
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "node" }).get(), 1);
     }
 
     #[test]
-    fn a_lower_limit_counts_from_the_next_call_on() {
+    fn a_lower_limit_applies_from_the_next_call_on() {
         let calls = calls(3, 2);
         let _slots = [calls.enter(Weight::Client, "a"), calls.enter(Weight::Client, "a")].map(Result::unwrap);
         limit(&calls, 3, 1);
@@ -484,13 +496,13 @@ mod tests {
         assert!(calls.enter(Weight::Client, "b").is_ok());
         limit(&calls, 2, 1);
         assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
-        assert_eq!(calls.shown.clone().map(|limit| limit.get()), [2, 1]);
+        assert_eq!([calls.all_max_gauge.get(), calls.client_max_gauge.get()], [2, 1]);
     }
 
     #[test]
-    fn a_node_leaves_half_of_the_room_to_others_and_admins_find_some_beyond_it() {
+    fn a_node_gets_half_of_the_capacity_and_admins_get_extra() {
         let calls = calls(4, 1);
-        let enter = |weight, client| calls.enter(weight, client).expect("room");
+        let enter = |weight, client| calls.enter(weight, client).expect("admitted");
         let mut slots = vec![enter(Weight::Forwarded, "n"), enter(Weight::Forwarded, "n")];
         assert_eq!(reason(calls.enter(Weight::Forwarded, "n")), Reason::Overloaded);
         slots.extend([enter(Weight::Forwarded, "m"), enter(Weight::Client, "a")]);
@@ -534,17 +546,18 @@ mod tests {
         drop(waiting);
         drop(slots);
         assert_eq!(fill(&Client::at([192, 0, 2, 1].into()), false).len(), 2);
-        assert!(calls.queues.iter().all(Count::is_empty) && calls.queued.get() == 0);
+        assert!(calls.queued_calls.is_empty() && calls.queued_tcp.is_empty() && calls.queued.get() == 0);
         assert!(calls.calls.is_empty());
     }
 
     #[test]
     fn a_client_with_a_full_queue_still_has_all_of_its_own_limit() {
         let (calls, client) = (calls(16_384, 1024), Client::User(1));
-        let places = Vec::from_iter(std::iter::from_fn(|| calls.enter_queue(&client, false).ok()));
-        assert_eq!(places.len(), 4096);
-        let wait = |place| (calls.enter(Weight::Client, &client).unwrap(), Slot::count_as_waiting(place));
-        let waiting: Vec<_> = places.iter().map(wait).collect();
+        let queue_slots = Vec::from_iter(std::iter::from_fn(|| calls.enter_queue(&client, false).ok()));
+        assert_eq!(queue_slots.len(), 4096);
+        let wait =
+            |queue_slot| (calls.enter(Weight::Client, &client).unwrap(), Slot::count_as_waiting(queue_slot));
+        let waiting: Vec<_> = queue_slots.iter().map(wait).collect();
         let running = Vec::from_iter(std::iter::from_fn(|| calls.enter(Weight::Client, &client).ok()));
         assert_eq!(running.len(), 1024);
         assert!(calls.enter_queue(&Client::User(2), false).is_ok());
@@ -555,17 +568,17 @@ mod tests {
     #[tokio::test]
     async fn calls_leave_the_queue_in_turn_while_their_client_is_below_half_of_its_limit() {
         let (calls, client) = (calls(64, 4), Client::User(1));
-        let places = [(); 5].map(|()| calls.enter_queue(&client, false).unwrap());
+        let queue_slots = [(); 5].map(|()| calls.enter_queue(&client, false).unwrap());
         let mut slots = Vec::new();
-        let [mut first, mut second, mut third, cancelled, last] = places.each_ref().map(|place| {
+        let [mut first, mut second, mut third, cancelled, last] = queue_slots.each_ref().map(|queue_slot| {
             slots.push(calls.enter(Weight::Client, &client).unwrap());
-            place.count_as_waiting()
+            queue_slot.count_as_waiting()
         });
         assert!(first.try_release() && second.try_release() && !third.try_release());
 
-        let mut of_third = Box::pin(third.await_room());
-        let mut of_cancelled = Box::pin(cancelled.await_room());
-        let mut of_last = Box::pin(last.await_room());
+        let mut of_third = Box::pin(third.await_fewer_running());
+        let mut of_cancelled = Box::pin(cancelled.await_fewer_running());
+        let mut of_last = Box::pin(last.await_fewer_running());
         assert!(of_third.as_mut().now_or_never().is_none());
         assert!(of_cancelled.as_mut().now_or_never().is_none());
         assert!(of_last.as_mut().now_or_never().is_none());
@@ -580,10 +593,10 @@ mod tests {
     }
 
     #[test]
-    fn nobody_holds_vital_calls_without_end() {
+    fn vital_calls_are_limited_per_client() {
         let calls = calls(1, 1);
         let mut slots: Vec<_> =
-            (0..VITAL_PER_CLIENT).map(|_| calls.enter(Weight::Vital, "n").expect("room")).collect();
+            (0..VITAL_PER_CLIENT).map(|_| calls.enter(Weight::Vital, "n").expect("admitted")).collect();
         assert_eq!(reason(calls.enter(Weight::Vital, "n")), Reason::TooManyCalls);
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "vital" }).get(), 1);
         slots.push(calls.enter(Weight::Vital, "m").expect("others have their own"));
@@ -593,30 +606,30 @@ mod tests {
     }
 
     #[test]
-    fn strangers_leave_half_of_the_room_to_others() {
+    fn anonymous_clients_get_half_of_the_capacity() {
         let calls = calls(4, 4);
-        let _strangers = [(); 2].map(|()| calls.enter(Weight::Anonymous, "s").expect("room"));
+        let _anonymous = [(); 2].map(|()| calls.enter(Weight::Anonymous, "s").expect("admitted"));
         assert_eq!(reason(calls.enter(Weight::Anonymous, "t")), Reason::Overloaded);
-        let _known = [(); 2].map(|()| calls.enter(Weight::Client, "a").expect("room"));
+        let _known = [(); 2].map(|()| calls.enter(Weight::Client, "a").expect("admitted"));
         assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
         let counted = ["strangers", "node"].map(|limit| calls.refused.get_or_create(&Labels { limit }).get());
         assert_eq!(counted, [1, 1]);
     }
 
     #[test]
-    fn who_watches_health_takes_no_room_of_calls_and_not_all_of_those_who_watch() {
+    fn health_watches_have_their_own_limits() {
         let calls = calls(1, 1);
         let watch = |client: usize| calls.enter(Weight::Watch, client);
-        let mut slots: Vec<_> = (0..WATCHES_PER_CLIENT).map(|_| watch(0).expect("room")).collect();
+        let mut slots: Vec<_> = (0..WATCHES_PER_CLIENT).map(|_| watch(0).expect("admitted")).collect();
         assert_eq!(reason(watch(0)), Reason::TooManyCalls);
         let _call = calls.enter(Weight::Client, 0).expect("a call is no watch");
         for client in 1..WATCHES_MAX / WATCHES_PER_CLIENT {
-            slots.extend((0..WATCHES_PER_CLIENT).map(|_| watch(client).expect("room")));
+            slots.extend((0..WATCHES_PER_CLIENT).map(|_| watch(client).expect("admitted")));
         }
         assert_eq!(reason(watch(usize::MAX)), Reason::Overloaded);
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "watches" }).get(), 2);
         slots.pop();
-        drop(watch(usize::MAX).expect("room again"));
+        drop(watch(usize::MAX).expect("admitted again"));
         assert_eq!(calls.watching.get(), slots.len() as i64);
         drop(slots);
         assert!(calls.watches.is_empty() && calls.watching.get() == 0);

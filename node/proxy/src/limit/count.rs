@@ -1,4 +1,5 @@
-//! Counts something in total and per client. What waits in a queue counts in the total, but not against its client's limit.
+//! Counts calls or connections, in total and per client. A call that waits in a queue is part of the total, but is exempt
+//! from its client's limit.
 
 use super::keys::{ByKey, Key, KeyMaker};
 use p2p_types::lock;
@@ -16,24 +17,24 @@ const SHARDS: usize = 16;
 
 /// Which of two limits is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Full {
+pub(super) enum LimitReached {
     /// The client's.
     Client,
     /// The total.
     All,
 }
 
-/// What one client has.
+/// The calls or connections of one client.
 #[derive(Debug, Default)]
-struct Share {
+struct ClientCount {
     all: usize,
     /// The calls that wait in a queue.
     waiting: usize,
-    /// Set once one has waited.
-    exit: Option<Arc<Exit>>,
+    /// Set once a call of the client has waited.
+    gate: Option<Arc<ReleaseGate>>,
 }
 
-impl Share {
+impl ClientCount {
     fn running(&self) -> usize {
         self.all.saturating_sub(self.waiting)
     }
@@ -42,17 +43,17 @@ impl Share {
         self.all == 0 && self.waiting == 0
     }
 
-    fn record_fewer_running(&self) {
-        if let Some(exit) = &self.exit {
-            exit.fewer_running.notify_one();
+    fn notify_fewer_running(&self) {
+        if let Some(gate) = &self.gate {
+            gate.fewer_running.notify_one();
         }
     }
 }
 
-/// Where the calls of one client wait until it has few enough running.
+/// Where the queued calls of one client wait until the client has few enough calls running.
 #[derive(Debug, Default)]
-pub(super) struct Exit {
-    /// Held by the first in line. Only that call is woken, so the end of a call costs the same however many wait.
+pub(super) struct ReleaseGate {
+    /// Locked by the oldest waiting call. Only that call is woken, so the end of a call costs the same however many wait.
     pub(super) first: tokio::sync::Mutex<()>,
     pub(super) fewer_running: Notify,
 }
@@ -60,7 +61,7 @@ pub(super) struct Exit {
 #[derive(Debug, Default)]
 pub(super) struct Count {
     all: AtomicUsize,
-    clients: [Mutex<ByKey<Share>>; SHARDS],
+    clients: [Mutex<ByKey<ClientCount>>; SHARDS],
     keys: KeyMaker,
 }
 
@@ -70,20 +71,26 @@ impl Count {
     /// # Errors
     ///
     /// The limit that was reached; the client's is checked first.
-    pub(super) fn enter(&self, client: impl Hash, all_max: usize, client_max: usize) -> Result<Key, Full> {
+    pub(super) fn enter(
+        &self,
+        client: impl Hash,
+        all_max: usize,
+        client_max: usize,
+    ) -> Result<Key, LimitReached> {
         self.enter_if(client, all_max, |own| own < client_max)
     }
 
-    /// Like [`Self::enter`], but a client must leave `reserve(own)` places free for others, however many these hold already.
-    pub(super) fn enter_leaving(
+    /// Like [`Self::enter`], but a client that has `own` slots must leave `reserve(own)` slots free, however many other clients
+    /// have already.
+    pub(super) fn enter_with_reserve(
         &self,
         client: impl Hash,
         all_max: usize,
         reserve: impl FnOnce(usize) -> usize,
-    ) -> Result<Key, Full> {
+    ) -> Result<Key, LimitReached> {
         self.enter_if(client, all_max, |own| {
             let free = all_max.saturating_sub(self.all.load(Ordering::Relaxed));
-            // With none free, the total is what refuses it.
+            // With no slot free, the limit on the total refuses the client.
             free == 0 || free > reserve(own)
         })
     }
@@ -99,18 +106,18 @@ impl Count {
         client: impl Hash,
         all_max: usize,
         may_add: impl FnOnce(usize) -> bool,
-    ) -> Result<Key, Full> {
+    ) -> Result<Key, LimitReached> {
         let key = self.keys.key(client);
         let mut clients = self.shard(&key);
-        let share = clients.entry(key).or_default();
-        if !may_add(share.running()) {
-            return Err(Full::Client);
+        let count = clients.entry(key).or_default();
+        if !may_add(count.running()) {
+            return Err(LimitReached::Client);
         }
-        share.all += 1;
+        count.all += 1;
         drop(clients);
         if self.all.fetch_add(1, Ordering::Relaxed) >= all_max {
             self.leave(key);
-            return Err(Full::All);
+            return Err(LimitReached::All);
         }
         Ok(key)
     }
@@ -118,10 +125,10 @@ impl Count {
     pub(super) fn leave(&self, key: Key) {
         self.all.fetch_sub(1, Ordering::Relaxed);
         let mut clients = self.shard(&key);
-        if let Some(share) = clients.get_mut(&key) {
-            share.all -= 1;
-            share.record_fewer_running();
-            if share.is_empty() {
+        if let Some(count) = clients.get_mut(&key) {
+            count.all -= 1;
+            count.notify_fewer_running();
+            if count.is_empty() {
                 clients.remove(&key);
             }
         }
@@ -131,29 +138,30 @@ impl Count {
         self.keys.key(client)
     }
 
-    /// How many the client has that do not wait.
+    /// The number of the client's calls that do not wait.
     pub(super) fn running(&self, key: Key) -> usize {
-        self.shard(&key).get(&key).map_or(0, Share::running)
+        self.shard(&key).get(&key).map_or(0, ClientCount::running)
     }
 
-    /// Counts one of the client's as waiting, until [`Self::stop_waiting_if`] succeeds.
-    pub(super) fn begin_waiting(&self, key: Key) -> Arc<Exit> {
+    /// Marks one of the client's calls as waiting, until [`Self::stop_waiting_if`] succeeds.
+    pub(super) fn begin_waiting(&self, key: Key) -> Arc<ReleaseGate> {
         let mut clients = self.shard(&key);
-        let share = clients.entry(key).or_default();
-        share.waiting += 1;
-        share.record_fewer_running();
-        share.exit.get_or_insert_default().clone()
+        let count = clients.entry(key).or_default();
+        count.waiting += 1;
+        count.notify_fewer_running();
+        count.gate.get_or_insert_default().clone()
     }
 
-    /// Counts one that waits as running again, if the client has fewer than `running_max` running. Returns whether it has.
+    /// Marks a waiting call as running again, if the client has fewer than `running_max` calls running. Returns whether it did
+    /// so.
     pub(super) fn stop_waiting_if(&self, key: Key, running_max: usize) -> bool {
         let mut clients = self.shard(&key);
-        let Some(share) = clients.get_mut(&key) else { return true };
-        if share.running() >= running_max {
+        let Some(count) = clients.get_mut(&key) else { return true };
+        if count.running() >= running_max {
             return false;
         }
-        share.waiting -= 1;
-        if share.is_empty() {
+        count.waiting -= 1;
+        if count.is_empty() {
             clients.remove(&key);
         }
         true
@@ -165,7 +173,7 @@ impl Count {
             && self.clients.iter().all(|shard| shard.lock().is_ok_and(|clients| clients.is_empty()))
     }
 
-    fn shard(&self, key: &Key) -> MutexGuard<'_, ByKey<Share>> {
-        lock(&self.clients[key.part(SHARDS)])
+    fn shard(&self, key: &Key) -> MutexGuard<'_, ByKey<ClientCount>> {
+        lock(&self.clients[key.shard_index(SHARDS)])
     }
 }

@@ -1,10 +1,10 @@
 //! Limits on failed authentications per address.
 //!
-//! Many clients may share an address, so credentials are still verified beyond its budget, and valid ones cost it nothing.
-//! Only failures are kept to a rate. An address that exceeds even that is refused without verification.
+//! Many clients may share an address, so credentials are still verified beyond its budget, and valid credentials cost it nothing.
+//! Only failures are kept to a rate. An address that exceeds even that rate is refused without verification.
 
 use super::{
-    budget::{Budget, Ledger, Spacing},
+    budget::{Budget, Ledger, Pacer},
     client_address,
     keys::Keys,
 };
@@ -32,7 +32,7 @@ const HANDSHAKES_PER_SECOND: u32 = 100;
 const TOKENS_PER_SECOND: u32 = 2 * super::LATE_PER_SECOND;
 /// How far failures may be ahead of these rates before nothing is verified.
 const BACKLOG_TOLERATED: Duration = Duration::from_secs(2);
-/// How far ahead they are counted, which bounds the recovery from a flood.
+/// How far ahead failures are counted, which bounds the recovery from a flood.
 const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 /// Addresses with too many failed authentications, and until when they are blocked.
@@ -40,14 +40,14 @@ pub struct Failures<C: Clock> {
     per_minute: AtomicU32,
     budget: ArcSwapOption<Budget<C>>,
     ledger: Ledger<C>,
-    handshakes: Spacing,
-    tokens: Spacing,
+    handshakes: Pacer,
+    tokens: Pacer,
     blocked: Mutex<HashMap<IpAddr, C::Instant>>,
-    /// Their number, so that the common case takes no lock.
-    count: AtomicUsize,
+    /// The number of blocked addresses, so that the common case takes no lock.
+    blocked_count: AtomicUsize,
     refused: Counter,
-    gauge: Gauge,
-    limit: Gauge,
+    blocked_gauge: Gauge,
+    limit_gauge: Gauge,
 }
 
 impl<C: Clock> std::fmt::Debug for Failures<C> {
@@ -63,20 +63,20 @@ impl<C: Clock + Clone> Failures<C> {
         Self {
             per_minute: AtomicU32::new(0),
             budget: ArcSwapOption::empty(),
-            handshakes: Spacing::new(HANDSHAKES_PER_SECOND, BACKLOG_MAX, &ledger),
-            tokens: Spacing::new(TOKENS_PER_SECOND, BACKLOG_MAX, &ledger),
+            handshakes: Pacer::new(HANDSHAKES_PER_SECOND, BACKLOG_MAX, &ledger),
+            tokens: Pacer::new(TOKENS_PER_SECOND, BACKLOG_MAX, &ledger),
             ledger,
             blocked: Mutex::default(),
-            count: AtomicUsize::new(0),
+            blocked_count: AtomicUsize::new(0),
             refused: metrics.create(
                 "authentication_blocked",
                 "Requests and connections refused after too many failed authentications from their address",
             ),
-            gauge: metrics.create(
+            blocked_gauge: metrics.create(
                 "authentication_blocked_addresses",
                 "Addresses that exceed authentication_failures_max",
             ),
-            limit: metrics.create(
+            limit_gauge: metrics.create(
                 "authentication_failures_limit",
                 "Failed authentications allowed per minute and address (authentication_failures_max)",
             ),
@@ -87,13 +87,13 @@ impl<C: Clock + Clone> Failures<C> {
     pub(super) fn limit_to(&self, per_minute: u32) {
         if self.per_minute.swap(per_minute, Ordering::Relaxed) != per_minute {
             self.budget.store(Budget::new(per_minute, per_minute, &self.ledger).map(Arc::new));
-            self.limit.set(per_minute.into());
+            self.limit_gauge.set(per_minute.into());
         }
     }
 
     /// Whether any address is blocked: the cheap check before [`Self::check_budget`].
     pub fn is_any_blocked(&self) -> bool {
-        self.count.load(Ordering::Relaxed) > 0
+        self.blocked_count.load(Ordering::Relaxed) > 0
     }
 
     /// Records an invalid token from `address`.
@@ -106,14 +106,14 @@ impl<C: Clock + Clone> Failures<C> {
         self.record(address, &self.handshakes);
     }
 
-    /// Charges a failure to the budget of `address`. Beyond that budget, the failure counts towards `rate`, and the address is
-    /// blocked until the budget allows another.
-    fn record(&self, address: IpAddr, rate: &Spacing) {
+    /// Charges a failure to the budget of `address`. Beyond that budget, the failure adds to the backlog in `pacer`, and the
+    /// address is blocked until the budget allows another.
+    fn record(&self, address: IpAddr, pacer: &Pacer) {
         let Some(budget) = &*self.budget.load() else { return };
         let address = client_address(address);
-        let Err(pause) = budget.take(address, &self.ledger) else { return };
-        rate.note(address, &self.ledger);
-        let until = self.ledger.clock().now() + pause.into();
+        let Err(retry_after) = budget.take(address, &self.ledger) else { return };
+        pacer.record(address, &self.ledger);
+        let until = self.ledger.clock().now() + retry_after.into();
         let mut blocked = self.locked();
         if blocked.len() < ADDRESSES_MAX {
             blocked.insert(address, until);
@@ -139,9 +139,9 @@ impl<C: Clock + Clone> Failures<C> {
         self.backlog(address, &self.tokens).map(drop)
     }
 
-    /// How far the failures of `address` are ahead of `rate`; a refusal if that exceeds [`BACKLOG_TOLERATED`].
-    fn backlog(&self, address: IpAddr, rate: &Spacing) -> Result<Duration, Fault> {
-        let backlog = rate.rest(client_address(address), &self.ledger);
+    /// How far the failures of `address` are ahead of the rate of `pacer`; a refusal if that exceeds [`BACKLOG_TOLERATED`].
+    fn backlog(&self, address: IpAddr, pacer: &Pacer) -> Result<Duration, Fault> {
+        let backlog = pacer.backlog(client_address(address), &self.ledger);
         if backlog > BACKLOG_TOLERATED { Err(self.refuse(backlog)) } else { Ok(backlog) }
     }
 
@@ -149,20 +149,23 @@ impl<C: Clock + Clone> Failures<C> {
     ///
     /// # Errors
     ///
-    /// `RATE_LIMITED`, with the exact pause.
+    /// `RATE_LIMITED`, with the exact time until the block ends.
     pub fn check_budget(&self, address: IpAddr) -> Result<(), Fault> {
-        self.pause(address).map_or(Ok(()), |pause| Err(self.refuse(pause)))
+        match self.blocked_for(address) {
+            Some(retry_after) => Err(self.refuse(retry_after)),
+            None => Ok(()),
+        }
     }
 
-    fn refuse(&self, pause: Duration) -> Fault {
+    fn refuse(&self, retry_after: Duration) -> Fault {
         self.refused.inc();
-        let most = self.per_minute.load(Ordering::Relaxed);
-        let what = format!("{most} failed authentications in a minute came from this address");
-        super::limited(&what, "authentication_failures_max", pause)
+        let per_minute = self.per_minute.load(Ordering::Relaxed);
+        let problem = format!("{per_minute} failed authentications in a minute came from this address");
+        super::rate_limit_fault(&problem, "authentication_failures_max", retry_after)
     }
 
     /// How long `address` is still blocked. A block that is over is removed.
-    fn pause(&self, address: IpAddr) -> Option<Duration> {
+    fn blocked_for(&self, address: IpAddr) -> Option<Duration> {
         if !self.is_any_blocked() {
             return None;
         }
@@ -177,19 +180,19 @@ impl<C: Clock + Clone> Failures<C> {
         Some(until.duration_since(now).into())
     }
 
-    /// Forgets addresses that are no longer blocked, and then, in steps, those without recent failures.
-    pub(super) fn forget_past(&self) -> impl Iterator<Item = ()> {
+    /// Forgets addresses that are no longer blocked, and then, in steps, addresses without recent failures.
+    pub(super) fn evict_past(&self) -> impl Iterator<Item = ()> {
         let (mut blocked, now) = (self.locked(), self.ledger.clock().now());
         blocked.retain(|_, until| *until > now);
         self.update_count(&blocked);
         drop(blocked);
-        self.ledger.forget_full()
+        self.ledger.evict_full()
     }
 
-    /// Copies the number of `blocked` addresses to `count` and to the gauge.
+    /// Copies the number of `blocked` addresses to `blocked_count` and to the gauge.
     fn update_count(&self, blocked: &HashMap<IpAddr, C::Instant>) {
-        self.count.store(blocked.len(), Ordering::Relaxed);
-        self.gauge.set(i64::try_from(blocked.len()).unwrap_or(i64::MAX));
+        self.blocked_count.store(blocked.len(), Ordering::Relaxed);
+        self.blocked_gauge.set(i64::try_from(blocked.len()).unwrap_or(i64::MAX));
     }
 
     fn locked(&self) -> MutexGuard<'_, HashMap<IpAddr, C::Instant>> {

@@ -14,7 +14,7 @@ const EXCHANGES_PER_MINUTE: u32 = 120;
 const DEPLOY_REQUESTS_PER_MINUTE: u32 = 6000;
 const DEPLOY_BURST: u32 = 2000;
 
-/// The metric labels of their refusals.
+/// The metric labels of refusals by these budgets.
 pub(super) const LABELS: [&str; 2] = [EXCHANGE, DEPLOYS];
 const EXCHANGE: &str = "token_exchange";
 const DEPLOYS: &str = "deploy";
@@ -41,7 +41,7 @@ impl<C: Clock + Clone> FixedBudgets<C> {
         }
     }
 
-    /// The budget that takes the place of the default class for a call of the method `path` by `caller`.
+    /// The budget that replaces the default class for a call of the method `path` by `caller`.
     pub(super) fn find(&self, path: &str, caller: &Caller) -> Option<&FixedBudget<C>> {
         if path == exchange::METHOD {
             return Some(&self.exchanges);

@@ -1,4 +1,4 @@
-//! The state kept for clients: one number per client and budget, and at most [`KEYS_MAX`] of them.
+//! The state stored for clients: one number per client and budget, and at most [`KEYS_MAX`] of them.
 
 use governor::{nanos::Nanos, state::StateStore};
 use p2p_telemetry::Metrics;
@@ -10,9 +10,9 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-/// Maximum number of keys. When a shard is full, its least-used eighth makes room.
+/// Maximum number of keys. When a shard is full, its least-used eighth is evicted.
 pub(super) const KEYS_MAX: usize = 1 << 20;
-/// Number of shards, each with its own lock: calls on different threads rarely contend, and a pass holds no lock for long.
+/// Number of shards, each with its own lock: calls on different threads rarely contend, and an eviction holds no lock for long.
 const SHARDS: usize = 64;
 
 /// A client and what it is charged for, as a 64-bit hash with a secret seed: all keys are small, and nobody can construct one
@@ -21,10 +21,10 @@ const SHARDS: usize = 64;
 pub(super) struct Key(u64);
 
 impl Key {
-    /// The index of the key's shard among `parts`. Ignores the lowest and highest bits, by which the shard's hash map finds
+    /// The index of the key's shard among `shards`. Ignores the lowest and highest bits, by which the shard's hash map finds
     /// its keys: they would be the same for all keys of a shard.
-    pub(super) fn part(&self, parts: usize) -> usize {
-        usize::try_from((self.0 >> 32) % parts as u64).unwrap_or_default()
+    pub(super) fn shard_index(&self, shards: usize) -> usize {
+        usize::try_from((self.0 >> 32) % shards as u64).unwrap_or_default()
     }
 }
 
@@ -33,16 +33,16 @@ impl Key {
 pub(super) struct KeyMaker(RandomState);
 
 impl KeyMaker {
-    pub(super) fn key(&self, of: impl Hash) -> Key {
-        Key(self.0.hash_one(&of))
+    pub(super) fn key(&self, value: impl Hash) -> Key {
+        Key(self.0.hash_one(&value))
     }
 }
 
-/// Uses a key as its own hash, because it is one.
+/// Uses a key as its own hash, because a key is a hash already.
 #[derive(Debug, Default)]
-pub(super) struct AsItIs(u64);
+pub(super) struct IdentityHasher(u64);
 
-impl Hasher for AsItIs {
+impl Hasher for IdentityHasher {
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = self.0.rotate_left(8) ^ u64::from(*byte);
@@ -59,9 +59,9 @@ impl Hasher for AsItIs {
 }
 
 /// A hash map by key.
-pub(super) type ByKey<T> = HashMap<Key, T, BuildHasherDefault<AsItIs>>;
+pub(super) type ByKey<T> = HashMap<Key, T, BuildHasherDefault<IdentityHasher>>;
 
-/// The state of each key is a time: the later it is, the more the client has used. One in the past means a full budget.
+/// The state of each key is a time: the later it is, the more the client has used. A time in the past means a full budget.
 type Shard = ByKey<Nanos>;
 
 /// The states of all budgets.
@@ -96,48 +96,48 @@ impl Keys {
     }
 
     fn shard(&self, key: &Key) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[key.part(SHARDS)])
+        lock(&self.shards[key.shard_index(SHARDS)])
     }
 
     /// Removes the least-used eighth of a full shard: clients at their limit stay limited, however many others come.
-    fn make_room(&self, shard: &mut Shard) {
+    fn evict_least_used(&self, shard: &mut Shard) {
         let mut states: Vec<Nanos> = shard.values().copied().collect();
         let eighth = states.len() / 8;
-        let (_, cut, _) = states.select_nth_unstable(eighth);
-        let (cut, before) = (*cut, shard.len());
-        shard.retain(|_, state| *state > cut);
-        let gone = before - shard.len();
-        self.count.dec_by(i64::try_from(gone).unwrap_or(i64::MAX));
-        self.forgotten.inc_by(gone as u64);
+        let (_, threshold, _) = states.select_nth_unstable(eighth);
+        let (threshold, before) = (*threshold, shard.len());
+        shard.retain(|_, state| *state > threshold);
+        let evicted = before - shard.len();
+        self.count.dec_by(i64::try_from(evicted).unwrap_or(i64::MAX));
+        self.forgotten.inc_by(evicted as u64);
     }
 
     /// Forgets states up to `past`, one shard per step. Callers can do other work in between: a step takes less than a
     /// millisecond, and all of them about ten.
-    pub(super) fn forget(&self, past: Nanos) -> impl Iterator<Item = ()> {
+    pub(super) fn evict_in_steps(&self, past: Nanos) -> impl Iterator<Item = ()> {
         self.shards.iter().map(move |shard| {
             let mut shard = lock(shard);
             let before = shard.len();
-            let kept = shard.values().filter(|state| **state > past).count();
-            if kept < shard.capacity() / 4 {
-                // Cheaper than removing them one by one. Not done on each pass, so that a busy shard need not grow again
+            let retained = shard.values().filter(|state| **state > past).count();
+            if retained < shard.capacity() / 4 {
+                // Cheaper than removing them one by one. Not done on each eviction, so that a busy shard need not grow again
                 // after it.
                 *shard = shard.drain().filter(|(_, state)| *state > past).collect();
-            } else if kept < before {
+            } else if retained < before {
                 shard.retain(|_, state| *state > past);
             }
-            self.count.dec_by(i64::try_from(before - kept).unwrap_or(i64::MAX));
+            self.count.dec_by(i64::try_from(before - retained).unwrap_or(i64::MAX));
         })
     }
 
-    /// How many are remembered.
+    /// The number of stored keys.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.shards.iter().map(|shard| lock(shard).len()).sum()
     }
 }
 
-/// [`Keys`] as the state store of governor's limiters; all budgets share one. Each limiter counts time from its creation,
-/// but states are stored relative to the creation of the first, which was `since` earlier.
+/// [`Keys`] as the state store of governor's limiters; all budgets share the same keys. Each limiter counts time from its
+/// creation, but states are stored relative to the creation of the ledger, which was `since` earlier.
 #[derive(Clone, Debug)]
 pub(super) struct SharedKeys {
     keys: Arc<Keys>,
@@ -165,7 +165,7 @@ impl StateStore for SharedKeys {
         }
         let (outcome, next) = measure(None)?;
         if shard.len() >= self.keys.shard_max {
-            self.keys.make_room(&mut shard);
+            self.keys.evict_least_used(&mut shard);
         }
         shard.insert(*key, next + self.since);
         self.keys.count.inc();

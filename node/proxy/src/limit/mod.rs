@@ -6,7 +6,7 @@
 //! | `budgets` | the budgets that the configuration sets for classes and rules |
 //! | `fixed` | the budgets of token exchanges and deploys |
 //! | `budget` | a token bucket (GCRA, by `governor`) for each client |
-//! | `keys` | the state kept for clients, and its bound |
+//! | `keys` | the state stored for clients, and its bound |
 //! | `calls` | limits on concurrent calls, and on streams that watch health |
 //! | `count` | counters in total and per client |
 //! | `refusals` | delays refusals to clients that are refused again and again |
@@ -19,9 +19,9 @@
 //! A rule gives each client a budget of its own, unless it is `shared`: then all its clients draw on one.
 //! A client's own budget is charged before shared ones, so that a client over its limit takes nothing from others.
 //!
-//! `tower_governor` provides the trait for key extraction. The responses are our own, made from governor's state: its own truncate
-//! `Retry-After` to 0 and do not support gRPC. The limiter, too, is governor's own, with the system's monotonic clock: the one
-//! that `tower_governor` builds reads the processor's counter, whose calibration takes a quarter of a node's startup time.
+//! The limiter is `governor`'s, and `tower_governor` provides only the trait for key extraction. Its responses are not used,
+//! because they truncate `Retry-After` to 0 and do not support gRPC. Nor is its limiter, whose clock reads the processor's
+//! counter: calibrating that counter takes a quarter of a node's startup time.
 
 mod budget;
 mod budgets;
@@ -35,7 +35,7 @@ mod refusals;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use calls::Waiting;
+pub(crate) use calls::WaitingGuard;
 pub use calls::{Slot, Weight};
 pub(crate) use failures::Failures;
 pub use layer::{Metered, RateLimitLayer};
@@ -85,7 +85,7 @@ impl RateClass {
     /// All classes.
     pub(crate) const ALL: [Self; 5] = [Self::Rpc, Self::Health, Self::Metrics, Self::Grpc, Self::Default];
 
-    /// The class that applies to `caller` if this one has no limit. Wholly anonymous callers of user services fall back to the
+    /// The class that applies to `caller` if this class has no limit. Wholly anonymous callers of user services fall back to the
     /// default class, so that they are never unlimited by omission.
     fn fallback_for(self, caller: &Caller) -> Self {
         if self == Self::Grpc && caller.is_anonymous() { Self::Default } else { self }
@@ -103,8 +103,8 @@ impl RateClass {
     }
 }
 
-/// Whose budget a request is charged to: the principal's, or else the address's. An IPv6 client holds at least a /64, so it
-/// is counted by that.
+/// Whose budget a request is charged to: the principal's, or else the address's. An IPv6 client has at least a /64, so its
+/// address is that prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Client {
     /// The holder of a certificate.
@@ -118,7 +118,7 @@ pub enum Client {
 }
 
 impl Client {
-    /// The client that `caller` counts as.
+    /// The client to which the requests of `caller` are charged.
     pub fn of(caller: &Caller) -> Self {
         match &caller.principal {
             Principal::Certificate(id) => Self::Principal(id.clone()),
@@ -129,7 +129,7 @@ impl Client {
         }
     }
 
-    /// A caller without credentials counts as its workload, or else as its user on this host, or else as its address.
+    /// A caller without credentials is identified by its workload, or else by its user on this host, or else by its address.
     fn without_credentials(caller: &Caller) -> Self {
         if let Some(workload) = caller.subject() {
             return Self::Subject(workload);
@@ -159,8 +159,8 @@ pub fn client_address(address: IpAddr) -> IpAddr {
     }
 }
 
-/// [`Client::of`] as a key extractor of `tower_governor`: takes the client from the [`Caller`] that authentication attached to the
-/// request. A program that embeds a node can key a governor layer of its own by it.
+/// [`Client::of`] as a key extractor of `tower_governor`: takes the client from the [`Caller`] that authentication attached to
+/// the request. A program that embeds a node can key a governor layer of its own by it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByClient;
 
@@ -198,7 +198,7 @@ pub struct Limits<C: Clock = MonotonicClock> {
     /// The requests that a rate limit has refused, by class.
     refused: Family<Labels, Counter>,
     /// The configured limits, as metrics.
-    shown: LimitMetrics,
+    limit_metrics: LimitMetrics,
 }
 
 impl<C: Clock> std::fmt::Debug for Limits<C> {
@@ -233,7 +233,7 @@ impl<C: Clock + Clone> Limits<C> {
             refusals,
             failures: Failures::new(metrics, clock),
             refused,
-            shown: LimitMetrics::register(metrics),
+            limit_metrics: LimitMetrics::register(metrics),
         };
         limits.reconfigure(config);
         limits
@@ -241,16 +241,16 @@ impl<C: Clock + Clone> Limits<C> {
 
     /// Applies the limits of `config`. Budgets whose limit has not changed keep their state.
     pub fn reconfigure(&self, config: &Config) {
-        let budgets = self.budgets.load().with(config, &self.ledger);
+        let budgets = self.budgets.load().reconfigured(config, &self.ledger);
         self.budgets.store(Arc::new(budgets));
-        self.shown.show(config);
+        self.limit_metrics.publish(config);
         self.calls.limit_to(config.calls_max, config.calls_per_client_max);
         self.calls.limit_tcp_to(config.connections_max);
         self.failures.limit_to(config.authentication_failures_max);
     }
 
-    /// Counts a call of `caller` as in progress until the slot is dropped. `weight` is the kind of call. An ordinary call,
-    /// [`Weight::Client`], counts against other limits if it comes from an anonymous client, an admin or a node.
+    /// Counts a call of `caller` as in progress until the slot is dropped. `weight` is the kind of call, which selects its
+    /// limits. An ordinary call, [`Weight::Client`], gets other limits if it comes from an anonymous client, an admin or a node.
     ///
     /// # Errors
     ///
@@ -262,11 +262,11 @@ impl<C: Clock + Clone> Limits<C> {
         }
     }
 
-    /// Counts a call that comes from another `node`. A node counts as one client, whomever it calls for.
+    /// Counts a call that comes from another `node`. A node is a single client, whomever it calls for.
     fn enter_from_node(&self, weight: Weight, class: RateClass, node: &NodeId) -> Result<Slot, Fault> {
         match weight {
             Weight::Client => self.calls.enter(Weight::Forwarded, node),
-            // Counted for each class apart, so that the node's other calls take no slots from its gossip.
+            // Each class is counted separately, so that the node's other calls take no slots from its gossip.
             Weight::Vital => self.calls.enter(weight, (node, class)),
             Weight::Anonymous | Weight::Admin | Weight::Forwarded | Weight::Watch => {
                 self.calls.enter(weight, node)
@@ -274,7 +274,8 @@ impl<C: Clock + Clone> Limits<C> {
         }
     }
 
-    /// Counts a call that enters the cluster at this node. Anonymous clients get less room than other clients, and admins more.
+    /// Counts a call that enters the cluster at this node. Anonymous clients get less capacity than other clients, and admins
+    /// more.
     fn enter_from_client(&self, weight: Weight, caller: &Caller) -> Result<Slot, Fault> {
         let client = Client::of(caller);
         if weight == Weight::Watch && is_identified(caller) {
@@ -305,13 +306,13 @@ impl<C: Clock + Clone> Limits<C> {
 
     /// Counts a connection that `caller` resumes. It was admitted before, so no limit applies.
     pub fn resume_connection(&self, caller: &Caller) -> Slot {
-        self.calls.keep_tcp(caller.connection.peer(), Client::of(caller))
+        self.calls.add_tcp(caller.connection.peer(), Client::of(caller))
     }
 
-    /// Counts a parked connection, which waits for its client to resume it. No limit applies. `node` is where it has entered the
-    /// cluster, unless that was here.
+    /// Counts a parked connection, which waits for its client to resume it. No limit applies. `node` is its entry node, or `None`
+    /// if it has entered the cluster here.
     pub fn keep_connection(&self, node: Option<&NodeId>) -> Slot {
-        self.calls.keep_tcp(node, ())
+        self.calls.add_tcp(node, ())
     }
 
     /// Records that a client had too many calls on one connection.
@@ -319,10 +320,10 @@ impl<C: Clock + Clone> Limits<C> {
         self.calls.record_refused_stream();
     }
 
-    /// Records that a limit refused a request of `client`; returns `fault`, delayed if there are too many. If there are far too
-    /// many, `connection` is closed; it is `None` if other clients use it, too.
+    /// Records that a limit has refused a request of `client`, and returns `fault`. If the client is refused too often, the fault
+    /// gets a delay; if far too often, `connection` is closed. `connection` is `None` if other clients use it, too.
     pub fn refuse_client(&self, client: &Client, connection: Option<&Connection>, fault: Fault) -> Fault {
-        self.refusals.note(client, connection, fault, &self.ledger)
+        self.refusals.record(client, connection, fault, &self.ledger)
     }
 
     /// The delays of refusals.
@@ -340,7 +341,7 @@ impl<C: Clock + Clone> Limits<C> {
     ///
     /// # Errors
     ///
-    /// [`Reason::RateLimited`], with the exact pause.
+    /// [`Reason::RateLimited`], with the exact time until a retry passes.
     pub(crate) fn charge<T>(&self, class: RateClass, path: &str, request: &Request<T>) -> Result<(), Fault> {
         let client = ByClient.extract(request).map_err(Fault::internal)?;
         let Some(caller) = request.extensions().get::<Arc<Caller>>() else {
@@ -358,25 +359,25 @@ impl<C: Clock + Clone> Limits<C> {
         self.charge_client(class, path, caller, &Client::of(caller))
     }
 
-    /// Charges `caller` for the method `path`, which it calls through the method `generic`, such as that of `POST /rpc`. The
+    /// Charges `caller` for the method `path`, which it calls through the method `generic_path`, such as that of `POST /rpc`. The
     /// generic call has paid for its class and its own rules, so only the other rules of `path` are charged.
     ///
     /// # Errors
     ///
     /// [`Reason::RateLimited`].
-    pub fn charge_target(&self, path: &str, generic: &str, caller: &Caller) -> Result<(), Fault> {
+    pub fn charge_target(&self, path: &str, generic_path: &str, caller: &Caller) -> Result<(), Fault> {
         let budgets = self.budgets.load();
         if !budgets.has_rules() || !budgets.enabled || is_exempt(caller) {
             return Ok(());
         }
-        if let Some(rule) = budgets.own(path, caller) {
-            let is_paid = budgets.own(generic, caller).is_some_and(|paid| std::ptr::eq(paid, rule));
+        if let Some(rule) = budgets.own_rule(path, caller) {
+            let is_paid = budgets.own_rule(generic_path, caller).is_some_and(|paid| std::ptr::eq(paid, rule));
             if !is_paid {
                 self.charge_own_rule(rule, &Client::of(caller))?;
             }
         }
-        for rule in budgets.shared(path, caller) {
-            let is_paid = rule.applies_to(generic, caller);
+        for rule in budgets.shared_rules(path, caller) {
+            let is_paid = rule.applies_to(generic_path, caller);
             if !is_paid {
                 self.charge_shared_rule(rule)?;
             }
@@ -384,7 +385,7 @@ impl<C: Clock + Clone> Limits<C> {
         Ok(())
     }
 
-    /// Charges the client's own budget, which is that of a rule or else of the class, and then each shared budget that applies.
+    /// Charges the client's own budget, and then each shared budget that applies.
     fn charge_client(
         &self,
         class: RateClass,
@@ -396,19 +397,38 @@ impl<C: Clock + Clone> Limits<C> {
         if !budgets.enabled || is_exempt(caller) || is_operating_node(class, caller) {
             return Ok(());
         }
-        if let Some(rule) = budgets.own(path, caller) {
-            self.charge_own_rule(rule, client)?;
-        } else if class == RateClass::Default
-            && let Some(fixed) = self.fixed.find(path, caller)
-        {
-            self.charge_fixed(fixed, client)?;
-        } else if !is_identified_health_watch(class, path, caller) {
-            self.charge_class(&budgets, class, caller, client)?;
-        }
-        for rule in budgets.shared(path, caller) {
+        self.charge_own_budget(&budgets, class, path, caller, client)?;
+        for rule in budgets.shared_rules(path, caller) {
             self.charge_shared_rule(rule)?;
         }
         Ok(())
+    }
+
+    /// Charges one of the budgets that `client` has to itself. The first case that applies decides.
+    fn charge_own_budget(
+        &self,
+        budgets: &Budgets<C>,
+        class: RateClass,
+        path: &str,
+        caller: &Caller,
+        client: &Client,
+    ) -> Result<(), Fault> {
+        // 1. A rule of `rate_limit_overrides` replaces every other budget.
+        if let Some(rule) = budgets.own_rule(path, caller) {
+            return self.charge_own_rule(rule, client);
+        }
+        // 2. Token exchanges and deploys have fixed budgets instead of the default class.
+        if class == RateClass::Default
+            && let Some(fixed) = self.fixed.find(path, caller)
+        {
+            return self.charge_fixed(fixed, client);
+        }
+        // 3. The health watch of an identified caller is free.
+        if is_identified_health_watch(class, path, caller) {
+            return Ok(());
+        }
+        // 4. Any other request is charged to its class.
+        self.charge_class(budgets, class, caller, client)
     }
 
     /// Charges the budget that `client` has for `class`, or for its fallback if `class` has no limit.
@@ -422,31 +442,31 @@ impl<C: Clock + Clone> Limits<C> {
         let has_limit = budgets.class(class).is_some();
         let class = if has_limit { class } else { class.fallback_for(caller) };
         let Some(budget) = budgets.class(class) else { return Ok(()) };
-        if let Err(pause) = budget.take(Some(client), &self.ledger) {
+        if let Err(retry_after) = budget.take(Some(client), &self.ledger) {
             self.count_refusal(class.as_str());
-            return Err(limited_by_class(class, pause));
+            return Err(class_limit_fault(class, retry_after));
         }
         Ok(())
     }
 
     fn charge_fixed(&self, fixed: &FixedBudget<C>, client: &Client) -> Result<(), Fault> {
-        if let Err(pause) = fixed.budget.take(client, &self.ledger) {
+        if let Err(retry_after) = fixed.budget.take(client, &self.ledger) {
             self.count_refusal(fixed.label);
-            return Err(limited(
+            return Err(rate_limit_fault(
                 &format!("rate limit of class {} reached", fixed.label),
                 "rate_limit_overrides",
-                pause,
+                retry_after,
             ));
         }
         Ok(())
     }
 
-    /// Charges the budget that `rule` gives to `client` alone. A rule without a budget sets no limit.
+    /// Charges the budget that `rule` gives to each `client` separately. A rule without a budget sets no limit.
     fn charge_own_rule(&self, rule: &Rule<C>, client: &Client) -> Result<(), Fault> {
         let Some(budget) = &rule.budget else { return Ok(()) };
-        if let Err(pause) = budget.take(Some(client), &self.ledger) {
+        if let Err(retry_after) = budget.take(Some(client), &self.ledger) {
             self.count_refusal(OVERRIDE);
-            return Err(limited_by_rule(&rule.rule, pause));
+            return Err(rule_limit_fault(&rule.rule, retry_after));
         }
         Ok(())
     }
@@ -454,9 +474,10 @@ impl<C: Clock + Clone> Limits<C> {
     /// Charges the one budget that all clients of `rule` share.
     fn charge_shared_rule(&self, rule: &Rule<C>) -> Result<(), Fault> {
         let Some(budget) = &rule.budget else { return Ok(()) };
-        if let Err(pause) = budget.take(None::<&Client>, &self.ledger) {
+        // All clients use the same key, `None`, and so draw on one bucket.
+        if let Err(retry_after) = budget.take(None::<&Client>, &self.ledger) {
             self.count_refusal(SHARED);
-            return Err(limited_by_rule(&rule.rule, pause));
+            return Err(rule_limit_fault(&rule.rule, retry_after));
         }
         Ok(())
     }
@@ -467,14 +488,14 @@ impl<C: Clock + Clone> Limits<C> {
 
     /// Forgets clients whose budget is full again, yielding to other tasks in between. Call it about once a minute.
     pub async fn evict_idle(&self) {
-        for _step in self.forget() {
+        for _step in self.evict_in_steps() {
             tokio::task::yield_now().await;
         }
     }
 
-    /// Forgets idle clients and past failures in small steps: each item that is taken from the iterator does one.
-    fn forget(&self) -> impl Iterator<Item = ()> {
-        self.ledger.forget_full().chain(self.failures.forget_past())
+    /// Evicts idle clients and past failures in small steps. Each item that is taken from the iterator does one step.
+    fn evict_in_steps(&self) -> impl Iterator<Item = ()> {
+        self.ledger.evict_full().chain(self.failures.evict_past())
     }
 }
 
@@ -489,35 +510,39 @@ fn is_operating_node(class: RateClass, caller: &Caller) -> bool {
     class != RateClass::Grpc && caller.user().is_some_and(|user| user.operator)
 }
 
-/// Whether an identified caller opens a [`HEALTH_WATCH`]. Such calls come in bursts, so their class does not limit them; a bound
-/// on open watches does.
+/// Whether an identified caller opens a [`HEALTH_WATCH`]. Such calls come in bursts, so their class does not limit them. Only the
+/// number of open watches is limited.
 fn is_identified_health_watch(class: RateClass, path: &str, caller: &Caller) -> bool {
     class == RateClass::Health && path == HEALTH_WATCH && is_identified(caller)
 }
 
-/// Whether `caller` is a workload, or has credentials. A Unix user who is no workload does not count.
+/// Whether `caller` is a workload, or has credentials. Being a Unix user is not enough.
 fn is_identified(caller: &Caller) -> bool {
     caller.principal != Principal::Anonymous || caller.workload().is_some()
 }
 
-/// The refusal that says `what` has happened, the configuration `key` that sets the limit, and the `pause` before a retry.
-fn limited(what: &str, key: &str, pause: Duration) -> Fault {
-    let mut fault = Fault::new(Reason::RateLimited, format!("{what} ({key}){}", retry_in(pause)));
-    fault.retry_after = Some(pause);
+/// The fault of a rate limit. Its message has the `problem`, the configuration `key` that sets the limit, and when to retry.
+fn rate_limit_fault(problem: &str, key: &str, retry_after: Duration) -> Fault {
+    let mut fault = Fault::new(Reason::RateLimited, format!("{problem} ({key}){}", retry_in(retry_after)));
+    fault.retry_after = Some(retry_after);
     fault
 }
 
 /// The end of a refusal's message.
-fn retry_in(pause: Duration) -> String {
-    format!("; retry in {:.1} s", pause.as_secs_f64())
+fn retry_in(retry_after: Duration) -> String {
+    format!("; retry in {:.1} s", retry_after.as_secs_f64())
 }
 
-fn limited_by_class(class: RateClass, pause: Duration) -> Fault {
-    let word = class.as_str();
-    limited(&format!("rate limit of class {word} reached"), &format!("rate_limit_{word}_requests"), pause)
+fn class_limit_fault(class: RateClass, retry_after: Duration) -> Fault {
+    let name = class.as_str();
+    rate_limit_fault(
+        &format!("rate limit of class {name} reached"),
+        &format!("rate_limit_{name}_requests"),
+        retry_after,
+    )
 }
 
-fn limited_by_rule(rule: &LimitRule, pause: Duration) -> Fault {
-    let whose = if rule.shared { " (shared by its callers)" } else { "" };
-    limited(&format!("rate limit of {rule}{whose} reached"), "rate_limit_overrides", pause)
+fn rule_limit_fault(rule: &LimitRule, retry_after: Duration) -> Fault {
+    let sharing = if rule.shared { " (shared by its callers)" } else { "" };
+    rate_limit_fault(&format!("rate limit of {rule}{sharing} reached"), "rate_limit_overrides", retry_after)
 }

@@ -1,17 +1,17 @@
 //! Delays refusals to clients that are refused again and again.
 //!
-//! Refusing a call costs a node as much as serving a small one. So a client that retries at once whenever it
-//! is refused takes the processor from all others, whatever its limit is. Beyond [`PER_SECOND`] refusals a second, each is
-//! delayed by about half a second ([`LATE`]): a client has a limited number of calls in flight, so it cannot send faster than
-//! it is answered. The delays are random: a thousand refusals sent at once would be retried at once. If it still causes more than
-//! [`LATE_PER_SECOND`], its connections are read more slowly ([`p2p_auth::pace`]).
+//! Refusing a call costs a node as much as serving a small call. So a client that retries at once whenever it is refused takes
+//! the processor from all other clients, whatever its limit is. Beyond [`PROMPT_PER_SECOND`] refusals a second, each refusal is
+//! delayed by about half a second ([`DELAY`]): a client has a limited number of calls in flight, so it cannot send faster than it
+//! gets responses. The delays are random, since a thousand refusals sent at once would be retried at once. If the client still
+//! causes more than [`LATE_PER_SECOND`] refusals, its connections are read more slowly ([`p2p_auth::pace`]).
 //!
-//! Delayed refusals take memory, so only [`WAITING_MAX`] can wait. A client with many connections could take all these places,
-//! and further refusals would be sent at once. So whoever is refused thousands of times a second loses its connections.
+//! Delayed refusals take memory, so only [`WAITING_MAX`] can wait. A client with many connections could use up that limit, and
+//! further refusals would be sent at once. So a client that is refused thousands of times a second loses its connections.
 
 use super::{
     Client,
-    budget::{Budget, Ledger, Spacing},
+    budget::{Budget, Ledger, Pacer},
     retry_in,
 };
 use governor::clock::Clock;
@@ -23,28 +23,28 @@ use std::{ops::Range, pin::Pin, time::Duration};
 use tokio::time::Sleep;
 
 /// Refusals per second, and burst, that a client receives without delay.
-const PER_SECOND: u32 = 100;
-/// The delay of further ones.
-const LATE: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
+const PROMPT_PER_SECOND: u32 = 100;
+/// The delay of further refusals.
+const DELAY: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
 /// Maximum number of delayed refusals per second for which the connections of one client are read.
 pub const LATE_PER_SECOND: u32 = 1024;
 /// The longest time for which a connection is not read.
-const REST_MAX: Duration = Duration::from_secs(1);
+const READ_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of delayed refusals; more are sent at once.
 const WAITING_MAX: i64 = 16_384;
 /// Delayed refusals per second, and burst, beyond which a client's connection is closed. With delays of up to 750 ms, one client
 /// takes at most half of [`WAITING_MAX`].
-const MOST_PER_SECOND: u32 = 8192;
-const MOST_AT_ONCE: u32 = 2048;
+const FLOOD_PER_SECOND: u32 = 8192;
+const FLOOD_BURST: u32 = 2048;
 
 /// Decides which refusals are delayed.
 pub struct Refusals<C: Clock> {
     /// The budget of refusals that are sent without delay.
-    budget: Option<Budget<C>>,
+    prompt_budget: Option<Budget<C>>,
     /// The budget of delayed refusals.
-    most: Option<Budget<C>>,
+    delayed_budget: Option<Budget<C>>,
     /// Keeps to [`LATE_PER_SECOND`].
-    spacing: Spacing,
+    pacer: Pacer,
     waiting: Gauge,
     closed: Counter,
 }
@@ -64,37 +64,42 @@ impl<C: Clock + Clone> Refusals<C> {
             "rate_limit_connections_closed",
             "Connections closed because their clients were refused thousands of times a second",
         );
-        let budget = Budget::new(PER_SECOND * 60, PER_SECOND, ledger);
-        let most = Budget::new(MOST_PER_SECOND * 60, MOST_AT_ONCE, ledger);
-        let spacing = Spacing::new(LATE_PER_SECOND, REST_MAX, ledger);
-        Self { budget, most, spacing, waiting, closed }
+        let prompt_budget = Budget::new(PROMPT_PER_SECOND * 60, PROMPT_PER_SECOND, ledger);
+        let delayed_budget = Budget::new(FLOOD_PER_SECOND * 60, FLOOD_BURST, ledger);
+        let pacer = Pacer::new(LATE_PER_SECOND, READ_DELAY_MAX, ledger);
+        Self { prompt_budget, delayed_budget, pacer, waiting, closed }
     }
 
-    /// Counts a refusal of `client`, and delays it if there are too many. If there are far too many, `connection` is closed
+    /// Counts a refusal of `client`, and delays it if the client is refused too often. If far too often, `connection` is closed
     /// instead.
-    pub(super) fn note(
+    pub(super) fn record(
         &self,
         client: &Client,
         connection: Option<&Connection>,
         mut fault: Fault,
         ledger: &Ledger<C>,
     ) -> Fault {
-        // Each test takes a token from the budget.
+        // Each call of this closure takes a token from the budget.
         let is_over = |budget: &Option<Budget<C>>| {
             budget.as_ref().is_some_and(|budget| budget.take(client, ledger).is_err())
         };
-        if !is_over(&self.budget) {
+        // 1. An occasional refusal is sent at once.
+        if !is_over(&self.prompt_budget) {
             return fault;
         }
-        if is_over(&self.most) {
+        // 2. A flood of refusals closes the connection.
+        if is_over(&self.delayed_budget) {
             if connection.is_some_and(Connection::close) {
                 self.closed.inc();
             }
-        } else if self.waiting.get() < WAITING_MAX {
+            return fault;
+        }
+        // 3. Any other refusal is delayed, unless too many are waiting already.
+        if self.waiting.get() < WAITING_MAX {
             if let Some(pace) = connection.and_then(Connection::pace) {
-                pace.rest(self.spacing.note(client, ledger));
+                pace.rest(self.pacer.record(client, ledger));
             }
-            delay(&mut fault, rand::random_range(LATE));
+            add_delay(&mut fault, rand::random_range(DELAY));
         }
         fault
     }
@@ -108,14 +113,14 @@ impl<C: Clock + Clone> Refusals<C> {
     }
 }
 
-/// Delays `fault`. The time to wait that it names, also in its message, then counts from the end of the delay.
-fn delay(fault: &mut Fault, late: Duration) {
+/// Delays `fault`. Its `retry_after` is shortened by the delay, also in its message.
+fn add_delay(fault: &mut Fault, late: Duration) {
     fault.late = Some(late);
-    if let Some(pause) = fault.retry_after {
-        let rest = pause.saturating_sub(late);
-        fault.retry_after = Some(rest);
-        if let Some(what) = fault.message.strip_suffix(&retry_in(pause)) {
-            fault.message = format!("{what}{}", retry_in(rest));
+    if let Some(retry_after) = fault.retry_after {
+        let remaining = retry_after.saturating_sub(late);
+        fault.retry_after = Some(remaining);
+        if let Some(problem) = fault.message.strip_suffix(&retry_in(retry_after)) {
+            fault.message = format!("{problem}{}", retry_in(remaining));
         }
     }
 }
@@ -144,31 +149,31 @@ impl Drop for Wait {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limit::{keys::Keys, limited};
+    use crate::limit::{keys::Keys, rate_limit_fault};
     use governor::clock::FakeRelativeClock;
     use p2p_auth::revocation::Live;
     use p2p_transport::error::Reason;
     use p2p_types::Principal;
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_refused_again_and_again_hears_of_it_late_and_nobody_else() {
+    async fn only_a_client_that_is_refused_often_gets_delayed_refusals() {
         let clock = FakeRelativeClock::default();
         let ledger = Ledger::new(Keys::with_capacity(1024), clock.clone());
         let refusals = Refusals::register(&Metrics::default(), &ledger);
         let refuse = |address: [u8; 4]| {
-            let fault = limited("too many", "key", Duration::from_secs(7));
-            refusals.note(&Client::at(address.into()), None, fault, &ledger)
+            let fault = rate_limit_fault("too many", "key", Duration::from_secs(7));
+            refusals.record(&Client::at(address.into()), None, fault, &ledger)
         };
         let flooder = [192, 0, 2, 1];
-        for _ in 0..PER_SECOND {
+        for _ in 0..PROMPT_PER_SECOND {
             assert!(refusals.wait(&refuse(flooder)).is_none());
         }
         let fault = refuse(flooder);
         let late = fault.late.expect("late");
-        assert!(LATE.contains(&late), "{late:?}");
-        let rest = Duration::from_secs(7) - late;
-        assert_eq!(fault.retry_after, Some(rest), "from when it is told");
-        assert_eq!(fault.message, format!("too many (key); retry in {:.1} s", rest.as_secs_f64()));
+        assert!(DELAY.contains(&late), "{late:?}");
+        let remaining = Duration::from_secs(7) - late;
+        assert_eq!(fault.retry_after, Some(remaining), "from when it is told");
+        assert_eq!(fault.message, format!("too many (key); retry in {:.1} s", remaining.as_secs_f64()));
         assert_ne!(refuse(flooder).late, fault.late, "each has a time of its own");
         assert!(refusals.wait(&refuse([192, 0, 2, 2])).is_none(), "somebody else");
         let (since, wait) = (tokio::time::Instant::now(), refusals.wait(&fault).expect("late"));
@@ -181,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_refused_thousands_of_times_a_second_loses_its_connection() {
+    fn a_client_that_is_refused_thousands_of_times_a_second_loses_its_connection() {
         let ledger = Ledger::new(Keys::with_capacity(1024), FakeRelativeClock::default());
         let refusals = Refusals::register(&Metrics::default(), &ledger);
         let address = [192, 0, 2, 1].into();
@@ -189,9 +194,9 @@ mod tests {
         let connection = Connection::new(address, Principal::Anonymous).closed_by(live.clone());
         let refuse = |connection| {
             let fault = Fault::new(Reason::RateLimited, "too many");
-            refusals.note(&Client::at(address), connection, fault, &ledger)
+            refusals.record(&Client::at(address), connection, fault, &ledger)
         };
-        for _ in 0..PER_SECOND + MOST_AT_ONCE {
+        for _ in 0..PROMPT_PER_SECOND + FLOOD_BURST {
             refuse(Some(&connection));
         }
         assert!(refuse(None).late.is_none(), "it has no more places");

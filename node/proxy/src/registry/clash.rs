@@ -1,19 +1,19 @@
-//! Names that are both in a namespace and in a package: `orders` in `shop`, and `shop.orders` in none.
+//! Names that are both in a namespace and in a package: `orders` in `shop`, and `shop.orders` without a namespace.
 //!
-//! The newcomer is refused. If two nodes did not know of each other, `precedence` keeps their calls apart.
+//! The later registration is refused. If two nodes did not know of each other, `precedence` keeps their calls apart.
 
 use super::{Cause, Offer, Registry, overruled::published, precedence::packages};
 use p2p_proto::v1::{Coverage, ServiceRecord};
 use p2p_types::{NodeId, ServiceName};
 use std::collections::BTreeMap;
 
-/// The message for a newcomer whose name `node` already provides; `namespaced` says how `node` provides it.
-fn refusal(node: &NodeId, name: &str, namespaced: bool) -> String {
+/// The message for a registration whose name `node` already provides; `namespaced` says how `node` provides it.
+fn clash_message(node: &NodeId, name: &str, namespaced: bool) -> String {
     let prefix = name.split('.').next().unwrap_or_default();
-    let place =
+    let location =
         if namespaced { format!("in the namespace {prefix}") } else { "without a namespace".to_owned() };
     format!(
-        "{node} provides {name} {place}, and callers could not tell the two apart; choose another name or namespace"
+        "{node} provides {name} {location}, and callers could not tell the two apart; choose another name or namespace"
     )
 }
 
@@ -26,7 +26,8 @@ fn is_same_instance(one: &Offer, other: &Offer) -> bool {
     one.name == other.name && one.instance == other.instance
 }
 
-/// Whether `record` and the `name` of `offer` may mean one service: they are equal, or a pattern without a schema covers the other.
+/// Whether `record` and the `name` of `offer` may mean one service: they are equal, or a pattern without a schema covers the
+/// other.
 fn may_overlap(record: &ServiceRecord, offer: &Offer, name: &str) -> bool {
     let record_covers_offer = record.coverage() == Coverage::All && covers(&record.name, name);
     let offer_covers_record = offer.described.is_empty() && covers(name, &record.name);
@@ -34,8 +35,8 @@ fn may_overlap(record: &ServiceRecord, offer: &Offer, name: &str) -> bool {
 }
 
 impl Registry {
-    /// Why this node cannot begin to publish `offer`: a provider has one of its names in a namespace while `offer` has none, or
-    /// the reverse.
+    /// Why this node cannot begin to publish `offer`: a provider has one of its names in a namespace while `offer` has no
+    /// namespace, or the reverse.
     pub(crate) fn clash(&self, offer: &Offer) -> Option<String> {
         let local = self.local();
         let view = self.members();
@@ -44,11 +45,11 @@ impl Registry {
                 continue;
             }
             // Any process here that has the name differs from `offer` in whether it has a namespace. A reload may move an
-            // instance into a namespace, or out of it, so the instance of `offer` itself does not count.
+            // instance into a namespace, or out of it, so the instance of `offer` itself is skipped.
             if let Some(service) = local.get(name)
                 && service.processes.iter().any(|process| !is_same_instance(&process.offer, offer))
             {
-                return Some(refusal(&self.node, name.as_str(), !offer.namespaced));
+                return Some(clash_message(&self.node, name.as_str(), !offer.namespaced));
             }
             for (node, member) in view.members.iter() {
                 if *node == self.node || member.evicted {
@@ -56,7 +57,7 @@ impl Registry {
                 }
                 let Some(record) = member.records.services.get(name) else { continue };
                 if record.namespaced != offer.namespaced && self.is_permitted(node, name.as_str()) {
-                    return Some(refusal(node, name.as_str(), record.namespaced));
+                    return Some(clash_message(node, name.as_str(), record.namespaced));
                 }
             }
         }
@@ -76,30 +77,33 @@ impl Registry {
                     && may_overlap(record, offer, name.as_str())
                     && self.is_permitted(node, name.as_str())
                 {
-                    return Some(refusal(node, &record.name, record.namespaced));
+                    return Some(clash_message(node, &record.name, record.namespaced));
                 }
             }
         }
         None
     }
 
-    /// Each name that clashes, with a provider that has it in a namespace, and one that has it in none.
+    /// Each name that clashes, with a provider that has it in a namespace, and a provider that has it without a namespace.
     pub fn namespace_clashes(&self) -> Vec<(String, NodeId, NodeId)> {
         let own = self.records();
         let view = self.members();
         let records = || {
             published(&self.node, &own, &view).filter(|(node, record)| self.is_permitted(node, &record.name))
         };
-        let plain: BTreeMap<_, _> = records()
+        let without_namespace: BTreeMap<_, _> = records()
             .filter(|(_, record)| !record.namespaced)
             .map(|(node, record)| (&record.name, node))
             .collect();
-        records()
-            .filter(|(_, record)| record.namespaced)
-            .filter_map(|(node, record)| {
-                Some((record.name.clone(), node.clone(), (*plain.get(&record.name)?).clone()))
-            })
-            .collect()
+        let mut clashes = Vec::new();
+        for (node, record) in records() {
+            if record.namespaced
+                && let Some(other_node) = without_namespace.get(&record.name)
+            {
+                clashes.push((record.name.clone(), node.clone(), (*other_node).clone()));
+            }
+        }
+        clashes
     }
 
     /// Whether a process behind this node already provides `name`, with or without a namespace as `namespaced` says.
@@ -109,7 +113,7 @@ impl Registry {
         })
     }
 
-    /// Whether the policy lets `node` provide `name`. One that only audits lets every node.
+    /// Whether the policy lets `node` provide `name`. A policy that only audits permits every node.
     fn is_permitted(&self, node: &NodeId, name: &str) -> bool {
         !matches!(Cause::in_policy(self.policy.load().as_deref(), node, name), Some(Cause::Ignored(_)))
     }

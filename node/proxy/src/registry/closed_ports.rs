@@ -5,19 +5,19 @@
 
 use super::{
     Endpoint, LocalProvider, LocalService, Method, Table,
-    table::{Basis, Remote},
+    table::{BuildContext, RemoteService},
 };
 use crate::endpoint::Transport;
 use p2p_types::{Protocol, ServiceName};
 use std::sync::Arc;
 
 impl Table {
-    /// Gives each TCP service the endpoints whose port was closed, those of this node first.
+    /// Gives each TCP service the endpoints whose port was closed, this node's first.
     pub(super) fn add_closed_ports(
         &mut self,
         local: &[&LocalService],
-        remote: &[&Remote<'_>],
-        basis: &Basis<'_>,
+        remote: &[&RemoteService<'_>],
+        context: &BuildContext<'_>,
     ) {
         for service in local {
             self.add_to_tcp_method(&service.name, service.closed_ports().cloned().collect());
@@ -25,7 +25,8 @@ impl Table {
         for remote in remote.iter().filter(|remote| remote.record.port_closed) {
             let Some(address) = remote.address() else { continue };
             let endpoint = Endpoint::new(remote.node.clone(), address);
-            let endpoint = endpoint.of(Some(remote.name.clone()), basis.metrics.ejections.clone());
+            let endpoint =
+                endpoint.with_service(Some(remote.name.clone()), context.metrics.ejections.clone());
             self.add_to_tcp_method(remote.name, vec![Arc::new(endpoint)]);
         }
     }
@@ -42,8 +43,8 @@ impl Table {
 }
 
 impl LocalService {
-    /// The endpoints of its instances whose port was closed. There are none while another instance takes calls, even a draining
-    /// one: the provider would hand a forwarded connection to that instance instead.
+    /// The endpoints of its instances whose port was closed. The list is empty while another instance takes calls, even a
+    /// draining instance: the provider would hand a forwarded connection to that instance instead.
     pub(super) fn closed_ports(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.processes
             .iter()
@@ -53,7 +54,7 @@ impl LocalService {
 }
 
 impl Method {
-    /// This method with the instances whose port was closed in place of its providers, if it has any.
+    /// This method with the instances whose port was closed instead of its providers, if it has any.
     #[cold]
     pub(crate) fn at_closed_ports(&self) -> Option<Self> {
         let first = self.closed_ports.first()?;
@@ -61,7 +62,7 @@ impl Method {
             Transport::Upstream(_) => Some(LocalProvider::Upstreams),
             Transport::Peer => None,
         };
-        // `instances` are those at this node, and `providers` are other nodes.
+        // `instances` are the endpoints at this node, and `providers` are other nodes.
         let (instances, providers): (Vec<_>, Vec<_>) =
             self.closed_ports.iter().cloned().partition(|endpoint| endpoint.upstream().is_some());
         Some(Self {

@@ -1,7 +1,7 @@
 //! The streaming kind of a method on which its providers disagree.
 //!
 //! Calls to a provider with the wrong kind would fail. The first provider must not decide, since a single wrong node could then
-//! exclude all others from routing. Nor may a node that takes over while another restarts keep that one out.
+//! exclude all others from routing. Nor may a node that takes over while another restarts keep the restarting node out.
 
 use super::Table;
 use p2p_proto::v1::{ServiceRecord, ServiceState};
@@ -19,47 +19,71 @@ const KINDS: [StreamingKind; 5] = [
 /// The number of providers for each kind.
 type Votes = [usize; KINDS.len()];
 
-/// The streaming kind in force for a method on which providers disagree.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Agreed {
-    /// The kind of most providers that serve the method. In a tie, `lasting` wins.
-    pub(super) now: StreamingKind,
-    /// The kind of most providers that publish the method, whether they serve it or not. In a tie, the previous one wins.
-    lasting: StreamingKind,
+/// The votes on the streaming kind of one method.
+#[derive(Default)]
+struct MethodVotes {
+    /// The votes of the providers that serve the method.
+    serving: Votes,
+    /// The votes of all providers that publish the method.
+    publishing: Votes,
 }
 
-/// The kinds in force, by wire path, for methods on which `records` disagree.
-pub(super) fn agreed<'a>(
+impl MethodVotes {
+    fn is_disputed(&self) -> bool {
+        self.publishing.iter().filter(|votes| **votes > 0).count() > 1
+    }
+}
+
+/// The streaming kind that applies to a method on which providers disagree.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MajorityKind {
+    /// The kind of most providers that serve the method. In a tie, `of_publishing` wins.
+    pub(super) of_serving: StreamingKind,
+    /// The kind of most providers that publish the method, whether they serve it or not. In a tie, the previous kind wins.
+    of_publishing: StreamingKind,
+}
+
+/// The majority kinds, by wire path, of the methods on which `records` disagree.
+pub(super) fn majority_kinds<'a>(
     records: impl Iterator<Item = &'a ServiceRecord>,
     before: &Table,
-) -> HashMap<Box<str>, Agreed> {
-    let mut votes = HashMap::<(&str, &str), (Votes, Votes)>::new();
+) -> HashMap<Box<str>, MajorityKind> {
+    let mut by_method = HashMap::<(&str, &str), MethodVotes>::new();
     for service in records {
-        let serves = usize::from(is_serving(service));
         for method in &service.methods {
-            let (serving, all) = votes.entry((&service.name, &method.name)).or_default();
-            let kind = kind(method.streaming) as usize;
-            serving[kind] += serves;
-            all[kind] += 1;
+            let votes = by_method.entry((&service.name, &method.name)).or_default();
+            let index = kind(method.streaming) as usize;
+            votes.publishing[index] += 1;
+            if is_serving(service) {
+                votes.serving[index] += 1;
+            }
         }
     }
-    // A method is disputed if more than one kind has votes.
-    let disputed = votes.into_iter().filter(|(_, (_, all))| all.iter().filter(|of| **of > 0).count() > 1);
-    disputed
-        .map(|((service, method), (serving, all))| {
-            let path = format!("/{service}/{method}").into_boxed_str();
-            // The kind that was in force before breaks a tie, whether or not the method was disputed then.
-            let undisputed = || before.methods.get(&path).map(|method| method.info.streaming);
-            let known = before.kinds.get(&path).map(|agreed| agreed.lasting).or_else(undisputed);
-            let lasting = most(&all, known);
-            (path, Agreed { now: most(&serving, Some(lasting)), lasting })
-        })
-        .collect()
+    let mut kinds = HashMap::new();
+    for ((service, method), votes) in by_method {
+        if !votes.is_disputed() {
+            continue;
+        }
+        let path = format!("/{service}/{method}").into_boxed_str();
+        let of_publishing = winner(&votes.publishing, previous_kind(before, &path));
+        let of_serving = winner(&votes.serving, Some(of_publishing));
+        kinds.insert(path, MajorityKind { of_serving, of_publishing });
+    }
+    kinds
 }
 
-/// The kind with the most votes. In a tie, the `known` one wins, or else the first of `KINDS`.
-fn most(votes: &Votes, known: Option<StreamingKind>) -> StreamingKind {
-    let rank = |kind: &StreamingKind| (votes[*kind as usize], known == Some(*kind), Reverse(*kind as usize));
+/// The kind that the method at `path` had in the table `before`, whether or not the method was disputed then.
+fn previous_kind(before: &Table, path: &str) -> Option<StreamingKind> {
+    match before.kinds.get(path) {
+        Some(majority) => Some(majority.of_publishing),
+        None => before.methods.get(path).map(|method| method.info.streaming),
+    }
+}
+
+/// The kind with the most votes. In a tie, the `preferred` kind wins, or else the first of `KINDS`.
+fn winner(votes: &Votes, preferred: Option<StreamingKind>) -> StreamingKind {
+    let rank =
+        |kind: &StreamingKind| (votes[*kind as usize], preferred == Some(*kind), Reverse(*kind as usize));
     KINDS.into_iter().max_by_key(rank).unwrap_or(StreamingKind::Unspecified)
 }
 

@@ -22,7 +22,7 @@ const FILE: &str = "known_services.json";
 const SERVICES_MAX: usize = 8192;
 /// How long a name is kept after its provider has vanished without withdrawing it.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// Pause between updates, which bounds the writes that other nodes can cause.
+/// The delay between updates, which bounds the writes that other nodes can cause.
 const UPDATE_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of providers that an error message names.
 const NAMED_MAX: usize = 3;
@@ -62,7 +62,7 @@ impl Remembered {
         names(service).find_map(|name| self.services.get(&name))
     }
 
-    /// The names to keep at `now`, in Unix seconds: those that are published, and then those whose provider is only away.
+    /// The names to keep at `now`, in Unix seconds: the published names, and then the names whose provider is only away.
     fn updated(&self, upkeep: &Upkeep, now: u64) -> Self {
         let view = &upkeep.inputs.view;
         let mut next = Self { services: BTreeMap::new(), joining: self.is_still_joining(view) };
@@ -79,14 +79,14 @@ impl Remembered {
         next
     }
 
-    /// Adds `name`, unless it is there already, or there is no room.
+    /// Adds `name`, unless it is there already, or the limit of names is reached.
     fn remember(&mut self, name: &str, node: &NodeId, missing_since: Option<u64>) {
         if self.services.len() < SERVICES_MAX && !self.services.contains_key(name) {
             self.services.insert(name.to_owned(), LastProvider { node: node.clone(), missing_since });
         }
     }
 
-    /// Whether this node has met no other since it began to join.
+    /// Whether this node has met no other node since it began to join.
     fn is_still_joining(&self, view: &View) -> bool {
         self.joining && view.members.len() < 2
     }
@@ -146,7 +146,7 @@ impl KnownServices {
 }
 
 impl Registry {
-    /// The names and patterns of the cluster's user services, including those whose hosts are away.
+    /// The names and patterns of the cluster's user services, including services whose hosts are away.
     pub(crate) fn service_names(&self) -> BTreeSet<String> {
         let published: Vec<_> = self.upkeep().first_publishers().map(|(name, _)| name.to_string()).collect();
         let own = self.records().into_iter().map(|record| record.name);
@@ -175,20 +175,20 @@ impl Registry {
         let providers = self.publishers(&view, service);
 
         // The service is published, by name or by a pattern, but the policy leaves it no provider.
-        let are_all_ignored = providers.iter().all(|(node, ..)| self.is_ignored(node, service));
+        let are_all_ignored = providers.iter().all(|provider| self.is_ignored(provider.node, service));
         if are_all_ignored && self.enforces_providers_of(service) && self.is_published(&view, service) {
             return Some(self.no_provider(&path));
         }
 
         // The table may have been replaced since the caller's lookup.
-        let mut listed = providers.iter().flat_map(|(_, _, record)| &record.methods);
+        let mut listed = providers.iter().flat_map(|provider| &provider.record.methods);
         if listed.any(|method| method.name == path.method()) {
             return Some(self.no_provider(&path));
         }
 
         // A schema that lacks the method is final. Without any schema, the method may exist.
         if !providers.is_empty() {
-            let has_schema = providers.iter().any(|(_, _, record)| !record.methods.is_empty());
+            let has_schema = providers.iter().any(|provider| !provider.record.methods.is_empty());
             return if has_schema { None } else { Some(self.no_provider(&path)) };
         }
 
@@ -221,8 +221,8 @@ impl Registry {
         self.remembered.load().services.values().any(|last| last.node != self.node)
     }
 
-    /// Waits until the method `path` `is_ready`, and returns it. Gives up unless a provider's node may be restarting, or the
-    /// call is `queued_until` later and an instance may return.
+    /// Waits until the method `path` `is_ready`, and returns it. Waits only while a provider's node may be restarting,
+    /// or while `queued_until` has not passed and an instance may return.
     pub(crate) async fn await_provider(
         &self,
         path: &MethodPath,
@@ -231,26 +231,31 @@ impl Registry {
     ) -> Option<Arc<Method>> {
         let began = Instant::now();
         let mut updates = self.updates();
-        let mut held = Some(self.held_calls.guard());
+        let mut waiting_guard = Some(self.waiting_calls.guard());
         loop {
-            // This is asked before the lookup, or a provider that returns in between would be missed.
+            // This is checked before the lookup, or a provider that returns in between would be missed.
             let is_restarting =
                 began.elapsed() < MemberView::RESTART_TIMEOUT_MAX && self.is_restarting(path.service());
-            // The rest of the `queue_timeout` counts only while an instance may return.
-            let left =
-                queued_until.filter(|_| self.may_return(path)).map(|end| end.duration_since(Instant::now()));
-            if let Some(found) = self.find(path.as_wire()).filter(|found| is_ready(found)) {
-                return Some(found);
+            // The rest of the `queue_timeout` applies only while an instance may return.
+            let time_left = match queued_until {
+                Some(end) if self.may_return(path) => end.duration_since(Instant::now()),
+                Some(_) | None => Duration::ZERO,
+            };
+            if let Some(method) = self.find(path.as_wire()).filter(|method| is_ready(method)) {
+                return Some(method);
             }
-            let pause = if is_restarting {
-                held.get_or_insert_with(|| self.held_calls.guard());
+            let delay = if is_restarting {
+                waiting_guard.get_or_insert_with(|| self.waiting_calls.guard());
                 UPDATE_DELAY
             } else {
                 // A stopping node keeps its listeners open only for calls that wait for another node.
-                held = None;
-                left.filter(|left| !left.is_zero())?.min(UPDATE_DELAY)
+                waiting_guard = None;
+                if time_left.is_zero() {
+                    return None;
+                }
+                time_left.min(UPDATE_DELAY)
             };
-            tokio::time::timeout(pause, updates.changed()).await.ok();
+            tokio::time::timeout(delay, updates.changed()).await.ok();
         }
     }
 
@@ -263,54 +268,70 @@ impl Registry {
             let mut states = record.instances.iter().map(|instance| instance.state()).chain([record.state()]);
             states.any(|state| state != ServiceState::Disabled)
         };
-        // Only the publishers of the most specific name count.
-        let publishers = names(service).map(|name| self.publishers(&view, &name)).find(|all| !all.is_empty());
-        publishers.is_none_or(|all| {
-            all.iter().any(|(node, _, record)| is_enabled(record) && !self.is_ignored(node, service))
-        }) && (self.absent(path.as_wire()).is_some() || self.find(path.as_wire()).is_some())
+        if let Some(publishers) = self.most_specific_publishers(&view, service)
+            && !publishers
+                .iter()
+                .any(|publisher| is_enabled(&publisher.record) && !self.is_ignored(publisher.node, service))
+        {
+            return false;
+        }
+        self.absent(path.as_wire()).is_some() || self.find(path.as_wire()).is_some()
     }
 
     /// Whether a call waits for a restarting provider.
     pub fn holds_calls(&self) -> bool {
-        self.held_calls.get() > 0
+        self.waiting_calls.get() > 0
     }
 
     /// Whether calls of `service` would wait for a provider's node that may be restarting.
     pub fn is_restarting(&self, service: &str) -> bool {
         let view = self.cluster();
         let now = p2p_types::unix::unix_ms();
-        names(service).flat_map(|name| self.publishers(&view, &name)).any(|(node, member, record)| {
-            member.is_some_and(|member| !member.may_serve() && member.may_be_restarting(now))
-                && record.state() == ServiceState::Serving
-                && !self.is_ignored(node, service)
-        })
+        names(service).flat_map(|name| self.publishers(&view, &name)).any(
+            |Publisher { node, member, record }| {
+                member.is_some_and(|member| !member.may_serve() && member.may_be_restarting(now))
+                    && record.state() == ServiceState::Serving
+                    && !self.is_ignored(node, service)
+            },
+        )
     }
 
     /// The error for a method without endpoints, which says what keeps each provider from serving.
     #[cold]
     pub(crate) fn no_provider(&self, path: &MethodPath) -> Fault {
         let view = self.cluster();
-        let providers =
-            names(path.service()).map(|name| self.publishers(&view, &name)).find(|all| !all.is_empty());
-        let providers = providers.unwrap_or_default();
-        let named = providers.iter().take(NAMED_MAX).map(|(node, member, record)| {
-            let gone = member.filter(|member| !member.may_serve()).map(|member| member.state);
-            match (gone, record.state()) {
-                _ if self.is_ignored(node, path.service()) => {
-                    format!("the policy does not let {node} provide it")
-                }
-                (Some(MemberState::Down), _) => format!("{node} is down"),
-                (Some(_), _) => format!("{node} is down for a stop or restart"),
-                (None, ServiceState::Draining) => format!("it is drained at {node}"),
-                (None, ServiceState::Disabled) => format!("it is disabled at {node}"),
-                (None, ServiceState::Serving) => format!("{node} does not serve this method yet"),
-                (None, ServiceState::NotServing | ServiceState::Unspecified) => {
-                    format!("it is unhealthy at {node} or awaits its check there")
-                }
+        let publishers = self.most_specific_publishers(&view, path.service()).unwrap_or_default();
+        if publishers.is_empty() {
+            return unavailable(path, "it was withdrawn");
+        }
+        let named = publishers.iter().take(NAMED_MAX);
+        let reasons: Vec<String> =
+            named.map(|publisher| self.reason_not_serving(publisher, path.service())).collect();
+        unavailable(path, &reasons.join(", "))
+    }
+
+    /// What keeps `publisher` from serving a method of `service`, for an error message.
+    fn reason_not_serving(&self, publisher: &Publisher<'_>, service: &str) -> String {
+        let node = publisher.node;
+        if self.is_ignored(node, service) {
+            return format!("the policy does not let {node} provide it");
+        }
+        if let Some(member) = publisher.member
+            && !member.may_serve()
+        {
+            if member.state == MemberState::Down {
+                return format!("{node} is down");
             }
-        });
-        let reasons = named.collect::<Vec<_>>().join(", ");
-        unavailable(path, if reasons.is_empty() { "it was withdrawn" } else { &reasons })
+            return format!("{node} is down for a stop or restart");
+        }
+        match publisher.record.state() {
+            ServiceState::Draining => format!("it is drained at {node}"),
+            ServiceState::Disabled => format!("it is disabled at {node}"),
+            ServiceState::Serving => format!("{node} does not serve this method yet"),
+            ServiceState::NotServing | ServiceState::Unspecified => {
+                format!("it is unhealthy at {node} or awaits its check there")
+            }
+        }
     }
 
     /// Whether an enforced policy forbids `node` to provide `service`.
@@ -318,25 +339,41 @@ impl Registry {
         matches!(Cause::in_policy(self.policy.load().as_deref(), node, service), Some(Cause::Ignored(_)))
     }
 
-    /// The nodes that publish `service`, each with its membership unless it is this one.
-    fn publishers<'a>(
-        &'a self,
-        view: &'a View,
-        service: &str,
-    ) -> Vec<(&'a NodeId, Option<&'a MemberView>, Arc<ServiceRecord>)> {
-        let own = self.local().get(service).map(|local| (&self.node, None, Arc::new(local.record())));
-        let others = view.members.iter().filter(|(node, member)| **node != self.node && !member.evicted);
-        let others = others.filter_map(|(node, member)| {
-            Some((node, Some(&**member), member.records.services.get(service)?.clone()))
-        });
-        own.into_iter().chain(others).collect()
+    /// The publishers of `service`, or else of the narrowest pattern that covers it; `None` if there is no publisher.
+    fn most_specific_publishers<'a>(&'a self, view: &'a View, service: &str) -> Option<Vec<Publisher<'a>>> {
+        names(service).map(|name| self.publishers(view, &name)).find(|publishers| !publishers.is_empty())
+    }
+
+    /// The nodes that publish exactly the name `service`, this node first.
+    fn publishers<'a>(&'a self, view: &'a View, service: &str) -> Vec<Publisher<'a>> {
+        let mut publishers = Vec::new();
+        if let Some(local) = self.local().get(service) {
+            publishers.push(Publisher { node: &self.node, member: None, record: Arc::new(local.record()) });
+        }
+        for (node, member) in view.members.iter() {
+            if *node != self.node
+                && !member.evicted
+                && let Some(record) = member.records.services.get(service)
+            {
+                publishers.push(Publisher { node, member: Some(&**member), record: record.clone() });
+            }
+        }
+        publishers
     }
 }
 
-fn unavailable(path: &MethodPath, why: &str) -> Fault {
+/// A node that publishes a service.
+struct Publisher<'a> {
+    node: &'a NodeId,
+    /// `None` if the node is this node.
+    member: Option<&'a MemberView>,
+    record: Arc<ServiceRecord>,
+}
+
+fn unavailable(path: &MethodPath, reason: &str) -> Fault {
     Fault::new(
         Reason::NoProvider,
-        format!("no live node provides {path} now: {why}; `p2pctl services list` shows providers"),
+        format!("no live node provides {path} now: {reason}; `p2pctl services list` shows providers"),
     )
 }
 

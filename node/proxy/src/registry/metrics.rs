@@ -40,7 +40,7 @@ use tonic::Code;
 
 /// The maximum number of methods that are counted by name.
 const METHODS_MAX: usize = 512;
-/// The label of all others.
+/// The label of all other methods.
 const OTHER: &str = "other";
 /// The number of gRPC codes, 0 to 16.
 const CODES: usize = 17;
@@ -77,7 +77,7 @@ pub(super) struct RequestMetrics {
     methods: Arc<Mutex<BTreeMap<Arc<str>, MethodMetrics>>>,
     /// The counts of all methods beyond [`METHODS_MAX`].
     other: MethodMetrics,
-    under_way: Arc<UnderWay>,
+    in_flight: Arc<InFlight>,
     pub(super) traffic: Arc<Traffic>,
     pub(super) disputed: Gauge,
     pub(super) conflicting: Gauge,
@@ -87,21 +87,21 @@ pub(super) struct RequestMetrics {
     unnamed: Gauge,
 }
 
-/// Requests that have not been answered completely.
+/// Requests that have no complete response yet.
 #[derive(Debug, Default)]
-struct UnderWay {
+struct InFlight {
     unary: Ages,
     streams: AtomicU32,
 }
 
 /// The counts of a method. They are kept across tables for as long as the method exists.
 #[derive(Clone, Debug)]
-pub struct MethodMetrics(Arc<Counts>);
+pub struct MethodMetrics(Arc<MethodCounts>);
 
 #[derive(Debug)]
-struct Counts {
+struct MethodCounts {
     /// The counts for each `Part`.
-    of: [OfPart; PARTS.len()],
+    by_part: [PartCounts; PARTS.len()],
     /// Requests that entered here and failed.
     failed: AtomicU64,
     /// Whether this node provides the method, so that other nodes may forward requests here.
@@ -109,19 +109,19 @@ struct Counts {
     streaming: StreamingKind,
     /// Counts the traffic of users, if the method belongs to it.
     traffic: Option<Arc<Traffic>>,
-    under_way: Arc<UnderWay>,
+    in_flight: Arc<InFlight>,
     /// The state of load balancing for each method that has these counts, by the hash of its path.
     balancers: Mutex<BTreeMap<u64, Arc<MethodState>>>,
 }
 
 /// The requests of one `Part`, by gRPC code and by duration.
 #[derive(Debug)]
-struct OfPart {
+struct PartCounts {
     codes: [AtomicU64; CODES],
     durations: Durations,
 }
 
-impl OfPart {
+impl PartCounts {
     fn was_called(&self) -> bool {
         self.codes.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
@@ -138,19 +138,19 @@ pub struct MetricsGuard {
 }
 
 impl MethodMetrics {
-    fn new(streaming: StreamingKind, traffic: Option<Arc<Traffic>>, under_way: Arc<UnderWay>) -> Self {
-        let of_part = |_| OfPart {
+    fn new(streaming: StreamingKind, traffic: Option<Arc<Traffic>>, in_flight: Arc<InFlight>) -> Self {
+        let new_counts = |_| PartCounts {
             codes: std::array::from_fn(|_| AtomicU64::new(0)),
             durations: Durations::new(&BOUNDS),
         };
-        let of = std::array::from_fn(of_part);
-        Self(Arc::new(Counts {
-            of,
+        let by_part = std::array::from_fn(new_counts);
+        Self(Arc::new(MethodCounts {
+            by_part,
             failed: AtomicU64::new(0),
             provided: AtomicBool::new(false),
             streaming,
             traffic,
-            under_way,
+            in_flight,
             balancers: Mutex::default(),
         }))
     }
@@ -160,7 +160,7 @@ impl MethodMetrics {
         let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(path.as_str());
         let mut balancers = p2p_types::lock(&self.0.balancers);
         if balancers.len() > METHODS_MAX {
-            // Callers can invent methods, so another one makes room. The next by hash is as good as a random one.
+            // Callers can invent methods, so another method is evicted. The next by hash is as good as a random method.
             let next =
                 balancers.range(id..).chain(&*balancers).map(|(other, _)| *other).find(|other| *other != id);
             balancers.remove(&next.unwrap_or(id));
@@ -170,7 +170,7 @@ impl MethodMetrics {
 
     /// Records the start of a request. Pass the result to [`Self::finish`].
     pub fn begin(&self, part: Part, now: Instant) -> MetricsGuard {
-        let UnderWay { unary, streams } = &*self.0.under_way;
+        let InFlight { unary, streams } = &*self.0.in_flight;
         let index = match self.0.streaming {
             StreamingKind::Unary => Some(unary.begin(now)),
             StreamingKind::Server
@@ -184,26 +184,26 @@ impl MethodMetrics {
         MetricsGuard { part, index, is_stream: false }
     }
 
-    /// Counts a request that has `begun` as a stream, and leaves its duration out.
-    pub fn record_stream(&self, begun: &mut MetricsGuard) {
-        begun.is_stream = true;
-        if let Some(index) = begun.index.take() {
-            self.0.under_way.unary.end(index);
-            self.0.under_way.streams.fetch_add(1, Ordering::Relaxed);
+    /// Counts a request that has begun as a stream, and leaves its duration out.
+    pub fn record_stream(&self, guard: &mut MetricsGuard) {
+        guard.is_stream = true;
+        if let Some(index) = guard.index.take() {
+            self.0.in_flight.unary.end(index);
+            self.0.in_flight.streams.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Counts a request that has ended.
-    pub fn finish(&self, begun: &MetricsGuard, code: Code, outcome: CallOutcome, duration: Duration) {
+    pub fn finish(&self, guard: &MetricsGuard, code: Code, outcome: CallOutcome, duration: Duration) {
         let code = crate::insight::counted_code(code, outcome);
-        if begun.part == Part::Entry && outcome.class().failed {
+        if guard.part == Part::Entry && outcome.class().failed {
             self.0.failed.fetch_add(1, Ordering::Relaxed);
         }
-        self.withdraw(begun);
-        let of = &self.0.of[begun.part as usize];
-        of.codes[code as usize].fetch_add(1, Ordering::Relaxed);
-        if !begun.is_stream {
-            of.durations.observe(duration);
+        self.withdraw(guard);
+        let part_counts = &self.0.by_part[guard.part as usize];
+        part_counts.codes[code as usize].fetch_add(1, Ordering::Relaxed);
+        if !guard.is_stream {
+            part_counts.durations.observe(duration);
             self.called(code, duration);
         } else if let Some(traffic) = &self.0.traffic {
             // Any kind of stream keeps the duration out of the traffic.
@@ -212,9 +212,9 @@ impl MethodMetrics {
     }
 
     /// Ends a request without counting it, because it will arrive again.
-    pub fn withdraw(&self, begun: &MetricsGuard) {
-        let UnderWay { unary, streams } = &*self.0.under_way;
-        match begun.index {
+    pub fn withdraw(&self, guard: &MetricsGuard) {
+        let InFlight { unary, streams } = &*self.0.in_flight;
+        match guard.index {
             Some(index) => unary.end(index),
             None => drop(streams.fetch_sub(1, Ordering::Relaxed)),
         }
@@ -229,28 +229,28 @@ impl MethodMetrics {
     }
 
     /// Sets whether this node provides the method.
-    pub(super) fn provided(self, provided: bool) -> Self {
+    pub(super) fn set_provided(self, provided: bool) -> Self {
         self.0.provided.store(provided, Ordering::Relaxed);
         self
     }
 
-    /// The roles to report: those in which requests may arrive, and those in which some have.
-    fn parts(&self) -> impl Iterator<Item = (&'static str, &OfPart)> {
+    /// The roles to report: each role in which requests may arrive, or have arrived.
+    fn parts(&self) -> impl Iterator<Item = (&'static str, &PartCounts)> {
         let provided = self.0.provided.load(Ordering::Relaxed);
-        PARTS.into_iter().zip(&self.0.of).filter_map(move |((part, word), of)| {
+        PARTS.into_iter().zip(&self.0.by_part).filter_map(move |((part, label), part_counts)| {
             let may_arrive = part == Part::Entry || provided;
-            if may_arrive || of.was_called() { Some((word, of)) } else { None }
+            if may_arrive || part_counts.was_called() { Some((label, part_counts)) } else { None }
         })
     }
 }
 
 impl RequestMetrics {
     pub(super) fn register(metrics: &Metrics) -> Self {
-        let under_way = Arc::<UnderWay>::default();
-        let this = Self {
+        let in_flight = Arc::<InFlight>::default();
+        let request_metrics = Self {
             methods: Arc::default(),
-            other: MethodMetrics::new(StreamingKind::Unspecified, None, under_way.clone()),
-            under_way,
+            other: MethodMetrics::new(StreamingKind::Unspecified, None, in_flight.clone()),
+            in_flight,
             traffic: Arc::default(),
             disputed: metrics.create("services_disputed", "Services whose providers publish different descriptors; those of the majority count"),
             conflicting: metrics.create("methods_conflicting", "Methods with a different streaming kind at some providers; those providers get no calls of them"),
@@ -258,15 +258,15 @@ impl RequestMetrics {
             ejections: metrics.create("provider_ejections", "Times a provider was ejected from load balancing because its calls failed"),
             unnamed: metrics.create("methods_unnamed", "Methods beyond methods_limit, whose requests count as method \"other\""),
         };
-        metrics.register_collector(this.clone());
-        this
+        metrics.register_collector(request_metrics.clone());
+        request_metrics
     }
 
     fn methods(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, MethodMetrics>> {
         lock(&self.methods)
     }
 
-    /// The counts of a method: its existing ones, new ones, or the shared ones if there are too many methods.
+    /// The counts of a method: its existing counts, new counts, or the shared counts if there are too many methods.
     pub(super) fn of(&self, info: &MethodInfo) -> MethodMetrics {
         self.named(info.path.as_str(), info)
     }
@@ -281,14 +281,14 @@ impl RequestMetrics {
             return self.other.clone();
         }
         let traffic = Traffic::counts(&info.path).then(|| self.traffic.clone());
-        let new = MethodMetrics::new(info.streaming, traffic, self.under_way.clone());
+        let new = MethodMetrics::new(info.streaming, traffic, self.in_flight.clone());
         methods.insert(name.into(), new.clone());
         new
     }
 
     /// Forgets methods that are not in the current table, which has methods with the counts `present`; the previous table must
-    /// be dropped already. Returns whether there is room again for methods that share counts.
-    pub(super) fn tidy<'a>(&self, present: impl Iterator<Item = &'a MethodMetrics>) -> bool {
+    /// be dropped already. Returns whether methods that share counts could now get their own.
+    pub(super) fn remove_unused<'a>(&self, present: impl Iterator<Item = &'a MethodMetrics>) -> bool {
         let unnamed = present.filter(|counts| Arc::ptr_eq(&counts.0, &self.other.0)).count();
         self.unnamed.set(i64::try_from(unnamed).unwrap_or(i64::MAX));
         let mut methods = self.methods();
@@ -302,14 +302,14 @@ fn gauge(value: usize) -> ConstGauge<i64> {
 }
 
 /// A method's name and counts.
-type Named = (Arc<str>, MethodMetrics);
+type NamedCounts = (Arc<str>, MethodMetrics);
 
-fn encode_requests(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+fn encode_requests(methods: &[NamedCounts], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
     let help = "Requests by method, gRPC code, and whether they entered here or came from another node.";
     let mut family = encoder.encode_descriptor("requests", help, None, MetricType::Counter)?;
     for (name, counts) in methods {
-        for (part, of) in counts.parts() {
-            for (code, count) in of.codes.iter().enumerate() {
+        for (part, part_counts) in counts.parts() {
+            for (code, count) in part_counts.codes.iter().enumerate() {
                 let count = count.load(Ordering::Relaxed);
                 if count > 0 || code == Code::Ok as usize {
                     let code = code_label(Code::from_i32(code as i32));
@@ -324,7 +324,7 @@ fn encode_requests(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Re
 
 /// Encodes one series per method for all failures, which exists from the start. The series of a code appears only with
 /// its first request, and `rate()` ignores a series' initial value. A series for each code would be too many.
-fn encode_faults(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+fn encode_failures(methods: &[NamedCounts], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
     let help = "Requests that entered here and failed through neither their caller nor planned work.";
     let mut family = encoder.encode_descriptor("requests_failed", help, None, MetricType::Counter)?;
     for (name, counts) in methods {
@@ -335,15 +335,15 @@ fn encode_faults(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Resu
     Ok(())
 }
 
-fn encode_durations(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+fn encode_durations(methods: &[NamedCounts], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
     let help =
         "Time from a request's headers to the end of its response, except for streams, long polls and TCP.";
     let seconds = Some(&Unit::Seconds);
     let mut family = encoder.encode_descriptor("request_duration", help, seconds, MetricType::Histogram)?;
     for (name, counts) in methods {
-        for (part, of) in counts.parts().filter(|(_, of)| of.was_called()) {
+        for (part, part_counts) in counts.parts().filter(|(_, part_counts)| part_counts.was_called()) {
             let labels = [("method", &**name), ("at", part)];
-            of.durations.encode(family.encode_family(&labels)?)?;
+            part_counts.durations.encode(family.encode_family(&labels)?)?;
         }
     }
     Ok(())
@@ -356,17 +356,17 @@ impl Collector for RequestMetrics {
         let named = methods.len();
         methods.push((OTHER.into(), self.other.clone()));
         encode_requests(&methods, &mut encoder)?;
-        encode_faults(&methods, &mut encoder)?;
+        encode_failures(&methods, &mut encoder)?;
         encode_durations(&methods, &mut encoder)?;
-        let unnamed = self.other.0.of.iter().flat_map(|of| &of.codes);
+        let unnamed = self.other.0.by_part.iter().flat_map(|part_counts| &part_counts.codes);
         let unnamed = ConstCounter::<u64>::new(unnamed.map(|count| count.load(Ordering::Relaxed)).sum());
         let help = "Requests counted as method \"other\", because methods_limit was reached.";
         unnamed.encode(encoder.encode_descriptor("requests_unnamed", help, None, MetricType::Counter)?)?;
-        let (unary, age) = self.under_way.unary.now(Instant::now());
-        let streams = self.under_way.streams.load(Ordering::Relaxed);
-        let under_way = usize::try_from(unary).unwrap_or(usize::MAX).saturating_add(streams as usize);
+        let (unary, age) = self.in_flight.unary.in_flight(Instant::now());
+        let streams = self.in_flight.streams.load(Ordering::Relaxed);
+        let in_flight = usize::try_from(unary).unwrap_or(usize::MAX).saturating_add(streams as usize);
         for (name, help, value) in [
-            ("requests_in_flight", "Requests being served, including streams and gossip.", under_way),
+            ("requests_in_flight", "Requests being served, including streams and gossip.", in_flight),
             ("methods", "Methods whose requests are counted by name.", named),
             ("methods_limit", "Limit on methods counted by name.", METHODS_MAX),
         ] {

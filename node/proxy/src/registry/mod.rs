@@ -5,8 +5,8 @@
 //! as a whole (`upkeep`). Routing, health, reflection, `/rpc`, metric labels and rate limits all read it.
 //!
 //! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
-//! `precedence` says which providers count, by the policy and if names and patterns overlap; `overruled` reports the others.
-//! `closed_ports` has what a TCP connection tries if it finds no provider.
+//! `precedence` says which providers get calls, by the policy and if names and patterns overlap; `overruled` reports the other
+//! providers. `closed_ports` has what a TCP connection tries if it finds no provider.
 
 mod ages;
 mod clash;
@@ -86,7 +86,7 @@ pub struct Registry {
     policy: ArcSwapOption<Policy>,
     remembered: ArcSwap<known::Remembered>,
     /// The calls that wait for a restarting provider.
-    held_calls: GuardCount,
+    waiting_calls: GuardCount,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
     schemas: SchemaCache,
@@ -107,7 +107,7 @@ impl Registry {
             on_lan: ArcSwap::default(),
             policy: ArcSwapOption::empty(),
             remembered: ArcSwap::default(),
-            held_calls: GuardCount::default(),
+            waiting_calls: GuardCount::default(),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
             schemas: SchemaCache::default(),
@@ -134,7 +134,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Replaces the services of all processes behind this node. Those that the node implements itself stay.
+    /// Replaces the services of all processes behind this node. The services that the node implements itself stay.
     pub(crate) fn host_processes(&self, processes: &[Arc<Process>]) {
         let mut upkeep = self.upkeep();
         let mut local = process::combine(processes);
@@ -147,18 +147,15 @@ impl Registry {
     /// A new endpoint at this node.
     pub(crate) fn endpoint(&self, service: &ServiceName, transport: Transport) -> Arc<Endpoint> {
         let endpoint = Endpoint::local(self.node.clone(), transport);
-        Arc::new(endpoint.of(Some(service.clone()), self.metrics.ejections.clone()))
+        Arc::new(endpoint.with_service(Some(service.clone()), self.metrics.ejections.clone()))
     }
 
     /// The endpoint of an instance at this node, while it serves.
     pub fn instance(&self, service: &str, instance: &str) -> Option<Arc<Endpoint>> {
         let local = self.local();
-        let found = local
-            .get(service)?
-            .processes
-            .iter()
-            .find(|process| process.offer.instance.as_str() == instance)?;
-        found.is_serving().then(|| found.endpoint.clone())
+        let processes = &local.get(service)?.processes;
+        let process = processes.iter().find(|process| process.offer.instance.as_str() == instance)?;
+        if process.is_serving() { Some(process.endpoint.clone()) } else { None }
     }
 
     /// Replaces this node's services, and triggers their publication.
@@ -314,14 +311,14 @@ impl Registry {
             .is_some_and(|method| method.info.streaming == p2p_types::method::StreamingKind::Unary)
     }
 
-    /// The error for anonymous clients that call an unknown method. It suggests no name, and none is searched for.
+    /// The error for anonymous clients that call an unknown method. It suggests no name, and searches for no similar name.
     #[cold]
     pub fn unknown_without_hints(&self) -> Fault {
         self.metrics.unknown.inc();
         Fault::new(Reason::Unknown, "no node of this cluster provides this method")
     }
 
-    /// The error for all others that call an unknown method.
+    /// The error for all other clients that call an unknown method.
     #[cold]
     pub fn unknown(&self, path: &str) -> Fault {
         self.metrics.unknown.inc();

@@ -17,7 +17,7 @@ pub struct Overruled {
     pub service: String,
     /// The provider.
     pub node: NodeId,
-    /// Why.
+    /// Why the provider gets no calls.
     pub cause: Cause,
 }
 
@@ -107,18 +107,18 @@ impl Registry {
                 names.extend(policy.providers.services());
             }
         }
-        let mut found = BTreeSet::new();
+        let mut overruled = BTreeSet::new();
         for name in names {
             let winners = precedence.winners(&name);
             for (node, record) in precedence.candidates(&name) {
                 let cause = Cause::in_policy(policy, node, &name)
                     .or_else(|| Cause::outranked((node, record), winners, &name, policy));
                 if let Some(cause) = cause {
-                    found.insert(Overruled { service: name.clone(), node: node.clone(), cause });
+                    overruled.insert(Overruled { service: name.clone(), node: node.clone(), cause });
                 }
             }
         }
-        found.into_iter().collect()
+        overruled.into_iter().collect()
     }
 
     /// Why the policy objects to this node as a provider of `service`, if it does.
@@ -127,7 +127,8 @@ impl Registry {
     }
 }
 
-/// The `own` records of `node`, and those of the others. The records of evicted nodes are kept for a day, but no longer count.
+/// The `own` records of `node`, and the records of the other members. Evicted nodes are left out, although the view keeps their
+/// records for a day.
 pub(super) fn published<'a>(
     node: &'a NodeId,
     own: &'a [ServiceRecord],

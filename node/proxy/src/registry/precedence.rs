@@ -1,5 +1,5 @@
-//! Which providers count for a service: of those that the policy permits, the ones that name it exactly, or else those with the
-//! longest pattern.
+//! Which providers get the calls of a service. Among the providers that the policy permits, the *winners* are the providers that
+//! name the service exactly, or else the providers with the longest pattern.
 //!
 //! Health plays no part. A provider with a pattern may not implement the service at all, so falling back to it would turn a
 //! restart of the real provider into UNIMPLEMENTED.
@@ -22,7 +22,7 @@ pub(super) fn packages(service: &str) -> impl Iterator<Item = &str> {
 /// A record with its owner.
 pub(super) type Published<'a> = (&'a NodeId, &'a ServiceRecord);
 
-/// The name or pattern under which the provider has registered it.
+/// The name or pattern under which the provider has registered `record`.
 pub(super) fn registered_as(record: &ServiceRecord) -> &str {
     if record.pattern.is_empty() { &record.name } else { &record.pattern }
 }
@@ -31,19 +31,19 @@ fn rank(record: &ServiceRecord) -> usize {
     specificity(registered_as(record))
 }
 
-/// All records, and those that count.
+/// All records, and the winners among them.
 #[derive(Debug)]
 pub(super) struct Precedence<'a> {
     /// The records of services, by name.
     named: HashMap<&'a str, Vec<Published<'a>>>,
     /// The records of patterns, by package.
     patterns: HashMap<&'a str, Vec<Published<'a>>>,
-    /// The records that count for each name or pattern at which providers change.
+    /// The winning records for each name or pattern at which providers change.
     winners: HashMap<Box<str>, Vec<Published<'a>>>,
 }
 
 impl<'a> Precedence<'a> {
-    /// Finds the records that count for each name and pattern that is `published`. A `policy` that only audits excludes nobody.
+    /// Finds the winners for each name and pattern that is `published`. A `policy` that only audits excludes nobody.
     pub(super) fn among(published: impl Iterator<Item = Published<'a>>, policy: Option<&Policy>) -> Self {
         let mut all = Self { named: HashMap::new(), patterns: HashMap::new(), winners: HashMap::new() };
         for (node, record) in published {
@@ -55,17 +55,18 @@ impl<'a> Precedence<'a> {
         let policy = policy.filter(|policy| !policy.audit);
         let mut winners = HashMap::new();
         for name in all.named.keys() {
-            let found = all.best(name, policy);
+            let records = all.find_winners(name, policy);
             // A service that none of its winners names needs no entry, since `winners` falls back on its patterns.
-            if found.iter().any(|(_, record)| record.name == *name) {
-                winners.insert((*name).into(), found);
+            if records.iter().any(|(_, record)| record.name == *name) {
+                winners.insert((*name).into(), records);
             }
         }
         // Within a pattern, the policy may permit other providers for a part.
-        let ruled = policy.into_iter().flat_map(|policy| policy.providers.services());
-        let ruled = ruled.filter(|name| packages(name).any(|package| all.patterns.contains_key(package)));
-        for name in all.patterns.keys().map(|package| format!("{package}.*")).chain(ruled) {
-            winners.entry(name.as_str().into()).or_insert_with(|| all.best(&name, policy));
+        let in_policy = policy.into_iter().flat_map(|policy| policy.providers.services());
+        let in_policy =
+            in_policy.filter(|name| packages(name).any(|package| all.patterns.contains_key(package)));
+        for name in all.patterns.keys().map(|package| format!("{package}.*")).chain(in_policy) {
+            winners.entry(name.as_str().into()).or_insert_with(|| all.find_winners(&name, policy));
         }
         Self { winners, ..all }
     }
@@ -76,37 +77,38 @@ impl<'a> Precedence<'a> {
         self.named.get(name).into_iter().chain(patterns).flatten().copied()
     }
 
-    /// The records that count for `name`: of those that `policy` permits, the ones registered under the narrowest name.
-    fn best(&self, name: &str, policy: Option<&Policy>) -> Vec<Published<'a>> {
+    /// Finds the winners for `name`: the records that `policy` permits, and that are registered under the narrowest name.
+    fn find_winners(&self, name: &str, policy: Option<&Policy>) -> Vec<Published<'a>> {
         let is_permitted = |node| policy.is_none_or(|policy| policy.excludes(node, name).is_none());
-        let mut found: Vec<_> = self.candidates(name).filter(|(node, _)| is_permitted(node)).collect();
-        let best = found.iter().map(|(_, record)| rank(record)).max();
-        // A namespace and a package of one name never share calls. The package wins, because its callers could not tell the
-        // difference, while those in the namespace are refused.
+        let mut records: Vec<_> = self.candidates(name).filter(|(node, _)| is_permitted(node)).collect();
+        let best_rank = records.iter().map(|(_, record)| rank(record)).max();
+        // A namespace and a package of one name never share calls. The package wins: its callers could not notice a wrong
+        // provider, while callers in the namespace are refused.
         let claims = |record: &ServiceRecord| {
-            record.name == name || (Some(rank(record)) == best && record.coverage() == Coverage::All)
+            record.name == name || (Some(rank(record)) == best_rank && record.coverage() == Coverage::All)
         };
-        if found.iter().any(|(_, record)| !record.namespaced && claims(record)) {
-            found.retain(|(_, record)| !record.namespaced);
+        if records.iter().any(|(_, record)| !record.namespaced && claims(record)) {
+            records.retain(|(_, record)| !record.namespaced);
         }
-        let best = found.iter().map(|(_, record)| rank(record)).max();
-        found.retain(|(_, record)| Some(rank(record)) == best);
-        // A service that one provider of a pattern describes is also served by those that have the same pattern and no schema.
-        if found.iter().any(|(_, record)| record.name == name) {
-            found.retain(|(_, record)| record.name == name || record.coverage() == Coverage::All);
+        let best_rank = records.iter().map(|(_, record)| rank(record)).max();
+        records.retain(|(_, record)| Some(rank(record)) == best_rank);
+        // A service that one provider of a pattern describes is also served by the providers that have the same pattern and no
+        // schema.
+        if records.iter().any(|(_, record)| record.name == name) {
+            records.retain(|(_, record)| record.name == name || record.coverage() == Coverage::All);
         }
-        found
+        records
     }
 
-    /// The records that count for `name`, a service or pattern.
+    /// The winning records for `name`, a service or pattern.
     pub(super) fn winners(&self, name: &str) -> &[Published<'a>] {
         let of_package = |package| self.winners.get(format!("{package}.*").as_str());
         self.winners.get(name).or_else(|| packages(name).find_map(of_package)).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns a test of whether a record of a node counts. The record of a pattern always does: it has no methods, and may count
-    /// for a part of the pattern.
-    pub(super) fn counts(&self) -> impl Fn(&NodeId, &ServiceRecord) -> bool {
+    /// Returns a test of whether a record of a node is a winner. The record of a pattern always passes: it has no methods, and
+    /// may win for a part of the pattern.
+    pub(super) fn winner_test(&self) -> impl Fn(&NodeId, &ServiceRecord) -> bool {
         let named = self
             .providers()
             .flat_map(|(name, all)| all.iter().filter(move |(_, record)| record.name == name));

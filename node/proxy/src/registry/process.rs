@@ -1,6 +1,6 @@
 //! The processes behind this node, and how they add up to its services.
 //!
-//! Other nodes see one record per name, however many instances there are. The provider's node chooses among these.
+//! Other nodes see one record per name, however many instances there are. The provider's node chooses among the instances.
 
 use super::{Endpoint, LocalService, LocalServices, precedence::specificity};
 use p2p_balancer::Ejection;
@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-/// The timeouts of a service. `None` leaves the node's setting in force, zero is no limit.
+/// The timeouts of a service. `None` means the node's setting, and zero means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timeouts {
     /// For calls without a deadline.
@@ -71,7 +71,7 @@ pub(crate) struct Offer {
     pub(crate) timeouts: Timeouts,
     /// Whether `name` begins with a namespace.
     pub(crate) namespaced: bool,
-    /// The services below `name` that its schema has; none without a schema.
+    /// The services below `name` that its schema has; empty without a schema.
     pub(crate) described: Arc<[Described]>,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct Process {
     pub(crate) lease: Option<p2p_proto::v1::DeployLease>,
     /// Why its endpoint is ejected.
     pub(crate) ejection: Option<Ejection>,
-    /// Which methods it accepts: only those that it lists, also those that nobody lists, or all.
+    /// Which methods it accepts: only its listed methods, also methods that nobody lists, or all methods.
     pub(crate) coverage: Coverage,
     pub(crate) endpoint: Arc<Endpoint>,
 }
@@ -119,7 +119,7 @@ impl std::fmt::Debug for Process {
 
 impl Process {
     /// The process as it appears under `name`. A service of a pattern may have a state of its own, or lack its schema.
-    fn under(self: &Arc<Self>, name: &ServiceName) -> Arc<Self> {
+    fn under_name(self: &Arc<Self>, name: &ServiceName) -> Arc<Self> {
         let mut process = self.clone();
         if self.is_serving() && self.not_serving.contains(name) {
             let process = Arc::make_mut(&mut process);
@@ -155,14 +155,14 @@ pub(super) fn combine(processes: &[Arc<Process>]) -> LocalServices {
     let mut by_name = BTreeMap::<&ServiceName, Vec<Arc<Process>>>::new();
     for process in processes {
         for name in process.offer.names() {
-            by_name.entry(name).or_default().push(process.under(name));
+            by_name.entry(name).or_default().push(process.under_name(name));
         }
     }
-    by_name.into_iter().map(|(name, processes)| (name.clone(), service(name, processes))).collect()
+    by_name.into_iter().map(|(name, processes)| (name.clone(), combine_service(name, processes))).collect()
 }
 
-/// Keeps the processes that get the calls of their name: those without a namespace, and of these the ones that were registered
-/// under the narrowest name. The same holds between nodes, in `precedence`.
+/// Keeps the processes that get the calls of their name: processes without a namespace win, and then the processes that were
+/// registered under the narrowest name. The same holds between nodes, in `precedence`.
 fn retain_winners(processes: &mut Vec<Arc<Process>>) {
     if processes.iter().any(|process| !process.offer.namespaced) {
         processes.retain(|process| !process.offer.namespaced);
@@ -182,29 +182,29 @@ fn health_rank(process: &Process) -> impl Ord + use<> {
     )
 }
 
-/// Each of the `listed` methods once. If two instances disagree on the idempotency of one, it becomes unknown.
+/// Each of the `listed` methods once. If two instances disagree on the idempotency of a method, it becomes unknown.
 fn merge_methods<'a>(listed: impl Iterator<Item = &'a MethodInfo>) -> Vec<MethodInfo> {
     let mut methods: Vec<MethodInfo> = Vec::new();
     let mut positions = BTreeMap::<_, usize>::new();
     for method in listed {
-        let Some(&at) = positions.get(&method.path) else {
+        let Some(&index) = positions.get(&method.path) else {
             positions.insert(&method.path, methods.len());
             methods.push(method.clone());
             continue;
         };
-        if methods[at].idempotency != method.idempotency {
-            methods[at].idempotency = Idempotency::Unknown;
+        if methods[index].idempotency != method.idempotency {
+            methods[index].idempotency = Idempotency::Unknown;
         }
     }
     methods
 }
 
-/// The service `name` as its `processes` provide it together. There is at least one.
-fn service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService {
+/// The service `name` as its `processes` provide it together. `processes` is not empty.
+fn combine_service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService {
     retain_winners(&mut processes);
     // The service is as healthy as its best instance.
     let best = processes.iter().min_by_key(|process| health_rank(process)).expect("a name has a process");
-    // While any instance serves, those that do not have no say in the methods.
+    // While any instance serves, only the serving instances determine the methods.
     let active = || processes.iter().filter(|process| process.is_serving() == best.is_serving());
     let described = || active().filter_map(|process| process.offer.service(name.as_str()));
 

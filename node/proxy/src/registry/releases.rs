@@ -2,7 +2,7 @@
 //!
 //! During an upgrade, two releases of a service coexist, and a node may publish anything. A message encoded with one provider's
 //! descriptors may mean something else to another provider. So releases are kept apart, each with its providers. If a call names
-//! no provider, the release with the most providers counts.
+//! no provider, the release with the most providers is preferred.
 
 use super::{Endpoint, Method, Table};
 use p2p_gossip::engine::View;
@@ -12,7 +12,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 type Digest = [u8; 32];
 
 impl Method {
-    /// The method in the release that counts, with only the providers of that release.
+    /// The method in the preferred release, with only the providers of that release.
     pub fn described(&self) -> &Self {
         self.releases.first().map_or(self, Arc::as_ref)
     }
@@ -27,7 +27,7 @@ impl Method {
 
 impl Table {
     /// Separates the releases of services whose providers, members of `view`, publish different descriptors.
-    pub(super) fn tell_releases_apart(&mut self, view: &View) {
+    pub(super) fn separate_releases(&mut self, view: &View) {
         if self.disputed.is_empty() {
             return;
         }
@@ -48,23 +48,32 @@ impl Table {
     }
 }
 
-/// The releases of a method according to the digests that its providers have `published`. The one that counts comes first.
+/// The other nodes that provide one release.
+#[derive(Default)]
+struct ReleaseProviders {
+    providers: Vec<Arc<Endpoint>>,
+    /// How many of `providers`, at its start, are in this node's zone.
+    near: usize,
+}
+
+/// The releases of a method according to the digests that its providers have `published`. The preferred release comes first.
 fn releases(method: &Method, published: impl Fn(&NodeId) -> Option<Digest>) -> Vec<Arc<Method>> {
     // The digest of this node's release, if this node serves the method.
-    let here = method.descriptor_digest.filter(|_| method.local.is_some());
-    // Each release has its providers, and the number of those that are in this node's zone.
-    let mut found = BTreeMap::<Digest, (Vec<Arc<Endpoint>>, usize)>::new();
-    found.extend(here.map(|digest| (digest, Default::default())));
-    for (at, provider) in method.providers.iter().enumerate() {
+    let own_digest = method.descriptor_digest.filter(|_| method.local.is_some());
+    let mut by_digest = BTreeMap::<Digest, ReleaseProviders>::new();
+    if let Some(digest) = own_digest {
+        by_digest.insert(digest, ReleaseProviders::default());
+    }
+    for (index, provider) in method.providers.iter().enumerate() {
         if let Some(digest) = published(&provider.node) {
-            let (providers, near) = found.entry(digest).or_default();
+            let ReleaseProviders { providers, near } = by_digest.entry(digest).or_default();
             providers.push(provider.clone());
-            *near += usize::from(at < method.near);
+            *near += usize::from(index < method.near);
         }
     }
-    let found = found.into_iter().map(|(digest, (providers, near))| {
+    let releases = by_digest.into_iter().map(|(digest, ReleaseProviders { providers, near })| {
         Arc::new(Method {
-            local: method.local.clone().filter(|_| here == Some(digest)),
+            local: method.local.clone().filter(|_| own_digest == Some(digest)),
             draining: None,
             providers: Arc::new(providers),
             near,
@@ -73,7 +82,7 @@ fn releases(method: &Method, published: impl Fn(&NodeId) -> Option<Digest>) -> V
             ..method.clone()
         })
     });
-    let mut releases: Vec<_> = found.collect();
+    let mut releases: Vec<_> = releases.collect();
     releases.sort_by(|one, other| rank(one).cmp(&rank(other)));
     releases
 }

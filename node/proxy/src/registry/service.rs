@@ -51,11 +51,11 @@ pub struct LocalService {
     pub labels: BTreeMap<String, String>,
     /// Whether it takes calls, as published by the node.
     pub state: ServiceState,
-    /// Its instances, set by the registry; none if this node implements it.
+    /// Its instances, set by the registry; empty if this node implements it.
     pub(crate) processes: Vec<Arc<Process>>,
-    /// Which methods it accepts: only those that it lists, also those that nobody lists, or all.
+    /// Which methods it accepts: only its listed methods, also methods that nobody lists, or all methods.
     pub(super) coverage: Coverage,
-    /// Whether all that could serve are busy or hang, and get calls only as a last resort.
+    /// Whether all instances that could serve are busy or hang, and get calls only as a last resort.
     pub(super) unresponsive: bool,
     /// Serves its calls; `None` if other processes implement the service.
     pub(crate) handler: Option<Handler>,
@@ -101,9 +101,9 @@ impl LocalService {
         }
         let is_built_in = name.is_reserved();
         let handler: Handler = Arc::new(move |request| {
-            let reply = service.clone().oneshot(request);
-            Box::pin(reply.map(move |reply| {
-                let Ok(response) = reply;
+            let response = service.clone().oneshot(request);
+            Box::pin(response.map(move |response| {
+                let Ok(response) = response;
                 if is_built_in { response.map(Body::new) } else { without_node_marks(response) }
             }))
         });
@@ -167,7 +167,7 @@ impl LocalService {
             name: process.offer.instance.as_str().to_owned(),
             state: process.state.into(),
             labels: process.offer.labels.clone(),
-            ejection: process.ejection.map(|why| why.to_string()).unwrap_or_default(),
+            ejection: process.ejection.map(|ejection| ejection.to_string()).unwrap_or_default(),
         });
         let mut leases: Vec<_> = self.processes.iter().filter_map(|process| process.lease).collect();
         leases.sort_by_key(|lease| lease.id);
@@ -211,7 +211,7 @@ impl fmt::Debug for LocalService {
 }
 
 /// Removes the marks that only nodes set from the `response` of a user's service. A service may return the status of a call of
-/// its own. What a node said about that call, above all that it was not processed, must not pass for this one.
+/// its own. What a node said about that call, above all that it was not processed, must not be taken to be about the outer call.
 fn without_node_marks<B>(mut response: Response<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,

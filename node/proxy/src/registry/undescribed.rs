@@ -7,7 +7,7 @@ use super::{
     Endpoint, Method, Process, Table, Timeouts,
     metrics::RequestMetrics,
     precedence::{Precedence, Published, packages},
-    table::{Basis, copy_value},
+    table::{BuildContext, copy_value},
 };
 use p2p_auth::Access;
 use p2p_proto::v1::Coverage;
@@ -33,19 +33,21 @@ pub(super) struct Undescribed {
 }
 
 impl Undescribed {
-    /// The template for the methods of `service`. Its own entry decides, or else that of the innermost package that has one.
+    /// The template for the methods of `service`. Its own entry decides, or else the entry of the innermost package that has an
+    /// entry.
     pub(super) fn of(&self, service: &str) -> Option<&Method> {
-        self.services
-            .get(service)
-            .or_else(|| packages(service).find_map(|package| self.packages.get(package)))?
-            .as_ref()
+        if let Some(template) = self.services.get(service) {
+            return template.as_ref();
+        }
+        packages(service).find_map(|package| self.packages.get(package))?.as_ref()
     }
 
     /// The template of `name` itself, rather than of a package that it is in.
     pub(super) fn own(&self, name: &ServiceName) -> Option<&Method> {
-        name.package_pattern()
-            .map_or_else(|| self.services.get(name.as_str()), |package| self.packages.get(package))?
-            .as_ref()
+        match name.package_pattern() {
+            Some(package) => self.packages.get(package)?.as_ref(),
+            None => self.services.get(name.as_str())?.as_ref(),
+        }
     }
 
     pub(super) fn copy_entry(&mut self, other: &Self, name: &ServiceName) {
@@ -55,7 +57,7 @@ impl Undescribed {
         }
     }
 
-    /// A copy of the template that covers `path`, with that path. Built-in services have none.
+    /// A copy of the template that covers `path`, with that path. Built-in services have no template.
     pub(super) fn method(&self, path: &str) -> Option<Arc<Method>> {
         let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
         let mut method = self.of(path.service())?.clone();
@@ -98,7 +100,7 @@ struct RemoteProvider {
 }
 
 impl RemoteProvider {
-    /// Whether the node accepts `method` without listing it. Only one without any schema does so for a described method.
+    /// Whether the node accepts `method` without listing it. Only a node without any schema does so for a described method.
     fn accepts(&self, method: &Method) -> bool {
         can_carry(self.protocol, method.protocol)
             && (!method.is_described() || self.coverage == Coverage::All)
@@ -128,7 +130,7 @@ impl Providers<'_> {
         }));
     }
 
-    /// Keeps each node once among the providers of `method`, with those that are `near` first.
+    /// Keeps each node once among the providers of `method`, with the `near` nodes first.
     fn add_remote_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
         let accepting: Vec<_> = self
             .remote
@@ -149,12 +151,12 @@ impl Providers<'_> {
 
 impl Table {
     /// Adds the templates, and gives the described methods their processes, their timeouts and the providers without a schema.
-    pub(super) fn add_undescribed(&mut self, precedence: &Precedence<'_>, basis: &Basis<'_>) {
-        let built = precedence.providers().filter(|(name, _)| basis.names.contains(*name));
-        let by_name: HashMap<_, _> = built.map(|(name, all)| (name, self.providers(all, basis))).collect();
+    pub(super) fn add_undescribed(&mut self, precedence: &Precedence<'_>, context: &BuildContext<'_>) {
+        let built = precedence.providers().filter(|(name, _)| context.names.contains(*name));
+        let by_name: HashMap<_, _> = built.map(|(name, all)| (name, self.providers(all, context))).collect();
         for method in self.methods.values_mut().filter_map(Arc::get_mut) {
             if let Some(providers) = by_name.get(method.info.path.service()) {
-                providers.add_to(method, &basis.before.near);
+                providers.add_to(method, &context.before.near);
             }
         }
         let described: HashSet<&str> =
@@ -167,9 +169,9 @@ impl Table {
                     None if described.contains(name) && providers.protocol.is_grpc() => UNLISTED.to_owned(),
                     None => format!("{name}/*"),
                 };
-                let mut template = template(&label, basis.metrics);
+                let mut template = template(&label, context.metrics);
                 template.protocol = providers.protocol;
-                providers.add_to(&mut template, &basis.before.near);
+                providers.add_to(&mut template, &context.before.near);
                 template
             });
             match package {
@@ -180,17 +182,19 @@ impl Table {
     }
 
     /// Gathers the providers of one name from the records that are `published` for it.
-    fn providers<'a>(&self, published: &[Published<'_>], basis: &Basis<'a>) -> Providers<'a> {
-        let is_spoken = |protocol| published.iter().any(|(_, record)| Protocol::of(record) == Some(protocol));
-        let mut providers = Providers { protocol: Protocol::of_unlisted(is_spoken), ..Providers::default() };
+    fn providers<'a>(&self, published: &[Published<'_>], context: &BuildContext<'a>) -> Providers<'a> {
+        let has_protocol =
+            |protocol| published.iter().any(|(_, record)| Protocol::of(record) == Some(protocol));
+        let mut providers =
+            Providers { protocol: Protocol::of_unlisted(has_protocol), ..Providers::default() };
         for (node, record) in published {
             let Some(protocol) = Protocol::of(record) else { continue };
             let name = record.name.as_str();
             let coverage = record.coverage();
             providers.coverage = providers.coverage.max(coverage);
             providers.timeouts = providers.timeouts.or_longer(Timeouts::of(record));
-            if *node == basis.here {
-                if let Some(service) = basis.inputs.local.get(name) {
+            if *node == context.here {
+                if let Some(service) = context.inputs.local.get(name) {
                     providers.processes.extend(&service.processes);
                 }
             } else if coverage != Coverage::Listed
@@ -207,7 +211,7 @@ impl Table {
     }
 }
 
-/// A method without providers that counts under `label` in the metrics. Each call replaces its made-up path.
+/// A method without providers that is counted under `label` in the metrics. Each call replaces its made-up path.
 fn template(label: &str, metrics: &RequestMetrics) -> Method {
     let path = "any.Service/Method".parse().expect("a valid path");
     let info = MethodInfo { path, streaming: StreamingKind::Unspecified, idempotency: Idempotency::Unknown };

@@ -5,7 +5,7 @@ use super::{
     LocalServices, Table,
     metrics::RequestMetrics,
     precedence::packages,
-    table::{Basis, Key, Remote},
+    table::{BuildContext, Key, RemoteService},
 };
 use p2p_gossip::{
     engine::{MemberView, View},
@@ -19,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-/// All that a table follows from.
+/// Everything from which a table is built.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inputs {
     pub(super) view: Arc<View>,
@@ -49,7 +49,7 @@ impl Inputs {
 }
 
 /// What routing knows of a member, apart from its services.
-fn facts(member: &MemberView) -> impl PartialEq {
+fn routing_facts(member: &MemberView) -> impl PartialEq {
     let node = &member.records.node;
     (
         member.may_serve(),
@@ -65,7 +65,7 @@ fn facts(member: &MemberView) -> impl PartialEq {
 
 /// The entries that a change concerns.
 #[derive(Debug, Default)]
-struct Scope {
+struct AffectedEntries {
     nodes: BTreeSet<NodeId>,
     names: BTreeSet<ServiceName>,
 }
@@ -85,7 +85,7 @@ impl Upkeep {
         self.publishers.iter().filter_map(|(name, nodes)| Some((name, nodes.first()?)))
     }
 
-    /// Brings the table of the node `here` up to `inputs`, and hands it to `install`, which must drop the previous one.
+    /// Brings the table of the node `here` up to `inputs`, and hands it to `install`, which must drop the previous table.
     pub(super) fn update(
         &mut self,
         here: &NodeId,
@@ -94,43 +94,47 @@ impl Upkeep {
         install: impl Fn(Arc<Table>),
     ) {
         let before = std::mem::replace(&mut self.inputs, inputs);
-        let scope = self.scope_since(here, &before);
-        let are_methods_same = self.rebuild(here, scope, metrics);
+        let affected = self.affected_since(here, &before);
+        let are_methods_same = self.rebuild(here, affected, metrics);
         install(self.tables.current().clone());
         if are_methods_same && Arc::ptr_eq(&before.local, &self.inputs.local) {
             return;
         }
         // The older table would keep processes that are gone, and the metrics of methods.
         self.tables.release();
-        if self.tidy(metrics) {
-            // There is room for methods that had no metrics of their own.
-            self.rebuild(here, Scope { names: self.all_names().collect(), ..Scope::default() }, metrics);
+        if self.remove_unused(metrics) {
+            // Methods that shared their metrics can now get their own.
+            self.rebuild(
+                here,
+                AffectedEntries { names: self.all_names().collect(), ..AffectedEntries::default() },
+                metrics,
+            );
             install(self.tables.current().clone());
             self.tables.release();
-            self.tidy(metrics);
+            self.remove_unused(metrics);
         }
     }
 
-    /// Forgets the metrics of methods that the table no longer has. Returns whether that makes room for methods that share
-    /// theirs.
-    fn tidy(&self, metrics: &RequestMetrics) -> bool {
-        metrics.tidy(self.tables.current().methods.values().map(|method| &method.metrics))
+    /// Forgets the metrics of methods that the table no longer has. Returns whether methods that share their metrics
+    /// could now get their own.
+    fn remove_unused(&self, metrics: &RequestMetrics) -> bool {
+        metrics.remove_unused(self.tables.current().methods.values().map(|method| &method.metrics))
     }
 
     /// Every service and pattern that a member or this node has, or for which the policy names providers.
     fn all_names(&self) -> impl Iterator<Item = ServiceName> {
-        let ruled = ruled(self.inputs.policy.as_deref());
-        self.publishers.keys().chain(self.inputs.local.keys()).cloned().chain(ruled)
+        let in_policy = names_in_policy(self.inputs.policy.as_deref());
+        self.publishers.keys().chain(self.inputs.local.keys()).cloned().chain(in_policy)
     }
 
     /// The entries that the changes since `before` concern. Updates `publishers` on the way.
-    fn scope_since(&mut self, here: &NodeId, before: &Inputs) -> Scope {
+    fn affected_since(&mut self, here: &NodeId, before: &Inputs) -> AffectedEntries {
         let now = self.inputs.clone();
-        let mut scope = Scope::default();
+        let mut affected = AffectedEntries::default();
         let mut is_local_changed = !Arc::ptr_eq(&before.local, &now.local);
         for change in now.view.changes(&before.view) {
-            let are_facts_same =
-                change.before.map(|member| facts(member)) == change.now.map(|member| facts(member));
+            let are_facts_same = change.before.map(|member| routing_facts(member))
+                == change.now.map(|member| routing_facts(member));
             if change.node == here {
                 is_local_changed |= !are_facts_same;
             } else {
@@ -138,56 +142,56 @@ impl Upkeep {
                     change.node,
                     [change.before, change.now],
                     are_facts_same,
-                    &mut scope,
+                    &mut affected,
                 );
             }
         }
         for node in now.reached_differently(before) {
             if let Some(member) = now.view.members.get(node) {
-                scope.names.extend(member.records.services.keys().cloned());
+                affected.names.extend(member.records.services.keys().cloned());
             }
         }
         if is_local_changed {
-            scope.names.extend(before.local.keys().chain(now.local.keys()).cloned());
+            affected.names.extend(before.local.keys().chain(now.local.keys()).cloned());
         }
         let has_moved = before.zone(here) != now.zone(here);
         if has_moved {
-            scope.nodes.extend(now.view.members.keys().filter(|node| *node != here).cloned());
+            affected.nodes.extend(now.view.members.keys().filter(|node| *node != here).cloned());
         }
         let is_policy_changed =
             before.policy.as_ref().map(Arc::as_ptr) != now.policy.as_ref().map(Arc::as_ptr);
         if has_moved || is_policy_changed {
-            scope.names.extend(self.all_names().chain(ruled(before.policy.as_deref())));
+            affected.names.extend(self.all_names().chain(names_in_policy(before.policy.as_deref())));
         }
-        self.add_names_below_patterns(&mut scope);
-        scope
+        self.add_names_below_patterns(&mut affected);
+        affected
     }
 
-    /// Widens `scope` by all names in the packages of its patterns, since a pattern may serve, or outrank, each of them.
-    fn add_names_below_patterns(&self, scope: &mut Scope) {
+    /// Widens `affected` by all names in the packages of its patterns, since a pattern may serve, or outrank, each of them.
+    fn add_names_below_patterns(&self, affected: &mut AffectedEntries) {
         let patterns: Vec<_> =
-            scope.names.iter().filter(|name| name.package_pattern().is_some()).cloned().collect();
+            affected.names.iter().filter(|name| name.package_pattern().is_some()).cloned().collect();
         for pattern in &patterns {
             let start = pattern.as_str().trim_end_matches('*');
             let is_below = |name: &ServiceName| name.as_str().starts_with(start);
             let from_start = self.publishers.range::<str, _>((Bound::Included(start), Bound::Unbounded));
-            scope.names.extend(from_start.map(|(name, _)| name.clone()).take_while(is_below));
-            scope.names.extend(self.inputs.local.keys().filter(|name| is_below(name)).cloned());
-            scope.names.extend(ruled(self.inputs.policy.as_deref()).filter(is_below));
+            affected.names.extend(from_start.map(|(name, _)| name.clone()).take_while(is_below));
+            affected.names.extend(self.inputs.local.keys().filter(|name| is_below(name)).cloned());
+            affected.names.extend(names_in_policy(self.inputs.policy.as_deref()).filter(is_below));
         }
     }
 
-    /// Updates `publishers` for a change of another member, and adds what that concerns to `scope`. `entries` holds the member
-    /// before and after the change. If its `facts` are the same, only its changed services are concerned.
+    /// Updates `publishers` for a change of another member, and adds what that concerns to `affected`. `entries` holds the member
+    /// before and after the change. If its `routing_facts` are the same, only its changed services are concerned.
     fn record_member_change(
         &mut self,
         node: &NodeId,
         entries: [Option<&Arc<MemberView>>; 2],
         are_facts_same: bool,
-        scope: &mut Scope,
+        affected: &mut AffectedEntries,
     ) {
         if !are_facts_same {
-            scope.nodes.insert(node.clone());
+            affected.nodes.insert(node.clone());
         }
         let [before, now] = entries
             .map(|member| member.filter(|member| !member.evicted).map(|member| &member.records.services));
@@ -196,7 +200,7 @@ impl Upkeep {
             if are_facts_same && before == now {
                 continue;
             }
-            scope.names.insert(name.clone());
+            affected.names.insert(name.clone());
             let nodes = self.publishers.entry(name.clone()).or_default();
             if now.is_some() {
                 nodes.insert(node.clone());
@@ -209,11 +213,11 @@ impl Upkeep {
         }
     }
 
-    /// Builds the entries in `scope` again. Returns whether the table has the same methods as before.
+    /// Builds the entries in `affected` again. Returns whether the table has the same methods as before.
     fn rebuild(
         &mut self,
         here: &NodeId,
-        Scope { nodes, mut names }: Scope,
+        AffectedEntries { nodes, mut names }: AffectedEntries,
         metrics: &RequestMetrics,
     ) -> bool {
         let Self { inputs, tables, publishers } = self;
@@ -236,34 +240,38 @@ impl Upkeep {
         // A pattern may serve each name below it, so the records of the patterns above `names` are read, too.
         let patterns = names.iter().flat_map(|name| packages(name.as_str()));
         let patterns = patterns.filter_map(|package| ServiceName::or_pattern(&format!("{package}.*")).ok());
-        let read: BTreeSet<ServiceName> = patterns.chain(names.iter().cloned()).collect();
-        let published =
-            read.iter().filter_map(|name| publishers.get_key_value(name)).flat_map(|(name, nodes)| {
-                let members = &inputs.view.members;
-                nodes.iter().filter_map(move |node| {
-                    let member = members.get(node)?;
-                    Some(Remote { node, member, name, record: member.records.services.get(name)? })
-                })
-            });
+        let names_to_read: BTreeSet<ServiceName> = patterns.chain(names.iter().cloned()).collect();
+        let mut published = Vec::new();
+        for (name, nodes) in names_to_read.iter().filter_map(|name| publishers.get_key_value(name)) {
+            for node in nodes {
+                if let Some(member) = inputs.view.members.get(node)
+                    && let Some(record) = member.records.services.get(name)
+                {
+                    published.push(RemoteService { node, member, name, record });
+                }
+            }
+        }
         let table = tables.edit(names.iter().cloned().map(Key::Service));
-        let part = Table::build(&Basis {
+        let partial_table = Table::build(&BuildContext {
             here,
             inputs,
             names: &names,
-            local: read.iter().filter_map(|name| inputs.local.get(name)).collect(),
-            published: published.collect(),
+            local: names_to_read.iter().filter_map(|name| inputs.local.get(name)).collect(),
+            published,
             before: table,
             metrics,
         });
-        let are_methods_same = names.iter().all(|name| table.has_same_methods(&part, name));
-        names.into_iter().for_each(|name| table.copy_entry(&part, &Key::Service(name)));
+        let are_methods_same = names.iter().all(|name| table.has_same_methods(&partial_table, name));
+        for name in names {
+            table.copy_entry(&partial_table, &Key::Service(name));
+        }
         table.count_disagreements(metrics);
         are_methods_same
     }
 }
 
 /// The services and patterns for which `policy` names providers.
-fn ruled(policy: Option<&Policy>) -> impl Iterator<Item = ServiceName> {
+fn names_in_policy(policy: Option<&Policy>) -> impl Iterator<Item = ServiceName> {
     let names = policy.into_iter().flat_map(|policy| policy.providers.services());
     names.filter_map(|name| ServiceName::or_pattern(&name).ok())
 }

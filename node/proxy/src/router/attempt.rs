@@ -1,7 +1,7 @@
 //! A single attempt of a call at one provider, and its outcome for load balancing and the circuit breaker.
 
 use super::{
-    forwarded::Forwarded,
+    forwarded::ForwardedBody,
     outcome::{self, AttemptError, CUT},
 };
 use crate::{
@@ -29,8 +29,9 @@ use std::{
 };
 use tonic::{Code, body::Body};
 
-/// A call that may be a stream and stays open this long after its headers is one. Its status then ejects nobody.
-const LASTING: Duration = Duration::from_secs(2);
+/// A call that is not known to be unary has proved to be a stream once it stays open this long after its headers. Its status then
+/// ejects no endpoint.
+const STREAM_AFTER: Duration = Duration::from_secs(2);
 
 /// From this many bytes on, an HTTP body is kept off the connection for calls. At 10 Mbit/s, they take 100 ms.
 const LARGE_BODY: u64 = 128 * 1024;
@@ -48,14 +49,14 @@ impl<B> ResponseBody for B where B: http_body::Body<Data = Bytes, Error: Error +
 pub(super) struct Attempt {
     provider: Arc<Endpoint>,
     method: Arc<MethodState>,
-    workload: CallKind,
+    call_kind: CallKind,
     rules: ProtocolRules,
     began: MonotonicTime,
-    ticket: EndpointGuard,
+    endpoint_guard: EndpointGuard,
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
-    answered: Option<MonotonicTime>,
-    /// Whether the balancer has been told an outcome.
-    settled: bool,
+    headers_at: Option<MonotonicTime>,
+    /// Whether an outcome was reported to the balancer.
+    is_reported: bool,
     /// Whether a server may have processed an earlier attempt of its call.
     pub(super) is_repetition: bool,
     /// Whether its caller may give up at any time, which says nothing about the endpoint.
@@ -63,7 +64,7 @@ pub(super) struct Attempt {
     /// Whether the server itself has closed or reset the call, rather than a node or the network.
     is_cut_by_server: bool,
     /// Whether its call may wait for a busy instance, whose refusal is then no failure.
-    pub(super) queues: bool,
+    pub(super) has_queue: bool,
     /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
     tries_closed_port: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure. `None` if
@@ -80,12 +81,12 @@ fn now() -> MonotonicTime {
 }
 
 impl Attempt {
-    /// Counts a call as in flight at `provider`. `key` is what ties the call to `provider`, if it was not balanced.
+    /// Counts a call as in flight at `provider`. `affinity_key` is what ties the call to `provider`, if it was not balanced.
     pub(super) fn start(
         provider: &Arc<Endpoint>,
         method: &Method,
-        workload: CallKind,
-        key: Option<u64>,
+        call_kind: CallKind,
+        affinity_key: Option<u64>,
         now: Instant,
     ) -> Self {
         provider.in_flight.fetch_add(1, Relaxed);
@@ -93,16 +94,16 @@ impl Attempt {
         Self {
             provider: provider.clone(),
             method: method.balancer().clone(),
-            workload,
+            call_kind,
             rules: method.protocol().rules(),
-            ticket: provider.state.begin(began, method.balancer(), workload, key),
+            endpoint_guard: provider.state.begin(began, method.balancer(), call_kind, affinity_key),
             began,
-            answered: None,
-            settled: false,
+            headers_at: None,
+            is_reported: false,
             is_repetition: false,
             is_long_poll: false,
             is_cut_by_server: false,
-            queues: false,
+            has_queue: false,
             tries_closed_port: method.tries_closed_ports,
             code: Some(Code::Cancelled),
             connection: None,
@@ -116,8 +117,8 @@ impl Attempt {
     }
 
     /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
-    pub(super) fn hold(&mut self, connection: PeerConnection) {
-        if self.workload != CallKind::Unary {
+    pub(super) fn retain_connection(&mut self, connection: PeerConnection) {
+        if self.call_kind != CallKind::Unary {
             self.connection = Some(Box::new(connection));
         }
     }
@@ -143,17 +144,17 @@ impl Attempt {
     /// Records what the transport returned. The attempt lasts as long as the body of a response.
     pub(super) fn track(
         mut self,
-        sent: Result<Response<impl ResponseBody>, Box<AttemptError>>,
+        result: Result<Response<impl ResponseBody>, Box<AttemptError>>,
     ) -> outcome::Outcome {
-        let response = match sent {
+        let response = match result {
             Ok(response) => response,
             Err(error) => return self.fail(error),
         };
-        self.head(&response);
-        Ok(response.map(|body| Body::new(Forwarded::new(body, self))))
+        self.record_head(&response);
+        Ok(response.map(|body| Body::new(ForwardedBody::new(body, self))))
     }
 
-    /// Ends the attempt with the `error` of its transport, and returns that.
+    /// Ends the attempt with the `error` of its transport, and returns the error.
     pub(super) fn fail(mut self, error: Box<AttemptError>) -> outcome::Outcome {
         if let Err(fault) = &error.result {
             self.code = Some(fault.reason.row().code);
@@ -167,13 +168,14 @@ impl Attempt {
             RetryReason::Lost | RetryReason::Pushback(_) => CallOutcome::Reset,
             RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => CallOutcome::Planned,
         };
-        self.settle(outcome);
+        self.report(outcome);
         Err(error)
     }
 
-    /// Counts the refusal of a busy process as a failure, unless the call may wait. If it fails in the end, its entry node counts it.
+    /// Counts the refusal of a busy process as a failure, unless the call may wait. If a waiting call fails in the end, its entry
+    /// node counts that failure.
     fn record_busy(&mut self) {
-        if self.queues {
+        if self.has_queue {
             self.code = None;
         } else if let Some(upstream) = self.provider.upstream() {
             upstream.count_busy();
@@ -181,24 +183,24 @@ impl Attempt {
     }
 
     /// Records the arrival of the response's headers.
-    fn head<B>(&mut self, response: &Response<B>) {
-        self.answered = Some(now());
+    fn record_head<B>(&mut self, response: &Response<B>) {
+        self.headers_at = Some(now());
         self.record_code(response.headers());
         if let Some(outcome) = attempt_outcome(response.headers()) {
-            self.settle_by(outcome, response.headers());
+            self.report_status(outcome, response.headers());
         } else if response.status() != http::StatusCode::OK {
-            // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
-            self.settle(CallOutcome::Denied);
+            // Nodes respond to gRPC calls with 200, unless the request's headers are too large for them.
+            self.report(CallOutcome::Denied);
         } else if self.rules.carries_http
             && let Some(status) = http_call::status(response.headers())
         {
-            self.http_head(status);
+            self.record_http_status(status);
         }
     }
 
-    /// Records the `status` of a web server. An error or an upgrade settles the attempt at once: clients often leave the body of
-    /// an error unread, and an upgraded connection may never end.
-    fn http_head(&mut self, status: http::StatusCode) {
+    /// Records the `status` of a web server. An error or an upgrade is reported as the outcome at once: clients often leave the
+    /// body of an error unread, and an upgraded connection may never end.
+    fn record_http_status(&mut self, status: http::StatusCode) {
         let is_upgrade = status.is_informational();
         if !is_upgrade {
             self.response_bytes = Some(0);
@@ -206,13 +208,13 @@ impl Attempt {
         let outcome = CallOutcome::of_http(status.as_u16());
         if outcome != CallOutcome::Success || is_upgrade {
             self.code = Some(counted_code(Code::Ok, outcome));
-            self.settle(outcome);
+            self.report(outcome);
         }
     }
 
-    /// Records a part of the response. The first is the success of a stream, which may never end.
-    pub(super) fn data(&mut self, length: usize) {
-        if self.rules.carries_connections && !self.settled {
+    /// Records a data frame of the response. The first frame is the success of a stream, since a stream may never end.
+    pub(super) fn record_data(&mut self, length: usize) {
+        if self.rules.carries_connections && !self.is_reported {
             // A TCP connection succeeds only with the first bytes from its server.
             if !tcp::has_payload(length) {
                 return;
@@ -226,36 +228,39 @@ impl Attempt {
                 self.method.record_large_response(now());
             }
         }
-        match self.workload {
-            CallKind::Stream => self.settle(CallOutcome::Success),
+        match self.call_kind {
+            CallKind::Stream => self.report(CallOutcome::Success),
             CallKind::Unknown if self.rules.carries_http => {
-                self.provider.state.respond(now(), &self.method, &mut self.ticket)
+                self.provider.state.respond(now(), &self.method, &mut self.endpoint_guard)
             }
-            CallKind::Unknown => self.provider.state.release(&mut self.ticket),
+            CallKind::Unknown => self.provider.state.release(&mut self.endpoint_guard),
             CallKind::Unary => {}
         }
     }
 
     /// Records the end of the response.
-    pub(super) fn trailers(&mut self, trailers: &mut HeaderMap) {
+    pub(super) fn record_trailers(&mut self, trailers: &mut HeaderMap) {
         if self.rules.carries_connections {
             hang_up::judge(trailers, &self.method);
             if hang_up::has_failed(trailers) {
                 self.code = Some(Code::Unavailable);
-                return self.settle(CallOutcome::Reset);
+                return self.report(CallOutcome::Reset);
             }
         }
         self.record_code(trailers);
-        self.settle_by(attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)), trailers);
+        self.report_status(
+            attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)),
+            trailers,
+        );
     }
 
     /// Records the `outcome` of the status in `headers`.
-    fn settle_by(&mut self, outcome: CallOutcome, headers: &HeaderMap) {
+    fn report_status(&mut self, outcome: CallOutcome, headers: &HeaderMap) {
         self.is_cut_by_server = outcome == CallOutcome::Reset && headers.contains_key(CUT);
-        self.settle(outcome);
+        self.report(outcome);
     }
 
-    /// Keeps the status in `headers` for the metrics of a process behind this node, if it is a success or a failure.
+    /// Stores the status in `headers` for the metrics of a process behind this node, if it is a success or a failure.
     fn record_code(&mut self, headers: &HeaderMap) {
         if self.provider.upstream().is_none() {
             return;
@@ -268,32 +273,32 @@ impl Attempt {
     }
 
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
-    pub(super) fn broke(&mut self, error: &(dyn Error + 'static)) {
+    pub(super) fn record_broken(&mut self, error: &(dyn Error + 'static)) {
         self.code = Some(Code::Unavailable);
-        self.settle(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
+        self.report(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
-    /// Reports `outcome` to the balancer. Only the first outcome counts, except that a later reset is reported, too.
-    fn settle(&mut self, outcome: CallOutcome) {
-        if self.settled && outcome != CallOutcome::Reset {
+    /// Reports `outcome` to the balancer. After the first outcome, only a reset is still reported.
+    fn report(&mut self, outcome: CallOutcome) {
+        if self.is_reported && outcome != CallOutcome::Reset {
             return;
         }
         let now = now();
-        let counted = self.counted_outcome(outcome, now);
-        if !self.settled
+        let of_endpoint = self.outcome_for_balancer(outcome, now);
+        if !self.is_reported
             && let Some(upstream) = self.provider.upstream()
         {
             upstream.record_outcome(self.began, self.outcome_for_deploy(outcome, now));
         }
-        self.settled = true;
+        self.is_reported = true;
         let latency = self.latency(now);
-        self.provider.end(now, &self.method, &mut self.ticket, counted, latency);
+        self.provider.end(now, &self.method, &mut self.endpoint_guard, of_endpoint, latency);
     }
 
     /// What `outcome` says about the endpoint, as opposed to the caller or the request.
-    fn counted_outcome(&self, mut outcome: CallOutcome, now: MonotonicTime) -> CallOutcome {
+    fn outcome_for_balancer(&self, mut outcome: CallOutcome, now: MonotonicTime) -> CallOutcome {
         // The status with which a lasting stream ends ejects nobody.
-        if self.has_lasted(now) && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success) {
+        if self.has_proved_stream(now) && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success) {
             outcome = CallOutcome::ClientError;
         }
         if self.is_given_up_early(outcome, now) {
@@ -310,13 +315,13 @@ impl Attempt {
         outcome
     }
 
-    /// What `outcome` says about a new release. One that hangs shows only in callers that give up on an overdue response.
+    /// What `outcome` says about a new release. A release that hangs shows only in callers that give up on an overdue response.
     fn outcome_for_deploy(&self, outcome: CallOutcome, now: MonotonicTime) -> CallOutcome {
         if self.is_given_up_early(outcome, now) {
             return CallOutcome::Cancelled;
         }
-        let is_unanswered = self.answered.is_none() && self.workload != CallKind::Stream;
-        if outcome == CallOutcome::Cancelled && is_unanswered { CallOutcome::Timeout } else { outcome }
+        let awaits_headers = self.headers_at.is_none() && self.call_kind != CallKind::Stream;
+        if outcome == CallOutcome::Cancelled && awaits_headers { CallOutcome::Timeout } else { outcome }
     }
 
     /// Whether the caller gave up before a response was due. The response to a long poll is never due.
@@ -325,29 +330,29 @@ impl Attempt {
             return matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout);
         }
         outcome == CallOutcome::Cancelled
-            && self.answered.is_none()
+            && self.headers_at.is_none()
             && self.method.is_early(now.since(self.began))
     }
 
-    /// Whether the call has proved to be a stream, by staying open for [`LASTING`] after its headers.
-    fn has_lasted(&self, now: MonotonicTime) -> bool {
-        let Some(answered) = self.answered else { return false };
-        self.workload != CallKind::Unary && now.since(answered) > LASTING
+    /// Whether the call has proved to be a stream, by staying open for [`STREAM_AFTER`] after its headers.
+    fn has_proved_stream(&self, now: MonotonicTime) -> bool {
+        let Some(headers_at) = self.headers_at else { return false };
+        self.call_kind != CallKind::Unary && now.since(headers_at) > STREAM_AFTER
     }
 
     /// The time until the response's headers, or until `now` without any. A stream has no latency.
     fn latency(&self, now: MonotonicTime) -> Option<Duration> {
-        if self.workload == CallKind::Stream || self.has_lasted(now) {
+        if self.call_kind == CallKind::Stream || self.has_proved_stream(now) {
             return None;
         }
-        Some(self.answered.unwrap_or(now).since(self.began))
+        Some(self.headers_at.unwrap_or(now).since(self.began))
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
         // An attempt that has no outcome yet was given up.
-        self.settle(CallOutcome::Cancelled);
+        self.report(CallOutcome::Cancelled);
         self.provider.in_flight.fetch_sub(1, Relaxed);
         if let Some(upstream) = self.provider.upstream()
             && let Some(code) = self.code
@@ -377,14 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_was_taken_back_leaves_the_circuit_as_it_was() {
+    fn a_cancelled_call_leaves_the_circuit_unchanged() {
         let (process, method) = process();
         let lost = || {
             p2p_transport::error::Fault::new(p2p_transport::error::Reason::ProviderLost, "down").to_status()
         };
         let responses = |status: Status| {
-            Attempt::start(&process, &method, method.workload(), None, Instant::now())
-                .head(&status.into_http::<Body>());
+            Attempt::start(&process, &method, method.call_kind(), None, Instant::now())
+                .record_head(&status.into_http::<Body>());
             process.snapshot().circuit
         };
         for _ in 0..4 {

@@ -1,4 +1,4 @@
-//! Buffering of responses until they are complete. The caller of a unary method cannot use a partial answer, and as long as
+//! Buffering of responses until they are complete. The caller of a unary method cannot use a partial response, and as long as
 //! nothing of it was passed on, a repeatable call can be retried.
 
 use super::outcome::retry_reason;
@@ -9,18 +9,18 @@ use p2p_transport::{flow::cost, resumed::Resumed};
 use std::collections::VecDeque;
 use tonic::body::Body;
 
-/// The maximum number of bytes of a response to buffer. Larger answers are passed on as they arrive.
-const HELD_MAX: usize = 64 * 1024;
+/// The maximum number of bytes of a response to buffer. Larger responses are passed on as they arrive.
+const BUFFERED_MAX: usize = 64 * 1024;
 
 /// Waits until a response is complete. If it ends in a status that allows a retry, the result is a response without a body, with
 /// that status in its headers.
-pub(super) async fn hold(response: Response<Body>) -> Response<Body> {
+pub(super) async fn buffer_response(response: Response<Body>) -> Response<Body> {
     if response.body().is_end_stream() {
         return response;
     }
     let (mut head, mut rest) = response.into_parts();
     let (mut frames, mut bytes) = (VecDeque::with_capacity(2), 0);
-    while bytes <= HELD_MAX
+    while bytes <= BUFFERED_MAX
         && let Some(frame) = rest.frame().await
     {
         match frame.as_ref().map(|frame| (frame.data_ref(), frame.trailers_ref())) {
@@ -30,9 +30,9 @@ pub(super) async fn hold(response: Response<Body>) -> Response<Body> {
                 head.headers.extend(trailers.clone());
                 return Response::from_parts(head, Body::empty());
             }
-            // Data counts by its cost in memory, so small pieces count for more than their size.
+            // Data is measured by its cost in memory, which for small pieces is more than their size.
             Ok((Some(data), _)) => bytes += cost(data.len()) as usize,
-            // Final trailers or an error end the response. This count ends the loop, once the frame is kept.
+            // Final trailers or an error end the response. This count ends the loop, once the frame is stored.
             Ok((None, _)) | Err(_) => bytes = usize::MAX,
         }
         frames.push_back(frame);
@@ -68,13 +68,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_arrives_as_given_whether_it_fits_or_not() {
-        for sizes in
-            [vec![], vec![5], vec![HELD_MAX], vec![HELD_MAX, 1, 1], vec![3, HELD_MAX, 4], vec![1; 300]]
-        {
-            let held = hold(respond(&sizes, &[("grpc-status", "0")])).await;
-            assert!(held.headers().contains_key("x-head"));
-            let (bytes, trailers) = read(held).await;
+    async fn a_response_is_unchanged_whether_it_fits_or_not() {
+        for sizes in [
+            vec![],
+            vec![5],
+            vec![BUFFERED_MAX],
+            vec![BUFFERED_MAX, 1, 1],
+            vec![3, BUFFERED_MAX, 4],
+            vec![1; 300],
+        ] {
+            let buffered = buffer_response(respond(&sizes, &[("grpc-status", "0")])).await;
+            assert!(buffered.headers().contains_key("x-head"));
+            let (bytes, trailers) = read(buffered).await;
             assert_eq!(
                 (bytes, &trailers["grpc-status"]),
                 (sizes.iter().sum(), &HeaderValue::from_static("0"))
@@ -87,13 +92,13 @@ mod tests {
         let lost = [("grpc-status", "14"), ("p2p-lost", "1")];
         let pushback = [("grpc-status", "14"), ("grpc-retry-pushback-ms", "5")];
         for trailers in [lost, pushback] {
-            let held = hold(respond(&[5], &trailers)).await;
-            assert!(retry_reason(held.headers()).is_some() && held.body().is_end_stream());
-            assert_eq!(held.headers()["x-head"], "1");
-            assert_eq!(held.headers().get(header::CONTENT_LENGTH), None);
+            let buffered = buffer_response(respond(&[5], &trailers)).await;
+            assert!(retry_reason(buffered.headers()).is_some() && buffered.body().is_end_stream());
+            assert_eq!(buffered.headers()["x-head"], "1");
+            assert_eq!(buffered.headers().get(header::CONTENT_LENGTH), None);
         }
         // Too large to be buffered: its beginning was passed on.
-        let (bytes, trailers) = read(hold(respond(&[HELD_MAX + 1], &lost)).await).await;
-        assert_eq!((bytes, trailers.contains_key(LOST)), (HELD_MAX + 1, true));
+        let (bytes, trailers) = read(buffer_response(respond(&[BUFFERED_MAX + 1], &lost)).await).await;
+        assert_eq!((bytes, trailers.contains_key(LOST)), (BUFFERED_MAX + 1, true));
     }
 }

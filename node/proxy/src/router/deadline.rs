@@ -8,7 +8,7 @@ use tonic::Code;
 /// The header with the caller's timeout.
 pub const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The largest number that the header holds: 8 digits.
+/// The largest number that the header can carry: 8 digits.
 const COUNT_MAX: u128 = 99_999_999;
 
 /// How much too early a process may find its time over: [`timeout_header`] rounds down, to milliseconds above 100 s.
@@ -35,11 +35,11 @@ pub fn grpc_timeout(value: &HeaderValue) -> Option<Duration> {
 
 /// The time left until `deadline`, for the next hop.
 pub fn timeout_header(deadline: Instant) -> HeaderValue {
-    header_of(deadline.saturating_duration_since(Instant::now()))
+    encode_timeout(deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Whether a response is a failure that came when its time was over. A process may enforce `grpc-timeout` itself and answer
-/// just before this node's timer fires; tonic's server answers CANCELLED.
+/// Whether a response is a failure that came when its time was over. A process may enforce `grpc-timeout` itself and respond
+/// just before this node's timer fires; tonic's server responds with CANCELLED.
 pub(super) fn timed_out(response: &HeaderMap, deadline: Option<Instant>) -> bool {
     let code = p2p_transport::status::code(response).map(|code| Code::from_bytes(code.as_bytes()));
     let tolerance = if matches!(code, Some(Code::Cancelled | Code::DeadlineExceeded)) {
@@ -52,7 +52,7 @@ pub(super) fn timed_out(response: &HeaderMap, deadline: Option<Instant>) -> bool
 }
 
 /// Formats `left`, rounded down, in the smallest unit from microseconds up for which [`COUNT_MAX`] is enough.
-pub(super) fn header_of(left: Duration) -> HeaderValue {
+pub(super) fn encode_timeout(left: Duration) -> HeaderValue {
     let seconds = u128::from(left.as_secs());
     let counts = [
         (left.as_micros(), "u"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_never_grows_on_the_way() {
+    fn a_forwarded_timeout_never_grows() {
         let deadline = Instant::now() + Duration::from_millis(1500);
         let left = grpc_timeout(&timeout_header(deadline)).expect("reads back");
         assert!(left <= Duration::from_millis(1500) && left > Duration::from_millis(1000));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_is_told_in_larger_units_and_not_cut() {
+    fn a_long_timeout_is_written_in_larger_units() {
         let hours = |hours: u64| Duration::from_secs(hours * 3600);
         for (left, text) in [
             (Duration::ZERO, "0u"),
@@ -122,7 +122,7 @@ mod tests {
             (hours(2_000_000), "2000000H"),
             (Duration::MAX, "99999999H"),
         ] {
-            assert_eq!(header_of(left), text);
+            assert_eq!(encode_timeout(left), text);
         }
     }
 }

@@ -13,12 +13,12 @@ use prometheus_client::metrics::counter::Counter;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
 
-/// Timeout for fetching descriptors from other nodes, over all providers asked.
+/// Timeout for fetching descriptors from other nodes, over all providers.
 const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for each provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of providers asked for the same descriptors.
-const PROVIDERS_ASKED: usize = 3;
+/// The maximum number of providers that are tried for the same descriptors.
+const PROVIDERS_MAX: usize = 3;
 /// The maximum number of concurrent fetches.
 const FETCHES_MAX: usize = 8;
 
@@ -40,8 +40,8 @@ impl Descriptors {
         Self { registry, pool, fetches: Semaphore::new(FETCHES_MAX), refused }
     }
 
-    /// The schema of the service of `method`: that of this node if it is built in or has the wanted digest, or else one from the
-    /// cache or from a provider.
+    /// The schema of the service of `method`. This node's own schema is used if it is built in or has the wanted digest;
+    /// otherwise the schema comes from the cache or from a provider.
     pub(super) async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
         if let Some(local) = self.registry.local().get(service)
@@ -51,14 +51,14 @@ impl Descriptors {
             return Ok(local.schema.clone());
         }
         let digest = method.descriptor_digest.ok_or_else(|| self.no_schema(method))?;
-        if let Some(known) = self.known_schema(service, &digest) {
-            return known;
+        if let Some(cached) = self.cached_schema(service, &digest) {
+            return cached;
         }
         let fetched = async {
-            let _turn = self.fetches.acquire().await.map_err(Fault::internal)?;
-            // It may have been fetched while waiting for a turn.
-            match self.known_schema(service, &digest) {
-                Some(known) => known,
+            let _permit = self.fetches.acquire().await.map_err(Fault::internal)?;
+            // It may have been fetched while waiting for the permit.
+            match self.cached_schema(service, &digest) {
+                Some(cached) => cached,
                 None => self.fetch(method, digest).await,
             }
         };
@@ -70,39 +70,41 @@ impl Descriptors {
         let (path, service) = (&method.info.path, method.info.path.service());
         if !method.protocol().is_grpc() {
             let protocol = method.protocol().as_str();
-            let why = format!(
+            let message = format!(
                 "{service} speaks {protocol} and has no schema; reach it through a listener, or `p2pctl services connect`"
             );
             let metadata = Some(Box::new(("protocol", protocol.to_owned())));
-            return Fault { metadata, ..Fault::new(Reason::Unknown, why) };
+            return Fault { metadata, ..Fault::new(Reason::Unknown, message) };
         }
         // A provider that is starting has not learned its methods yet.
         if method.providers.is_empty() && method.instances.is_empty() {
             return self.registry.no_provider(path);
         }
-        let how = "register it with --proto FILE or --descriptors FILE (proto or descriptors in services:)";
+        let advice =
+            "register it with --proto FILE or --descriptors FILE (proto or descriptors in services:)";
         if self.registry.table().method_of(service).is_some() {
             let mut fault = self.registry.unknown(path.as_wire());
-            fault.message = format!("{} (if the schema of {service} is out of date, {how})", fault.message);
+            fault.message =
+                format!("{} (if the schema of {service} is out of date, {advice})", fault.message);
             return fault;
         }
-        let why = format!(
-            "{service} has no schema, so only clients with their own stubs can call it; enable gRPC reflection in its process (its node logs why that fails), or {how}"
+        let message = format!(
+            "{service} has no schema, so only clients with their own stubs can call it; enable gRPC reflection in its process (its node logs why that fails), or {advice}"
         );
-        Fault::new(Reason::NotFound, why)
+        Fault::new(Reason::NotFound, message)
     }
 
     /// The cached result for `digest`, if it was fetched before.
-    fn known_schema(&self, service: &str, digest: &[u8; 32]) -> Option<Result<Arc<Schema>, Fault>> {
-        let verdict = self.registry.schemas().get(digest)?;
-        Some(verdict.map_err(|why| unusable(service, &why)))
+    fn cached_schema(&self, service: &str, digest: &[u8; 32]) -> Option<Result<Arc<Schema>, Fault>> {
+        let decoded = self.registry.schemas().get(digest)?;
+        Some(decoded.map_err(|reason| unusable(service, &reason)))
     }
 
-    /// Asks providers in turn, the unreachable ones last, until one sends descriptors that match `digest`. Caches the result,
-    /// even if those are unusable. If none does, returns the last fault.
+    /// Tries providers in turn, the unreachable last, until a provider sends descriptors that match `digest`. Caches the result,
+    /// even if the descriptors are unusable. If no provider sends them, returns the last fault.
     async fn fetch(&self, method: &Method, digest: [u8; 32]) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
-        let mut last = self.registry.no_provider(&method.info.path);
+        let mut last_fault = self.registry.no_provider(&method.info.path);
         let mut providers = method.described().providers.to_vec();
         let view = self.registry.cluster();
         providers.retain(|provider| {
@@ -111,30 +113,30 @@ impl Descriptors {
             record.is_some_and(|record| !record.descriptor_digest.is_empty())
         });
         providers.sort_by_cached_key(|provider| provider.condition() == Condition::Unreachable);
-        for provider in providers.iter().take(PROVIDERS_ASKED) {
-            let turn = Some(Instant::now() + PROVIDER_TIMEOUT);
-            let encoded = match within(turn, self.fetch_from(provider, service)).await {
+        for provider in providers.iter().take(PROVIDERS_MAX) {
+            let deadline = Some(Instant::now() + PROVIDER_TIMEOUT);
+            let encoded = match within(deadline, self.fetch_from(provider, service)).await {
                 Ok(Ok(encoded)) => encoded,
                 Ok(Err(fault)) | Err(fault) => {
-                    last = fault;
+                    last_fault = fault;
                     continue;
                 }
             };
-            let Some(verdict) = judge(digest, encoded, &self.refused) else {
+            let Some(decoded) = verify_and_decode(digest, encoded, &self.refused) else {
                 let node = &provider.node;
-                last = Fault::new(
+                last_fault = Fault::new(
                     Reason::ProviderGarbled,
                     format!("node {node} sent descriptors of {service} other than those published"),
                 );
                 continue;
             };
-            self.registry.schemas().insert(digest, verdict.clone());
-            return verdict.map_err(|why| {
-                p2p_types::warn!(service, provider = %provider.node, error = %why, "unusable descriptors");
-                unusable(service, &why)
+            self.registry.schemas().insert(digest, decoded.clone());
+            return decoded.map_err(|reason| {
+                p2p_types::warn!(service, provider = %provider.node, error = %reason, "unusable descriptors");
+                unusable(service, &reason)
             });
         }
-        Err(last)
+        Err(last_fault)
     }
 
     async fn fetch_from(&self, provider: &Endpoint, service: &str) -> Result<Bytes, Fault> {
@@ -147,7 +149,7 @@ impl Descriptors {
             service: service.to_owned(),
             ..GetDescriptorsRequest::default()
         });
-        // The call counts as forwarded, so the provider sends its own descriptors or refuses, and asks no further node.
+        // The call is marked as forwarded, so the provider sends its own descriptors or refuses, and contacts no further node.
         request.metadata_mut().insert("p2p-hop", tonic::metadata::MetadataValue::from_static("1"));
         let response = RegistryServiceClient::new(connection.channel())
             .max_decoding_message_size(MAX_DESCRIPTOR_BYTES)
@@ -157,13 +159,13 @@ impl Descriptors {
     }
 }
 
-fn unusable(service: &str, why: &str) -> Fault {
-    Fault::new(Reason::ProviderGarbled, format!("the descriptors of {service} cannot be used: {why}"))
+fn unusable(service: &str, reason: &str) -> Fault {
+    Fault::new(Reason::ProviderGarbled, format!("the descriptors of {service} cannot be used: {reason}"))
 }
 
-/// Parses the descriptors that a provider sent for `digest`, and counts them if they are `refused`. Returns `None` if they do
+/// Parses the descriptors that a provider sent for `digest`, and counts a refusal in `refused`. Returns `None` if they do
 /// not match the digest.
-fn judge(digest: [u8; 32], encoded: Bytes, refused: &Counter) -> Option<Decoded> {
+fn verify_and_decode(digest: [u8; 32], encoded: Bytes, refused: &Counter) -> Option<Decoded> {
     if sha256(&encoded) != digest {
         refused.inc();
         return None;
@@ -181,12 +183,14 @@ mod tests {
     use prost_types::{FileDescriptorProto, FileDescriptorSet};
 
     #[test]
-    fn descriptors_are_believed_by_their_digest_and_only_if_they_can_be_used() {
+    fn descriptors_must_match_their_digest_and_be_usable() {
         let refused = Counter::default();
         let good = Bytes::from_static(p2p_proto::DESCRIPTORS);
-        assert!(judge(sha256(&good), good.clone(), &refused).is_some_and(|verdict| verdict.is_ok()));
+        assert!(
+            verify_and_decode(sha256(&good), good.clone(), &refused).is_some_and(|decoded| decoded.is_ok())
+        );
         assert_eq!(refused.get(), 0);
-        assert!(judge([0; 32], good, &refused).is_none(), "not those published");
+        assert!(verify_and_decode([0; 32], good, &refused).is_none(), "not those published");
         // The digest is right, but the set would overflow the stack of the descriptor library.
         let circle = FileDescriptorProto {
             name: Some("a.proto".to_owned()),
@@ -195,8 +199,9 @@ mod tests {
             ..FileDescriptorProto::default()
         };
         let bomb: Bytes = FileDescriptorSet { file: vec![circle] }.encode_to_vec().into();
-        let why = judge(sha256(&bomb), bomb, &refused).expect("those published").expect_err("unusable");
-        assert!(why.contains("imports itself"), "{why}");
+        let reason =
+            verify_and_decode(sha256(&bomb), bomb, &refused).expect("those published").expect_err("unusable");
+        assert!(reason.contains("imports itself"), "{reason}");
         assert_eq!(refused.get(), 2);
     }
 }

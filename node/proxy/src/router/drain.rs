@@ -21,8 +21,8 @@ struct Publisher<'a> {
     record: &'a ServiceRecord,
 }
 
-/// Finds the methods under `name` that would have no way to an instance if the instances `drained` took no calls and those
-/// `restored` served. Their calls would wait if their route has a `queue_timeout`, and otherwise fail.
+/// Finds the methods under `name` that could reach no instance if the instances `drained` took no calls and the
+/// instances `restored` served. Their calls would wait if their route has a `queue_timeout`, and otherwise fail.
 pub(super) fn check(
     router: &Router,
     name: &ServiceName,
@@ -39,8 +39,8 @@ pub(super) fn check(
 
     let mut restored_instances = Vec::new();
     for publisher in publishers(name, here, &own_records, &view) {
-        let objection = Cause::in_policy(policy.policy().map(AsRef::as_ref), publisher.node, name.as_str());
-        if matches!(objection, Some(Cause::Ignored(_))) {
+        let exclusion = Cause::in_policy(policy.policy().map(AsRef::as_ref), publisher.node, name.as_str());
+        if matches!(exclusion, Some(Cause::Ignored(_))) {
             response.excluded_nodes.push(publisher.node.to_string());
         } else {
             restored_instances
@@ -54,7 +54,7 @@ pub(super) fn check(
         let path = method.info.path.as_str();
         let route = policy.route(method.access, path).unwrap_or(&no_route);
         let serving = Instances::of(here, &method, Endpoints::of(&method, Side::Entry), &view, &local).all;
-        if has_way(route, &serving, drained, &restored_instances) {
+        if stays_routable(route, &serving, drained, &restored_instances) {
             continue;
         }
         match route.queues_for() {
@@ -88,16 +88,16 @@ fn longest_wait(
     }
 }
 
-/// Whether the calls of a method fare no worse without the `drained` instances: those get none of them, or `route` leads to
-/// another instance that is healthy or `restored`.
-fn has_way(
+/// Whether the calls of a method fare no worse without the `drained` instances: either those instances get no calls anyway, or
+/// `route` leads to another instance that is healthy or `restored`.
+fn stays_routable(
     route: &Route,
     serving: &[Instance<'_>],
     drained: &[InstanceId],
     restored: &[Instance<'_>],
 ) -> bool {
     let eligible: Vec<&Instance<'_>> =
-        route.arrange(serving).eligible.iter().map(|at| &serving[*at]).collect();
+        route.arrange(serving).eligible.iter().map(|index| &serving[*index]).collect();
     if !eligible.iter().any(|instance| is_among(drained, instance)) {
         return true;
     }
@@ -118,31 +118,32 @@ fn publishers<'a>(
     own_records: &'a [ServiceRecord],
     view: &'a View,
 ) -> Vec<Publisher<'a>> {
-    let mut found = Vec::new();
+    let mut publishers = Vec::new();
     if let Some(record) = own_records.iter().find(|record| record.name == name.as_str()) {
-        found.push(Publisher { node: here, record });
+        publishers.push(Publisher { node: here, record });
     }
     for (node, member) in view.members.iter() {
         if node != here
             && let Some(record) = member.records.services.get(name)
         {
-            found.push(Publisher { node, record });
+            publishers.push(Publisher { node, record });
         }
     }
-    found
+    publishers
 }
 
 impl<'a> Publisher<'a> {
     /// Its instances as they would be if all served.
     fn instances(&self, view: &'a View) -> impl Iterator<Item = Instance<'a>> {
         let node = self.node.as_str();
-        let of_node = view.members.get(self.node).map_or(&NO_LABELS, |member| &member.records.node.labels);
+        let node_labels =
+            view.members.get(self.node).map_or(&NO_LABELS, |member| &member.records.node.labels);
         let mut instances = Vec::new();
         if self.record.instances.is_empty() {
             instances.push(Instance {
                 node,
                 name: "",
-                labels: [&self.record.labels, of_node],
+                labels: [&self.record.labels, node_labels],
                 healthy: true,
             });
         }
@@ -150,7 +151,7 @@ impl<'a> Publisher<'a> {
             instances.push(Instance {
                 node,
                 name: &instance.name,
-                labels: [&instance.labels, of_node],
+                labels: [&instance.labels, node_labels],
                 healthy: true,
             });
         }
@@ -202,11 +203,11 @@ mod tests {
     fn a_drain_needs_another_instance_that_is_healthy_or_restored() {
         let route = Route::default();
         let (a, b) = (instance("a", &NO_LABELS), instance("b", &NO_LABELS));
-        assert!(has_way(&route, &[a, b], &at("a"), &[]));
-        assert!(!has_way(&route, &[a], &at("a"), &[]));
-        assert!(!has_way(&route, &[a, Instance { healthy: false, ..b }], &at("a"), &[]));
-        assert!(has_way(&route, &[a], &at("a"), &[b]));
-        assert!(has_way(&route, &[], &at("a"), &[]), "it gets no calls anyway");
+        assert!(stays_routable(&route, &[a, b], &at("a"), &[]));
+        assert!(!stays_routable(&route, &[a], &at("a"), &[]));
+        assert!(!stays_routable(&route, &[a, Instance { healthy: false, ..b }], &at("a"), &[]));
+        assert!(stays_routable(&route, &[a], &at("a"), &[b]));
+        assert!(stays_routable(&route, &[], &at("a"), &[]), "it gets no calls anyway");
     }
 
     #[test]
@@ -216,8 +217,8 @@ mod tests {
             vec![Subset { labels: blue.clone(), weight: 1 }, Subset { labels: green.clone(), weight: 0 }];
         let route = Route { split, ..Route::default() };
         let (live, parked) = (instance("a", &blue), instance("b", &green));
-        assert!(!has_way(&route, &[live, parked], &at("a"), &[]));
-        assert!(!has_way(&route, &[live], &at("a"), &[parked]));
-        assert!(has_way(&route, &[parked], &at("b"), &[]));
+        assert!(!stays_routable(&route, &[live, parked], &at("a"), &[]));
+        assert!(!stays_routable(&route, &[live], &at("a"), &[parked]));
+        assert!(stays_routable(&route, &[parked], &at("b"), &[]));
     }
 }

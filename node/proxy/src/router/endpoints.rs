@@ -26,7 +26,7 @@ impl Side {
     }
 }
 
-/// One of the [`Endpoints`] of a call, by its position: this node's come first, then those of its zone, then the rest.
+/// One of the [`Endpoints`] of a call, by its position: local endpoints come first, then this zone's, then the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EndpointIndex(usize);
 
@@ -58,9 +58,9 @@ pub(super) enum Rank {
     Eligible,
 }
 
-/// The standing of an endpoint under a route.
+/// What a route gives an endpoint.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Steered {
+pub(super) struct RankAndWeight {
     pub(super) rank: Rank,
     /// Its share of the calls, relative to the endpoint with the most instances.
     pub(super) weight: f64,
@@ -73,9 +73,9 @@ pub(super) struct Endpoints<'a> {
     pub(super) remote: &'a [Arc<Endpoint>],
     /// How many of `remote`, at its start, are in this node's zone.
     pub(super) near: usize,
-    /// The rank and weight of each; empty without a route.
-    pub(super) steered: &'a [Steered],
-    /// The endpoints that a route means for the first attempt, sorted; `None` without a route.
+    /// The rank and weight of each endpoint; empty without a route.
+    pub(super) ranks: &'a [RankAndWeight],
+    /// The endpoints that a route prefers for the first attempt, sorted; `None` without a route.
     pub(super) preferred: Option<&'a [EndpointIndex]>,
     /// Whose turn it is among the preferred endpoints.
     pub(super) rotation: Option<&'a Rotation>,
@@ -137,18 +137,18 @@ impl<'a> Endpoints<'a> {
 
     /// Whether a route has chosen these endpoints.
     pub(super) fn is_steered(self) -> bool {
-        !self.steered.is_empty()
+        !self.ranks.is_empty()
     }
 
     pub(super) fn rank(self, index: EndpointIndex) -> Rank {
-        self.steered.get(index.position()).map_or(Rank::InSubset, |steered| steered.rank)
+        self.ranks.get(index.position()).map_or(Rank::InSubset, |entry| entry.rank)
     }
 
     /// The endpoint at `index` with its weight, as the balancer takes it.
     fn subchannel(self, index: EndpointIndex) -> Subchannel<'a> {
         let endpoint = self.get(index);
-        let weight = match self.steered.get(index.position()) {
-            Some(steered) => steered.weight,
+        let weight = match self.ranks.get(index.position()) {
+            Some(entry) => entry.weight,
             // A process here weighs as much as one instance at another node.
             None if self.is_local(index) => self.remote.first().map_or(1.0, |other| other.instance_weight()),
             None => endpoint.weight(),
@@ -160,7 +160,7 @@ impl<'a> Endpoints<'a> {
     pub(super) fn pick(
         self,
         method: &'a Method,
-        workload: CallKind,
+        call_kind: CallKind,
         now: Instant,
         deadline: Option<Instant>,
         has_zone: impl FnOnce() -> bool,
@@ -173,7 +173,7 @@ impl<'a> Endpoints<'a> {
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };
         let picker = Picker {
             method: state,
-            workload,
+            workload: call_kind,
             timeout: deadline.map(|deadline| deadline.saturating_duration_since(now)),
             tiers,
             rotation: self.rotation.unwrap_or(rotation),
@@ -198,18 +198,18 @@ impl<'a> Endpoints<'a> {
     /// The endpoints that are neither ejected nor due for a trial, or all if there is no such endpoint.
     pub(super) fn healthy_or_all(self, method: &Method) -> Vec<Arc<Endpoint>> {
         let now = moment(Instant::now());
-        let is_free = |endpoint: &Arc<Endpoint>| {
+        let has_closed_circuit = |endpoint: &Arc<Endpoint>| {
             endpoint.state.candidate(now, method.balancer(), endpoint.is_relayed()).gate
                 == CircuitStatus::Closed
         };
         let mut endpoints = [self.local, self.remote].concat();
-        if endpoints.iter().any(is_free) {
-            endpoints.retain(is_free);
+        if endpoints.iter().any(has_closed_circuit) {
+            endpoints.retain(has_closed_circuit);
         }
         endpoints
     }
 
-    /// The state of the endpoint at each position, for further attempts. Those stay in their subset while it has a healthy
+    /// The state of the endpoint at each position, for retries and hedges. They stay in their subset while it has a healthy
     /// endpoint that was not `tried`.
     pub(super) fn next_candidates(
         self,

@@ -11,7 +11,7 @@ use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
 use p2p_types::MethodPath;
 use std::time::Instant;
 
-/// How often the balancer is asked, since its choice is random among equals.
+/// How often the balancer is run, since its choice is random among equals.
 const DRAWS: usize = 32;
 
 /// How far an instance is from this node, nearest first.
@@ -26,7 +26,7 @@ impl Distance {
         if endpoints.get(index).is_relayed() { Self::Relayed } else { Self::Direct(endpoints.tier(index)) }
     }
 
-    fn words(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Direct(Tier::ThisNode) => "at this node",
             Self::Direct(Tier::ThisZone) => "in this zone",
@@ -57,13 +57,14 @@ pub(super) fn explain(
     rows
 }
 
-/// Adds a row for each node whose offer of the service is overruled. If that is only audited, the node keeps its rows, with a note.
+/// Adds a row for each node whose offer of the service is overruled. If that is only audited, the node keeps its rows, and the
+/// cause is added to them.
 fn add_overruled(registry: &Registry, path: &MethodPath, rows: &mut Vec<ExplainedEndpoint>) {
     for overruled in registry.overruled(Some(path.service())) {
         let node = overruled.node.as_str();
         let cause = &overruled.cause;
-        let is_shown = rows.iter().any(|row| row.node_id == node);
-        if !is_shown {
+        let has_rows = rows.iter().any(|row| row.node_id == node);
+        if !has_rows {
             rows.push(unchosen(node, "", cause.to_string()));
         } else if matches!(cause, Cause::Audited(_)) {
             for row in rows.iter_mut().filter(|row| row.node_id == node) {
@@ -73,20 +74,20 @@ fn add_overruled(registry: &Registry, path: &MethodPath, rows: &mut Vec<Explaine
     }
 }
 
-/// The published instances of the service that are not `shown` yet, with why they take no calls.
+/// The published instances of the service that have no row in `existing_rows` yet, with why they take no calls.
 fn explain_idle(
     registry: &Registry,
     path: &MethodPath,
-    shown: &[ExplainedEndpoint],
+    existing_rows: &[ExplainedEndpoint],
 ) -> Vec<ExplainedEndpoint> {
     let mut rows = Vec::new();
     for (node, member) in &registry.members().members {
         let Some(record) = member.records.services.get(path.service()) else { continue };
         let mut add = |name: &str, state: ServiceState| {
-            if has_row(shown, node.as_str(), name) {
+            if has_row(existing_rows, node.as_str(), name) {
                 return;
             }
-            let reason = if member.may_serve() { why_idle(state) } else { "its node is down or has left" };
+            let reason = if member.may_serve() { idle_reason(state) } else { "its node is down or has left" };
             rows.push(unchosen(node.as_str(), name, reason.to_owned()));
         };
         if record.instances.is_empty() {
@@ -105,7 +106,7 @@ fn has_row(rows: &[ExplainedEndpoint], node: &str, instance: &str) -> bool {
 }
 
 /// Why an instance in `state` at a live node takes no calls of the method.
-fn why_idle(state: ServiceState) -> &'static str {
+fn idle_reason(state: ServiceState) -> &'static str {
     match state {
         ServiceState::Serving => "it does not provide this method",
         ServiceState::Draining => "it is draining",
@@ -114,7 +115,7 @@ fn why_idle(state: ServiceState) -> &'static str {
     }
 }
 
-/// The instances that take calls of `method`. One is chosen if the balancer now picks it, or an equally near one.
+/// The instances that take calls of `method`. An instance is chosen if the balancer now picks it, or an equally near instance.
 fn explain_choice(registry: &Registry, method: &Method, route: &Route) -> Vec<ExplainedEndpoint> {
     let view = registry.members();
     let local = registry.local();
@@ -125,7 +126,7 @@ fn explain_choice(registry: &Registry, method: &Method, route: &Route) -> Vec<Ex
     for instance in &all {
         rows.push(unchosen(instance.node, instance.name, "in no subset that has a weight".to_owned()));
     }
-    for Share { subset, note } in shares(route, &route.usable(&all)) {
+    for Share { subset, suffix } in shares(route, &route.usable(&all)) {
         let Some(selection) = route.select(&all, None, subset, &mut rand::rng()) else { continue };
         let ranking = Ranking::of(&subsets, selection.subset, &locations, endpoints, Scope::AnySubset);
         let picks = Picks::of(registry, method, &ranking);
@@ -141,18 +142,18 @@ fn explain_choice(registry: &Registry, method: &Method, route: &Route) -> Vec<Ex
                 Location::Endpoint(index) if all[instance].healthy => Distance::of(endpoints, index),
                 Location::Endpoint(index) => {
                     row.chosen = !any_healthy;
-                    row.reason = format!("{}; a last resort", why_unhealthy(endpoints.get(index)));
+                    row.reason = format!("{}; a last resort", unhealthy_reason(endpoints.get(index)));
                     continue;
                 }
             };
             // Keys spread over all healthy instances, however far they are.
             row.chosen = locations[instance] == Location::InProcess
                 || route.hash_on.is_some()
-                || picks.reach(distance);
+                || picks.include(distance);
             row.reason = if row.chosen {
-                format!("healthy, {}{note}", distance.words())
+                format!("healthy, {}{suffix}", distance.as_str())
             } else {
-                picks.why_not(distance)
+                picks.reason_not_picked(distance)
             };
         }
     }
@@ -161,28 +162,29 @@ fn explain_choice(registry: &Registry, method: &Method, route: &Route) -> Vec<Ex
 
 /// A part of the calls of a method.
 struct Share {
-    /// The subset that gets them; `None` without a split.
+    /// The subset that gets these calls; `None` without a split.
     subset: Option<usize>,
-    /// What the row of a chosen instance says about that.
-    note: String,
+    /// What the row of a chosen instance says about the share.
+    suffix: String,
 }
 
 /// How `route` divides the calls among its `usable` subsets.
 fn shares(route: &Route, usable: &[usize]) -> Vec<Share> {
     if route.split.is_empty() {
-        return vec![Share { subset: None, note: String::new() }];
+        return vec![Share { subset: None, suffix: String::new() }];
     }
     let total: f64 = usable.iter().map(|index| f64::from(route.split[*index].weight)).sum();
     let mut shares = Vec::new();
     for &index in usable {
         let subset = &route.split[index];
         let percent = (f64::from(subset.weight) * 1000.0 / total).round() / 10.0;
-        shares.push(Share { subset: Some(index), note: format!("; {subset} gets {percent} % of the calls") });
+        shares
+            .push(Share { subset: Some(index), suffix: format!("; {subset} gets {percent} % of the calls") });
     }
     shares
 }
 
-fn why_unhealthy(endpoint: &Endpoint) -> &'static str {
+fn unhealthy_reason(endpoint: &Endpoint) -> &'static str {
     let condition = endpoint.condition();
     if condition != Condition::Responsive {
         condition.as_str()
@@ -210,7 +212,7 @@ impl Picks {
         let has_zone = registry.has_zone();
         let mut distances = Vec::new();
         for _ in 0..DRAWS {
-            let picked = endpoints.pick(method, method.workload(), Instant::now(), None, || has_zone);
+            let picked = endpoints.pick(method, method.call_kind(), Instant::now(), None, || has_zone);
             // The trial of an ejected endpoint says nothing about its neighbours.
             if let Some(index) = picked
                 && endpoints.get(index).ejection().is_none()
@@ -222,7 +224,7 @@ impl Picks {
     }
 
     /// Whether the balancer picks endpoints at `distance`.
-    fn reach(&self, distance: Distance) -> bool {
+    fn include(&self, distance: Distance) -> bool {
         match self {
             Self::InProcess => false,
             Self::Balanced(picked) => picked.contains(&distance),
@@ -230,13 +232,13 @@ impl Picks {
     }
 
     /// Why a healthy endpoint at `distance` is not picked.
-    fn why_not(&self, distance: Distance) -> String {
-        let place = distance.words();
+    fn reason_not_picked(&self, distance: Distance) -> String {
+        let location = distance.as_str();
         if let Self::Balanced(picked) = self
             && picked.iter().all(|picked| *picked > distance)
         {
-            return format!("{place}, but calls queue or fail there");
+            return format!("{location}, but calls queue or fail there");
         }
-        format!("{place}; a nearer one is healthy, and preferred until calls queue there")
+        format!("{location}; a nearer one is healthy, and preferred until calls queue there")
     }
 }

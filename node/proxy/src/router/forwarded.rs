@@ -19,7 +19,7 @@ use std::{
 pin_project_lite::pin_project! {
     /// Passes on a provider's body as it arrives. If the provider is lost, the caller gets trailers that say so: a reset stream
     /// would look like a defect of this node (INTERNAL).
-    pub(super) struct Forwarded<B> {
+    pub(super) struct ForwardedBody<B> {
         #[pin]
         body: B,
         attempt: Attempt,
@@ -27,13 +27,13 @@ pin_project_lite::pin_project! {
     }
 }
 
-impl<B> Forwarded<B> {
+impl<B> ForwardedBody<B> {
     pub(super) fn new(body: B, attempt: Attempt) -> Self {
         Self { body, attempt, broken: false }
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
+impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for ForwardedBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -48,14 +48,14 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
         let frame = match ready!(this.body.poll_frame(context)) {
             Some(Err(error)) => {
                 *this.broken = true;
-                this.attempt.broke(&error);
-                Some(Ok(Frame::trailers(lost(this.attempt.provider(), &error))))
+                this.attempt.record_broken(&error);
+                Some(Ok(Frame::trailers(trailers_after_break(this.attempt.provider(), &error))))
             }
             mut polled => {
                 if let Some(Ok(frame)) = &mut polled {
                     match frame.trailers_mut() {
-                        Some(trailers) => this.attempt.trailers(trailers),
-                        None => this.attempt.data(frame.data_ref().map_or(0, Bytes::len)),
+                        Some(trailers) => this.attempt.record_trailers(trailers),
+                        None => this.attempt.record_data(frame.data_ref().map_or(0, Bytes::len)),
                     }
                 }
                 polled
@@ -79,11 +79,11 @@ pub(crate) fn request_cut_off() -> tonic::Status {
 }
 
 /// The trailers that end a response which has broken off with `error`.
-fn lost(provider: &Endpoint, error: &(dyn Error + 'static)) -> HeaderMap {
+fn trailers_after_break(provider: &Endpoint, error: &(dyn Error + 'static)) -> HeaderMap {
     if is_reset_here(error) {
         return trailers_of(request_cut_off());
     }
-    let why = error_chain(error);
-    let message = format!("the answer of node {} was cut off: {why}", provider.node);
+    let cause = error_chain(error);
+    let message = format!("the answer of node {} was cut off: {cause}", provider.node);
     Fault::new(Reason::ProviderLost, message).to_trailers()
 }

@@ -25,18 +25,18 @@ struct ResultLabels {
 
 /// The state of a node's generic calls.
 #[derive(Debug)]
-pub(super) struct Generic {
+pub(super) struct GenericCalls {
     broadcasts: Arc<Semaphore>,
     faults: Family<FaultLabels, Counter>,
-    answered: Counter,
+    succeeded: Counter,
     failed: Counter,
     conflicts: Counter,
 }
 
-impl Generic {
+impl GenericCalls {
     pub(super) fn new(metrics: &Metrics) -> Self {
         let broadcasts = Arc::new(Semaphore::new(BROADCASTS_MAX));
-        metrics.register_collector(UnderWay(broadcasts.clone()));
+        metrics.register_collector(BroadcastCollector(broadcasts.clone()));
         let results: Family<ResultLabels, Counter> =
             metrics.create("broadcast_results", "Results of broadcasts, one per node");
         let reasons = Reason::ALL.map(|reason| FaultLabels { reason: reason.row().word });
@@ -47,7 +47,7 @@ impl Generic {
                 "Generic calls that did not reach their method",
                 reasons,
             ),
-            answered: results.get_or_create_owned(&ResultLabels { result: "ok" }),
+            succeeded: results.get_or_create_owned(&ResultLabels { result: "ok" }),
             failed: results.get_or_create_owned(&ResultLabels { result: "error" }),
             conflicts: metrics.create(
                 "descriptor_conflicts",
@@ -57,7 +57,7 @@ impl Generic {
     }
 
     /// Counts why a generic call did not reach its method.
-    pub(super) fn count(&self, fault: &Fault) {
+    pub(super) fn count_fault(&self, fault: &Fault) {
         self.faults.get_or_create(&FaultLabels { reason: fault.reason.row().word }).inc();
     }
 
@@ -67,11 +67,12 @@ impl Generic {
 
     /// Counts one node's result of a broadcast.
     pub(super) fn count_result(&self, ok: bool) {
-        if ok { &self.answered } else { &self.failed }.inc();
+        let counter = if ok { &self.succeeded } else { &self.failed };
+        counter.inc();
     }
 
-    /// Reserves room for a broadcast until the permit is dropped.
-    pub(super) fn begin(&self) -> Result<OwnedSemaphorePermit, Fault> {
+    /// Counts a broadcast against the limit until the permit is dropped.
+    pub(super) fn begin_broadcast(&self) -> Result<OwnedSemaphorePermit, Fault> {
         self.broadcasts.clone().try_acquire_owned().map_err(|_| {
             let mut fault = Fault::new(
                 Reason::RateLimited,
@@ -80,7 +81,7 @@ impl Generic {
                 ),
             );
             fault.retry_after = Some(Duration::from_secs(1));
-            self.count(&fault);
+            self.count_fault(&fault);
             fault
         })
     }
@@ -88,13 +89,13 @@ impl Generic {
 
 /// The number of broadcasts in progress, determined when metrics are read.
 #[derive(Debug)]
-struct UnderWay(Arc<Semaphore>);
+struct BroadcastCollector(Arc<Semaphore>);
 
-impl Collector for UnderWay {
+impl Collector for BroadcastCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let under_way = BROADCASTS_MAX.saturating_sub(self.0.available_permits());
+        let in_progress = BROADCASTS_MAX.saturating_sub(self.0.available_permits());
         for (name, help, count) in [
-            ("broadcasts_under_way", "Broadcasts in progress on this node.", under_way),
+            ("broadcasts_under_way", "Broadcasts in progress on this node.", in_progress),
             ("broadcasts_limit", "Limit on concurrent broadcasts; more are refused.", BROADCASTS_MAX),
         ] {
             let count = ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX));
@@ -109,14 +110,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn broadcasts_beyond_the_limit_are_refused_with_a_pause_until_one_ends() {
-        let generic = Generic::new(&Metrics::default());
-        let mut rooms: Vec<_> = (0..BROADCASTS_MAX).map(|_| generic.begin().expect("room")).collect();
-        let fault = generic.begin().expect_err("full");
+    fn broadcasts_beyond_the_limit_are_refused_with_a_delay_until_one_ends() {
+        let generic = GenericCalls::new(&Metrics::default());
+        let mut permits: Vec<_> =
+            (0..BROADCASTS_MAX).map(|_| generic.begin_broadcast().expect("room")).collect();
+        let fault = generic.begin_broadcast().expect_err("full");
         assert_eq!((fault.reason, fault.retry_after), (Reason::RateLimited, Some(Duration::from_secs(1))));
         let refused = FaultLabels { reason: "RATE_LIMITED" };
         assert_eq!(generic.faults.get_or_create(&refused).get(), 1);
-        rooms.pop();
-        assert!(generic.begin().is_ok());
+        permits.pop();
+        assert!(generic.begin_broadcast().is_ok());
     }
 }

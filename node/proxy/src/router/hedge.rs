@@ -1,11 +1,12 @@
-//! Hedging: a further attempt beside those that have stalled. [`Attempts::hedge`] decides; this says which have.
+//! Hedging: a further attempt beside attempts that have stalled. This file finds the stalled attempts, and [`Attempts::hedge`]
+//! decides whether a hedge follows.
 
 use super::{
     endpoints::EndpointIndex,
     outcome::Outcome,
     resend::Resendable,
     retry::Call,
-    running::{Movable, Running},
+    running::{Movable, RunningAttempts},
 };
 use http::{HeaderMap, HeaderName};
 use p2p_balancer::{Attempts, Condition, Progress, RetryReason};
@@ -25,7 +26,7 @@ struct Silence {
 }
 
 /// How the running attempts of a call are doing.
-struct Survey {
+struct ProgressReport {
     /// The position of each attempt's endpoint, and its progress, as [`Attempts::hedge`] takes them.
     pending: Vec<(usize, Progress)>,
     /// Whether any attempt has sent something that a server could process.
@@ -58,27 +59,27 @@ impl Call<'_> {
         }
     }
 
-    /// Chooses a healthy endpoint if most `running` attempts have stalled, and enters it in `attempts`. Attempts that were sent
-    /// go on, so a false alarm fails no call. If none was sent, they are cancelled.
-    pub(super) fn hedge<F: Future<Output = Outcome>>(
+    /// Chooses a healthy endpoint if most `running` attempts have stalled, and records it in `attempts`. Attempts that were sent
+    /// go on, so a false alarm fails no call. If no attempt was sent, all are cancelled.
+    pub(super) fn choose_hedge<F: Future<Output = Outcome>>(
         &self,
         attempts: &mut Attempts,
-        running: &mut Running<F>,
+        running: &mut RunningAttempts<F>,
         request: &Resendable,
         call_began: Instant,
     ) -> Option<EndpointIndex> {
-        let survey = self.survey(running, request, call_began);
-        let reason = if survey.is_sent { RetryReason::Stalled } else { RetryReason::NotSent };
+        let report = self.progress_report(running, request, call_began);
+        let reason = if report.is_sent { RetryReason::Stalled } else { RetryReason::NotSent };
         let candidates = self.endpoints.next_candidates(self.method, attempts.tried());
         // On a copy, so that a hedge that the budget denies leaves no trace.
         let mut with_hedge = attempts.clone();
-        let position = with_hedge.hedge(&survey.pending, reason, candidates, &mut rand::rng())?;
+        let position = with_hedge.hedge(&report.pending, reason, candidates, &mut rand::rng())?;
         // Hedges would add to the load of a service that is only busy.
-        if survey.may_be_busy && !self.router.budget().take(self.router.now()) {
+        if report.may_be_busy && !self.router.retry_budget().take(self.router.now()) {
             return None;
         }
         *attempts = with_hedge;
-        if !survey.is_sent {
+        if !report.is_sent {
             for number in running.cancel() {
                 attempts.reclaim_hedges(number);
             }
@@ -88,37 +89,37 @@ impl Call<'_> {
         Some(endpoint)
     }
 
-    /// Judges each `running` attempt. One at a silent process counts as live until the call is overdue.
-    fn survey<F: Future<Output = Outcome>>(
+    /// Finds the progress of each `running` attempt. An attempt at a silent process is treated as live until the call is overdue.
+    fn progress_report<F: Future<Output = Outcome>>(
         &self,
-        running: &Running<F>,
+        running: &RunningAttempts<F>,
         request: &Resendable,
         call_began: Instant,
-    ) -> Survey {
+    ) -> ProgressReport {
         let is_overdue = self.hedges_silent_server(request)
             && self.method.balancer().is_worth_hedging(call_began.elapsed());
-        let mut survey = Survey { pending: Vec::new(), is_sent: false, may_be_busy: false };
+        let mut report = ProgressReport { pending: Vec::new(), is_sent: false, may_be_busy: false };
         let has_sent_no_data = self.movable(request) == Movable::UntilAccepted;
         for attempt in running.all() {
-            let connection = attempt.sent.connection();
+            let connection = attempt.send_state.connection();
             if connection.is_some() && !has_sent_no_data {
-                survey.is_sent = true;
+                report.is_sent = true;
             }
             let progress = match self.silence(attempt.endpoint, connection.as_deref()) {
                 None => Progress::Live,
                 Some(silence) if silence.is_of_process && !is_overdue => Progress::Live,
                 Some(silence) if silence.is_replaced => Progress::Replaced,
                 Some(silence) => {
-                    survey.may_be_busy |= silence.is_of_process;
+                    report.may_be_busy |= silence.is_of_process;
                     Progress::Stalled
                 }
             };
-            survey.pending.push((attempt.endpoint.position(), progress));
+            report.pending.push((attempt.endpoint.position(), progress));
         }
-        survey
+        report
     }
 
-    /// The silence that an attempt at `endpoint` meets, if any. `connection` has taken its request.
+    /// How `endpoint` is silent; `None` if it responds. `connection` has taken the request of the attempt, if that was sent.
     fn silence(&self, endpoint: EndpointIndex, connection: Option<&Liveness>) -> Option<Silence> {
         if let Some(connection) = connection
             && connection.is_silent()

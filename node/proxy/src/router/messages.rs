@@ -77,18 +77,18 @@ pub fn envelope(flags: u8, message: &[u8]) -> Bytes {
     envelope.freeze()
 }
 
-/// An envelope whose message is compressed if that is allowed and pays.
+/// An envelope whose message is compressed if the receiver `takes_gzip`, and compression makes it smaller.
 pub fn packed(message: &[u8], takes_gzip: bool) -> Bytes {
     let mut packed = Vec::new();
-    let pays = takes_gzip
+    let is_smaller = takes_gzip
         && message.len() >= COMPRESSED_MIN
         && GzEncoder::new(message, Compression::fast())
             .read_to_end(&mut packed)
             .is_ok_and(|size| size < message.len());
-    if pays { envelope(COMPRESSED, &packed) } else { envelope(0, message) }
+    if is_smaller { envelope(COMPRESSED, &packed) } else { envelope(0, message) }
 }
 
-/// Reads the messages of a body, and holds at most one.
+/// Reads the messages of a body, and buffers at most one.
 #[derive(Debug)]
 pub struct Messages<B = Body> {
     body: B,

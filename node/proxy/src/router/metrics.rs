@@ -83,14 +83,14 @@ impl RouterMetrics {
             "Size limit for messages of generic calls and for HTTP request bodies (rpc_max_message_bytes)",
             ConstGauge::new(i64::try_from(message_max).unwrap_or(i64::MAX)),
         );
-        metrics.register_collector(Circuits(registry.clone()));
-        let of = |route| routed.get_or_create_owned(&RouteLabels { route });
+        metrics.register_collector(CircuitCollector(registry.clone()));
+        let counter_for = |route| routed.get_or_create_owned(&RouteLabels { route });
         Self {
-            served_here: of("local"),
-            forwarded: of("forwarded"),
+            served_here: counter_for("local"),
+            forwarded: counter_for("forwarded"),
             overhead,
             retries: RetryReason::ALL
-                .map(|why| retries.get_or_create_owned(&RetryLabels { reason: why.as_str() })),
+                .map(|reason| retries.get_or_create_owned(&RetryLabels { reason: reason.as_str() })),
             denied: metrics.create(
                 "retries_denied",
                 "Calls that were not retried, because retries are limited to 20 % of the calls within 10 s",
@@ -103,35 +103,35 @@ impl RouterMetrics {
         }
     }
 
-    /// Counts a call that another node has answered, and its overhead at this node, if that was measured.
-    pub(super) fn forwarded(&self, overhead: Option<Duration>) {
+    /// Counts a call that another node has served, and its overhead at this node, if the overhead was measured.
+    pub(super) fn count_forwarded(&self, overhead: Option<Duration>) {
         self.forwarded.inc();
         if let Some(overhead) = overhead {
             self.overhead.observe(overhead);
         }
     }
 
-    pub(super) fn retried(&self, why: RetryReason) {
+    pub(super) fn count_retry(&self, reason: RetryReason) {
         // Compared by label, because `Pushback` carries a delay that varies.
-        if let Some(place) = RetryReason::ALL.iter().position(|known| known.as_str() == why.as_str()) {
-            self.retries[place].inc();
+        if let Some(index) = RetryReason::ALL.iter().position(|known| known.as_str() == reason.as_str()) {
+            self.retries[index].inc();
         }
     }
 }
 
 /// Providers by the state of their circuits, counted when metrics are read, because time alone changes circuits.
 #[derive(Debug)]
-struct Circuits(Arc<Registry>);
+struct CircuitCollector(Arc<Registry>);
 
-impl Collector for Circuits {
+impl Collector for CircuitCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let (mut closed, mut open, mut half_open) = (0, 0, 0);
         let mut conditions = [0; Condition::ALL.len()];
         let mut ejected_as_broken = 0;
         let mut ejected_for_errors = 0;
         for provider in self.0.table().endpoints() {
-            if let Some(why) = provider.ejection() {
-                if matches!(why, Ejection::Errors(_)) {
+            if let Some(ejection) = provider.ejection() {
+                if matches!(ejection, Ejection::Errors(_)) {
                     ejected_for_errors += 1;
                 } else {
                     ejected_as_broken += 1;

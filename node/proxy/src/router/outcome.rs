@@ -16,16 +16,16 @@ use tonic::{Code, body::Body};
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 /// Beside `p2p-lost`: the server itself has closed or reset the call, rather than a node or the network.
 pub(crate) const CUT: HeaderName = HeaderName::from_static("p2p-cut");
-/// The longest pushback that is waited for here; longer ones are left to the caller.
+/// The longest pushback that is waited for here; a longer pushback is left to the caller.
 const PUSHBACK_MAX: Duration = Duration::from_secs(2);
 
 pub(super) type Outcome = Result<Response<Body>, Box<AttemptError>>;
 
-/// An attempt that another one may make up for.
+/// The failure of an attempt, which a retry may make up for.
 #[derive(Debug)]
 pub(crate) struct AttemptError {
     pub(crate) reason: RetryReason,
-    /// What the caller gets otherwise: the endpoint's trailers-only response, or this node's fault.
+    /// What the caller gets without a retry: the endpoint's trailers-only response, or this node's fault.
     pub(crate) result: Result<Response<Body>, Fault>,
     /// Whether the call could wait for this endpoint.
     pub(super) queue_depth: QueueDepth,
@@ -36,7 +36,7 @@ impl AttemptError {
         Box::new(Self { reason, result: Err(fault), queue_depth: QueueDepth::Unavailable })
     }
 
-    /// The refusal of an instance that has no room for the call.
+    /// The refusal of an instance that has no capacity for the call.
     pub(crate) fn busy(queue_depth: QueueDepth, fault: Fault) -> Box<Self> {
         Box::new(Self { reason: RetryReason::Refused, result: Err(fault), queue_depth })
     }
@@ -60,17 +60,21 @@ impl AttemptError {
         self.result.as_ref().is_ok_and(|response| response.headers().has(CUT))
     }
 
-    /// Whether the caller should get this error rather than an `earlier` one. The later error wins, except that the caller must
-    /// learn of a call that may have been processed, that the first lost call stays, and that a busy endpoint says more than
-    /// one that is away.
+    /// Whether the caller should get this error rather than an `earlier` error. The later error wins, with three exceptions.
     pub(super) fn supersedes(&self, earlier: &Self) -> bool {
+        // 1. The error of the first lost attempt stays.
         if earlier.reason == RetryReason::Lost {
             return false;
         }
         if self.reason.is_possibly_processed() {
             return true;
         }
-        !earlier.reason.is_possibly_processed() && (self.is_busy() || !earlier.is_busy())
+        // 2. The caller must learn that its call may have been processed.
+        if earlier.reason.is_possibly_processed() {
+            return false;
+        }
+        // 3. A busy endpoint says more than an endpoint that is away.
+        self.is_busy() || !earlier.is_busy()
     }
 }
 
@@ -78,15 +82,15 @@ impl AttemptError {
 pub(super) fn classify(mut response: Response<Body>) -> Outcome {
     let Some(reason) = retry_reason(response.headers()) else { return Ok(response) };
     let queue_depth = if reason == RetryReason::Refused {
-        take_report(response.headers_mut())
+        take_queue_depth(response.headers_mut())
     } else {
         QueueDepth::Unavailable
     };
     Err(Box::new(AttemptError { reason, result: Ok(response.map(|_| Body::empty())), queue_depth }))
 }
 
-/// Reads the `headers` of another node's refusal, and removes what is only meant for this node.
-fn take_report(headers: &mut HeaderMap) -> QueueDepth {
+/// Reads the queue depth from the `headers` of another node's refusal, and removes [`TICKETS`], which no caller should see.
+fn take_queue_depth(headers: &mut HeaderMap) -> QueueDepth {
     let offer = headers.remove(TICKETS);
     if reason_in(headers) != Some(Reason::ProviderBusy) {
         return QueueDepth::Unavailable;
@@ -104,7 +108,7 @@ pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
         Some(CallOutcome::Refused) => Some(RetryReason::Refused),
         Some(CallOutcome::Reset) => Some(RetryReason::Lost),
         outcome if outcome == Some(CallOutcome::of_status(Code::Unavailable)) => {
-            pushback().filter(|pause| *pause <= PUSHBACK_MAX).map(RetryReason::Pushback)
+            pushback().filter(|delay| *delay <= PUSHBACK_MAX).map(RetryReason::Pushback)
         }
         Some(_) | None => None,
     }
@@ -114,26 +118,26 @@ pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
 mod tests {
     use super::*;
 
-    fn why(headers: &[(&'static str, &'static str)]) -> Option<RetryReason> {
+    fn reason_for(headers: &[(&'static str, &'static str)]) -> Option<RetryReason> {
         let pair = |(name, value)| (HeaderName::from_static(name), http::HeaderValue::from_static(value));
         retry_reason(&headers.iter().copied().map(pair).collect())
     }
 
     #[test]
-    fn a_providers_own_status_is_its_answer_unless_it_says_when_to_come_back() {
+    fn a_providers_own_status_is_final_unless_it_has_a_pushback() {
         let unavailable = ("grpc-status", "14");
-        assert_eq!(why(&[]), None);
-        assert_eq!(why(&[unavailable]), None);
-        assert_eq!(why(&[unavailable, ("p2p-unprocessed", "1")]), Some(RetryReason::Refused));
-        assert_eq!(why(&[unavailable, ("p2p-lost", "1")]), Some(RetryReason::Lost));
-        let pushback = |text| why(&[unavailable, ("grpc-retry-pushback-ms", text)]);
+        assert_eq!(reason_for(&[]), None);
+        assert_eq!(reason_for(&[unavailable]), None);
+        assert_eq!(reason_for(&[unavailable, ("p2p-unprocessed", "1")]), Some(RetryReason::Refused));
+        assert_eq!(reason_for(&[unavailable, ("p2p-lost", "1")]), Some(RetryReason::Lost));
+        let pushback = |text| reason_for(&[unavailable, ("grpc-retry-pushback-ms", text)]);
         assert_eq!(pushback("0"), Some(RetryReason::Pushback(Duration::ZERO)));
         assert_eq!(pushback("2000"), Some(RetryReason::Pushback(PUSHBACK_MAX)));
         for text in ["2001", "-1", "soon", ""] {
             assert_eq!(pushback(text), None, "{text:?}");
         }
         assert_eq!(
-            why(&[("grpc-status", "8"), ("grpc-retry-pushback-ms", "0")]),
+            reason_for(&[("grpc-status", "8"), ("grpc-retry-pushback-ms", "0")]),
             None,
             "that is the caller's to wait for"
         );

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     endpoint::Transport,
-    insight::{INSTANCE, Trail},
+    insight::{INSTANCE, TrackedCall},
     registry::{Endpoint, Method, Registry},
     upstream::{ConnectionGuard, TcpInstance, Upstream},
 };
@@ -31,13 +31,13 @@ fn endpoint_of(registry: &Registry, instance: &TcpInstance) -> Option<Arc<Endpoi
     let local = registry.local();
     let mut endpoints =
         local.get(instance.service.as_str())?.processes.iter().map(|process| &process.endpoint);
-    let is_it = |upstream: &Upstream| {
+    let is_instance = |upstream: &Upstream| {
         upstream.protocol().carries_connections() && upstream.as_tcp_instance() == *instance
     };
-    endpoints.find(|endpoint| endpoint.upstream().is_some_and(is_it)).cloned()
+    endpoints.find(|endpoint| endpoint.upstream().is_some_and(is_instance)).cloned()
 }
 
-/// Counts a parked connection at `instance`; `None` if that was removed.
+/// Counts a parked connection at `instance`; `None` if the instance was removed.
 pub(super) fn connection_guard(registry: &Registry, instance: &TcpInstance) -> Option<ConnectionGuard> {
     match &endpoint_of(registry, instance)?.transport {
         Transport::Upstream(upstream) => Some(upstream.connection_guard()),
@@ -57,19 +57,24 @@ pub(super) fn here(
     let removed = || Fault::new(Reason::NotFound, "the instance of this connection was removed");
     let endpoint = endpoint_of(&router.registry, instance).ok_or_else(removed)?;
     let name = endpoint.upstream().and_then(|upstream| upstream.instance());
-    if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
-        trail.attempt(router.registry.node(), name);
+    if let Some(tracked_call) = request.extensions_mut().remove::<Arc<TrackedCall>>() {
+        tracked_call.record_attempt(router.registry.node(), name);
     }
     let response = connection_guard.resume(parked, request.into_body())?;
-    let stats_guard =
-        Attempt::start(&endpoint, method, method.workload(), Some(UNBALANCED_KEY), std::time::Instant::now())
-            .track(Ok(response));
-    let mut response = router.served_here(stats_guard.or_else(|error| error.result)?);
+    let outcome = Attempt::start(
+        &endpoint,
+        method,
+        method.call_kind(),
+        Some(UNBALANCED_KEY),
+        std::time::Instant::now(),
+    )
+    .track(Ok(response));
+    let mut response = router.mark_served_here(outcome.or_else(|error| error.result)?);
     response.headers_mut().extend(name.map(|name| (INSTANCE, name.clone())));
     Ok(response)
 }
 
-/// Sends `request` to the node `provider`, even if that is not listed as serving `method`. See [`Router::resume_at`].
+/// Sends `request` to the node `provider`, even if that node is not listed as serving `method`. See [`Router::resume_at`].
 pub(super) async fn at(
     router: &Router,
     provider: &NodeId,
@@ -90,9 +95,9 @@ pub(super) async fn at(
         endpoints,
         idempotent: false,
         is_long_poll: false,
-        queues: false,
-        pass: None,
-        key: Some(UNBALANCED_KEY),
+        has_queue: false,
+        queue_context: None,
+        affinity_key: Some(UNBALANCED_KEY),
     };
     Ok(call.run(request).await?.0)
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 pub struct RouteSettings {
     pub(super) timeout: Option<Duration>,
     pub(super) idempotent: Option<bool>,
-    /// Whether the server holds the call on purpose.
+    /// Whether the server delays its response on purpose.
     pub is_long_poll: bool,
     /// Whether the route has a `queue_timeout`.
-    pub(super) queues: bool,
+    pub(super) has_queue: bool,
     /// Whether the route has a `split` or `hash_on`.
     pub(super) steers: bool,
 }
@@ -29,13 +29,13 @@ impl RouteSettings {
         self.idempotent.unwrap_or(method.is_repeatable())
     }
 
-    /// The settings for a call of `method` under the policy in force.
+    /// The settings for a call of `method` under the current policy.
     pub fn of(router: &Router, method: &Method) -> Self {
         let settings = |route: &Route| Self {
             timeout: route.timeout,
             idempotent: route.idempotent,
             is_long_poll: route.is_long_poll(),
-            queues: route.queues_for().is_some(),
+            has_queue: route.queues_for().is_some(),
             steers: route.steers(),
         };
         let policy = router.auth.cluster_policy();

@@ -3,7 +3,7 @@
 use super::{
     endpoints::EndpointIndex,
     outcome::{AttemptError, Outcome},
-    transport::SentOver,
+    transport::SendState,
 };
 use futures_util::FutureExt as _;
 use http::Response;
@@ -21,51 +21,51 @@ use tonic::body::Body;
 /// How often a waiting call that could move checks whether it should.
 pub(super) const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// When a call that waits could move to another endpoint.
+/// Until when a call with a running attempt may move to another endpoint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Movable {
     /// Only while no connection has taken its request.
     UntilSent,
-    /// Until a provider has accepted it. It is a TCP connection, of which nothing is read before that.
+    /// Until a provider has accepted the call. This is for TCP connections, whose data is not read before that.
     UntilAccepted,
     /// At any time, since several attempts may send its request at once.
     Always,
 }
 
-/// An attempt that has begun.
-pub(super) struct Started<F> {
-    /// Its place among the attempts of the call, from 0.
+/// An attempt in progress.
+pub(super) struct RunningAttempt<F> {
+    /// Its index among the attempts of the call.
     pub(super) number: usize,
     pub(super) endpoint: EndpointIndex,
-    pub(super) sent: Arc<SentOver>,
+    pub(super) send_state: Arc<SendState>,
     outcome: Pin<Box<F>>,
 }
 
 /// A response, and the endpoint that gave it.
-pub(super) struct Responded {
+pub(super) struct EndpointResponse {
     pub(super) response: Response<Body>,
     pub(super) endpoint: EndpointIndex,
 }
 
 /// An attempt that has ended without a final response.
-pub(super) struct Failed {
+pub(super) struct FailedAttempt {
     pub(super) number: usize,
     pub(super) endpoint: EndpointIndex,
     pub(super) error: Box<AttemptError>,
 }
 
 /// What ends a wait for the running attempts.
-pub(super) enum Event {
-    Responded(Responded),
-    Failed(Failed),
+pub(super) enum AttemptEvent {
+    Responded(EndpointResponse),
+    Failed(FailedAttempt),
     /// No attempt has ended within [`HEDGE_INTERVAL`], and the call could move to another endpoint.
     Slow,
 }
 
 /// The attempts in progress, the oldest first.
-pub(super) struct Running<F>(SmallVec<Started<F>, 1>);
+pub(super) struct RunningAttempts<F>(SmallVec<RunningAttempt<F>, 1>);
 
-impl<F: Future<Output = Outcome>> Running<F> {
+impl<F: Future<Output = Outcome>> RunningAttempts<F> {
     pub(super) fn new() -> Self {
         Self(SmallVec::new())
     }
@@ -75,13 +75,18 @@ impl<F: Future<Output = Outcome>> Running<F> {
         &mut self,
         number: usize,
         endpoint: EndpointIndex,
-        attempt: impl FnOnce(Arc<SentOver>) -> F,
+        attempt: impl FnOnce(Arc<SendState>) -> F,
     ) {
-        let sent = Arc::<SentOver>::default();
-        self.0.push(Started { number, endpoint, outcome: Box::pin(attempt(sent.clone())), sent });
+        let send_state = Arc::<SendState>::default();
+        self.0.push(RunningAttempt {
+            number,
+            endpoint,
+            outcome: Box::pin(attempt(send_state.clone())),
+            send_state,
+        });
     }
 
-    pub(super) fn all(&self) -> &[Started<F>] {
+    pub(super) fn all(&self) -> &[RunningAttempt<F>] {
         &self.0
     }
 
@@ -91,7 +96,7 @@ impl<F: Future<Output = Outcome>> Running<F> {
 
     /// Whether the latest attempt still waits for a connection.
     fn is_connecting(&self) -> bool {
-        self.0.last().is_some_and(|attempt| !attempt.sent.is_set())
+        self.0.last().is_some_and(|attempt| !attempt.send_state.is_sent())
     }
 
     /// Cancels all attempts, and returns their numbers.
@@ -100,34 +105,37 @@ impl<F: Future<Output = Outcome>> Running<F> {
     }
 
     /// Waits for the next event.
-    pub(super) fn next(&mut self, movable: Movable) -> impl Future<Output = Event> {
+    pub(super) fn next(&mut self, movable: Movable) -> impl Future<Output = AttemptEvent> {
         let mut timer = None;
         poll_fn(move |context| {
-            for at in 0..self.0.len() {
-                if let Poll::Ready(outcome) = self.0[at].outcome.as_mut().poll(context) {
-                    let Started { number, endpoint, .. } = self.0.remove(at);
+            for index in 0..self.0.len() {
+                if let Poll::Ready(outcome) = self.0[index].outcome.as_mut().poll(context) {
+                    let RunningAttempt { number, endpoint, .. } = self.0.remove(index);
                     return Poll::Ready(match outcome {
-                        Ok(response) => Event::Responded(Responded { response, endpoint }),
-                        Err(error) => Event::Failed(Failed { number, endpoint, error }),
+                        Ok(response) => AttemptEvent::Responded(EndpointResponse { response, endpoint }),
+                        Err(error) => AttemptEvent::Failed(FailedAttempt { number, endpoint, error }),
                     });
                 }
             }
-            // Asked after the attempts were polled, by which most are sent and need no timer.
+            // Checked after polling the attempts: most are sent by then, and need no timer.
             if movable == Movable::UntilSent && !self.is_connecting() {
                 return Poll::Pending;
             }
             ready!(timer.get_or_insert_with(|| Box::pin(sleep(HEDGE_INTERVAL))).poll_unpin(context));
-            Poll::Ready(Event::Slow)
+            Poll::Ready(AttemptEvent::Slow)
         })
     }
 
-    /// Waits for the first response, and reports each attempt that has `failed`. Never resolves if all have.
-    pub(super) async fn first_response(&mut self, mut failed: impl FnMut(Failed)) -> Responded {
+    /// Waits for the first response, and passes each failed attempt to `on_failure`. Never resolves if all attempts fail.
+    pub(super) async fn first_response(
+        &mut self,
+        mut on_failure: impl FnMut(FailedAttempt),
+    ) -> EndpointResponse {
         loop {
             match self.next(Movable::UntilSent).await {
-                Event::Responded(responded) => return responded,
-                Event::Failed(attempt) => failed(attempt),
-                Event::Slow => {}
+                AttemptEvent::Responded(response) => return response,
+                AttemptEvent::Failed(attempt) => on_failure(attempt),
+                AttemptEvent::Slow => {}
             }
         }
     }

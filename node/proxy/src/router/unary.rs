@@ -93,9 +93,9 @@ pub struct UnaryCall<'a> {
     pub caller: &'a Arc<Caller>,
     /// Who may serve it.
     pub target: Target<'a>,
-    /// When it must be answered.
+    /// When it must have its response.
     pub deadline: Option<Instant>,
-    /// The largest answer accepted.
+    /// The largest response accepted.
     pub limit: ResponseLimit,
     /// The id and the trace of the original request.
     pub inherited: &'a Inherited,
@@ -107,7 +107,7 @@ pub struct UnaryCall<'a> {
 #[derive(Clone, Debug)]
 pub struct JsonMethod(pub(super) MethodDescriptor);
 
-/// The largest answer accepted, both encoded and as JSON.
+/// The largest response accepted, both encoded and as JSON.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseLimit {
     /// In bytes.
@@ -151,10 +151,18 @@ pub(super) fn check(auth: &Auth, method: &Method, caller: &Caller) -> Result<(),
     Ok(())
 }
 
-/// A call that counts in the statistics. Its request is still empty.
+/// A call that the statistics track. Its request is still empty.
 pub(super) struct TrackedRequest {
     request: Box<Request<Body>>,
     stats_guard: Option<StatsGuard>,
+}
+
+/// The result of [`UnaryCall::admit`]. Both fields are `None` for a call that did not have to wait.
+pub(super) struct Admission {
+    /// The method as the registry has it after a successful wait.
+    pub(super) current_method: Option<Arc<Method>>,
+    /// The request of a call that has waited, and is therefore in the statistics already.
+    pub(super) tracked: Option<TrackedRequest>,
 }
 
 /// Records the fault of `result`, if any, in the statistics, and returns `result`.
@@ -168,7 +176,7 @@ fn record_fault<T>(stats_guard: Option<&StatsGuard>, result: Result<T, Fault>) -
 }
 
 impl UnaryCall<'_> {
-    /// Starts to count the call in the statistics, and makes the request in which the router notes its attempts.
+    /// Starts to count the call in the statistics, and makes the request in which the router records its attempts.
     fn begin(self, router: &Router) -> TrackedRequest {
         let call_id = self.inherited.call_id.as_ref();
         let stats_guard = router.insight.track(
@@ -185,20 +193,17 @@ impl UnaryCall<'_> {
         TrackedRequest { request, stats_guard }
     }
 
-    /// Checks the call, and waits for a provider if it has none. A call that waits begins to count in the statistics, and is
-    /// returned as `TrackedRequest`, with its method as the registry has it after a successful wait. Otherwise both are `None`.
-    pub(super) async fn admit(
-        self,
-        router: &Router,
-    ) -> Result<(Option<Arc<Method>>, Option<TrackedRequest>), Fault> {
+    /// Checks the call, and waits for a provider if its method has no provider now.
+    pub(super) async fn admit(self, router: &Router) -> Result<Admission, Fault> {
         check(&router.auth, self.method, self.caller)?;
         if router.can_route(self.method) {
-            return Ok((None, None));
+            return Ok(Admission { current_method: None, tracked: None });
         }
-        let mut begun = self.begin(router);
-        let wait = Box::pin(router.await_provider(self.method, self.caller, &mut begun.request));
-        let provided = within(self.deadline, wait).await.flatten();
-        Ok((record_fault(begun.stats_guard.as_ref(), provided)?, Some(begun)))
+        let mut tracked = self.begin(router);
+        let wait = Box::pin(router.await_provider(self.method, self.caller, &mut tracked.request));
+        let wait_result = within(self.deadline, wait).await.flatten();
+        let current_method = record_fault(tracked.stats_guard.as_ref(), wait_result)?;
+        Ok(Admission { current_method, tracked: Some(tracked) })
     }
 
     /// Resolves when a long poll must end, as a stream would: at its idle timeout, or when its caller loses access.
@@ -220,7 +225,7 @@ impl UnaryCall<'_> {
         self,
         router: &Router,
         json: &str,
-        begun: Option<TrackedRequest>,
+        tracked: Option<TrackedRequest>,
     ) -> Result<(NodeId, Result<String, Status>), Fault> {
         // A provider with other descriptors might interpret the message differently.
         let method = match self.target {
@@ -228,11 +233,11 @@ impl UnaryCall<'_> {
             Target::Node(node) => self.method.described_by(node),
             Target::Provider(provider) => self.method.described_by(&provider.node),
         };
-        let stats_guard = begun.as_ref().and_then(|begun| begun.stats_guard.as_ref());
+        let stats_guard = tracked.as_ref().and_then(|tracked| tracked.stats_guard.as_ref());
         let codec =
             record_fault(stats_guard, within(self.deadline, router.json_method(method)).await.flatten())?;
         let message = record_fault(stats_guard, codec.encode(json))?;
-        let response = UnaryCall { method, ..self }.send(router, &message, begun).await?;
+        let response = UnaryCall { method, ..self }.send(router, &message, tracked).await?;
         let result = match response.result {
             Ok(bytes) => Ok(codec.decode(bytes, self.limit)?),
             Err(status) => Err(status),
@@ -245,9 +250,9 @@ impl UnaryCall<'_> {
         self,
         router: &Router,
         message: &[u8],
-        begun: Option<TrackedRequest>,
+        tracked: Option<TrackedRequest>,
     ) -> Result<UnaryResponse, Fault> {
-        let TrackedRequest { request, stats_guard } = begun.unwrap_or_else(|| self.begin(router));
+        let TrackedRequest { request, stats_guard } = tracked.unwrap_or_else(|| self.begin(router));
         let caller =
             router.auth.on_behalf_of(self.caller, self.method.access, self.method.info.path.as_str());
         let call = UnaryCall { caller: &caller, ..self };
@@ -269,8 +274,8 @@ impl UnaryCall<'_> {
     ) -> Result<UnaryResponse, Fault> {
         let UnaryCall { method, caller, target, deadline, limit, inherited, note } = self;
         *request.body_mut() = Body::new(Full::new(framed(message)?));
-        if let Some(note) = note {
-            request.extensions_mut().insert(note.clone());
+        if let Some(audit_note) = note {
+            request.extensions_mut().insert(audit_note.clone());
         }
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = method.info.path.as_wire().parse().map_err(Fault::internal)?;
@@ -291,17 +296,19 @@ impl UnaryCall<'_> {
                     endpoints: Endpoints::only(provider),
                     idempotent: route.is_idempotent(method),
                     is_long_poll: route.is_long_poll,
-                    queues: false,
-                    pass: None,
-                    key: Some(UNBALANCED_KEY),
+                    has_queue: false,
+                    queue_context: None,
+                    affinity_key: Some(UNBALANCED_KEY),
                 };
                 within(deadline, Box::pin(call.run(request))).await??
             }
             Target::Any => router.route(method, caller, deadline, request).await?,
             Target::Provider(here) => {
-                router.route(method, caller, deadline, only_at(&here.node, request)?).await?
+                router.route(method, caller, deadline, with_target_node(&here.node, request)?).await?
             }
-            Target::Node(node) => router.route(method, caller, deadline, only_at(node, request)?).await?,
+            Target::Node(node) => {
+                router.route(method, caller, deadline, with_target_node(node, request)?).await?
+            }
         };
         let result = within(deadline, read_response(response, limit, stats_guard)).await??;
         Ok(UnaryResponse { node, result })
@@ -309,7 +316,7 @@ impl UnaryCall<'_> {
 }
 
 /// Lets only `node` serve `request`.
-fn only_at(node: &NodeId, mut request: Box<Request<Body>>) -> Result<Box<Request<Body>>, Fault> {
+fn with_target_node(node: &NodeId, mut request: Box<Request<Body>>) -> Result<Box<Request<Body>>, Fault> {
     request.headers_mut().insert(TARGET_NODE, HeaderValue::from_str(node.as_str()).map_err(Fault::internal)?);
     Ok(request)
 }
@@ -384,7 +391,7 @@ fn message_in(
     encoding: Option<&HeaderValue>,
     limit: ResponseLimit,
 ) -> Result<Result<Bytes, Status>, Fault> {
-    let malformed = |why: &str| Ok(Err(Status::internal(format!("the provider's answer {why}"))));
+    let malformed = |problem: &str| Ok(Err(Status::internal(format!("the provider's answer {problem}"))));
     let Some(&[compressed, length @ ..]) = body.first_chunk::<PREFIX>() else {
         return malformed("is not a single gRPC message");
     };

@@ -1,4 +1,4 @@
-//! A histogram of durations. Nodes exchange the indexes of its buckets, so they must not change.
+//! A histogram of durations. Nodes exchange the indexes of its buckets, so the buckets must not change.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 const PARTS: usize = 4;
 /// Log2 of the shortest distinguished duration, in microseconds.
 const FIRST_OCTAVE: u32 = 4;
-/// Log2 of the start of the last octave, in microseconds. Unary calls longer than 71 minutes count as that long.
+/// Log2 of the start of the last octave, in microseconds. Unary calls longer than 71 minutes are recorded as that long.
 const LAST_OCTAVE: u32 = 31;
 /// The number of buckets.
 pub const BUCKETS: usize = 1 + (LAST_OCTAVE - FIRST_OCTAVE + 1) as usize * PARTS;
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_told_a_quarter_too_long_at_most() {
+    fn a_bucket_overstates_a_duration_by_at_most_a_quarter() {
         assert_eq!((bound(0), bound(1), bound(4), bound(5)), (16, 20, 32, 40));
         for micros in [0, 1, 15, 16, 19, 20, 31, 32, 63, 64, 999, 1_000, 123_456_789, (1 << 32) - 1] {
             let bound = bound(bucket(Duration::from_micros(micros)));

@@ -1,4 +1,4 @@
-//! Whether an HTTP server hangs. Its callers send no deadline, so their timeouts count as no failure.
+//! Whether an HTTP server hangs. Its callers send no deadline, so their timeouts are not recorded as failures.
 
 use p2p_types::MonotonicTime;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 const ABANDONED_MIN: u32 = 10;
 /// How old that response must be.
 const SILENCE_MIN: Duration = Duration::from_secs(15);
-/// How long the verdict outlasts the last such request.
+/// How long the verdict outlasts the last abandoned request.
 const VERDICT_LASTS: Duration = Duration::from_secs(60);
 
 /// What has become of an instance's requests since it last began a response.

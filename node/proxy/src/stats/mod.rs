@@ -21,17 +21,20 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// The values of [`StatsRow::by`].
 pub(crate) const DIMENSIONS: [&str; 4] = ["service", "method", "instance", "caller"];
-/// The name of the row that has all beyond the limit.
+/// The index of the dimension whose only row is the total of a service.
+const TOTAL: usize = Dimension::Service as usize;
+/// The name of the row for all names beyond the limit.
 pub const OTHERS: &str = "(others)";
-/// The instance of calls that have reached none.
+/// The instance of calls that have reached no instance.
 pub const NOWHERE: &str = "(none)";
 
 /// The maximum length of a text in a row, in bytes.
 const TEXT_MAX: usize = 300;
 /// The maximum length of a denial's reason, which may end with a command.
 const REASON_MAX: usize = 600;
-/// Room for the names of all errors of gRPC and HTTP.
+/// The maximum number of error names in a row, which is enough for all errors of gRPC and HTTP.
 const ERRORS_MAX: usize = 32;
+/// A window has [`SLOTS`] slots of this length.
 const SLOT: Duration = Duration::from_secs(10);
 const SLOTS: usize = 6;
 /// The newest slots, which show whether a problem is over.
@@ -39,16 +42,16 @@ const RECENT_SLOTS: u64 = 2;
 /// The limit of rows in each slot of a window.
 const SLOT_ROWS_MAX: usize = 512;
 
-/// What a row counts the calls of. The order is that of `DIMENSIONS`.
+/// What rows group calls by. The order is that of `DIMENSIONS`.
 #[derive(Clone, Copy, Debug)]
 pub enum Dimension {
     /// All calls of the service.
     Service,
-    /// Those of one method.
+    /// The calls of one method.
     Method,
-    /// Those that one instance served.
+    /// The calls that one instance served.
     Instance,
-    /// Those of one caller.
+    /// The calls of one caller.
     Caller,
 }
 
@@ -59,12 +62,12 @@ impl Dimension {
     }
 }
 
-/// Whether `row` is that of a real instance, and not of the calls that have reached none.
+/// Whether `row` is that of a real instance, and not of the calls that have reached no instance.
 pub fn is_instance(row: &StatsRow) -> bool {
     Dimension::Instance.includes(row) && row.name != NOWHERE
 }
 
-/// The rows in which a call counts.
+/// Names the rows in which a call is counted.
 #[derive(Clone, Copy, Debug)]
 pub struct Key<'a> {
     /// Its service.
@@ -76,7 +79,7 @@ pub struct Key<'a> {
 /// The rows of one service: for each dimension, by name. The first dimension has only the total, under the empty name.
 type Rows = [BTreeMap<String, StatsRow>; DIMENSIONS.len()];
 
-/// Rows. Beyond its limit in a dimension, new names share one row, so that no call is lost.
+/// The rows of all services. Beyond the limit in a dimension, new names share one row, so that no call is lost.
 #[derive(Clone, Debug)]
 pub struct Table {
     services: BTreeMap<String, Rows>,
@@ -130,13 +133,15 @@ impl Table {
 
     /// Adds a row of another table, which may come from another node.
     pub fn add(&mut self, from: &StatsRow) {
-        let Some(by) = DIMENSIONS.iter().position(|by| *by == from.by) else { return };
-        let rows = &mut entry(&mut self.services, &from.service, &mut self.named[0], self.limit)[by];
-        let row = match by {
-            0 => rows.entry(String::new()).or_default(),
-            _ => entry(rows, &from.name, &mut self.named[by], self.limit),
+        let Some(dimension) = DIMENSIONS.iter().position(|name| *name == from.by) else { return };
+        let service_rows = entry(&mut self.services, &from.service, &mut self.named[TOTAL], self.limit);
+        let rows = &mut service_rows[dimension];
+        let row = if dimension == TOTAL {
+            rows.entry(String::new()).or_default()
+        } else {
+            entry(rows, &from.name, &mut self.named[dimension], self.limit)
         };
-        add(row, from);
+        add_row(row, from);
     }
 
     /// Its rows, to be added to another table.
@@ -148,8 +153,8 @@ impl Table {
     pub fn into_report(self) -> Vec<StatsRow> {
         let judged = |(service, mut rows): (String, Rows)| {
             // The verdict takes the first row for the total, so there must be one.
-            rows[0].entry(String::new()).or_default();
-            verdict::judge(rows_of(service, rows).collect())
+            rows[TOTAL].entry(String::new()).or_default();
+            verdict::judge(rows_of(service, rows))
         };
         let mut rows: Vec<StatsRow> = self.services.into_iter().flat_map(judged).collect();
         rows.sort_by(verdict::worst_first);
@@ -158,14 +163,18 @@ impl Table {
 }
 
 /// The `rows` of a service as a list, each with its service, dimension and name filled in.
-fn rows_of(service: String, rows: Rows) -> impl Iterator<Item = StatsRow> {
-    let named =
-        DIMENSIONS.into_iter().zip(rows).flat_map(|(by, rows)| rows.into_iter().map(move |row| (by, row)));
-    named.map(move |(by, (name, row))| StatsRow { service: service.clone(), by: by.to_owned(), name, ..row })
+fn rows_of(service: String, rows: Rows) -> Vec<StatsRow> {
+    let mut list = Vec::new();
+    for (dimension, by_name) in DIMENSIONS.into_iter().zip(rows) {
+        for (name, row) in by_name {
+            list.push(StatsRow { service: service.clone(), by: dimension.to_owned(), name, ..row });
+        }
+    }
+    list
 }
 
 /// Adds up two rows. Whatever another node has put into `from`, the sum stays bounded.
-fn add(to: &mut StatsRow, from: &StatsRow) {
+fn add_row(to: &mut StatsRow, from: &StatsRow) {
     let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
     add(&mut to.calls, from.calls);
     add(&mut to.failed, from.failed);
@@ -206,8 +215,8 @@ fn bounded(denial: &Denial) -> Denial {
 
 fn add_errors(to: &mut BTreeMap<String, u64>, from: &BTreeMap<String, u64>) {
     for (status, count) in from {
-        let has_room = to.len() < ERRORS_MAX || to.contains_key(status);
-        if has_room && status.len() <= TEXT_MAX {
+        let is_within_limit = to.len() < ERRORS_MAX || to.contains_key(status);
+        if is_within_limit && status.len() <= TEXT_MAX {
             let sum = to.entry(status.clone()).or_default();
             *sum = sum.saturating_add(*count);
         }
@@ -235,7 +244,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// Its rows. Unless the slot is among the newest at `now`, their counts also appear as the earlier ones.
+    /// Its rows. Unless the slot is among the newest at `now`, their counts also appear in the `earlier_` fields.
     fn into_rows(self, now: MonotonicTime) -> impl Iterator<Item = StatsRow> {
         let is_earlier = self.number + RECENT_SLOTS <= slot_at(now);
         self.table.into_rows().map(move |mut row| {

@@ -23,8 +23,8 @@ proptest! {
         limit in 1..40_usize,
     ) {
         let (mut nodes, mut now, mut times) = (<[Window; 3]>::default(), 0, Vec::new());
-        for (pause, node, names) in calls {
-            now += pause;
+        for (gap, node, names) in calls {
+            now += gap;
             let [service, names @ ..] = names.map(|name| (name % 50).to_string());
             count(nodes[node].at(at(now)), &service, names.each_ref().map(String::as_str), 1, None);
             times.push(now);

@@ -101,7 +101,7 @@ fn methods_outside_p2p_v1_have_the_class_grpc_apart_from_health_checks() {
 }
 
 #[test]
-fn of_two_providers_with_different_descriptors_the_first_counts_and_it_is_seen() {
+fn of_two_different_descriptors_the_first_wins_and_the_dispute_is_reported() {
     let metrics = Metrics::default();
     let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
     let disputed = || {
@@ -147,7 +147,7 @@ fn what_most_providers_publish_describes_a_method_and_what_it_encodes_goes_to_th
 }
 
 #[test]
-fn who_publishes_a_method_with_another_shape_is_left_out_and_not_the_others() {
+fn a_provider_with_a_minority_streaming_kind_is_left_out() {
     let metrics = Metrics::default();
     let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
     let (unary, stream) = (|node| member(node, 1), |node| streaming(member(node, 1)));
@@ -159,21 +159,21 @@ fn who_publishes_a_method_with_another_shape_is_left_out_and_not_the_others() {
         let conflict = text.lines().any(|line| line == "p2p_methods_conflicting 1");
         (nodes.join(" "), conflict)
     };
-    let told = |nodes: &str, conflict| (nodes.to_owned(), conflict);
-    assert_eq!(providers(&[stream("a1")]), told("a1", false));
-    assert_eq!(providers(&[stream("a1"), unary("w1"), unary("w2")]), told("w1 w2", true));
+    let expected = |nodes: &str, conflict| (nodes.to_owned(), conflict);
+    assert_eq!(providers(&[stream("a1")]), expected("a1", false));
+    assert_eq!(providers(&[stream("a1"), unary("w1"), unary("w2")]), expected("w1 w2", true));
     // In a tie, the previous kind wins.
-    assert_eq!(providers(&[stream("a1"), unary("w1")]), told("w1", true));
-    assert_eq!(providers(&[stream("a1")]), told("a1", false));
-    assert_eq!(providers(&[stream("a1"), unary("w1")]), told("a1", true));
+    assert_eq!(providers(&[stream("a1"), unary("w1")]), expected("w1", true));
+    assert_eq!(providers(&[stream("a1")]), expected("a1", false));
+    assert_eq!(providers(&[stream("a1"), unary("w1")]), expected("a1", true));
 
     // For callers of this node its own service counts, even if other nodes leave it out. That shows here, too.
     host_orders(&registry, StreamingKind::Server, ServiceState::Serving);
-    assert_eq!(providers(&[unary("w1"), unary("w2")]), told("", true));
+    assert_eq!(providers(&[unary("w1"), unary("w2")]), expected("", true));
 }
 
 #[test]
-fn who_takes_over_while_a_process_is_restarted_does_not_keep_it_out() {
+fn a_substitute_does_not_keep_out_a_restarted_process() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
     let (right, wrong) = (|| member("w1", 1), || streaming(member("w2", 1)));
     let restarted = || changed(right(), |service| service.state = ServiceState::NotServing.into());
@@ -195,14 +195,14 @@ fn who_takes_over_while_a_process_is_restarted_does_not_keep_it_out() {
 #[test]
 fn a_service_that_takes_no_calls_here_has_no_say_in_those_of_others() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
-    let seen = |state| {
+    let describe = |state| {
         host_orders(&registry, StreamingKind::Server, state);
         let method = resolve(&registry, "/shop.Orders/Get").expect("known");
         (method.info.streaming, method.providers.len(), method.descriptor_digest == Some([1; 32]))
     };
     let (ours, theirs) = ((StreamingKind::Server, 0, false), (StreamingKind::Unary, 2, true));
     // It stays known even if nobody else has it.
-    assert_eq!(seen(ServiceState::Disabled), ours);
+    assert_eq!(describe(ServiceState::Disabled), ours);
     registry.update(Arc::new(View::from_iter([member("w1", 1), member("w2", 1)])));
     for (state, expected) in [
         (ServiceState::Serving, ours),
@@ -210,7 +210,7 @@ fn a_service_that_takes_no_calls_here_has_no_say_in_those_of_others() {
         (ServiceState::Draining, ours),
         (ServiceState::Disabled, theirs),
     ] {
-        assert_eq!(seen(state), expected, "{state:?}");
+        assert_eq!(describe(state), expected, "{state:?}");
     }
 }
 
@@ -343,16 +343,16 @@ fn large_cluster() -> View {
 }
 
 #[test]
-fn what_is_shown_of_a_thousand_members_fits_a_scrape() {
+fn the_metrics_of_a_thousand_members_fit_a_scrape() {
     let metrics = Metrics::default();
     let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
     registry.update(Arc::new(large_cluster()));
     let methods: Vec<_> = registry.table().methods.values().cloned().collect();
     assert_eq!(methods.len(), 300);
     let call = |method: &Arc<Method>| {
-        let begun = method.metrics.begin(Part::Entry, std::time::Instant::now());
+        let guard = method.metrics.begin(Part::Entry, std::time::Instant::now());
         method.metrics.finish(
-            &begun,
+            &guard,
             tonic::Code::Ok,
             CallOutcome::of_status(tonic::Code::Ok),
             std::time::Duration::from_millis(2),
@@ -372,12 +372,12 @@ fn a_first_burst_of_faults_has_a_series_that_was_there_before() {
     let metrics = Metrics::default();
     let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
     registry.update(Arc::new(View::from_iter([member("w1", 1)])));
-    let shows = |count: u32| {
+    let has_count = |count: u32| {
         let text = metrics.encode(p2p_telemetry::Format::Prometheus).expect("text");
         let line = format!("p2p_requests_failed_total{{method=\"shop.Orders/Get\"}} {count}");
         text.lines().any(|found| found == line)
     };
-    assert!(shows(0));
+    assert!(has_count(0));
     let method = resolve(&registry, "/shop.Orders/Get").expect("known");
     for (part, code) in [
         (Part::Entry, tonic::Code::Ok),
@@ -387,15 +387,15 @@ fn a_first_burst_of_faults_has_a_series_that_was_there_before() {
         (Part::Entry, tonic::Code::NotFound),
         (Part::Provider, tonic::Code::Unavailable),
     ] {
-        let begun = method.metrics.begin(part, std::time::Instant::now());
+        let guard = method.metrics.begin(part, std::time::Instant::now());
         method.metrics.finish(
-            &begun,
+            &guard,
             code,
             CallOutcome::of_status(code),
             std::time::Duration::from_millis(2),
         );
     }
-    assert!(shows(2));
+    assert!(has_count(2));
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn a_method_that_nobody_has_any_more_is_forgotten_and_one_too_many_has_no_name()
     let metrics = Metrics::default();
     let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
     let text = || metrics.encode(p2p_telemetry::Format::Prometheus).expect("text");
-    let shown = |line: &str| text().lines().any(|found| found == line);
+    let has_line = |line: &str| text().lines().any(|found| found == line);
     let mut view = large_cluster();
     for (number, member) in view.members.values_mut().enumerate() {
         let services = &mut Arc::make_mut(&mut Arc::make_mut(member).records).services;
@@ -412,20 +412,20 @@ fn a_method_that_nobody_has_any_more_is_forgotten_and_one_too_many_has_no_name()
         services.insert(format!("shop.Service{number}").parse().expect("a name"), service);
     }
     registry.update(Arc::new(view));
-    assert!(shown("p2p_methods 512") && shown("p2p_methods_unnamed 488"), "{}", text());
-    assert!(shown("p2p_requests_unnamed_total 0"), "{}", text());
+    assert!(has_line("p2p_methods 512") && has_line("p2p_methods_unnamed 488"), "{}", text());
+    assert!(has_line("p2p_requests_unnamed_total 0"), "{}", text());
     for method in registry.table().methods.values() {
-        let begun = method.metrics.begin(Part::Entry, std::time::Instant::now());
+        let guard = method.metrics.begin(Part::Entry, std::time::Instant::now());
         method.metrics.finish(
-            &begun,
+            &guard,
             tonic::Code::Ok,
             CallOutcome::of_status(tonic::Code::Ok),
             std::time::Duration::from_millis(2),
         );
     }
-    assert!(shown("p2p_requests_unnamed_total 488"), "{}", text());
+    assert!(has_line("p2p_requests_unnamed_total 488"), "{}", text());
     registry.update(Arc::new(View::from_iter([member("w1", 1)])));
-    assert!(shown("p2p_methods 1") && shown("p2p_methods_unnamed 0"), "{}", text());
+    assert!(has_line("p2p_methods 1") && has_line("p2p_methods_unnamed 0"), "{}", text());
 }
 
 /// A live member with `records`, which are serving unless they say otherwise.
@@ -511,7 +511,7 @@ fn a_described_method_goes_to_those_that_describe_it_or_have_no_schema() {
 }
 
 #[test]
-fn the_longest_timeout_of_all_providers_counts_and_none_is_longest() {
+fn the_longest_timeout_of_all_providers_wins_and_zero_is_longest() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
     let with = |node, timeout_ms, stream_idle_timeout_ms| {
         publishing(node, vec![ServiceRecord { timeout_ms, stream_idle_timeout_ms, ..schemaless("shop.*") }])

@@ -117,7 +117,7 @@ fn with_built_in_services() -> Registry {
 }
 
 /// All that calls and listings can see.
-fn shown(registry: &Registry) -> BTreeSet<String> {
+fn visible_state(registry: &Registry) -> BTreeSet<String> {
     let endpoint = |endpoint: &Arc<Endpoint>| {
         format!("{} {} {:?}", endpoint.node, endpoint.service(), endpoint.condition())
     };
@@ -149,7 +149,7 @@ proptest! {
         let (mut world, registry) = (World::default(), with_built_in_services());
         for change in changes {
             world.apply(change, &registry);
-            prop_assert_eq!(shown(&registry), shown(&world.built_at_once()));
+            prop_assert_eq!(visible_state(&registry), visible_state(&world.built_at_once()));
         }
     }
 }

@@ -15,16 +15,16 @@ use p2p_types::NodeId;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// How a ticket has ended, with the reservation `R` if it has got a slot.
-pub(super) struct TicketEnd<R> {
-    pub(super) report: QueueDepth,
+/// How a ticket has ended, with the queue depth at its provider, and the reservation `R` if it has got a slot.
+pub(super) struct TicketOutcome<R> {
+    pub(super) depth: QueueDepth,
     pub(super) reservation: Option<R>,
 }
 
-impl<R> TicketEnd<R> {
-    /// The end of a ticket that its provider has not accepted.
+impl<R> TicketOutcome<R> {
+    /// The outcome of a ticket that its provider has not accepted.
     pub(super) fn declined() -> Self {
-        Self { report: QueueDepth::Busy, reservation: None }
+        Self { depth: QueueDepth::Busy, reservation: None }
     }
 }
 
@@ -36,7 +36,7 @@ impl Queue {
         route: &RouteSettings,
         target: Option<&NodeId>,
         seniority: Seniority,
-    ) -> TicketEnd<Reservation> {
+    ) -> TicketOutcome<Reservation> {
         let mut changes = self.registry.local_changes();
         let mut endpoints = call.candidates(route, target);
         let mut instances = Vec::new();
@@ -48,7 +48,7 @@ impl Queue {
         }
         // Instances that are draining still take calls, but no ticket.
         if instances.is_empty() || call.method.local.is_none() || self.closed.initialized() {
-            return TicketEnd::declined();
+            return TicketOutcome::declined();
         }
 
         let mut ticket = QueueTicket::present(instances, seniority);
@@ -60,7 +60,7 @@ impl Queue {
             slot = ticket.slot() => slot,
             () = sleep(TICKET_LIFETIME) => None,
         };
-        let report = QueueDepth::Tickets(ticket.leave());
+        let depth = QueueDepth::Tickets(ticket.leave());
 
         // An instance that fails at once frees its slots fastest, and would take all tickets although it is ejected by now.
         let candidates = call.candidates(route, target);
@@ -69,7 +69,7 @@ impl Queue {
         });
         let entry_node = call.caller.forwarded_by.as_ref().unwrap_or(self.registry.node());
         let reservation = slot.map(|slot| self.reservations.reserve(slot, entry_node.clone()));
-        TicketEnd { report, reservation }
+        TicketOutcome { depth, reservation }
     }
 
     /// [`Self::await_slot`] for the `ticket` of the node at the other end of `connection`.
@@ -78,23 +78,28 @@ impl Queue {
         router: &Router,
         connection: &Arc<Connection>,
         ticket: &AwaitSlotRequest,
-    ) -> TicketEnd<Reservation> {
-        let Some(method) = self.registry.find(&ticket.method) else { return TicketEnd::declined() };
+    ) -> TicketOutcome<Reservation> {
+        let Some(method) = self.registry.find(&ticket.method) else { return TicketOutcome::declined() };
         let mut route = RouteSettings::of(router, &method);
         route.steers &= ticket.follows_route;
-        if !route.queues {
-            return TicketEnd::declined();
+        if !route.has_queue {
+            return TicketOutcome::declined();
         }
         // A ticket takes capacity, so it needs the same rights as its call.
         let path = method.info.path.as_str();
-        let Some(caller) = self.caller_of(ticket, path, connection) else { return TicketEnd::declined() };
+        let Some(caller) = self.caller_of(ticket, path, connection) else { return TicketOutcome::declined() };
         if !self.auth.allows(&caller, method.access, path) {
-            return TicketEnd::declined();
+            return TicketOutcome::declined();
         }
         let now = Instant::now();
         let arrived = now.checked_sub(Duration::from_micros(ticket.age_micros)).unwrap_or(now);
-        let call =
-            Dispatch { router, method: &method, caller: &Arc::new(caller), deadline: None, pass: None };
+        let call = Dispatch {
+            router,
+            method: &method,
+            caller: &Arc::new(caller),
+            deadline: None,
+            queue_context: None,
+        };
         self.await_slot(call, &route, None, Seniority { has_closed: ticket.has_closed, arrived }).await
     }
 
@@ -117,20 +122,21 @@ impl Queue {
 }
 
 impl Router {
-    /// The responses to the `ticket` that a node presents over `connection`: a single one. After a reservation, the stream stays
-    /// open for as long as that lasts, and dropping the stream cancels it.
+    /// Responds to the `ticket` that a node presents over `connection`, with a stream of one message. If a slot is reserved, the
+    /// stream stays open for as long as the reservation lasts, and dropping the stream cancels the reservation.
     pub fn await_slot(
         self: Arc<Self>,
         connection: Arc<Connection>,
         ticket: AwaitSlotRequest,
     ) -> impl Stream<Item = AwaitSlotResponse> + Send + 'static {
         let responses = async move {
-            let TicketEnd { report, reservation } =
+            let TicketOutcome { depth, reservation } =
                 self.queue.await_slot_for_node(&self, &connection, &ticket).await;
             let response = AwaitSlotResponse {
                 reservation: reservation.as_ref().map_or(0, |reservation| reservation.id.get()),
-                tickets: if let QueueDepth::Tickets(tickets) = report { Some(tickets) } else { None },
+                tickets: if let QueueDepth::Tickets(tickets) = depth { Some(tickets) } else { None },
             };
+            // This item of the stream only delays its end. It is `None`, which is filtered out.
             let end = async {
                 if let Some(reservation) = reservation {
                     reservation.ended().await;

@@ -15,23 +15,23 @@ use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
 
 /// A slot that waits for its call.
 #[derive(Debug)]
-struct Reserved {
+struct PendingSlot {
     entry_node: NodeId,
     slot: UpstreamCall,
     /// Dropping it ends the reservation's timer.
     _timer: oneshot::Sender<()>,
 }
 
-/// The reserved slots by their ids. These are random, because a client can set the header that carries one.
+/// The reserved slots by their ids. The ids are random, because a client can set the header that carries an id.
 #[derive(Debug, Default)]
-pub(super) struct Reservations(Mutex<HashMap<NonZeroU64, Reserved>>);
+pub(super) struct Reservations(Mutex<HashMap<NonZeroU64, PendingSlot>>);
 
 impl Reservations {
-    /// Keeps `slot` for a call from `entry_node`, for at most [`RESERVATION_LIFETIME`].
+    /// Reserves `slot` for a call from `entry_node`, for at most [`RESERVATION_LIFETIME`].
     pub(super) fn reserve(self: &Arc<Self>, slot: UpstreamCall, entry_node: NodeId) -> Reservation {
         let id: NonZeroU64 = rand::random();
         let (_timer, ended) = oneshot::channel();
-        lock(&self.0).insert(id, Reserved { entry_node, slot, _timer });
+        lock(&self.0).insert(id, PendingSlot { entry_node, slot, _timer });
         let reservations = self.clone();
         let timer = tokio::spawn(async move {
             timeout(RESERVATION_LIFETIME, ended).await.ok();
@@ -40,11 +40,11 @@ impl Reservations {
         Reservation { id, reservations: self.clone(), timer }
     }
 
-    /// Takes the slot that the `headers` of a call from `entry_node` name, if that is still reserved for it.
+    /// Takes the slot that the `headers` of a call from `entry_node` name, if the slot is still reserved for it.
     pub(super) fn redeem(&self, headers: &HeaderMap, entry_node: &NodeId) -> Option<UpstreamCall> {
         let id = headers.value(QUEUED)?.to_str().ok()?.parse().ok()?;
         match lock(&self.0).entry(id) {
-            Entry::Occupied(found) if found.get().entry_node == *entry_node => Some(found.remove().slot),
+            Entry::Occupied(entry) if entry.get().entry_node == *entry_node => Some(entry.remove().slot),
             Entry::Occupied(_) | Entry::Vacant(_) => None,
         }
     }
@@ -56,7 +56,7 @@ impl Reservations {
     }
 }
 
-/// A reserved slot of this node. Dropping it frees the slot, unless its call has taken that.
+/// A reserved slot of this node. Dropping it frees the slot, unless its call has taken the slot.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) id: NonZeroU64,

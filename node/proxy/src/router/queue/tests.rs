@@ -23,8 +23,8 @@ use tokio::time::advance;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 const GRACE: Duration = Duration::from_secs(10);
 
-fn line() -> LineId {
-    LineId { service: "shop.Orders".to_owned(), subsets: Vec::new(), target: None }
+fn key() -> WaitQueueKey {
+    WaitQueueKey { service: "shop.Orders".to_owned(), subsets: Vec::new(), target: None }
 }
 
 fn name(text: &str) -> ServiceName {
@@ -37,44 +37,47 @@ fn node(name: &str) -> NodeId {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_beyond_the_oldest_moves_up_when_one_leaves() {
-    let (lines, id) = (Lines::new(), line());
-    let join = || lines.join(&id, lines.position(Instant::now()), None);
+    let (wait_queues, queue_key) = (WaitQueues::new(), key());
+    let join = || wait_queues.join(&queue_key, wait_queues.position(Instant::now()), None);
     let mut oldest: Vec<_> = (0..TICKETS_MAX).map(|_| join()).collect();
     let mut next = join();
     assert!(oldest.iter_mut().all(|call| call.await_admission().now_or_never().is_some()));
     assert!(next.await_admission().now_or_never().is_none());
     oldest.pop();
     assert!(next.await_admission().now_or_never().is_some());
-    assert!(lines.exists(line));
+    assert!(wait_queues.exists(key));
     drop((oldest, next));
-    assert!(!lines.exists(line));
+    assert!(!wait_queues.exists(key));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_line_is_overloaded_after_a_minute_of_tickets() {
-    let (lines, id) = (Lines::new(), line());
+async fn a_wait_queue_is_overloaded_after_a_minute_of_tickets() {
+    let (wait_queues, queue_key) = (WaitQueues::new(), key());
     let began = Instant::now();
-    let position = lines.position(began);
+    let position = wait_queues.position(began);
     let mut busy_since = None;
     while began.elapsed() <= OVERLOADED_AFTER {
-        let call = lines.join(&id, position, busy_since);
-        call.note(&node("w"), QueueDepth::Tickets(0));
-        assert_eq!(lines.is_overloaded(&name("shop.*"), &node("w")), began.elapsed() == OVERLOADED_AFTER);
-        assert!(!lines.is_overloaded(&name("shop.Stock"), &node("w")));
+        let call = wait_queues.join(&queue_key, position, busy_since);
+        call.record_depth(&node("w"), QueueDepth::Tickets(0));
+        assert_eq!(
+            wait_queues.is_overloaded(&name("shop.*"), &node("w")),
+            began.elapsed() == OVERLOADED_AFTER
+        );
+        assert!(!wait_queues.is_overloaded(&name("shop.Stock"), &node("w")));
         busy_since = Some(call.busy_since);
         advance(TICKET_LIFETIME).await;
     }
-    assert!(!lines.is_overloaded(&name("shop.Orders"), &node("w")), "it has emptied");
+    assert!(!wait_queues.is_overloaded(&name("shop.Orders"), &node("w")), "it has emptied");
 }
 
-/// A node without any instance, which has room for two waiting calls of one client.
-struct Entry {
+/// A node without any instance, which has capacity for two waiting calls of one client.
+struct EntryNode {
     queue: Queue,
     caller: Caller,
     path: MethodPath,
 }
 
-impl Entry {
+impl EntryNode {
     fn new() -> Self {
         let metrics = Metrics::default();
         let registry = Arc::new(Registry::new(node("entry"), &metrics));
@@ -96,27 +99,29 @@ impl Entry {
         Self { queue, caller, path: "shop.Orders/Get".parse().unwrap() }
     }
 
-    fn permit(&self, permit: Option<QueuePermit>) -> Result<Option<Permit>, Fault> {
-        self.queue.permit(self.wanted(), permit)
+    fn permit(&self, permit: Option<QueuePermit>) -> Result<Option<TimedPermit>, Fault> {
+        self.queue.permit(self.call_info(), permit)
     }
 
-    fn wanted(&self) -> Wanted<'_> {
-        Wanted { path: &self.path, protocol: None, caller: &self.caller }
+    fn call_info(&self) -> CallInfo<'_> {
+        CallInfo { path: &self.path, protocol: None, caller: &self.caller }
     }
 
-    /// A call that waits for a turn which never comes.
-    fn waiting_call(&self) -> Pin<Box<impl Future<Output = Waited>>> {
+    /// A call that never becomes ready for its next dispatch.
+    fn waiting_call(&self) -> Pin<Box<impl Future<Output = WaitResult>>> {
         let permit = self.permit(None).unwrap().unwrap();
         Box::pin(async move {
             let replay = Replay::of(&mut Request::new(Body::empty()));
-            self.queue.hold(self.wanted(), &permit, &replay, &Extensions::new(), std::future::pending()).await
+            self.queue
+                .wait(self.call_info(), &permit, &replay, &Extensions::new(), std::future::pending())
+                .await
         })
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_refuses_a_newcomer_but_no_call_that_has_its_place() {
-    let entry = Entry::new();
+async fn a_full_queue_refuses_only_calls_without_a_permit() {
+    let entry = EntryNode::new();
     let on_its_way = entry.permit(None).unwrap().unwrap().permit;
     let _other = entry.permit(None).unwrap().unwrap();
     let refusal = entry.permit(None).err().unwrap();
@@ -125,8 +130,8 @@ async fn a_full_queue_refuses_a_newcomer_but_no_call_that_has_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_call_frees_its_place() {
-    let entry = Entry::new();
+async fn a_cancelled_call_frees_its_permit() {
+    let entry = EntryNode::new();
     let mut calls = vec![entry.waiting_call(), entry.waiting_call()];
     assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
     assert!(entry.permit(None).is_err());
@@ -136,7 +141,7 @@ async fn a_cancelled_call_frees_its_place() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_for_its_queue_timeout_and_no_longer() {
-    let entry = Entry::new();
+    let entry = EntryNode::new();
     let began = Instant::now();
     assert!(entry.waiting_call().await.unwrap().is_none());
     assert_eq!(began.elapsed(), QUEUE_TIMEOUT);
@@ -145,7 +150,7 @@ async fn a_call_waits_for_its_queue_timeout_and_no_longer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_ends_a_wait_for_capacity_after_the_grace() {
-    let (entry, began) = (Entry::new(), Instant::now());
+    let (entry, began) = (EntryNode::new(), Instant::now());
     let call = pin!(entry.waiting_call());
     advance(GRACE / 2).await;
     entry.queue.close(GRACE);
@@ -155,17 +160,17 @@ async fn a_stop_ends_a_wait_for_capacity_after_the_grace() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_ends_a_wait_for_an_absent_instance_at_once() {
-    let (entry, began) = (Entry::new(), Instant::now());
+    let (entry, began) = (EntryNode::new(), Instant::now());
     host_orders(&entry.queue.registry, StreamingKind::Unary, ServiceState::NotServing);
     entry.queue.close(GRACE);
-    let waited = entry.queue.await_instance(entry.wanted(), &mut Request::new(Body::empty())).await;
+    let waited = entry.queue.await_instance(entry.call_info(), &mut Request::new(Body::empty())).await;
     assert!(waited.unwrap_err().message.ends_with("nothing was sent"));
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_stays_in_the_queue_while_its_client_uses_half_of_its_limit() {
-    let entry = Entry::new();
+    let entry = EntryNode::new();
     host_orders(&entry.queue.registry, StreamingKind::Unary, ServiceState::Serving);
     let limits = entry.queue.limits.get().unwrap();
     let enter = || limits.enter(Weight::Client, RateClass::Grpc, &entry.caller).unwrap();

@@ -3,7 +3,7 @@
 //! The request stays at the entry node, which sends the provider only a ticket: the call's method, caller and age. Once an
 //! instance has a free slot, the provider reserves it for the oldest ticket, and the entry node sends that call.
 
-use super::{Queue, lines::QueueEntry, provider::TicketEnd, reservations::Reservation};
+use super::{Queue, provider::TicketOutcome, reservations::Reservation, wait_queues::QueueEntry};
 use crate::{
     registry::Endpoint,
     router::{RouteSettings, dispatch::Dispatch},
@@ -21,7 +21,7 @@ use tonic::Streaming;
 /// How long an entry node waits for the end of a ticket, which includes a round trip.
 const RESPONSE_TIMEOUT: Duration = TICKET_LIFETIME.saturating_mul(2);
 
-/// A slot that a provider keeps for a call, until the call takes it or this is dropped.
+/// A slot that a provider reserves for a call, until the call takes it or this is dropped.
 pub(super) struct ReservedSlot {
     pub(super) provider: NodeId,
     pub(super) id: NonZeroU64,
@@ -63,11 +63,11 @@ impl Queue {
                 break;
             };
 
-            let TicketEnd { report, reservation } =
+            let TicketOutcome { depth, reservation } =
                 self.present_ticket(call, &route, target, provider, seniority).await;
-            queue_entry.note(&provider.node, report);
+            queue_entry.record_depth(&provider.node, depth);
             // The provider is busy, and takes no tickets.
-            if report == QueueDepth::Busy {
+            if depth == QueueDepth::Busy {
                 break;
             }
             // The provider may have been ejected while the ticket waited.
@@ -77,8 +77,8 @@ impl Queue {
                 return reservation;
             }
         }
-        let pause = delay_without_ticket(call.caller.arrived.elapsed(), &mut rand::rng());
-        sleep(pause).await;
+        let delay = delay_without_ticket(call.caller.arrived.elapsed(), &mut rand::rng());
+        sleep(delay).await;
         None
     }
 
@@ -90,46 +90,46 @@ impl Queue {
         target: Option<&NodeId>,
         provider: &Endpoint,
         seniority: Seniority,
-    ) -> TicketEnd<ReservedSlot> {
+    ) -> TicketOutcome<ReservedSlot> {
         if provider.is_peer() {
             let follows_route = route.steers && target.is_none();
             let ticket = ticket_of(call, follows_route, seniority);
-            let end = timeout(RESPONSE_TIMEOUT, present_to_peer(call, ticket, provider)).await;
-            return end
-                .ok()
-                .flatten()
-                .unwrap_or(TicketEnd { report: QueueDepth::Unavailable, reservation: None });
+            return match timeout(RESPONSE_TIMEOUT, present_to_peer(call, ticket, provider)).await {
+                Ok(Some(outcome)) => outcome,
+                // The provider cannot be reached, or has not responded in time.
+                Ok(None) | Err(_) => TicketOutcome { depth: QueueDepth::Unavailable, reservation: None },
+            };
         }
-        let TicketEnd { report, reservation } = self.await_slot(call, route, target, seniority).await;
+        let TicketOutcome { depth, reservation } = self.await_slot(call, route, target, seniority).await;
         let reservation = reservation.map(|reservation| ReservedSlot {
             provider: provider.node.clone(),
             id: reservation.id,
             _guard: ReservationGuard::ThisNode(reservation),
         });
-        TicketEnd { report, reservation }
+        TicketOutcome { depth, reservation }
     }
 }
 
-/// Presents the `ticket` of `call` to another node; `None` if that does not respond.
+/// Presents the `ticket` of `call` to another node; `None` if that node does not respond.
 async fn present_to_peer(
     call: Dispatch<'_>,
     ticket: AwaitSlotRequest,
     provider: &Endpoint,
-) -> Option<TicketEnd<ReservedSlot>> {
+) -> Option<TicketOutcome<ReservedSlot>> {
     let connection = call.router.pool.connection_for_call(&provider.node, provider.address).await.ok()?;
     // A connection on which something waits is pinged, so this node notices if the provider vanishes.
     let _waiting = connection.liveness().wait();
     let mut client = QueueServiceClient::new(connection.channel());
     let mut stream = client.await_slot(ticket).await.ok()?.into_inner();
     let response = stream.message().await.ok()??;
-    let Some(tickets) = response.tickets else { return Some(TicketEnd::declined()) };
-    let report = QueueDepth::Tickets(tickets);
+    let Some(tickets) = response.tickets else { return Some(TicketOutcome::declined()) };
+    let depth = QueueDepth::Tickets(tickets);
     let reservation = NonZeroU64::new(response.reservation).map(|id| ReservedSlot {
         provider: provider.node.clone(),
         id,
         _guard: ReservationGuard::Stream(Box::new(stream)),
     });
-    Some(TicketEnd { report, reservation })
+    Some(TicketOutcome { depth, reservation })
 }
 
 /// The ticket for `call`. It carries the credentials, because the provider authorizes a ticket as it would the call.

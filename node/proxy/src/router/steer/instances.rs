@@ -21,7 +21,7 @@ pub(in crate::router) static NO_LABELS: Labels = Labels::new();
 pub(in crate::router) enum Location {
     /// In the service inside this node, which has no endpoint.
     InProcess,
-    /// At one of the method's endpoints. The instances of another node share one.
+    /// At one of the method's endpoints. The instances of another node share an endpoint.
     Endpoint(EndpointIndex),
 }
 
@@ -50,15 +50,15 @@ pub(in crate::router) struct Instances<'a> {
     pub(in crate::router) locations: Vec<Location>,
 }
 
-/// An instance as its service declares it. One without a name stands for the whole service at its node.
-struct Declared<'a> {
+/// An instance as its service declares it. An instance without a name stands for the whole service at its node.
+struct DeclaredInstance<'a> {
     name: &'a str,
     labels: &'a Labels,
 }
 
 impl<'a> Instances<'a> {
-    /// Lists the instances behind `endpoints`, and the service inside this node, which is `here`. Their names and labels come from
-    /// the `local` services, and for other nodes from the `view` of the cluster.
+    /// Lists the instances behind `endpoints`, and the service inside this node, which is `here`. Their names and labels come
+    /// from the `local` services, and for other nodes from the `view` of the cluster.
     pub(in crate::router) fn of(
         here: &'a NodeId,
         method: &Method,
@@ -67,31 +67,38 @@ impl<'a> Instances<'a> {
         local: &'a LocalServices,
     ) -> Self {
         let now = Instant::now();
-        let mut found = Self { all: Vec::new(), locations: Vec::new() };
-        let mut add = |location: Location, node: &'a NodeId, Declared { name, labels }: Declared<'a>| {
-            let of_node = view.members.get(node).map_or(&NO_LABELS, |member| &member.records.node.labels);
+        let mut instances = Self { all: Vec::new(), locations: Vec::new() };
+        let mut add = |location: Location,
+                       node: &'a NodeId,
+                       DeclaredInstance { name, labels }: DeclaredInstance<'a>| {
+            let node_labels = view.members.get(node).map_or(&NO_LABELS, |member| &member.records.node.labels);
             let healthy = location.is_healthy(endpoints, now);
-            found.all.push(Instance { node: node.as_str(), name, labels: [labels, of_node], healthy });
-            found.locations.push(location);
+            instances.all.push(Instance {
+                node: node.as_str(),
+                name,
+                labels: [labels, node_labels],
+                healthy,
+            });
+            instances.locations.push(location);
         };
-        if let Some(instance) = Declared::in_process(method, local) {
+        if let Some(instance) = DeclaredInstance::in_process(method, local) {
             add(Location::InProcess, here, instance);
         }
         for index in endpoints.indices() {
             let endpoint = endpoints.get(index);
             if endpoints.is_local(index) {
-                add(Location::Endpoint(index), here, Declared::of_process(method, endpoint, local));
+                add(Location::Endpoint(index), here, DeclaredInstance::of_process(method, endpoint, local));
             } else {
-                for instance in Declared::at_peer(endpoint, view) {
+                for instance in DeclaredInstance::at_peer(endpoint, view) {
                     add(Location::Endpoint(index), &endpoint.node, instance);
                 }
             }
         }
-        found
+        instances
     }
 }
 
-impl<'a> Declared<'a> {
+impl<'a> DeclaredInstance<'a> {
     fn unnamed(labels: &'a Labels) -> Self {
         Self { name: "", labels }
     }
@@ -116,7 +123,7 @@ impl<'a> Declared<'a> {
         Self::unnamed(&NO_LABELS)
     }
 
-    /// The instances that the node of `endpoint` has published: those that serve, or all if none does.
+    /// The instances that the node of `endpoint` has published as serving, or all its instances if no instance serves.
     fn at_peer(endpoint: &Endpoint, view: &'a View) -> SmallVec<Self, 4> {
         let member = view.members.get(&endpoint.node);
         let Some(record) = member.and_then(|member| member.records.services.get(endpoint.service())) else {

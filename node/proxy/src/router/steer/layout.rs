@@ -37,10 +37,10 @@ impl Layouts {
         side: Side,
     ) -> Arc<Layout> {
         let mut layouts = lock(&method.layouts.0);
-        if let Some(known) = layouts.iter().find(|layout| layout.side == side && layout.split == route.split)
+        if let Some(cached) = layouts.iter().find(|layout| layout.side == side && layout.split == route.split)
         {
-            known.is_used.store(true, Relaxed);
-            return known.clone();
+            cached.is_used.store(true, Relaxed);
+            return cached.clone();
         }
         let view = registry.members();
         let local = registry.local();
@@ -87,7 +87,7 @@ pub(super) struct Layout {
     labels: Vec<Option<HeaderValue>>,
     /// By [`SubsetIndex`].
     rankings: Vec<Rankings>,
-    /// Whether a call has asked for this layout. Only then is it prepared for the method that replaces this one.
+    /// Whether a call has used this layout. Only then is it prepared for the method that replaces this one.
     is_used: AtomicBool,
 }
 
@@ -191,7 +191,7 @@ impl Layout {
     }
 
     /// The subset that the entry node has `drawn`, if this layout has other labels at that index, or gives it no weight. The two
-    /// nodes then hold different versions of the policy. `None` if they agree, or the entry node has sent no labels.
+    /// nodes then have different versions of the policy. `None` if they agree, or the entry node has sent no labels.
     pub(super) fn foreign_subset(&self, drawn: &DrawnSubset) -> Option<Subset> {
         let labels = drawn.labels.as_ref()?;
         if self.labels.get(drawn.index) == Some(&drawn.labels) {

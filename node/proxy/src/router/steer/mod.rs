@@ -1,8 +1,8 @@
 //! Applies a route of the cluster's policy to the endpoints of a call.
 //!
-//! A route's `split` divides the instances into *subsets* by their labels, and gives each a weight, as for a canary. Its `hash_on`
-//! sends calls with the same key to the same instance. The entry node chooses among the instances of all nodes, and the provider
-//! among its own, both in [`Steering::plan`].
+//! A route's `split` divides the instances into *subsets* by their labels, and gives each a weight, as for a canary. Its
+//! `hash_on` sends calls with the same key to the same instance. The entry node chooses among the instances of all nodes, and the
+//! provider among its own, both in [`Steering::plan`].
 //!
 //! | file | contents |
 //! |---|---|
@@ -47,7 +47,7 @@ type SubsetIndex = usize;
 /// The position of an instance in [`Instances`].
 type InstanceIndex = usize;
 
-/// Applies the routes of the policy in force to the methods of a registry.
+/// Applies the routes of the current policy to the methods of a registry.
 #[derive(Clone, Debug)]
 pub(super) struct Steering {
     registry: Arc<Registry>,
@@ -59,9 +59,8 @@ impl Steering {
         Self { registry, auth }
     }
 
-    /// Narrows the endpoints of `method` by `route`, for one call. At a provider, `drawn` is the subset that the entry node has
-    /// drawn, which the provider follows even if their policies or their views of the instances differ. At the entry node it is
-    /// `None`, and the draw is written to `headers`.
+    /// Narrows the endpoints of `method` by `route`, for one call. At the entry node, `drawn` is `None`, and the subset that is
+    /// drawn here is written to `headers`. At a provider, `drawn` is the subset that the entry node has drawn.
     pub(super) fn plan(
         &self,
         route: &Route,
@@ -70,33 +69,53 @@ impl Steering {
         entry_node: &NodeId,
         headers: &mut HeaderMap,
     ) -> Result<Plan, Fault> {
-        let Some(drawn) = drawn else {
-            let layout = self.layout(route, method, Side::Entry);
-            return self.plan_in(&layout, route, method, None, entry_node, headers);
-        };
+        match drawn {
+            Some(drawn) => self.plan_at_provider(route, method, drawn, entry_node, headers),
+            None => {
+                let layout = self.layout(route, method, Side::Entry);
+                self.plan_in(&layout, route, method, None, entry_node, headers)
+            }
+        }
+    }
+
+    /// Follows the subset that the entry node has `drawn`, even if the two nodes differ in their policies or in their views of
+    /// the instances.
+    fn plan_at_provider(
+        &self,
+        route: &Route,
+        method: &Method,
+        drawn: &DrawnSubset,
+        entry_node: &NodeId,
+        headers: &mut HeaderMap,
+    ) -> Result<Plan, Fault> {
         let mut layout = self.layout(route, method, Side::Provider);
         let mut route = route;
-        let mut index = drawn.index;
+        let mut subset_index = drawn.index;
 
-        // The entry node has another version of the policy. The labels that it has sent make a split with that one subset.
+        // 1. If the entry node has another version of the policy, its index means nothing here. The labels that it has sent then
+        // make a split with a single subset.
         let route_of_entry_node;
         if let Some(subset) = layout.foreign_subset(drawn) {
             route_of_entry_node = Route { split: vec![subset], ..route.clone() };
             route = &route_of_entry_node;
-            index = 0;
+            subset_index = 0;
             layout = self.layout(route, method, Side::Provider);
         }
-        if layout.is_subset_empty(index)
-            && let Some(draining) = self.draining_in_subset(route, method, index)
+
+        // 2. If the subset has only draining instances here, they serve the call.
+        if layout.is_subset_empty(subset_index)
+            && let Some(draining) = self.draining_in_subset(route, method, subset_index)
         {
             let layout = self.layout(route, &draining, Side::Provider);
-            return self.plan_in(&layout, route, &draining, Some(index), entry_node, headers);
+            return self.plan_in(&layout, route, &draining, Some(subset_index), entry_node, headers);
         }
-        self.plan_in(&layout, route, method, Some(index), entry_node, headers)
+
+        // 3. Otherwise the call goes to the serving instances.
+        self.plan_in(&layout, route, method, Some(subset_index), entry_node, headers)
     }
 
-    /// Chooses a subset of `layout`, and within it an instance if the route has a `hash_on`. A provider passes the subset that its
-    /// entry node has `drawn`.
+    /// Chooses a subset of `layout`, and within it an instance if the route has a `hash_on`. A provider passes the subset that
+    /// its entry node has `drawn`.
     fn plan_in(
         &self,
         layout: &Layout,
@@ -107,31 +126,31 @@ impl Steering {
         headers: &mut HeaderMap,
     ) -> Result<Plan, Fault> {
         let now = Instant::now();
-        // A provider keeps the subset of its entry node if it can serve it, and otherwise draws another.
         let endpoints = Endpoints::of(method, layout.side);
         let is_healthy = |instance: InstanceIndex| layout.locations[instance].is_healthy(endpoints, now);
         let key = hash_key(route, method, entry_node, headers);
+
+        // 1. Draw a subset. A provider keeps the subset of its entry node, unless it cannot serve that subset.
         let Some(subset) = route.draw(&layout.subsets, is_healthy, key, drawn, &mut rand::rng()) else {
             return Err(self.no_eligible_instance(method, layout));
         };
+
+        // 2. A provider that cannot serve the drawn subset refuses the call, if the entry node can try another node for it.
         let scope = self.scope(route, method, drawn, now);
-        // This provider cannot serve the drawn subset, but another node can. The refusal sends the call there.
         if scope == Scope::DrawnSubset && drawn != Some(subset) {
             return Err(not_provided(self.registry.node(), method.info.path.as_str()));
         }
 
-        // Within the subset, the key chooses the instance, or else the balancer will.
+        // 3. Within the subset, the key chooses the instance. Without a key, the balancer will.
         let mut plan = Plan::balanced(layout.ranking(method, subset, scope).clone());
         if let Some(key) = key {
             if let Some(location) = layout.locate(key, subset, is_healthy) {
                 plan.pin_to(location);
             }
-            // One bad key must not eject an instance, so the circuit breaker gets the key's hash, and counts its errors as one.
-            // Not so if the key is the entry node's name: all calls from there share it, and would never eject anything.
-            if !route.hashes_on_entry_node() {
-                plan.key = Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
-            }
+            plan.affinity_key = key_for_circuit_breaker(route, key);
         }
+
+        // 4. Tell the provider which subset was drawn.
         if plan.may_forward() {
             layout.write_subset_header(subset, headers);
         }
@@ -142,7 +161,7 @@ impl Steering {
         Layouts::get_or_build(&self.registry, route, method, side)
     }
 
-    /// A copy of `method` that has its draining instances, if any of them is in `subset`. A provider serves the call with those:
+    /// A copy of `method` that has its draining instances, if any of them is in `subset`. A provider serves the call with them:
     /// the entry node has not heard of the drain yet, and could not repeat a large request after a refusal.
     fn draining_in_subset(&self, route: &Route, method: &Method, subset: SubsetIndex) -> Option<Method> {
         let draining = method.at_draining_instances()?;
@@ -172,13 +191,13 @@ impl Steering {
         if layout.locations.is_empty() {
             return self.registry.no_provider(path);
         }
-        let text = format!(
+        let message = format!(
             "no serving instance of {path} is in a subset to which its route gives weight; see `p2pctl rpc explain {path}`"
         );
-        Fault::new(Reason::NoProvider, text)
+        Fault::new(Reason::NoProvider, message)
     }
 
-    /// Whether `method` has an instance, and under a split one in a subset with a weight.
+    /// Whether `method` has an instance. Under a split, the instance must be in a subset with a weight.
     pub(super) fn can_route(&self, method: &Method) -> bool {
         if !method.is_provided() {
             return false;
@@ -193,7 +212,8 @@ impl Steering {
     }
 
     /// The last resort of a TCP connection that no instance can take: a copy of `method` with the instances whose port was closed
-    /// at the last health check, since a restarted server may be listening again. `None` if it is not needed, or has none.
+    /// at the last health check, since a restarted server may be listening again. `None` if another instance can take the
+    /// connection, or there is no such instance.
     pub(super) fn at_closed_ports(&self, method: &Method, side: Side) -> Option<Arc<Method>> {
         if self.is_served(method, side) {
             return None;
@@ -204,7 +224,7 @@ impl Steering {
         if self.is_served(&at_closed_ports, side) { Some(Arc::new(at_closed_ports)) } else { None }
     }
 
-    /// Whether `method` has an instance for a call on this `side`: one that its route allows, or one at this provider.
+    /// Whether `method` has an instance for a call. At the entry node, the route must allow it; at a provider, it must be local.
     fn is_served(&self, method: &Method, side: Side) -> bool {
         match side {
             Side::Entry => self.can_route(method),
@@ -256,6 +276,15 @@ impl Steering {
             location.is_remote(endpoints) && location.is_healthy(endpoints, now)
         })
     }
+}
+
+/// The hash of a call's `key`, by which the circuit breaker counts all errors of that key as one: a single bad key must not eject
+/// an instance. `None` if the key is the entry node's name, since all calls from there share it and would never eject anything.
+fn key_for_circuit_breaker(route: &Route, key: &[u8]) -> Option<u64> {
+    if route.hashes_on_entry_node() {
+        return None;
+    }
+    Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
 }
 
 /// The value that the `hash_on` of `route` names for a call. Calls with the same key go to the same instance.

@@ -3,7 +3,7 @@
 use super::{SubsetIndex, instances::Location};
 use crate::{
     registry::Endpoint,
-    router::endpoints::{EndpointIndex, Endpoints, Rank, Steered, Tier},
+    router::endpoints::{EndpointIndex, Endpoints, Rank, RankAndWeight, Tier},
 };
 use p2p_balancer::Rotation;
 use p2p_policy::Subsets;
@@ -21,7 +21,7 @@ pub(in crate::router) enum Scope {
 /// The endpoints that a route leaves to the calls of one subset.
 ///
 /// A ranking omits some endpoints of the method, so it numbers its own from 0. Only `method_indices` and the arguments named
-/// `method_index` count among all endpoints of the method.
+/// `method_index` refer to the list of all endpoints of the method.
 #[derive(Debug, Default)]
 pub(in crate::router) struct Ranking {
     /// Whether the subset has the service inside this node.
@@ -31,18 +31,18 @@ pub(in crate::router) struct Ranking {
     /// How many of `remote`, at its start, are in this node's zone.
     near: usize,
     /// The rank and weight of each endpoint, the local ones first.
-    steered: Vec<Steered>,
+    ranks: Vec<RankAndWeight>,
     /// For each endpoint, its index among all endpoints of the method. Sorted.
     method_indices: Vec<EndpointIndex>,
-    /// The endpoints that have an instance in the subset. The others are for retries.
+    /// The endpoints that have an instance in the subset. The other endpoints are for retries.
     in_subset: Vec<EndpointIndex>,
     /// The subset's own round robin.
     rotation: Rotation,
 }
 
 impl Ranking {
-    /// Ranks the method's `endpoints` within `scope` for the calls of `subset`. `locations` has the location of each instance that
-    /// `subsets` lists.
+    /// Ranks the method's `endpoints` within `scope` for the calls of `subset`. `locations` has the location of each instance
+    /// that `subsets` lists.
     pub(in crate::router) fn of(
         subsets: &Subsets,
         subset: SubsetIndex,
@@ -73,13 +73,13 @@ impl Ranking {
         for method_index in endpoints.indices() {
             let Some(best) = best_ranks[method_index.position()] else { continue };
             let weight = f64::from(best.instances) / f64::from(most_instances);
-            ranking.push(endpoints, method_index, Steered { rank: best.rank, weight });
+            ranking.push(endpoints, method_index, RankAndWeight { rank: best.rank, weight });
         }
         ranking
     }
 
     /// Appends the endpoint at `method_index` among `all` endpoints of the method.
-    fn push(&mut self, all: Endpoints<'_>, method_index: EndpointIndex, steered: Steered) {
+    fn push(&mut self, all: Endpoints<'_>, method_index: EndpointIndex, entry: RankAndWeight) {
         let endpoint = all.get(method_index).clone();
         match all.tier(method_index) {
             Tier::ThisNode => self.local.push(endpoint),
@@ -89,11 +89,11 @@ impl Ranking {
             }
             Tier::Elsewhere => self.remote.push(endpoint),
         }
-        if steered.rank == Rank::InSubset {
+        if entry.rank == Rank::InSubset {
             self.in_subset.push(EndpointIndex::new(self.method_indices.len()));
         }
         self.method_indices.push(method_index);
-        self.steered.push(steered);
+        self.ranks.push(entry);
     }
 
     /// The index in this ranking of the method's endpoint `method_index`; `None` if the ranking omits that endpoint.
@@ -103,12 +103,12 @@ impl Ranking {
 
     /// The ranking as the balancer takes it.
     pub(in crate::router) fn endpoints(&self) -> Endpoints<'_> {
-        let Self { local, remote, near, steered, in_subset, .. } = self;
+        let Self { local, remote, near, ranks, in_subset, .. } = self;
         Endpoints {
             local,
             remote,
             near: *near,
-            steered,
+            ranks,
             preferred: Some(in_subset),
             rotation: Some(&self.rotation),
         }
@@ -142,13 +142,13 @@ pub(in crate::router) struct Plan {
     /// The endpoint of `ranking` to which the call's `hash_on` value leads. Only the first attempt must go there.
     pinned: Option<EndpointIndex>,
     /// The hash of the call's `hash_on` header. The circuit breaker counts the errors of one key only once.
-    pub(in crate::router) key: Option<u64>,
+    pub(in crate::router) affinity_key: Option<u64>,
 }
 
 impl Plan {
     /// A plan that leaves the choice within the subset to the balancer.
     pub(super) fn balanced(ranking: Arc<Ranking>) -> Self {
-        Self { in_process: ranking.in_process, ranking, pinned: None, key: None }
+        Self { in_process: ranking.in_process, ranking, pinned: None, affinity_key: None }
     }
 
     /// Sends the first attempt to `location`, where the instance of the call's key is.

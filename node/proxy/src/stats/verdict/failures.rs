@@ -5,9 +5,10 @@ use crate::stats::{Dimension, OTHERS, is_instance};
 use p2p_proto::v1::StatsRow;
 use p2p_types::outcome::CallOutcome;
 
-/// The fewest calls of missing methods, and no others, that count as more than somebody trying out a name.
+/// If all calls of a service are for missing methods, this many are a problem. Fewer may be somebody trying out a name.
 const UNIMPLEMENTED_MIN: u64 = 10;
 const UNIMPLEMENTED: &str = "UNIMPLEMENTED";
+/// The share of failed calls from which a row is failing.
 const FAILING_SHARE: f64 = 0.05;
 
 /// What all rows of a service say about the failures in one of them.
@@ -16,7 +17,7 @@ pub struct Context {
     pub(super) is_busy: bool,
     /// A call has worked since the last failure. A pool that has reconnected ends no calls, so it is never busy.
     has_recovered: bool,
-    /// UNIMPLEMENTED is a release's fault, and not a caller's: the same method also works, or none does.
+    /// UNIMPLEMENTED is a release's fault, and not a caller's: the same method also works, or no method works.
     lacks_methods: bool,
 }
 
@@ -49,7 +50,7 @@ impl Context {
         self.failure(row).is_some()
     }
 
-    /// The problem of `row` if a twentieth of its calls have failed, and that is not over.
+    /// The problem of `row` if a twentieth of its calls have failed, and the failures are not over.
     pub(super) fn failure(&self, row: &StatsRow) -> Option<Problem> {
         let whole = self.whole_window(row);
         let recent = self.recent(row);
@@ -60,7 +61,7 @@ impl Context {
         }
 
         let is_of_instance = Dimension::Instance.includes(row);
-        let evidence = if whole.failed_share() >= FAILING_SHARE {
+        let tally = if whole.failed_share() >= FAILING_SHARE {
             whole
         } else if is_of_instance && recent.failed_share() >= FAILING_SHARE {
             // A broken instance is avoided, so its earlier successes would outweigh its few failures for a minute.
@@ -72,9 +73,9 @@ impl Context {
         let (status, outcome) = self.commonest_failure(row)?;
         let is_load = matches!(outcome, CallOutcome::Timeout | CallOutcome::Overloaded);
         let name = if is_load && is_of_instance { OVERLOADED } else { FAILING };
-        let percent = evidence.failed_share() * 100.0;
-        let why = format!("{percent:.0}% of {} calls failed, most with {status}", evidence.calls);
-        Some(Problem { name, why })
+        let percent = tally.failed_share() * 100.0;
+        let evidence = format!("{percent:.0}% of {} calls failed, most with {status}", tally.calls);
+        Some(Problem { name, evidence })
     }
 
     fn whole_window(&self, row: &StatsRow) -> Tally {

@@ -19,13 +19,13 @@ use std::cmp::Ordering;
 
 /// Many of its calls fail.
 pub const FAILING: &str = "failing";
-/// It refuses calls for lack of room, or lets them time out.
+/// It refuses calls for lack of capacity, or lets them time out.
 pub const OVERLOADED: &str = "overloaded";
 /// Nodes avoid it.
 pub const EJECTED: &str = "ejected";
 /// A service of which an instance is ejected.
 const DEGRADED: &str = "degraded";
-/// Its calls take far longer than those beside it.
+/// Its calls take far longer than the calls of comparable rows.
 pub const SLOW: &str = "slow";
 
 /// Fewer calls prove nothing.
@@ -35,8 +35,8 @@ pub const CALLS_MIN: u64 = 3;
 struct Problem {
     /// The value of [`StatsRow::problem`], such as [`FAILING`].
     name: &'static str,
-    /// The evidence, in words.
-    why: String,
+    /// The value of [`StatsRow::why`].
+    evidence: String,
 }
 
 /// Completes the `rows` of one service, the first of which is its total.
@@ -48,20 +48,20 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     let context = Context::of(&Vec::from_iter(&rows));
     let baseline = Baseline::of(&rows);
     for row in &mut rows {
-        if let Some(Problem { name, mut why }) = problem_of_calls(row, &context, &baseline) {
+        if let Some(Problem { name, mut evidence }) = problem_of_calls(row, &context, &baseline) {
             if row.problem == EJECTED {
-                why += "; it is ejected";
+                evidence += "; it is ejected";
             }
             row.problem = name.to_owned();
-            row.why = why;
+            row.why = evidence;
         }
         row.durations.clear();
     }
-    show_worst_instance_in_total(&mut rows);
+    copy_worst_instance_to_total(&mut rows);
     rows
 }
 
-/// The problem that the calls of `row` show, if it outranks the one that its node may have reported. A failed check says
+/// The problem that the calls of `row` show, if it outranks the problem that its node may have reported. A failed check says
 /// most, then failed calls, then any other report, then slow calls.
 fn problem_of_calls(row: &StatsRow, context: &Context, baseline: &Baseline) -> Option<Problem> {
     if row.problem == FAILING {
@@ -80,8 +80,9 @@ fn problem_of_calls(row: &StatsRow, context: &Context, baseline: &Baseline) -> O
     baseline.slowness(row)
 }
 
-/// Gives a total without a problem that of its worst instance: once an instance is avoided, the total hardly shows it.
-fn show_worst_instance_in_total(rows: &mut [StatsRow]) {
+/// If the total has no problem, gives it the problem of its worst instance: once an instance is avoided, the total hardly shows
+/// it.
+fn copy_worst_instance_to_total(rows: &mut [StatsRow]) {
     let [total, parts @ ..] = rows else { return };
     if !total.problem.is_empty() {
         return;
@@ -127,7 +128,7 @@ pub fn count(row: &StatsRow, status: &str) -> u64 {
     row.errors.get(status).copied().unwrap_or_default()
 }
 
-/// The number of calls that have ended with any error, including those that are the caller's fault.
+/// The number of calls that have ended with any error, including errors that are the caller's fault.
 fn errors(row: &StatsRow) -> u64 {
     row.errors.values().copied().fold(0, u64::saturating_add)
 }

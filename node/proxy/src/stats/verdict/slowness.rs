@@ -8,8 +8,9 @@ use crate::stats::{
 use p2p_proto::v1::StatsRow;
 use std::time::Duration;
 
+/// The median of a slow row is at least this many times the median of the fastest row.
 const SLOW_FACTOR: f64 = 10.0;
-/// Distance alone can explain less, in seconds.
+/// The shortest median that is slow, in seconds. Network distance can explain a shorter median.
 const SLOW_MIN: f64 = 0.4;
 
 /// What the rows of one service are compared with.
@@ -22,7 +23,7 @@ pub(super) struct Baseline {
     calls_of_slow_callers: u64,
     /// One HTTP verb has both quick requests and long polls, so the medians of methods do not tell them apart.
     is_http: bool,
-    /// Even the fastest instance of an HTTP service has slow requests, so they prove nothing about another.
+    /// Even the fastest instance of an HTTP service has slow requests, so they prove nothing about another instance.
     has_slow_paths: bool,
 }
 
@@ -37,7 +38,7 @@ impl Baseline {
         let mut calls_of_slow_callers: u64 = 0;
         for row in rows.iter().filter(|row| Dimension::Caller.includes(row)) {
             if let Some(fastest) = &fastest_caller
-                && compare(row, fastest, slowest_method).is_some()
+                && slowness_against(row, fastest, slowest_method).is_some()
             {
                 calls_of_slow_callers = calls_of_slow_callers.saturating_add(row.calls);
             }
@@ -59,12 +60,12 @@ impl Baseline {
     /// The problem of `row` if it is that of a slow caller or instance.
     pub(super) fn slowness(&self, row: &StatsRow) -> Option<Problem> {
         if Dimension::Caller.includes(row) && !self.is_http {
-            return compare(row, self.fastest_caller.as_ref()?, self.slowest_method);
+            return slowness_against(row, self.fastest_caller.as_ref()?, self.slowest_method);
         }
         // The calls of slow callers may be all that makes an instance seem slow.
         let may_be_due_to_callers = self.calls_of_slow_callers >= row.calls / 2;
         if Dimension::Instance.includes(row) && !self.has_slow_paths && !may_be_due_to_callers {
-            return compare(row, self.fastest_instance.as_ref()?, self.slowest_method);
+            return slowness_against(row, self.fastest_instance.as_ref()?, self.slowest_method);
         }
         None
     }
@@ -90,22 +91,22 @@ impl Fastest {
 }
 
 /// The problem of `row` if its median is long, ten times that of the `fastest`, and over twice that of the slowest method.
-fn compare(row: &StatsRow, fastest: &Fastest, slowest_method: f64) -> Option<Problem> {
-    let own = median(row)?;
-    if !is_slow_without_failures(row) || own < SLOW_FACTOR * fastest.median {
+fn slowness_against(row: &StatsRow, fastest: &Fastest, slowest_method: f64) -> Option<Problem> {
+    let own_median = median(row)?;
+    if !is_slow_without_failures(row) || own_median < SLOW_FACTOR * fastest.median {
         return None;
     }
-    // Whoever mostly has calls of a slow method, such as a long poll, is not slow.
-    if own <= 2.0 * slowest_method {
+    // A row that mostly has calls of a slow method, such as a long poll, is not slow.
+    if own_median <= 2.0 * slowest_method {
         return None;
     }
-    let why = format!(
+    let evidence = format!(
         "its calls take {:.0} ms, those of {} {:.1} ms",
-        own * 1e3,
+        own_median * 1e3,
         fastest.name,
         fastest.median * 1e3
     );
-    Some(Problem { name: SLOW, why })
+    Some(Problem { name: SLOW, evidence })
 }
 
 /// The median of `row`, if it stands for one instance or caller, and has enough calls.
@@ -116,11 +117,13 @@ fn median(row: &StatsRow) -> Option<f64> {
     row.p50_seconds
 }
 
-/// Whether the median is long even if the longest calls were the failed ones. Timeouts would outlast their own finding.
+/// Whether the median is long even if the longest calls were the failed calls. Otherwise timeouts would make a row seem slow
+/// after it has stopped failing.
 fn is_slow_without_failures(row: &StatsRow) -> bool {
     let timed = row.durations.values().copied().fold(0, u64::saturating_add);
-    let rest = timed.saturating_sub(row.failed);
-    rest >= CALLS_MIN && quantile(&row.durations, 0.5 * rest as f64 / timed as f64) >= Some(SLOW_MIN)
+    let not_failed = timed.saturating_sub(row.failed);
+    not_failed >= CALLS_MIN
+        && quantile(&row.durations, 0.5 * not_failed as f64 / timed as f64) >= Some(SLOW_MIN)
 }
 
 /// The number of calls that took about [`SLOW_MIN`] or longer.

@@ -36,23 +36,23 @@ const UNKNOWN_CALLER: &str = "(unauthenticated)";
 /// The reason of a call whose TCP connection goes on in another call.
 const DETACHED: &str = "DETACHED";
 /// A client's own timer may cancel a call this much before the node's, plus a fiftieth for rounding.
-const EARLY: Duration = Duration::from_millis(10);
+const CLIENT_TIMER_LEAD: Duration = Duration::from_millis(10);
 /// The maximum length of a recorded HTTP path, in bytes.
 const PATH_MAX: usize = 512;
 
 /// The record of one call in flight, which the server and the router fill in.
 #[derive(Debug)]
-pub(crate) struct Trail {
+pub(crate) struct TrackedCall {
     path: MethodPath,
     streaming: StreamingKind,
     call_id: Option<HeaderValue>,
     began: Instant,
-    known: Mutex<Known>,
+    facts: Mutex<CallFacts>,
 }
 
 /// What has been learned about a call so far.
 #[derive(Debug, Default)]
-struct Known {
+struct CallFacts {
     caller: Option<Arc<str>>,
     deadline: Option<Instant>,
     /// Whether the call carries a TCP connection.
@@ -72,17 +72,17 @@ struct Known {
     instance: Option<String>,
     /// The status that has ended the call; `None` if there is none yet, or the caller has left without one.
     code: Option<Code>,
-    /// Why a node has ended the call, if one has.
+    /// Why a node has ended the call, if a node has.
     reason: Option<&'static str>,
     /// The error, if a node has denied the call.
     denial: Option<Box<str>>,
     outcome: Option<CallOutcome>,
-    http: Option<Box<Http>>,
+    http: Option<Box<HttpFacts>>,
 }
 
 /// What is known of a request to an HTTP service.
 #[derive(Debug, Default)]
-struct Http {
+struct HttpFacts {
     /// Without the query, which may hold secrets.
     path: String,
     status: Option<u16>,
@@ -91,7 +91,7 @@ struct Http {
 }
 
 /// How a call has ended.
-struct End {
+struct CallEnd {
     code: Code,
     outcome: CallOutcome,
     /// The name of its status, unless that is a success.
@@ -99,7 +99,7 @@ struct End {
     is_stream: bool,
 }
 
-impl End {
+impl CallEnd {
     /// The end of a call that has `waited` in the queue, and was still there. If its caller has cancelled it after so long that
     /// it counts as failed, its error is UNAVAILABLE.
     fn in_queue(self, waited: Duration) -> Self {
@@ -114,18 +114,31 @@ impl End {
 
     /// Whether the caller was served: the call has no error, the service itself has rejected the request, or the caller has left
     /// a stream or a response. Callers that are denied, or give up on a hung server, are not served, although no call fails.
-    fn is_success(&self, known: &Known) -> bool {
-        self.error.is_none()
-            || (self.outcome == CallOutcome::ClientError && known.reason.is_none())
-            || (self.outcome == CallOutcome::Cancelled && (self.is_stream || known.has_response))
+    fn is_success(&self, facts: &CallFacts) -> bool {
+        let is_rejected_by_service = self.outcome == CallOutcome::ClientError && facts.reason.is_none();
+        let has_caller_left =
+            self.outcome == CallOutcome::Cancelled && (self.is_stream || facts.has_response);
+        self.error.is_none() || is_rejected_by_service || has_caller_left
     }
 }
 
-impl Known {
+impl CallFacts {
     /// The status of an HTTP server, unless a node has cut its response. A client need not read all of it.
     fn http_status(&self) -> Option<u16> {
         let status = self.http.as_ref()?.status?;
-        matches!(self.code, None | Some(Code::Ok | Code::Cancelled | Code::Aborted)).then_some(status)
+        let is_cut_by_node = !matches!(self.code, None | Some(Code::Ok | Code::Cancelled | Code::Aborted));
+        if is_cut_by_node { None } else { Some(status) }
+    }
+
+    /// Who has ended the call, as its record names them.
+    fn ended_by(&self) -> &'static str {
+        if self.http_status().is_some() {
+            return "service";
+        }
+        if self.code.is_none() {
+            return "caller";
+        }
+        if self.reason.is_some() { "node" } else { "service" }
     }
 
     /// Since when the call has waited in the queue, if it is still there.
@@ -152,7 +165,7 @@ impl Known {
 
     /// The outcome of a call that ends with `code`.
     fn outcome_of(&self, code: Code) -> CallOutcome {
-        // Before any attempt, these mean the caller's own limit, or its malformed request.
+        // Before any attempt, these codes mean the caller's own limit, or its malformed request.
         if self.attempts == 0 && matches!(code, Code::ResourceExhausted | Code::Internal) {
             return CallOutcome::Denied;
         }
@@ -160,92 +173,96 @@ impl Known {
     }
 
     /// Sets `instance` from the header value `name` and the current node. Without a valid name, it is cleared.
-    fn name_instance(&mut self, name: Option<&HeaderValue>) {
+    fn set_instance(&mut self, name: Option<&HeaderValue>) {
         let name = name.and_then(|name| name.to_str().ok()?.parse::<InstanceName>().ok());
-        self.instance =
-            self.node.as_ref().zip(name).map(|(node, name)| [node.as_str(), name.as_str()].join("/"));
+        self.instance = match (&self.node, name) {
+            (Some(node), Some(name)) => Some([node.as_str(), name.as_str()].join("/")),
+            (None, _) | (_, None) => None,
+        };
     }
 }
 
-impl Trail {
+impl TrackedCall {
     pub(super) fn new(
         path: MethodPath,
         streaming: StreamingKind,
         call_id: Option<HeaderValue>,
         began: Instant,
     ) -> Self {
-        Self { path, streaming, call_id, began, known: Mutex::default() }
+        Self { path, streaming, call_id, began, facts: Mutex::default() }
     }
 
-    /// Records an attempt at `node`. Only its own node knows the `instance` yet.
-    pub(crate) fn attempt(&self, node: &NodeId, instance: Option<&HeaderValue>) {
-        let mut known = lock(&self.known);
-        known.attempts += 1;
-        known.node = Some(node.clone());
-        known.name_instance(instance);
+    /// Records an attempt at `node`. The `instance` is known only if it is at this node.
+    pub(crate) fn record_attempt(&self, node: &NodeId, instance: Option<&HeaderValue>) {
+        let mut facts = lock(&self.facts);
+        facts.attempts += 1;
+        facts.node = Some(node.clone());
+        facts.set_instance(instance);
     }
 
-    /// Records that the call waits in the queue. Until its next attempt, it counts against no instance.
+    /// Records that the call waits in the queue. Until its next attempt, it is attributed to no instance.
     pub(crate) fn record_queued(&self) {
-        let mut known = lock(&self.known);
-        known.queued.get_or_insert_with(Instant::now);
-        known.node = None;
-        known.instance = None;
-        known.has_response = false;
+        let mut facts = lock(&self.facts);
+        facts.queued.get_or_insert_with(Instant::now);
+        facts.node = None;
+        facts.instance = None;
+        facts.has_response = false;
     }
 
     /// Records that the client has given up, whatever status it is still sent.
     pub(crate) fn record_abandoned(&self) {
-        lock(&self.known).is_abandoned = true;
+        lock(&self.facts).is_abandoned = true;
     }
 
-    /// Lets the call count as a stream, whose duration and deadline say nothing about the service.
+    /// Marks the call as a stream, whose duration and deadline say nothing about the service.
     pub(crate) fn record_long_poll(&self) {
-        lock(&self.known).is_long_poll = true;
+        lock(&self.facts).is_long_poll = true;
     }
 
     /// Records the response that the caller gets, which need not be that of the last attempt.
-    pub(crate) fn served(&self, node: &NodeId, headers: &HeaderMap) {
-        let mut known = lock(&self.known);
-        known.node = Some(node.clone());
-        known.has_response = true;
-        known.name_instance(headers.value(INSTANCE));
-        if let Some(http) = &mut known.http {
+    pub(crate) fn record_response(&self, node: &NodeId, headers: &HeaderMap) {
+        let mut facts = lock(&self.facts);
+        facts.node = Some(node.clone());
+        facts.has_response = true;
+        facts.set_instance(headers.value(INSTANCE));
+        if let Some(http) = &mut facts.http {
             http.status = http_call::status(headers).map(|status| status.as_u16());
             http.is_stream = http_call::is_endless(headers);
         }
     }
 
-    /// Applies `change` to the row of this call in `table`: that of its method, its instance and its caller.
-    pub(super) fn count(&self, table: &mut Table, change: impl Fn(&mut StatsRow)) {
-        let known = lock(&self.known);
-        table.update(self.key(&known), |row| {
-            row.tcp = known.tcp;
-            row.http = known.http.is_some();
+    /// Applies `change` to the rows of this call in `table`: the rows of its method, its instance and its caller.
+    pub(super) fn update_rows(&self, table: &mut Table, change: impl Fn(&mut StatsRow)) {
+        let facts = lock(&self.facts);
+        table.update(self.key(&facts), |row| {
+            row.tcp = facts.tcp;
+            row.http = facts.http.is_some();
             change(row);
         });
     }
 
-    /// Counts the call in `table` if a node has denied it. `entry` is the node at which it has entered.
-    fn count_denial(&self, table: &mut Table, entry: &NodeId) {
-        let known = lock(&self.known);
-        if let Some(reason) = &known.denial {
-            let denial = Denial { entry_node: entry.to_string(), reason: reason.to_string() };
-            table.record_denial(self.key(&known), &denial);
+    /// Counts the call in `table` if a node has denied it. `entry_node` is the node at which it has entered.
+    fn count_denial(&self, table: &mut Table, entry_node: &NodeId) {
+        let facts = lock(&self.facts);
+        if let Some(reason) = &facts.denial {
+            let denial = Denial { entry_node: entry_node.to_string(), reason: reason.to_string() };
+            table.record_denial(self.key(&facts), &denial);
         }
     }
 
-    fn key<'a>(&'a self, known: &'a Known) -> Key<'a> {
-        let instance = known.instance.as_deref().or(known.node.as_ref().map(NodeId::as_str));
-        let caller = known.caller.as_deref().unwrap_or(UNKNOWN_CALLER);
+    fn key<'a>(&'a self, facts: &'a CallFacts) -> Key<'a> {
+        let instance = facts.instance.as_deref().or(facts.node.as_ref().map(NodeId::as_str));
+        let caller = facts.caller.as_deref().unwrap_or(UNKNOWN_CALLER);
         let names = [self.path.method(), instance.unwrap_or(NOWHERE), caller];
         Key { service: self.path.service(), names }
     }
 
     /// Whether the call may rightly stay open: a long poll, an endless HTTP response, or a streaming method.
-    fn is_stream(&self, known: &Known) -> bool {
-        match &known.http {
-            _ if known.is_long_poll => true,
+    fn is_stream(&self, facts: &CallFacts) -> bool {
+        if facts.is_long_poll {
+            return true;
+        }
+        match &facts.http {
             Some(http) => http.is_stream,
             None => !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified),
         }
@@ -253,37 +270,37 @@ impl Trail {
 
     /// When the call began, if an instance has taken it and it may rightly stay open.
     pub(super) fn stream_opened(&self) -> Option<Instant> {
-        let known = lock(&self.known);
-        let is_stream_at_instance = known.node.is_some() && self.is_stream(&known);
-        if known.has_response || is_stream_at_instance { Some(self.began) } else { None }
+        let facts = lock(&self.facts);
+        let is_stream_at_instance = facts.node.is_some() && self.is_stream(&facts);
+        if facts.has_response || is_stream_at_instance { Some(self.began) } else { None }
     }
 
     /// Its status and outcome if it ends at `now`.
-    fn end(&self, now: Instant) -> End {
-        let known = lock(&self.known);
-        let is_stream = self.is_stream(&known);
-        if let Some(status) = known.http_status() {
-            return End {
+    fn end(&self, now: Instant) -> CallEnd {
+        let facts = lock(&self.facts);
+        let is_stream = self.is_stream(&facts);
+        if let Some(status) = facts.http_status() {
+            return CallEnd {
                 code: Code::Ok,
                 outcome: CallOutcome::of_http(status),
                 error: http_error_name(status),
                 is_stream,
             };
         }
-        if known.is_tcp_ended_by_a_program() {
-            return End { code: Code::Ok, outcome: CallOutcome::Success, error: None, is_stream };
+        if facts.is_tcp_ended_by_a_program() {
+            return CallEnd { code: Code::Ok, outcome: CallOutcome::Success, error: None, is_stream };
         }
-        let code = match known.code {
+        let code = match facts.code {
             Some(code) => code,
-            None => self.code_of_cancellation(known.deadline, now),
+            None => self.code_of_cancellation(facts.deadline, now),
         };
-        let outcome = known.outcome_of(code);
-        let timeout = known.deadline.map(|deadline| deadline - self.began);
+        let outcome = facts.outcome_of(code);
+        let timeout = facts.deadline.map(|deadline| deadline - self.began);
         // Clients open a stream again, so its end by a restart or a drain is no error of the service.
-        let is_planned = (is_stream || known.is_resumed) && outcome == CallOutcome::Planned;
+        let is_planned = (is_stream || facts.is_resumed) && outcome == CallOutcome::Planned;
         let error = if code == Code::Ok || is_planned { None } else { Some(code_label(code)) };
-        let end = End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream };
-        match known.in_queue_since() {
+        let end = CallEnd { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream };
+        match facts.in_queue_since() {
             Some(since) => end.in_queue(now - since),
             None => end,
         }
@@ -292,64 +309,62 @@ impl Trail {
     /// The status of a call that its client leaves at `now`. Shortly before the `deadline`, the client's own timer has fired.
     fn code_of_cancellation(&self, deadline: Option<Instant>, now: Instant) -> Code {
         let Some(deadline) = deadline else { return Code::Cancelled };
-        let tolerance = EARLY + (now - self.began) / 50;
+        let tolerance = CLIENT_TIMER_LEAD + (now - self.began) / 50;
         if now + tolerance >= deadline { Code::DeadlineExceeded } else { Code::Cancelled }
     }
 
-    /// The record of the call for taps and the access log. `entry` is the node at which it has entered.
-    fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
-        let known = lock(&self.known);
-        // The source is who has ended the call.
-        let source = match (known.code, &known.reason) {
-            _ if known.http_status().is_some() => "service",
-            (None, _) => "caller",
-            (Some(_), Some(_)) => "node",
-            (Some(_), None) => "service",
-        };
+    /// The record of the call for taps and the access log. `entry_node` is the node at which it has entered.
+    fn record(&self, entry_node: &NodeId, code: Code, duration: Duration) -> CallRecord {
+        let facts = lock(&self.facts);
         CallRecord {
             time: Some(SystemTime::now().into()),
-            caller: known.caller.as_deref().unwrap_or(UNKNOWN_CALLER).to_owned(),
-            entry_node: entry.to_string(),
+            caller: facts.caller.as_deref().unwrap_or(UNKNOWN_CALLER).to_owned(),
+            entry_node: entry_node.to_string(),
             method: self.path.to_string(),
-            node: known.node.as_ref().map(NodeId::to_string).unwrap_or_default(),
-            instance: known
+            node: facts.node.as_ref().map(NodeId::to_string).unwrap_or_default(),
+            instance: facts
                 .instance
                 .as_ref()
                 .and_then(|instance| instance.split('/').nth(1))
                 .unwrap_or_default()
                 .to_owned(),
-            status: known
+            status: facts
                 .http_status()
                 .map_or_else(|| code_label(code).to_owned(), |status| format!("HTTP {status}")),
-            http_status: known.http.as_ref().and_then(|http| http.status).unwrap_or_default().into(),
-            http_path: known.http.as_ref().map(|http| http.path.clone()).unwrap_or_default(),
-            source: source.to_owned(),
-            reason: known.reason.unwrap_or_default().to_owned(),
+            http_status: facts.http.as_ref().and_then(|http| http.status).unwrap_or_default().into(),
+            http_path: facts.http.as_ref().map(|http| http.path.clone()).unwrap_or_default(),
+            source: facts.ended_by().to_owned(),
+            reason: facts.reason.unwrap_or_default().to_owned(),
             duration_seconds: duration.as_micros() as f64 / 1e6,
-            attempts: known.attempts,
+            attempts: facts.attempts,
             call_id: self.call_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned(),
         }
     }
 }
 
-/// The reason of a node in the status of `headers`. It is one of ours, since a service could put any text there.
+/// The reason that a node has given in the status of `headers`. Only a known [`Reason`] is accepted, since a service could put
+/// any text there.
 pub(crate) fn reason_in(headers: &HeaderMap) -> Option<Reason> {
     let info = status::read(headers)?.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
     let reason = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason)?;
-    // With this header a service has responded, and may have passed on the status of a call of its own.
+    // With `SERVED_BY`, a service has responded, and may have passed on the status of a call of its own. Such a status is a
+    // node's only if its reason says that the node has replaced the response.
     let replaces_a_response =
         [Reason::UpstreamInvalid, Reason::HeadersTooLarge, Reason::ProviderLost].contains(&reason);
-    (replaces_a_response || !headers.contains_key(SERVED_BY)).then_some(reason)
+    if headers.contains_key(SERVED_BY) && !replaces_a_response {
+        return None;
+    }
+    Some(reason)
 }
 
 /// A call in flight. It is counted when this is dropped.
 #[derive(Debug)]
 pub struct StatsGuard {
     pub(super) insight: Arc<Insight>,
-    pub(super) trail: Arc<Trail>,
+    pub(super) tracked_call: Arc<TrackedCall>,
     pub(super) shard: usize,
     /// Its key in the `in_flight` of its shard.
-    pub(super) place: usize,
+    pub(super) slab_key: usize,
     /// The time of its end, if [`Self::release`] has set one; otherwise that is the time of the drop.
     pub(super) ended: Option<Instant>,
 }
@@ -357,77 +372,79 @@ pub struct StatsGuard {
 impl StatsGuard {
     /// Records who calls.
     pub fn by(&self, caller: &Caller) {
-        lock(&self.trail.known).caller =
+        lock(&self.tracked_call.facts).caller =
             Some(caller.subject().map_or_else(|| caller.name().into(), |subject| subject.shared()));
     }
 
     /// Records that the call resumes a TCP connection. It then counts only if it fails.
     pub fn record_resumed(&self) {
-        lock(&self.trail.known).is_resumed = true;
+        lock(&self.tracked_call.facts).is_resumed = true;
     }
 
     /// Records that the call with `headers` is a request to an HTTP service.
     pub fn record_http_request(&self, headers: &HeaderMap) {
         let path = http_call::path(headers).unwrap_or_default();
         let path = path[..path.floor_char_boundary(PATH_MAX)].to_owned();
-        lock(&self.trail.known).http = Some(Box::new(Http { path, ..Http::default() }));
+        lock(&self.tracked_call.facts).http = Some(Box::new(HttpFacts { path, ..HttpFacts::default() }));
     }
 
-    /// Lets the router note its attempts for `request`.
+    /// Lets the router record its attempts for `request`.
     pub fn follow(&self, request: &mut http::Request<Body>, deadline: Option<tokio::time::Instant>) {
-        lock(&self.trail.known).deadline = deadline.map(tokio::time::Instant::into_std);
-        request.extensions_mut().insert(self.trail.clone());
+        lock(&self.tracked_call.facts).deadline = deadline.map(tokio::time::Instant::into_std);
+        request.extensions_mut().insert(self.tracked_call.clone());
     }
 
     /// Counts the bytes in the `body` of a TCP connection's request, or else of its response.
     pub fn count_bytes(&self, body: Body, is_request: bool) -> Body {
-        lock(&self.trail.known).tcp = true;
-        let (insight, trail, shard) = (self.insight.clone(), self.trail.clone(), self.shard);
+        lock(&self.tracked_call.facts).tcp = true;
+        let insight = self.insight.clone();
+        let tracked_call = self.tracked_call.clone();
+        let shard = self.shard;
         tcp::counted(body, move |bytes| {
-            let now = insight.moment(Instant::now());
+            let now = insight.monotonic_time(Instant::now());
             let [request, response] = if is_request { [bytes as u64, 0] } else { [0, bytes as u64] };
             let responded = (response > 0).then(|| Window::stamp(now));
             let mut shard = lock(&insight.shards[shard]);
-            trail.count(shard.ended.at(now), |row| {
+            tracked_call.update_rows(shard.ended.at(now), |row| {
                 row.request_bytes += request;
                 row.response_bytes += response;
                 row.last_success_ms = row.last_success_ms.max(responded);
             });
-            shard.unexported.update(trail.path.service(), |total| {
+            shard.unexported.update(tracked_call.path.service(), |total| {
                 total.request_bytes += request;
                 total.response_bytes += response;
             });
         })
     }
 
-    /// Records the status, if these headers or trailers have one and the client has not given up. A TCP connection whose hang-up a
-    /// node has judged to be a failure counts as UNAVAILABLE, whatever its status.
+    /// Records the status, if these headers or trailers have one and the client has not given up. A TCP connection whose hang-up
+    /// a node has judged to be a failure counts as UNAVAILABLE, whatever its status.
     pub fn note(&self, headers: &HeaderMap) {
         let Some(status) = p2p_transport::status::code(headers) else { return };
         let code = Code::from_bytes(status.as_bytes());
-        let mut known = lock(&self.trail.known);
-        if known.is_abandoned {
+        let mut facts = lock(&self.tracked_call.facts);
+        if facts.is_abandoned {
             return;
         }
-        known.code = Some(code);
-        if known.tcp && hang_up::has_failed(headers) {
-            known.code = Some(Code::Unavailable);
-            known.outcome = Some(CallOutcome::Reset);
-        } else if known.tcp && tcp::ParkId::of_trailers(headers).is_some() {
-            known.reason = Some(DETACHED);
+        facts.code = Some(code);
+        if facts.tcp && hang_up::has_failed(headers) {
+            facts.code = Some(Code::Unavailable);
+            facts.outcome = Some(CallOutcome::Reset);
+        } else if facts.tcp && tcp::ParkId::of_trailers(headers).is_some() {
+            facts.reason = Some(DETACHED);
         } else if code != Code::Ok {
-            known.outcome = call_outcome(headers);
+            facts.outcome = call_outcome(headers);
             let reason = reason_in(headers);
-            known.reason = reason.map(|reason| reason.row().word);
+            facts.reason = reason.map(|reason| reason.row().word);
             if matches!(reason, Some(Reason::Denied | Reason::Unauthenticated)) {
-                known.denial = status::read(headers).map(|status| status.message().into());
+                facts.denial = status::read(headers).map(|status| status.message().into());
             }
         }
     }
 
     /// Whether an instance may have received the request.
     pub fn is_sent(&self) -> bool {
-        lock(&self.trail.known).node.is_some()
+        lock(&self.tracked_call.facts).node.is_some()
     }
 
     /// Gives up this reference, and returns the outcome that the call has at `now`. If it is the last reference, the call is
@@ -436,7 +453,7 @@ impl StatsGuard {
         if let Some(last) = Arc::get_mut(&mut self) {
             last.ended = Some(now);
         }
-        self.trail.end(now).outcome
+        self.tracked_call.end(now).outcome
     }
 
     /// Records that this node has ended the call.
@@ -447,21 +464,23 @@ impl StatsGuard {
 
 impl Drop for StatsGuard {
     fn drop(&mut self) {
-        let Self { insight, trail, shard, place, ended } = &*self;
+        let Self { insight, tracked_call, shard, slab_key, ended } = &*self;
         let now = ended.unwrap_or_else(Instant::now);
-        let end = trail.end(now);
-        let is_success = end.is_success(&lock(&trail.known));
-        let End { code, outcome, error, is_stream } = end;
-        let moment = insight.moment(now);
-        let stamp = Some(Window::stamp(moment));
+        let end = tracked_call.end(now);
+        let is_success = end.is_success(&lock(&tracked_call.facts));
+        let CallEnd { code, outcome, error, is_stream } = end;
+        let ended_at = insight.monotonic_time(now);
+        let stamp = Some(Window::stamp(ended_at));
         let failed = outcome.class().failed;
-        let duration = now - trail.began;
-        let bucket = (!is_stream).then(|| durations::bucket(duration) as u32);
+        let duration = now - tracked_call.began;
+        let bucket = if is_stream { None } else { Some(durations::bucket(duration) as u32) };
         // A resumed connection was counted before, so it counts again only with an error.
-        let is_new = error.is_some() || !lock(&trail.known).is_resumed;
+        let is_new = error.is_some() || !lock(&tracked_call.facts).is_resumed;
+
+        // 1. Move the call from the calls in flight to the statistics of the last minute.
         let mut shard = lock(&insight.shards[*shard]);
-        shard.in_flight.remove(*place);
-        trail.count(shard.ended.at(moment), |row| {
+        shard.in_flight.remove(*slab_key);
+        tracked_call.update_rows(shard.ended.at(ended_at), |row| {
             row.calls += u64::from(is_new);
             if failed {
                 row.failed += 1;
@@ -477,9 +496,11 @@ impl Drop for StatsGuard {
             }
         });
         if error.is_some() {
-            trail.count_denial(shard.ended.at(moment), &insight.node);
+            tracked_call.count_denial(shard.ended.at(ended_at), &insight.node);
         }
-        shard.unexported.update(trail.path.service(), |total| {
+
+        // 2. Add it to the metrics of its service.
+        shard.unexported.update(tracked_call.path.service(), |total| {
             if is_success {
                 total.successes += u64::from(is_new);
             } else {
@@ -490,9 +511,11 @@ impl Drop for StatsGuard {
             }
         });
         drop(shard);
-        if failed && lock(&trail.known).lacks_instance() {
-            lock(&insight.unserved).add(moment, trail.path.service());
+
+        // 3. Count it for deploys if it found no instance, and offer its record to taps and the access log.
+        if failed && lock(&tracked_call.facts).lacks_instance() {
+            lock(&insight.unserved).add(ended_at, tracked_call.path.service());
         }
-        insight.records.offer(error.is_none(), || trail.record(&insight.node, code, duration));
+        insight.records.offer(error.is_none(), || tracked_call.record(&insight.node, code, duration));
     }
 }
