@@ -1,4 +1,4 @@
-//! The attempts of one call: whether there is another, and at which endpoint.
+//! The attempts of one call: whether there is another attempt, and at which endpoint.
 
 use super::{Candidate, CircuitStatus, Tiers};
 use rand::Rng;
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 /// The maximum number of attempts per call.
 pub(crate) const ATTEMPTS_MAX: usize = 6;
-/// How many of them a service may have processed: the maximum of gRFC A6.
+/// How many attempts a service may have processed: the maximum of gRFC A6.
 const PROCESSED_MAX: u32 = 5;
-/// How many of them a server may cut off. The request may be what crashes the server.
+/// How many attempts a server may cut off. The request may be what crashes the server.
 const CUTS_MAX: u8 = 2;
 
 /// Why an attempt has no final response.
@@ -22,7 +22,7 @@ pub enum RetryReason {
     Refused,
     /// Possibly processed: the connection, the stream or the endpoint broke.
     Lost,
-    /// Possibly processed: the service asked for a retry after this time (gRFC A6).
+    /// Possibly processed: the service requested a retry after this time (gRFC A6).
     Pushback(Duration),
     /// Possibly being processed: the endpoint or its connection has stopped responding.
     Stalled,
@@ -67,11 +67,11 @@ pub enum Progress {
     Live,
     /// Its endpoint or its connection does not respond.
     Stalled,
-    /// Its connection is silent, but the endpoint responds on a new one.
+    /// Its connection is silent, but the endpoint responds on a new connection.
     Replaced,
 }
 
-/// The attempts of one call. Endpoints are indexes into [`Tiers`]; `look` returns the state of one.
+/// The attempts of one call. Endpoints are indexes into [`Tiers`]; `candidate_at` returns the state of the endpoint at an index.
 #[derive(Clone, Debug)]
 pub struct Attempts {
     tiers: Tiers,
@@ -84,7 +84,7 @@ pub struct Attempts {
     /// How many attempts a server itself has closed or reset.
     cuts: u8,
     /// The hedges that the provider of each attempt may make among its own instances.
-    lent: [u32; ATTEMPTS_MAX],
+    lent_hedges: [u32; ATTEMPTS_MAX],
     /// How many attempts may be processed beside the first.
     repetitions_max: u32,
     /// The endpoint that may serve the call over a new connection, if no other is left.
@@ -103,7 +103,7 @@ impl Attempts {
             count: 0,
             processed: 0,
             cuts: 0,
-            lent: [0; ATTEMPTS_MAX],
+            lent_hedges: [0; ATTEMPTS_MAX],
             repetitions_max: PROCESSED_MAX - 1,
             second_chance: None,
             takes_last_resort: true,
@@ -122,23 +122,24 @@ impl Attempts {
 
     /// Makes the first attempt at the `endpoint` that a [`Picker`](super::Picker) has chosen, and returns that.
     pub fn first_at(&mut self, endpoint: usize) -> usize {
-        // Nothing was sent before, so nothing counts as processed.
+        // Nothing was sent before, so no attempt can have been processed.
         self.begin(endpoint, RetryReason::NotSent)
     }
 
-    /// Lets the provider of the latest attempt hedge among its `instances`, and returns how often. Those hedges count as
-    /// processed. Half of what is left stays for other endpoints, or one attempt for the second chance of a sole one.
+    /// Lets the provider of the latest attempt hedge among its `instances`, and returns how many hedges it may make. They are
+    /// deducted from the call's repetitions. Half of the remaining repetitions stay for other endpoints; a sole endpoint leaves
+    /// one for its second chance.
     pub fn lend_hedges(&mut self, instances: u32) -> u32 {
         let left = self.repetitions_left();
         let spare = if self.tiers.count() == 1 { left.saturating_sub(1) } else { left / 2 };
         let hedges = spare.min(instances.saturating_sub(1));
-        self.lent[self.count.saturating_sub(1)] = hedges;
+        self.lent_hedges[self.count.saturating_sub(1)] = hedges;
         hedges
     }
 
-    /// Takes back the hedges of the attempt with this `number`, whose provider cannot have made any.
+    /// Takes back the hedges of the attempt with this `number`, whose provider cannot have made any hedge.
     pub fn reclaim_hedges(&mut self, number: usize) {
-        self.lent[number] = 0;
+        self.lent_hedges[number] = 0;
     }
 
     /// Keeps a provider within the `hedges` that its entry node has lent.
@@ -147,7 +148,7 @@ impl Attempts {
     }
 
     fn repetitions_left(&self) -> u32 {
-        self.repetitions_max.saturating_sub(self.processed + self.lent.iter().sum::<u32>())
+        self.repetitions_max.saturating_sub(self.processed + self.lent_hedges.iter().sum::<u32>())
     }
 
     /// Records that a server itself has closed or reset an attempt. The call is repeated only after the first such cut.
@@ -155,18 +156,18 @@ impl Attempts {
         self.cuts = self.cuts.saturating_add(1);
     }
 
-    /// Keeps further retries to healthy endpoints, because the call can wait for one that is busy.
+    /// Keeps further retries to healthy endpoints, because the call can wait for a busy endpoint.
     pub fn keep_to_healthy(&mut self) {
         self.takes_last_resort = false;
     }
 
-    /// The endpoint to try after an attempt at `failed` has ended for `reason`: one that was not tried yet, or else one that
-    /// gets a second chance. An endpoint earns that if its only attempt has reached it, and was not refused.
+    /// The endpoint to try after an attempt at `failed` has ended for `reason`: an untried endpoint, or else the endpoint that
+    /// has a second chance. An endpoint earns a second chance if its only attempt has reached it, and was not refused.
     pub fn retry(
         &mut self,
         failed: usize,
         reason: RetryReason,
-        look: impl Fn(usize) -> Candidate,
+        candidate_at: impl Fn(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
         if !self.allows(reason) {
@@ -177,23 +178,23 @@ impl Attempts {
             self.second_chance = Some(failed);
         }
         let untried = if self.takes_last_resort {
-            self.tiers.choose(self.tried(), without_trials(look), rng)
+            self.tiers.choose(self.tried(), without_trials(candidate_at), rng)
         } else {
-            self.tiers.choose_healthy(self.tried(), without_trials(look), rng)
+            self.tiers.choose_healthy(self.tried(), without_trials(candidate_at), rng)
         };
         let chosen = untried.or_else(|| self.second_chance.take())?;
         Some(self.begin(chosen, reason))
     }
 
-    /// A healthy endpoint for a call of whose `pending` attempts most have stalled: while waiting for a connection
-    /// ([`RetryReason::NotSent`]), or for a response ([`RetryReason::Stalled`]). Without one, it is better off waiting.
+    /// The endpoint for a hedge, if most of the call's `pending` attempts have stalled: while waiting for a connection
+    /// ([`RetryReason::NotSent`]), or for a response ([`RetryReason::Stalled`]). `None` if the call is better off waiting.
     ///
     /// So a call that has stalled twice goes to two more endpoints: it has no time to find out one by one.
     pub fn hedge(
         &mut self,
         pending: &[(usize, Progress)],
         reason: RetryReason,
-        look: impl Fn(usize) -> Candidate,
+        candidate_at: impl Fn(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
         let live = pending.iter().filter(|(_, progress)| *progress == Progress::Live).count();
@@ -202,37 +203,53 @@ impl Attempts {
         }
         let occupied = pending.iter().filter(|(_, progress)| *progress != Progress::Replaced);
         let occupied: Vec<_> = occupied.map(|(endpoint, _)| *endpoint).collect();
-        let mut healthy = |excluded| self.tiers.choose_healthy(excluded, &look, rng);
-        // The best is a healthy endpoint that was not tried, and the next best one at which the call no longer waits.
-        let chosen = healthy(self.tried()).or_else(|| healthy(&occupied)).or_else(|| match occupied[..] {
-            // The call waits only on connections that were replaced, so any endpoint is better.
-            [] => self.tiers.choose(&[], &look, rng),
-            // Otherwise, only an ejected endpoint that is due for a trial is worth a hedge.
-            _ => (0..self.tiers.count())
-                .find(|at| !occupied.contains(at) && look(*at).gate == CircuitStatus::HalfOpen),
-        })?;
+        let chosen = self.hedge_target(&occupied, candidate_at, rng)?;
         Some(self.begin(chosen, reason))
     }
 
-    /// Whether another attempt may follow one that has ended or stalled for `reason`. After an attempt that may have been
-    /// processed, that takes an idempotent call with repetitions left.
+    /// The best endpoint for a hedge of a call that still waits at the `occupied` endpoints.
+    fn hedge_target(
+        &self,
+        occupied: &[usize],
+        candidate_at: impl Fn(usize) -> Candidate,
+        rng: &mut impl Rng,
+    ) -> Option<usize> {
+        // 1. A healthy endpoint that was not tried.
+        if let Some(untried) = self.tiers.choose_healthy(self.tried(), &candidate_at, rng) {
+            return Some(untried);
+        }
+        // 2. A healthy endpoint at which the call no longer waits.
+        if let Some(unoccupied) = self.tiers.choose_healthy(occupied, &candidate_at, rng) {
+            return Some(unoccupied);
+        }
+        // 3. Any endpoint, if the call waits only on connections that were replaced.
+        if occupied.is_empty() {
+            return self.tiers.choose(&[], &candidate_at, rng);
+        }
+        // 4. An ejected endpoint that is due for a trial.
+        (0..self.tiers.count())
+            .find(|index| !occupied.contains(index) && candidate_at(*index).gate == CircuitStatus::HalfOpen)
+    }
+
+    /// Whether another attempt may follow an attempt that has ended or stalled for `reason`. After an attempt that may have been
+    /// processed, the call must be idempotent, and have repetitions left.
     fn allows(&self, reason: RetryReason) -> bool {
         let repeatable = self.idempotent && self.repetitions_left() > 0;
         self.count < ATTEMPTS_MAX && self.cuts < CUTS_MAX && (repeatable || !reason.is_possibly_processed())
     }
 
-    /// Records an attempt at `endpoint`, and returns that. `after` is what became of the attempt before.
-    fn begin(&mut self, endpoint: usize, after: RetryReason) -> usize {
-        self.processed += u32::from(after.is_possibly_processed());
+    /// Records an attempt at `endpoint`, and returns that. `previous_end` is what became of the attempt before.
+    fn begin(&mut self, endpoint: usize, previous_end: RetryReason) -> usize {
+        self.processed += u32::from(previous_end.is_possibly_processed());
         self.tried[self.count] = endpoint;
         self.count += 1;
         endpoint
     }
 }
 
-/// A call that has failed once is not spent on testing an ejected endpoint.
-fn without_trials(look: impl Fn(usize) -> Candidate) -> impl Fn(usize) -> Candidate {
-    move |index| match look(index) {
+/// Makes half-open endpoints look ejected: a call that has failed once is not spent on a trial.
+fn without_trials(candidate_at: impl Fn(usize) -> Candidate) -> impl Fn(usize) -> Candidate {
+    move |index| match candidate_at(index) {
         Candidate { gate: CircuitStatus::HalfOpen, cost } => {
             Candidate { gate: CircuitStatus::Open { left: Duration::ZERO }, cost }
         }

@@ -6,21 +6,21 @@ use p2p_types::{MonotonicTime, NodeId};
 use rand::{Rng, RngExt as _, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 
-/// How many calls of a line, the oldest, may present a ticket.
+/// How many of the oldest calls in a queue may present a ticket.
 pub const TICKETS_MAX: usize = 64;
 /// How long a ticket waits. Its call then chooses again, so that it does not stay behind a long stream.
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(1);
 /// How long a reserved slot waits for its call, which includes a round trip.
 pub const RESERVATION_LIFETIME: Duration = Duration::from_secs(2);
-/// A line that has waited for busy instances this long, without emptying, shows that they are overloaded.
+/// A queue that has waited for busy instances this long, without emptying, shows that they are overloaded.
 pub const OVERLOADED_AFTER: Duration = Duration::from_secs(60);
 
-/// A call without a ticket pauses for about this part of its age.
+/// A call without a ticket waits for about its age divided by this number.
 const DELAY_DIVISOR: u32 = 4;
 const DELAY_MIN: Duration = Duration::from_millis(2);
 const DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// The place of a call in its line, which it takes again if it is refused.
+/// The position of a call in its queue, which it takes again if it is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Whether the call is a TCP connection whose client has closed without sending a byte. Such a client has probably left,
@@ -28,11 +28,11 @@ pub struct Position {
     pub has_closed: bool,
     /// When the call arrived at this node.
     pub arrived: MonotonicTime,
-    /// Tells apart the calls that arrived at the same moment.
+    /// Distinguishes calls that arrived at the same moment.
     pub number: u64,
 }
 
-/// What a provider has said to a call or a ticket. Of two reports, the smaller is the better chance.
+/// What a provider has reported to a call or a ticket. Of two reports, the smaller is the better chance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QueueDepth {
     /// This many tickets wait there.
@@ -43,22 +43,32 @@ pub enum QueueDepth {
     Unavailable,
 }
 
-/// The calls that wait for the same instances. Dropping the `C` of a call lets it present a ticket.
+/// The calls that wait for the same instances. The queue holds a guard `C` for each call, and drops the guard to signal that the
+/// call may present a ticket.
 #[derive(Debug)]
 pub struct WaitQueue<C> {
+    /// The guard of each call; `None` once the call may present a ticket.
     calls: BTreeMap<Position, Option<C>>,
-    reports: BTreeMap<NodeId, (QueueDepth, MonotonicTime)>,
+    reports: BTreeMap<NodeId, Report>,
+    /// Since when the queue has not been empty.
     busy_since: MonotonicTime,
 }
 
+/// The latest report of a provider.
+#[derive(Debug)]
+struct Report {
+    depth: QueueDepth,
+    received_at: MonotonicTime,
+}
+
 impl<C> WaitQueue<C> {
-    /// An empty line that is opened `now`.
+    /// An empty queue that is opened `now`.
     pub fn new(now: MonotonicTime) -> Self {
         Self { calls: BTreeMap::new(), reports: BTreeMap::new(), busy_since: now }
     }
 
-    /// Adds a call, and returns since when the line has not been empty. A call that was only away for another try brings that
-    /// back as `busy_since`, so that its absence is no break.
+    /// Adds a call, and returns since when the queue has not been empty. A call that left only for another try passes that time
+    /// back as `busy_since`, so that its absence does not interrupt an overload.
     pub fn join(&mut self, position: Position, call: C, busy_since: Option<MonotonicTime>) -> MonotonicTime {
         if let Some(earlier) = busy_since {
             self.busy_since = self.busy_since.min(earlier);
@@ -68,7 +78,7 @@ impl<C> WaitQueue<C> {
         self.busy_since
     }
 
-    /// Removes a call, which lets the next one move up.
+    /// Removes a call, which lets the next call move up.
     pub fn leave(&mut self, position: Position) {
         self.calls.remove(&position);
         self.admit_oldest();
@@ -85,12 +95,12 @@ impl<C> WaitQueue<C> {
         self.calls.is_empty()
     }
 
-    /// Records what `provider` has said `now`.
+    /// Records what `provider` has reported `now`.
     pub fn note(&mut self, provider: &NodeId, report: QueueDepth, now: MonotonicTime) {
-        self.reports.insert(provider.clone(), (report, now));
+        self.reports.insert(provider.clone(), Report { depth: report, received_at: now });
     }
 
-    /// Chooses among `providers` the one with the fewest tickets, and counts one more there. `None` if none offers tickets.
+    /// Chooses the provider with the fewest tickets, and counts one more ticket there. `None` if no provider offers tickets.
     pub fn choose<'a>(
         &mut self,
         providers: impl Iterator<Item = &'a NodeId>,
@@ -100,7 +110,7 @@ impl<C> WaitQueue<C> {
         let mut fewest = u32::MAX;
         let mut best = Vec::new();
         for provider in providers {
-            // A provider without a recent report may be new or free, so it comes before one that has been busy.
+            // A provider without a recent report may be new or free, so it comes before a provider that has been busy.
             let tickets = match self.recent_report(provider, now) {
                 None => 0,
                 Some(QueueDepth::Tickets(waiting)) => waiting.saturating_add(1),
@@ -120,20 +130,20 @@ impl<C> WaitQueue<C> {
     }
 
     fn recent_report(&self, provider: &NodeId, now: MonotonicTime) -> Option<QueueDepth> {
-        let (report, at) = self.reports.get(provider)?;
-        if now.since(*at) < TICKET_LIFETIME { Some(*report) } else { None }
+        let report = self.reports.get(provider)?;
+        if now.since(report.received_at) < TICKET_LIFETIME { Some(report.depth) } else { None }
     }
 
-    /// Whether calls have waited for [`OVERLOADED_AFTER`] without a break, and `provider` is among those that are busy.
+    /// Whether calls have waited for [`OVERLOADED_AFTER`] without a break, and `provider` is one of the busy providers.
     pub fn is_overloaded(&self, provider: &NodeId, now: MonotonicTime) -> bool {
         let is_busy =
-            self.reports.get(provider).is_some_and(|(report, _)| *report != QueueDepth::Unavailable);
+            self.reports.get(provider).is_some_and(|report| report.depth != QueueDepth::Unavailable);
         is_busy && now.since(self.busy_since) >= OVERLOADED_AFTER
     }
 }
 
-/// How long a call of this `age` waits before its next try, if no provider offers a ticket. Pauses differ, or calls that were
-/// refused together would miss the same free slots.
+/// How long a call of this `age` waits before its next try, if no provider offers a ticket. The delays are random, or calls that
+/// were refused together would miss the same free slots.
 pub fn delay_without_ticket(age: Duration, rng: &mut impl Rng) -> Duration {
     (age / DELAY_DIVISOR).clamp(DELAY_MIN, DELAY_MAX).mul_f64(rng.random_range(0.5..1.5))
 }
@@ -162,12 +172,12 @@ mod tests {
         let providers = nodes::<2>();
         let mut rng = StdRng::seed_from_u64(1);
         for report in [QueueDepth::Busy, QueueDepth::Unavailable] {
-            let mut line = WaitQueue::<()>::new(at(0));
-            line.note(&providers[0], report, at(0));
-            assert_eq!(line.choose(providers[..1].iter(), at(0), &mut rng), None);
-            line.note(&providers[1], QueueDepth::Tickets(0), at(500));
-            assert_eq!(line.choose(providers.iter(), at(999), &mut rng), Some(&providers[1]));
-            assert_eq!(line.choose(providers.iter(), at(1000), &mut rng), Some(&providers[0]));
+            let mut queue = WaitQueue::<()>::new(at(0));
+            queue.note(&providers[0], report, at(0));
+            assert_eq!(queue.choose(providers[..1].iter(), at(0), &mut rng), None);
+            queue.note(&providers[1], QueueDepth::Tickets(0), at(500));
+            assert_eq!(queue.choose(providers.iter(), at(999), &mut rng), Some(&providers[1]));
+            assert_eq!(queue.choose(providers.iter(), at(1000), &mut rng), Some(&providers[0]));
         }
     }
 
@@ -175,54 +185,54 @@ mod tests {
     fn a_call_that_tries_again_is_no_break_in_an_overload() {
         let [busy, away, other] = nodes();
         let since = WaitQueue::new(at(0)).join(position(0), (), None);
-        let mut line = WaitQueue::new(at(59_000));
-        line.note(&busy, QueueDepth::Tickets(0), at(59_000));
-        line.note(&away, QueueDepth::Unavailable, at(59_000));
-        assert!(!line.is_overloaded(&busy, at(60_000)));
-        line.join(position(0), (), Some(since));
-        assert!(!line.is_overloaded(&busy, at(59_999)));
-        assert!(line.is_overloaded(&busy, at(60_000)));
-        assert!(!line.is_overloaded(&away, at(60_000)));
-        assert!(!line.is_overloaded(&other, at(60_000)));
+        let mut queue = WaitQueue::new(at(59_000));
+        queue.note(&busy, QueueDepth::Tickets(0), at(59_000));
+        queue.note(&away, QueueDepth::Unavailable, at(59_000));
+        assert!(!queue.is_overloaded(&busy, at(60_000)));
+        queue.join(position(0), (), Some(since));
+        assert!(!queue.is_overloaded(&busy, at(59_999)));
+        assert!(queue.is_overloaded(&busy, at(60_000)));
+        assert!(!queue.is_overloaded(&away, at(60_000)));
+        assert!(!queue.is_overloaded(&other, at(60_000)));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-        /// Each step lets a call join, or leave if it is in the line.
+        /// Each step lets a call join, or leave if it is in the queue.
         #[test]
         fn a_call_is_admitted_when_it_is_among_the_oldest(steps in prop::collection::vec(0..200_u64, 1..600)) {
-            let mut line = WaitQueue::new(at(0));
+            let mut queue = WaitQueue::new(at(0));
             let mut holds = BTreeMap::new();
             let mut admitted = BTreeSet::<u64>::new();
             for call in steps {
                 if holds.remove(&call).is_some() {
                     admitted.remove(&call);
-                    line.leave(position(call));
+                    queue.leave(position(call));
                 } else {
                     let hold = Rc::new(());
                     holds.insert(call, Rc::downgrade(&hold));
-                    line.join(position(call), hold, None);
+                    queue.join(position(call), hold, None);
                 }
                 admitted.extend(holds.keys().take(TICKETS_MAX));
                 for (call, hold) in &holds {
                     prop_assert_eq!(hold.strong_count() == 0, admitted.contains(call));
                 }
-                prop_assert_eq!(line.is_empty(), holds.is_empty());
+                prop_assert_eq!(queue.is_empty(), holds.is_empty());
             }
         }
 
         #[test]
         fn a_burst_of_tickets_levels_the_providers(mut waiting: [u8; 3], burst in 0..200_u32, seed: u64) {
             let providers = nodes::<3>();
-            let mut line = WaitQueue::<()>::new(at(0));
+            let mut queue = WaitQueue::<()>::new(at(0));
             let mut rng = StdRng::seed_from_u64(seed);
             waiting = waiting.map(|tickets| tickets % 50);
             for (provider, tickets) in providers.iter().zip(waiting) {
-                line.note(provider, QueueDepth::Tickets(tickets.into()), at(0));
+                queue.note(provider, QueueDepth::Tickets(tickets.into()), at(0));
             }
             for _ in 0..burst {
-                let chosen = line.choose(providers.iter(), at(0), &mut rng);
+                let chosen = queue.choose(providers.iter(), at(0), &mut rng);
                 let index = providers.iter().position(|provider| Some(provider) == chosen).unwrap();
                 prop_assert_eq!(Some(&waiting[index]), waiting.iter().min());
                 waiting[index] += 1;
@@ -230,11 +240,11 @@ mod tests {
         }
 
         #[test]
-        fn a_pause_is_short_beside_the_age_of_its_call(millis in 0..100_000_u64, seed: u64) {
+        fn a_delay_is_short_beside_the_age_of_its_call(millis in 0..100_000_u64, seed: u64) {
             let age = Duration::from_millis(millis);
-            let pause = delay_without_ticket(age, &mut StdRng::seed_from_u64(seed));
-            prop_assert!(pause >= DELAY_MIN / 2 && pause <= DELAY_MAX * 3 / 2);
-            prop_assert!(pause <= (age / 2).max(2 * DELAY_MIN));
+            let delay = delay_without_ticket(age, &mut StdRng::seed_from_u64(seed));
+            prop_assert!(delay >= DELAY_MIN / 2 && delay <= DELAY_MAX * 3 / 2);
+            prop_assert!(delay <= (age / 2).max(2 * DELAY_MIN));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Which outcomes open an endpoint's circuit.
 
-use super::{Circuit, CircuitState, EndpointGuard, Outcome, method::MethodStats};
+use super::{Circuit, CircuitState, EndpointGuard, Verdict, method::MethodStats};
 use p2p_types::{MonotonicTime, outcome::CallOutcome};
 use std::{fmt, time::Duration};
 
@@ -10,11 +10,11 @@ const FALSE_EJECTION_RATE: f64 = 1e-7;
 /// Why an endpoint is ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ejection {
-    /// Connections to it fail.
+    /// Connections to the endpoint fail.
     Unreachable,
     /// Its calls are reset.
     Broken,
-    /// Its calls fail while the method responds without such errors elsewhere, lately with the status of this name.
+    /// Its calls fail while the method responds without such errors elsewhere, and this is the name of the latest error status.
     Errors(&'static str),
 }
 
@@ -33,7 +33,7 @@ pub enum Change {
     /// The endpoint is ejected; `again` if it has failed a trial.
     #[expect(missing_docs, reason = "described above")]
     Ejected { why: Ejection, pause: Duration, again: bool },
-    /// It has passed a trial.
+    /// The endpoint has passed a trial.
     Restored,
 }
 
@@ -45,8 +45,25 @@ pub(super) struct Breaker {
     pub(super) ejection: Option<Ejection>,
     /// When the last error or reset was counted. Calls that fail together count once.
     failed_at: MonotonicTime,
-    /// The keys of the last server errors. Errors with one key count once, too: one user's bad requests always reach the same endpoint.
+    /// The routing keys of the last server errors. Errors with the same key are counted once, too: one user's bad requests always
+    /// reach the same endpoint.
     keys: [Option<u64>; 4],
+}
+
+/// What the outcome of one call means for the circuit.
+struct Judgement {
+    verdict: Verdict,
+    /// The reason for an ejection, in case this call opens the circuit.
+    ejection: Option<Ejection>,
+}
+
+impl Judgement {
+    const RESPONDED: Self = Self { verdict: Verdict::Responded, ejection: None };
+    const UNKNOWN: Self = Self { verdict: Verdict::Unknown, ejection: None };
+
+    fn failed(ejection: Ejection) -> Self {
+        Self { verdict: Verdict::Failed, ejection: Some(ejection) }
+    }
 }
 
 impl Breaker {
@@ -55,41 +72,23 @@ impl Breaker {
     pub(super) fn record(
         &mut self,
         now: MonotonicTime,
-        ticket: &EndpointGuard,
+        guard: &EndpointGuard,
         outcome: CallOutcome,
         stats: &mut MethodStats,
     ) -> Option<Change> {
-        use CallOutcome::*;
-        let (verdict, why) = match outcome {
-            Success | ClientError | Unimplemented => {
-                if self.circuit.failures_in_a_row() == 0 {
-                    stats.count_response();
-                }
-                stats.responded_at = now;
-                (Outcome::Answered, None)
-            }
-            ServerError(status) => self.server_error(now, ticket, status, stats),
-            Overloaded => self.server_error(now, ticket, "RESOURCE_EXHAUSTED", stats),
-            ConnectFailure => (Outcome::Failed, Some(Ejection::Unreachable)),
-            // Calls that were in flight together are reset together, and count once.
-            Reset if ticket.began >= self.failed_at => {
-                self.failed_at = now;
-                (Outcome::Failed, Some(Ejection::Broken))
-            }
-            Reset | Cancelled | Timeout | Refused | Denied | Planned => (Outcome::Unknown, None),
-        };
-        let has_opened = match (why, self.ejection) {
-            // `server_error` has decided to eject, so the circuit's own thresholds do not apply.
+        let Judgement { verdict, ejection } = self.judge(now, guard, outcome, stats);
+        let has_opened = match (ejection, self.ejection) {
+            // `judge_server_error` has decided to eject, so the circuit's own thresholds do not apply.
             (Some(Ejection::Errors(_)), None) => self.circuit.eject(now),
-            _ => self.circuit.ended(now, ticket.trial, verdict),
+            _ => self.circuit.ended(now, guard.trial, verdict),
         };
         let state = self.circuit.state(now);
         if has_opened
             && let CircuitState::Open { left } = state
-            && let Some(why) = why
+            && let Some(ejection) = ejection
         {
-            let again = self.ejection.replace(why).is_some();
-            return Some(Change::Ejected { why, pause: left, again });
+            let again = self.ejection.replace(ejection).is_some();
+            return Some(Change::Ejected { why: ejection, pause: left, again });
         }
         if state == CircuitState::Closed && self.ejection.is_some() {
             self.ejection = None;
@@ -98,37 +97,75 @@ impl Breaker {
         None
     }
 
-    /// Judges an error `status`. Returns the verdict for the circuit, and the reason if the endpoint is to be ejected.
-    ///
-    /// An error counts only if the method has responded without one since the last, which was then at another endpoint. Errors
-    /// that count eject once their run is improbable, or if the endpoint is already ejected for errors.
-    fn server_error(
+    /// Decides what `outcome` means for the circuit, and adds it to the `stats` of the method.
+    fn judge(
         &mut self,
         now: MonotonicTime,
-        ticket: &EndpointGuard,
+        guard: &EndpointGuard,
+        outcome: CallOutcome,
+        stats: &mut MethodStats,
+    ) -> Judgement {
+        use CallOutcome::*;
+        match outcome {
+            Success | ClientError | Unimplemented => {
+                if self.circuit.failures_in_a_row() == 0 {
+                    stats.count_response();
+                }
+                stats.responded_at = now;
+                Judgement::RESPONDED
+            }
+            ServerError(status) => self.judge_server_error(now, guard, status, stats),
+            Overloaded => self.judge_server_error(now, guard, "RESOURCE_EXHAUSTED", stats),
+            ConnectFailure => Judgement::failed(Ejection::Unreachable),
+            // Calls that were in flight together are reset together, and are counted once.
+            Reset if guard.started_at >= self.failed_at => {
+                self.failed_at = now;
+                Judgement::failed(Ejection::Broken)
+            }
+            Reset | Cancelled | Timeout | Refused | Denied | Planned => Judgement::UNKNOWN,
+        }
+    }
+
+    /// Judges a call that has ended with the error `status`. An error that is evidence ejects the endpoint once its run of errors
+    /// is improbable, or if the endpoint is already ejected for errors.
+    fn judge_server_error(
+        &mut self,
+        now: MonotonicTime,
+        guard: &EndpointGuard,
         status: &'static str,
         stats: &mut MethodStats,
-    ) -> (Outcome, Option<Ejection>) {
-        let is_new =
-            ticket.began >= self.failed_at && (ticket.key.is_none() || !self.keys.contains(&ticket.key));
-        let counts = is_new && stats.responded_at > self.failed_at;
-        if counts {
+    ) -> Judgement {
+        if self.is_evidence(guard, stats) {
             if self.circuit.failures_in_a_row() == 0 {
                 stats.count_server_error();
             }
             self.circuit.count_error();
             self.failed_at = now;
             self.keys.rotate_right(1);
-            self.keys[0] = ticket.key;
+            self.keys[0] = guard.key;
+            if matches!(self.ejection, Some(Ejection::Errors(_))) || self.is_run_improbable(stats) {
+                return Judgement::failed(Ejection::Errors(status));
+            }
         }
-        let is_improbable =
-            || stats.error_rate(1.0).powf(self.circuit.failures_in_a_row().into()) < FALSE_EJECTION_RATE;
         match self.ejection {
-            Some(Ejection::Errors(_)) if counts => (Outcome::Failed, Some(Ejection::Errors(status))),
-            _ if counts && is_improbable() => (Outcome::Failed, Some(Ejection::Errors(status))),
-            // Any response shows that its connections work again.
-            Some(Ejection::Unreachable | Ejection::Broken) => (Outcome::Answered, None),
-            Some(Ejection::Errors(_)) | None => (Outcome::Unknown, None),
+            // Any response shows that the endpoint's connections work again.
+            Some(Ejection::Unreachable | Ejection::Broken) => Judgement::RESPONDED,
+            Some(Ejection::Errors(_)) | None => Judgement::UNKNOWN,
         }
+    }
+
+    /// Whether the server error of a call is evidence against this endpoint. The call must be independent of the previous errors.
+    /// And the method must have responded without an error since the last error, so that a shared outage ejects nobody.
+    fn is_evidence(&self, guard: &EndpointGuard, stats: &MethodStats) -> bool {
+        let is_later_call = guard.started_at >= self.failed_at;
+        let has_new_key = guard.key.is_none() || !self.keys.contains(&guard.key);
+        is_later_call && has_new_key && stats.responded_at > self.failed_at
+    }
+
+    /// Whether a working endpoint would hardly ever have this many errors in a row, at the method's usual error rate.
+    fn is_run_improbable(&self, stats: &MethodStats) -> bool {
+        // One error is assumed, or the first error of a method that has never failed would eject.
+        let usual_rate = stats.error_rate(1.0);
+        usual_rate.powf(self.circuit.failures_in_a_row().into()) < FALSE_EJECTION_RATE
     }
 }

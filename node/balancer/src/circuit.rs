@@ -13,32 +13,32 @@ use p2p_types::MonotonicTime;
 use std::time::Duration;
 
 /// Failures in a row that open a circuit.
-const IN_A_ROW: u32 = 5;
+const FAILURES_TO_OPEN: u32 = 5;
 /// The window over which successes and failures are counted.
 const WINDOW: Duration = Duration::from_secs(10);
 /// The number of calls in the window below which the failure rate is ignored.
-const ENOUGH: u32 = 20;
-/// The duration of the first ejection; each consecutive one lasts twice as long.
-const SHORTEST: Duration = Duration::from_secs(5);
+const WINDOW_CALLS_MIN: u32 = 20;
+/// The duration of the first ejection; each consecutive ejection lasts twice as long.
+const EJECTION_MIN: Duration = Duration::from_secs(5);
 /// The upper bound of that duration.
-const LONGEST: Duration = Duration::from_secs(20);
-/// A trial that is still running after this time no longer blocks others: it may be waiting for its own caller.
+const EJECTION_MAX: Duration = Duration::from_secs(20);
+/// A trial that is still running after this time no longer blocks other trials: it may be waiting for its own caller.
 const TRIAL_MAX: Duration = Duration::from_secs(10);
-/// After this long without an ejection, the next one counts as the first again.
-const FORGIVEN: Duration = Duration::from_secs(60);
+/// After this long without an ejection, the next ejection is as short as the first.
+const EJECTION_MEMORY: Duration = Duration::from_secs(60);
 
 /// The outcome of a call, as evidence for or against its provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum Verdict {
     /// The provider responded, and its response shows that it works.
-    Answered,
+    Responded,
     /// The provider was unreachable or broke the connection, or its server errors are enough to eject it.
     Failed,
     /// No verdict: the caller gave up, its deadline was too short, or a server error may be due to the request.
     Unknown,
 }
 
-/// The state of a circuit, as shown to users.
+/// The state of a circuit, as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CircuitState {
     /// Calls go through.
@@ -56,7 +56,7 @@ pub enum CircuitState {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Circuit {
     /// `None` while the circuit is closed. The value stays after its time is up, which is the half-open state.
-    open: Option<Open>,
+    open: Option<OpenCircuit>,
     /// Consecutive ejections.
     ejections: u32,
     closed_at: MonotonicTime,
@@ -66,32 +66,32 @@ pub(crate) struct Circuit {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Open {
+struct OpenCircuit {
     until: MonotonicTime,
     /// Calls in flight that began while the circuit was open.
     trials: u32,
-    /// When the last of them began.
+    /// When the last trial started.
     tried_at: MonotonicTime,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Window {
-    began: MonotonicTime,
+    started_at: MonotonicTime,
     calls: u32,
     failed: u32,
 }
 
 impl Window {
     fn count(&mut self, now: MonotonicTime, failed: bool) {
-        if now.since(self.began) >= WINDOW {
-            *self = Self { began: now, ..Self::default() };
+        if now.since(self.started_at) >= WINDOW {
+            *self = Self { started_at: now, ..Self::default() };
         }
         self.calls = self.calls.saturating_add(1);
         self.failed = self.failed.saturating_add(u32::from(failed));
     }
 
-    fn is_bad(&self) -> bool {
-        self.calls >= ENOUGH && self.failed >= self.calls.div_ceil(2)
+    fn has_too_many_failures(&self) -> bool {
+        self.calls >= WINDOW_CALLS_MIN && self.failed >= self.calls.div_ceil(2)
     }
 }
 
@@ -106,15 +106,13 @@ impl Circuit {
     }
 
     /// Whether a call may go to the provider.
-    pub(crate) fn gate(&self, now: MonotonicTime) -> CircuitStatus {
-        match (self.open, self.state(now)) {
-            (None, _) | (_, CircuitState::Closed) => CircuitStatus::Closed,
-            (_, CircuitState::Open { left }) => CircuitStatus::Open { left },
-            (Some(open), CircuitState::HalfOpen) => {
-                let busy = open.trials > 0 && now.since(open.tried_at) < TRIAL_MAX;
-                if busy { CircuitStatus::Open { left: Duration::ZERO } } else { CircuitStatus::HalfOpen }
-            }
+    pub(crate) fn status(&self, now: MonotonicTime) -> CircuitStatus {
+        let Some(open) = self.open else { return CircuitStatus::Closed };
+        if now < open.until {
+            return CircuitStatus::Open { left: open.until.since(now) };
         }
+        let has_running_trial = open.trials > 0 && now.since(open.tried_at) < TRIAL_MAX;
+        if has_running_trial { CircuitStatus::Open { left: Duration::ZERO } } else { CircuitStatus::HalfOpen }
     }
 
     /// Records the start of a call. Returns whether it is a trial, which must be passed to [`Self::ended`].
@@ -122,43 +120,46 @@ impl Circuit {
         match &mut self.open {
             None => false,
             Some(open) => {
-                (open.trials, open.tried_at) = (open.trials.saturating_add(1), now);
+                open.trials = open.trials.saturating_add(1);
+                open.tried_at = now;
                 true
             }
         }
     }
 
     /// Records the end of a call. Returns whether the provider is ejected because of it.
-    pub(crate) fn ended(&mut self, now: MonotonicTime, trial: bool, outcome: Outcome) -> bool {
+    pub(crate) fn ended(&mut self, now: MonotonicTime, is_trial: bool, verdict: Verdict) -> bool {
         if let Some(open) = &mut self.open {
-            if !trial {
+            if !is_trial {
                 // The call began before the ejection, so it adds no evidence.
                 return false;
             }
             open.trials = open.trials.saturating_sub(1);
-            return match outcome {
-                Outcome::Unknown => false,
+            return match verdict {
+                Verdict::Unknown => false,
                 // Calls that had nowhere else to go do not prolong the ejection.
-                Outcome::Failed if now < open.until => false,
-                Outcome::Failed => self.eject(now),
-                Outcome::Answered => {
-                    (self.open, self.closed_at) = (None, now);
-                    (self.failures_in_a_row, self.window) = (0, Window::default());
+                Verdict::Failed if now < open.until => false,
+                Verdict::Failed => self.eject(now),
+                Verdict::Responded => {
+                    self.open = None;
+                    self.closed_at = now;
+                    self.failures_in_a_row = 0;
+                    self.window = Window::default();
                     false
                 }
             };
         }
-        match outcome {
-            Outcome::Unknown => false,
-            Outcome::Answered => {
+        match verdict {
+            Verdict::Unknown => false,
+            Verdict::Responded => {
                 self.failures_in_a_row = 0;
                 self.window.count(now, false);
                 false
             }
-            Outcome::Failed => {
+            Verdict::Failed => {
                 self.count_error();
                 self.window.count(now, true);
-                if self.failures_in_a_row < IN_A_ROW && !self.window.is_bad() {
+                if self.failures_in_a_row < FAILURES_TO_OPEN && !self.window.has_too_many_failures() {
                     return false;
                 }
                 self.eject(now)
@@ -175,16 +176,20 @@ impl Circuit {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
 
-    /// Opens the circuit, for twice as long as the last time unless that is forgiven. Always returns true, which callers pass
-    /// on as "ejected".
+    /// Opens the circuit, for twice as long as the last time, unless it has been closed for [`EJECTION_MEMORY`]. Always returns
+    /// true, which callers pass on as "ejected".
     pub(super) fn eject(&mut self, now: MonotonicTime) -> bool {
-        if self.open.is_none() && now.since(self.closed_at) >= FORGIVEN {
+        if self.open.is_none() && now.since(self.closed_at) >= EJECTION_MEMORY {
             self.ejections = 0;
         }
-        let pause = SHORTEST.saturating_mul(1 << self.ejections.min(4)).min(LONGEST);
+        let duration = EJECTION_MIN.saturating_mul(1 << self.ejections.min(4)).min(EJECTION_MAX);
         self.ejections = self.ejections.saturating_add(1);
-        let (trials, tried_at) = self.open.map_or((0, now), |open| (open.trials, open.tried_at));
-        self.open = Some(Open { until: now + pause, trials, tried_at });
+        let until = now + duration;
+        match &mut self.open {
+            // The trials in flight stay counted.
+            Some(open) => open.until = until,
+            None => self.open = Some(OpenCircuit { until, trials: 0, tried_at: now }),
+        }
         true
     }
 }

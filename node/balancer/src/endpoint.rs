@@ -12,34 +12,34 @@ use std::{
     time::Duration,
 };
 
-/// What an endpoint costs more while it fails, refuses or holds calls.
+/// The extra cost of an endpoint while it fails or refuses calls, or has an overdue call.
 pub(super) const PENALTY: Cost = 3.0;
-/// How long that lasts after a call that it did not take.
+/// How long the [`PENALTY`] lasts after the endpoint has refused a call.
 const BACKOFF: Duration = Duration::from_secs(1);
-/// How long an HTTP request that probes it holds back the next one. Most HTTP clients would wait for ever.
+/// How long an HTTP request that probes an endpoint blocks the next probe. Most HTTP clients would wait for ever.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What it costs more behind a relay.
+/// The extra cost of an endpoint behind a relay.
 pub(super) const RELAY_COST: Cost = 1.5;
 /// The most methods with a history at one endpoint.
 const METHODS_MAX: usize = 1024;
-/// How long a latency is shown.
-const SHOWN: Duration = Duration::from_secs(60);
+/// How long a latency is displayed after the last successful call.
+const LATENCY_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A call at an endpoint.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EndpointGuard {
-    pub(super) began: MonotonicTime,
-    /// Whether it tests an ejected endpoint.
+    pub(super) started_at: MonotonicTime,
+    /// Whether the call tests an ejected endpoint.
     pub trial: bool,
     /// The calls ahead of it at its instance.
     pub(super) ahead: u32,
-    /// What tied it to this endpoint, if it was not balanced.
+    /// The routing key that tied the call to this endpoint; `None` if the call was balanced.
     pub(super) key: Option<u64>,
-    /// Whether it counts as load.
+    /// Whether the call is part of the endpoint's load.
     pub is_busy: bool,
     /// Whether it has no outcome yet.
     is_pending: bool,
-    /// Whether the history of its method still has to be told that the wait for its response is over.
+    /// Whether the history of its method still lists the call as waiting for a response.
     is_waiting: bool,
     /// Whether it has turned out to be something like a long poll, whose time says nothing about the endpoint.
     is_overtaken: bool,
@@ -48,13 +48,13 @@ pub struct EndpointGuard {
 /// The state of an endpoint, for display.
 #[derive(Clone, Copy, Debug)]
 pub struct EndpointReport {
-    /// That of its circuit breaker.
+    /// The state of its circuit breaker.
     pub circuit: CircuitState,
-    /// Why that is not closed.
+    /// Why the circuit is not closed.
     pub ejection: Option<Ejection>,
     /// Whether it responds.
     pub condition: Condition,
-    /// Its availability from both.
+    /// Whether it accepts calls, given its circuit and its condition.
     pub gate: CircuitStatus,
     /// The average of its recent successful calls.
     pub latency: Option<Duration>,
@@ -63,33 +63,33 @@ pub struct EndpointReport {
 /// The state of an endpoint, for one choice.
 pub(super) struct Assessment {
     pub(super) cost: Cost,
-    pub(super) gate: CircuitStatus,
+    pub(super) status: CircuitStatus,
     pub(super) history: History,
     pub(super) is_failing: bool,
     /// Whether it is ejected although it can be reached.
     pub(super) is_outlier: bool,
-    /// Whether it has an old HTTP request that no later one has overtaken.
+    /// Whether it has an old HTTP request that no later request has overtaken.
     pub(super) may_hold_poll: bool,
-    /// Whether it has also not responded since it was probed.
+    /// Whether it has such a request, and has not responded since it was probed.
     pub(super) seems_hung: bool,
 }
 
 impl Assessment {
     pub(super) fn to_candidate(&self) -> Candidate {
-        Candidate { cost: self.cost, gate: self.gate }
+        Candidate { cost: self.cost, gate: self.status }
     }
 }
 
 /// One endpoint as seen from this node. It takes memory only once there is something to know: in a large cluster, a node never
-/// calls most.
+/// calls most endpoints.
 #[derive(Debug, Default)]
-pub struct EndpointState(OnceLock<Box<Mutex<State>>>);
+pub struct EndpointState(OnceLock<Box<Mutex<EndpointStats>>>);
 
 #[derive(Clone, Debug, Default)]
-struct State {
+struct EndpointStats {
     /// Healthy instances beyond the first.
-    more_instances: u32,
-    /// The calls in flight that count as load.
+    extra_instances: u32,
+    /// The calls in flight that are part of the load.
     busy: u32,
     load: LoadModel,
     /// The history of each method, by its id.
@@ -97,12 +97,18 @@ struct State {
     breaker: Breaker,
     condition: Condition,
     is_stopping: bool,
-    /// Until when the endpoint counts as failing, because it has refused a call.
+    /// Until when the endpoint is treated as failing, because it has refused a call.
     backoff_until: MonotonicTime,
     /// When an HTTP request last probed it, unless it has responded since.
     probed_at: Option<MonotonicTime>,
-    /// The average that is shown, and when it last changed.
-    latency: Option<(Duration, MonotonicTime)>,
+    latency: Option<AverageLatency>,
+}
+
+/// The moving average of an endpoint's successful calls, for display.
+#[derive(Clone, Copy, Debug)]
+struct AverageLatency {
+    average: Duration,
+    updated_at: MonotonicTime,
 }
 
 impl Clone for EndpointState {
@@ -111,76 +117,86 @@ impl Clone for EndpointState {
     }
 }
 
-impl State {
+impl EndpointStats {
     /// The calls at its least busy instance.
     fn ahead(&self) -> u32 {
-        self.busy / (self.more_instances + 1)
+        self.busy / (self.extra_instances + 1)
     }
 
-    /// The gate that follows from the circuit and the condition. An endpoint whose node is stopping is only a last resort.
-    fn gate(&self, now: MonotonicTime) -> CircuitStatus {
-        match self.condition.gate(self.breaker.circuit.gate(now)) {
-            CircuitStatus::Closed | CircuitStatus::HalfOpen if self.is_stopping => {
-                CircuitStatus::Open { left: Duration::ZERO }
-            }
-            gate @ (CircuitStatus::Closed | CircuitStatus::HalfOpen | CircuitStatus::Open { .. }) => gate,
-        }
+    /// The status that follows from the circuit and the condition. An endpoint whose node is stopping is only a last resort.
+    fn status(&self, now: MonotonicTime) -> CircuitStatus {
+        let status = self.condition.status(self.breaker.circuit.status(now));
+        let is_available = matches!(status, CircuitStatus::Closed | CircuitStatus::HalfOpen);
+        if is_available && self.is_stopping { CircuitStatus::Open { left: Duration::ZERO } } else { status }
     }
 
     /// Ends a call's wait and its load, each only once. A call that was overtaken has stopped counting as load already.
-    fn stop_waiting(&mut self, now: MonotonicTime, method: &MethodState, ticket: &mut EndpointGuard) {
-        if std::mem::take(&mut ticket.is_waiting)
+    fn stop_waiting(&mut self, now: MonotonicTime, method: &MethodState, guard: &mut EndpointGuard) {
+        if std::mem::take(&mut guard.is_waiting)
             && let Some(history) = self.methods.get_mut(&method.id)
         {
-            ticket.is_overtaken = !history.stop_waiting(now, ticket.began);
+            guard.is_overtaken = !history.stop_waiting(now, guard.started_at);
         }
-        let was_busy = std::mem::take(&mut ticket.is_busy) && !ticket.is_overtaken;
+        let was_busy = std::mem::take(&mut guard.is_busy) && !guard.is_overtaken;
         self.busy = self.busy.saturating_sub(was_busy.into());
     }
 
-    /// Stops counting the calls that were older than `age` when a successful HTTP request `began`. They have not held that up,
-    /// so they may be long polls.
-    fn overtake(&mut self, now: MonotonicTime, began: MonotonicTime, age: Duration) {
-        for history in self.methods.values_mut().filter(|method| method.waited(began) > age) {
+    /// Stops counting the calls that were older than `age` at `started_at`, the start of a successful HTTP request. They have not
+    /// delayed that request, so they may be long polls.
+    fn overtake(&mut self, now: MonotonicTime, started_at: MonotonicTime, age: Duration) {
+        for history in self.methods.values_mut().filter(|history| history.waited(started_at) > age) {
             self.busy = self.busy.saturating_sub(history.overtake(now));
         }
     }
 
-    fn latency(&self, now: MonotonicTime) -> Option<Duration> {
-        self.latency.filter(|(_, at)| now.since(*at) < SHOWN).map(|(latency, _)| latency)
+    /// Adds `outcome` to the history of `method`, unless it is a stream's second outcome, or a caller has given up a long poll.
+    fn record_in_history(&mut self, method: &MethodState, guard: &EndpointGuard, outcome: CallOutcome) {
+        let is_abandoned_poll = guard.is_overtaken && outcome == CallOutcome::Cancelled;
+        if guard.is_pending
+            && !is_abandoned_poll
+            && let Some(history) = self.methods.get_mut(&method.id)
+        {
+            history.end(guard, outcome);
+        }
     }
 
-    /// Adds a successful call to the latency that is shown: a moving average, in which it counts for an eighth.
+    /// The average latency; `None` if it is too old to display.
+    fn latency(&self, now: MonotonicTime) -> Option<Duration> {
+        let latency = self.latency?;
+        if now.since(latency.updated_at) < LATENCY_LIFETIME { Some(latency.average) } else { None }
+    }
+
+    /// Adds a successful call to the displayed latency: a moving average, in which the call has a weight of one eighth.
     fn record_latency(&mut self, now: MonotonicTime, took: Duration) {
         let average = match self.latency(now) {
             Some(before) => (7 * before + took) / 8,
             None => took,
         };
-        self.latency = Some((average, now));
+        self.latency = Some(AverageLatency { average, updated_at: now });
     }
 }
 
 impl EndpointState {
-    /// Locks the state for a change, and allocates it at the first one.
-    fn state(&self) -> MutexGuard<'_, State> {
+    /// Locks the state for a change, and allocates it at the first change.
+    fn state(&self) -> MutexGuard<'_, EndpointStats> {
         lock(self.0.get_or_init(Box::default))
     }
 
     /// Locks the state without allocating it: all unused endpoints share one default.
-    fn read(&self) -> impl Deref<Target = State> {
-        static UNUSED: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
+    fn read(&self) -> impl Deref<Target = EndpointStats> {
+        static UNUSED: LazyLock<Mutex<EndpointStats>> = LazyLock::new(Mutex::default);
         lock(self.0.get().map_or(&*UNUSED, Box::as_ref))
     }
 
     /// The number of its healthy instances.
     pub fn instances(&self) -> u32 {
-        self.read().more_instances + 1
+        self.read().extra_instances + 1
     }
 
     /// Sets the number of its healthy instances.
     pub fn set_instances(&self, instances: u32) {
         if instances > 1 || self.0.get().is_some() {
-            self.state().more_instances = instances.saturating_sub(1);
+            self.state().extra_instances = instances.saturating_sub(1);
         }
     }
 
@@ -240,19 +256,20 @@ impl EndpointState {
     ) -> Assessment {
         let state = self.read();
         let history = state.methods.get(&method.id).copied().unwrap_or_default();
-        // A node with several instances avoids the failing one itself.
+        // A node with several instances avoids its failing instance itself.
         let is_failing = now < state.backoff_until
-            || (history.is_failing(stats.error_rate(0.0)) && state.more_instances == 0);
+            || (history.is_failing(stats.error_rate(0.0)) && state.extra_instances == 0);
         let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
         let cost = state.load.cost(now, state.ahead().into()) + penalty;
-        let gate = state.gate(now);
+        let status = state.status(now);
         let responds = state.condition == Condition::Responsive;
         let is_outlier =
             responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
-        let may_hold_poll =
-            stats.poll_age().is_some_and(|age| state.methods.values().any(|method| method.waited(now) > age));
+        let may_hold_poll = stats
+            .poll_age()
+            .is_some_and(|age| state.methods.values().any(|history| history.waited(now) > age));
         let seems_hung = may_hold_poll && state.probed_at.is_some();
-        Assessment { cost, gate, history, is_failing, is_outlier, may_hold_poll, seems_hung }
+        Assessment { cost, status, history, is_failing, is_outlier, may_hold_poll, seems_hung }
     }
 
     /// Records that an HTTP request probes it. Returns false instead while a recent probe has had no response.
@@ -270,11 +287,11 @@ impl EndpointState {
         &self,
         now: MonotonicTime,
         method: &MethodState,
-        workload: CallKind,
+        kind: CallKind,
         key: Option<u64>,
     ) -> EndpointGuard {
-        let is_busy = workload == CallKind::Unary
-            || (workload == CallKind::Unknown && lock(&method.stats).is_like_unary());
+        let is_busy =
+            kind == CallKind::Unary || (kind == CallKind::Unknown && lock(&method.stats).is_like_unary());
         let mut state = self.state();
         let ahead = state.ahead();
         state.busy += u32::from(is_busy);
@@ -283,7 +300,7 @@ impl EndpointState {
         }
         state.methods.entry(method.id).or_default().begin(now);
         EndpointGuard {
-            began: now,
+            started_at: now,
             trial: state.breaker.circuit.begin(now),
             ahead,
             key,
@@ -295,19 +312,19 @@ impl EndpointState {
     }
 
     /// Records that a call no longer loads the endpoint, though it may stay open.
-    pub fn release(&self, ticket: &mut EndpointGuard) {
-        if std::mem::take(&mut ticket.is_busy) {
+    pub fn release(&self, guard: &mut EndpointGuard) {
+        if std::mem::take(&mut guard.is_busy) {
             let mut state = self.state();
             state.busy = state.busy.saturating_sub(1);
         }
     }
 
-    /// [`Self::release`] for an HTTP request whose response has begun. It no longer counts as waiting either.
-    pub fn respond(&self, now: MonotonicTime, method: &MethodState, ticket: &mut EndpointGuard) {
-        if ticket.is_waiting {
+    /// [`Self::release`] for an HTTP request whose response has begun. The request no longer waits, either.
+    pub fn respond(&self, now: MonotonicTime, method: &MethodState, guard: &mut EndpointGuard) {
+        if guard.is_waiting {
             let mut state = self.state();
             state.probed_at = None;
-            state.stop_waiting(now, method, ticket);
+            state.stop_waiting(now, method, guard);
         }
     }
 
@@ -316,13 +333,13 @@ impl EndpointState {
         &self,
         now: MonotonicTime,
         method: &MethodState,
-        ticket: &mut EndpointGuard,
+        guard: &mut EndpointGuard,
         outcome: CallOutcome,
         took: Option<Duration>,
     ) -> Option<Change> {
         let stats = &mut *lock(&method.stats);
         let state = &mut *self.state();
-        state.stop_waiting(now, method, ticket);
+        state.stop_waiting(now, method, guard);
         let may_still_hang =
             matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout | CallOutcome::Planned);
         if !may_still_hang {
@@ -331,40 +348,33 @@ impl EndpointState {
         if outcome == CallOutcome::Success
             && let Some(age) = stats.poll_age()
         {
-            state.overtake(now, ticket.began, age);
+            state.overtake(now, guard.started_at, age);
         }
-        // A history counts only a call's first outcome, and no long poll that its caller gave up.
-        let is_abandoned_poll = ticket.is_overtaken && outcome == CallOutcome::Cancelled;
-        if ticket.is_pending
-            && !is_abandoned_poll
-            && let Some(history) = state.methods.get_mut(&method.id)
-        {
-            history.end(ticket, outcome);
-        }
+        state.record_in_history(method, guard, outcome);
         if outcome == CallOutcome::Success
-            && !ticket.is_overtaken
+            && !guard.is_overtaken
             && let Some(took) = took
         {
-            state.load.observe(now, ticket.ahead.into(), took, &mut stats.latency);
+            state.load.observe(now, guard.ahead.into(), took, &mut stats.latency);
             state.record_latency(now, took);
         }
         if outcome == CallOutcome::Refused {
             state.backoff_until = now + BACKOFF;
         }
-        let change = state.breaker.record(now, ticket, outcome, stats);
+        let change = state.breaker.record(now, guard, outcome, stats);
         // Only the start is kept, so that a stream's second outcome ends no load or trial again.
-        *ticket = EndpointGuard { began: ticket.began, ..EndpointGuard::default() };
+        *guard = EndpointGuard { started_at: guard.started_at, ..EndpointGuard::default() };
         change
     }
 
-    /// Its state.
+    /// The state of the endpoint, for display.
     pub fn report(&self, now: MonotonicTime) -> EndpointReport {
         let state = self.read();
         EndpointReport {
             circuit: state.breaker.circuit.state(now),
             ejection: state.breaker.ejection,
             condition: state.condition,
-            gate: state.gate(now),
+            gate: state.status(now),
             latency: state.latency(now),
         }
     }

@@ -1,4 +1,4 @@
-//! How the recent calls of one method went at one endpoint. It counts calls, not time, so it holds at any rate.
+//! How the recent calls of one method went at one endpoint. It counts calls, not time, so it works at any call rate.
 
 use super::EndpointGuard;
 use p2p_types::{MonotonicTime, outcome::CallOutcome};
@@ -6,9 +6,13 @@ use std::time::Duration;
 
 /// The number of calls that the rates follow.
 pub(super) const WINDOW: f64 = 64.0;
-/// A difference in rates that is not worth a longer way: one failure in the window, but not two.
+/// A difference in rates that does not justify choosing a farther endpoint: one failure in the window, but not two.
 const TOLERANCE: f64 = 1.5 / WINDOW;
 
+/// From this share of client errors on, they are normal for a method, and no sign that a server sheds load.
+const USUAL_CLIENT_ERROR_RATE: f64 = 0.6;
+
+/// The recent calls of one method at one endpoint.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
     /// The number of calls in the rates, at most [`WINDOW`].
@@ -17,14 +21,15 @@ pub(super) struct History {
     client_error_rate: f64,
     /// Unlike the count that ejects, this includes errors that all endpoints share.
     consecutive_errors: u8,
-    /// The most calls that were ahead of a successful one.
+    /// The most calls that were ahead of a successful call.
     proven_load: Option<u32>,
-    /// The calls in flight. `oldest` of them began by `oldest_since`, which bounds the oldest one's age without a list.
+    /// The calls that wait for a response.
     pending: u32,
-    oldest: u32,
+    /// How many of the `pending` calls had started by `oldest_since`. This bounds the age of the oldest call without a list.
+    oldest_count: u32,
     oldest_since: MonotonicTime,
-    /// HTTP requests that began by then are no longer `pending`, since a later one has overtaken them.
-    overtaken: Option<MonotonicTime>,
+    /// HTTP requests that began by then are no longer `pending`, since a later request has overtaken them.
+    overtaken_until: Option<MonotonicTime>,
 }
 
 impl History {
@@ -34,48 +39,48 @@ impl History {
             self.oldest_since = now;
         }
         self.pending += 1;
-        self.oldest += u32::from(now <= self.oldest_since);
+        self.oldest_count += u32::from(now <= self.oldest_since);
     }
 
-    /// Records that a call no longer waits. Returns whether it still counted.
-    pub(super) fn stop_waiting(&mut self, now: MonotonicTime, began: MonotonicTime) -> bool {
-        let counts = Some(began) > self.overtaken;
-        if counts {
-            self.remove(now, 1, u32::from(began <= self.oldest_since));
+    /// Records that a call no longer waits. Returns whether the call was still `pending`, and not overtaken.
+    pub(super) fn stop_waiting(&mut self, now: MonotonicTime, started_at: MonotonicTime) -> bool {
+        let was_pending = self.overtaken_until.is_none_or(|overtaken_until| started_at > overtaken_until);
+        if was_pending {
+            self.remove(now, 1, u32::from(started_at <= self.oldest_since));
         }
-        counts
+        was_pending
     }
 
     /// Stops counting its oldest calls, and returns their number.
     pub(super) fn overtake(&mut self, now: MonotonicTime) -> u32 {
-        let count = self.oldest;
-        self.overtaken = Some(self.oldest_since);
+        let count = self.oldest_count;
+        self.overtaken_until = Some(self.oldest_since);
         self.remove(now, count, count);
         count
     }
 
-    /// Stops counting `count` calls, of which `of_oldest` are among the oldest. Once none of those is left, all remaining calls
-    /// are the oldest, and their age counts from `now`.
+    /// Stops counting `count` calls, of which `of_oldest` are among the oldest. Once all the oldest calls are gone, the remaining
+    /// calls become the oldest, and their age is measured from `now`.
     fn remove(&mut self, now: MonotonicTime, count: u32, of_oldest: u32) {
         self.pending = self.pending.saturating_sub(count);
-        self.oldest = self.oldest.saturating_sub(of_oldest).min(self.pending);
-        if self.oldest == 0 {
-            self.oldest = self.pending;
+        self.oldest_count = self.oldest_count.saturating_sub(of_oldest).min(self.pending);
+        if self.oldest_count == 0 {
+            self.oldest_count = self.pending;
             self.oldest_since = self.oldest_since.max(now);
         }
     }
 
-    /// Adds the `outcome` of a call to the rates. A client error under more load than ever succeeded counts as the endpoint's
+    /// Adds the `outcome` of a call to the rates. A client error under more load than ever succeeded is treated as the endpoint's
     /// error, unless most calls end with client errors.
-    pub(super) fn end(&mut self, ticket: &EndpointGuard, outcome: CallOutcome) {
+    pub(super) fn end(&mut self, guard: &EndpointGuard, outcome: CallOutcome) {
         if outcome == CallOutcome::Success {
-            self.proven_load = self.proven_load.max(Some(ticket.ahead));
+            self.proven_load = self.proven_load.max(Some(guard.ahead));
         }
         let is_client_error = outcome == CallOutcome::ClientError;
         // A server may shed load with any status, but rare successes say little about its limit.
         let is_shed = is_client_error
-            && self.client_error_rate < 0.6
-            && self.proven_load.is_some_and(|load| ticket.ahead > load);
+            && self.client_error_rate < USUAL_CLIENT_ERROR_RATE
+            && self.proven_load.is_some_and(|load| guard.ahead > load);
         let is_error = outcome.class().endpoint_error || is_shed;
         if is_error || is_client_error || outcome == CallOutcome::Success {
             self.samples = WINDOW.min(self.samples + 1.0);
@@ -98,7 +103,7 @@ impl History {
         self.client_error_rate > TOLERANCE
     }
 
-    /// Whether its last calls have failed. One is enough if clearly more of them do than the method's `usual` share.
+    /// Whether the last calls have failed. One failure is enough if the error rate is clearly above the method's `usual` rate.
     pub(super) fn is_failing(&self, usual: f64) -> bool {
         let fails_unusually_often = self.error_rate > TOLERANCE + 2.0 * usual;
         let errors_needed = if fails_unusually_often { 1 } else { 3 };
@@ -110,7 +115,7 @@ impl History {
         if self.pending == 0 { Duration::ZERO } else { now.since(self.oldest_since) }
     }
 
-    /// Whether it may take the turn of `pick`: its calls end no worse, and none has been waiting for `overdue`.
+    /// Whether this endpoint may take the turn of `pick`: its calls end no worse, and no call has been waiting for `overdue`.
     pub(super) fn may_replace(&self, pick: &Self, now: MonotonicTime, overdue: Duration) -> bool {
         // A rate may exceed the other by the tolerance, and by one standard error over the window.
         let is_no_worse = |own: f64, theirs: f64| {

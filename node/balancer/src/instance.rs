@@ -8,7 +8,7 @@ use std::time::Duration;
 const MISSES_TO_AVOID: u32 = 2;
 /// Consecutive checks without a result after which open streams end.
 const MISSES_TO_FENCE: u32 = 3;
-/// Consecutive checks that have not passed, after which that is no longer put down to chance. haproxy's `fall` is the same.
+/// Consecutive checks that have not passed, after which that is no longer attributed to chance. haproxy's `fall` is the same.
 const FAILURES_TO_REFUSE: u32 = 3;
 
 /// The outcome of a health check.
@@ -26,11 +26,11 @@ pub enum Check {
 
 /// What the checks have shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum State {
+pub enum HealthState {
     /// No check of this process has ended.
     #[default]
     Unchecked,
-    /// It gets calls.
+    /// The instance gets calls.
     Up,
     /// It was up and has stopped responding. It may only be busy, so it remains a last resort.
     Silent,
@@ -42,28 +42,28 @@ pub enum State {
 
 /// How an instance is checked.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
-    /// The pause between regular checks.
+pub struct CheckRules {
+    /// The time between regular checks.
     pub interval: Duration,
-    /// Whether the check decides who may serve at all, as that of a database's primary does.
+    /// Whether the check decides who may serve at all, as the check of a database's primary does.
     pub fences: bool,
 }
 
 /// The state machine. A new process starts from the default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Health {
-    state: State,
+    state: HealthState,
     /// Consecutive checks without a result.
     misses: u32,
-    /// The time from the first of them to the last.
+    /// The time from the first of these misses to the last.
     silence: Duration,
-    /// How many more checks may fail by chance. Only a check that passes gives any.
+    /// How many more checks may fail by chance. Only a check that passes refills this allowance.
     allowance: u32,
 }
 
 impl Health {
     /// The current state.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> HealthState {
         self.state
     }
 
@@ -77,8 +77,8 @@ impl Health {
         self.misses > 0
     }
 
-    /// Records a check that ended `elapsed` after the previous one.
-    pub fn record(&mut self, check: Check, elapsed: Duration, rules: Rules) {
+    /// Records a check that ended `elapsed` after the previous check.
+    pub fn record(&mut self, check: Check, elapsed: Duration, rules: CheckRules) {
         self.allowance = match check {
             Check::Passed => FAILURES_TO_REFUSE,
             Check::Failed | Check::NoResult => self.allowance.saturating_sub(1),
@@ -90,13 +90,13 @@ impl Health {
         let is_lost = self.misses >= MISSES_TO_FENCE
             && self.silence >= rules.interval.saturating_mul(MISSES_TO_FENCE - 1);
         self.state = match (check, self.state) {
-            (Check::Passed, _) => State::Up,
-            (_, State::Fenced) => State::Fenced,
-            (Check::Failed, _) if rules.fences => State::Fenced,
-            (Check::NoResult, _) if rules.fences && is_lost => State::Fenced,
-            (Check::NoResult, State::Up) if self.misses < MISSES_TO_AVOID => State::Up,
-            (Check::NoResult, State::Up | State::Silent) if !rules.fences => State::Silent,
-            (Check::Failed | Check::Unavailable | Check::NoResult, _) => State::Down,
+            (Check::Passed, _) => HealthState::Up,
+            (_, HealthState::Fenced) => HealthState::Fenced,
+            (Check::Failed, _) if rules.fences => HealthState::Fenced,
+            (Check::NoResult, _) if rules.fences && is_lost => HealthState::Fenced,
+            (Check::NoResult, HealthState::Up) if self.misses < MISSES_TO_AVOID => HealthState::Up,
+            (Check::NoResult, HealthState::Up | HealthState::Silent) if !rules.fences => HealthState::Silent,
+            (Check::Failed | Check::Unavailable | Check::NoResult, _) => HealthState::Down,
         };
     }
 }
@@ -123,7 +123,7 @@ mod tests {
             history in vec((select(CHECKS), 0..12_u64), 1..60),
             fences: bool,
         ) {
-            let rules = Rules { interval: Duration::from_secs(5), fences };
+            let rules = CheckRules { interval: Duration::from_secs(5), fences };
             let mut health = Health::default();
             for (index, (check, seconds)) in history.iter().enumerate() {
                 health.record(*check, Duration::from_secs(*seconds), rules);
@@ -134,11 +134,11 @@ mod tests {
                 let lost = since
                     .split(|entry| entry.0 != Check::NoResult)
                     .any(|run| run.len() >= 3 && run[1..].iter().map(|entry| entry.1).sum::<u64>() >= 10);
-                prop_assert_eq!(health.state() == State::Up, only_missed && since.len() < 2);
-                prop_assert_eq!(health.state() == State::Silent, only_missed && since.len() >= 2 && !fences);
+                prop_assert_eq!(health.state() == HealthState::Up, only_missed && since.len() < 2);
+                prop_assert_eq!(health.state() == HealthState::Silent, only_missed && since.len() >= 2 && !fences);
                 let is_transient = passed.is_some() && since.len() < 3 && since.iter().all(|entry| entry.0 != Check::Unavailable);
                 prop_assert_eq!(health.may_be_transient(), is_transient);
-                prop_assert_eq!(health.state() == State::Fenced, fences && (failed || lost));
+                prop_assert_eq!(health.state() == HealthState::Fenced, fences && (failed || lost));
             }
         }
     }

@@ -2,13 +2,13 @@
 //!
 //! This crate is internal to P2P Core, and may change in any release.
 //!
-//! An endpoint's *cost* is the expected time of a call there, in multiples of the method's usual time. Its *gate* says whether it
-//! accepts a call now. Its *tier* is its distance: at this node, in this node's zone, or elsewhere.
+//! An endpoint's *cost* is the expected time of a call there, in multiples of the method's usual time. Its [`CircuitStatus`] says
+//! whether it accepts a call now. Its *tier* is its distance: at this node, in this node's zone, or elsewhere.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `picker` `rotation` | the rules for a first attempt; the round robin that they start from |
-//! | `lib` | the cheapest of a few available endpoints, with a discount for near ones |
+//! | `lib` | the cheapest of a few available endpoints, with a discount for near endpoints |
 //! | `attempts` | whether a call is retried or hedged, and where |
 //! | `endpoint` `method` `history` | what is known of an endpoint, of a method, and of the two together |
 //! | `load` | the cost of a call |
@@ -37,7 +37,7 @@ mod tests;
 pub use attempts::{Attempts, Progress, RetryReason};
 pub use breaker::{Change, Ejection};
 pub use circuit::CircuitState;
-pub(crate) use circuit::{Circuit, Outcome};
+pub(crate) use circuit::{Circuit, Verdict};
 pub use endpoint::{EndpointGuard, EndpointReport, EndpointState};
 pub use method::{CallKind, MethodState};
 pub use picker::{Picker, Subchannel};
@@ -53,7 +53,7 @@ type Cost = f64;
 
 /// How many endpoints of each tier a choice examines. Two would leave the slowest calls twice as slow near saturation.
 const CHOICES: usize = 16;
-/// The least weight that an endpoint counts with. Bounds the draws for one choice, however many instances a node claims to have.
+/// The least weight of an endpoint. Bounds the draws for one choice, however many instances a node claims to have.
 const WEIGHT_MIN: f64 = 1.0 / 64.0;
 /// A nearer endpoint wins unless it costs this much more: a quarter of a call's usual time.
 const LOCALITY: Cost = 0.25;
@@ -72,7 +72,7 @@ pub struct Candidate {
 pub enum CircuitStatus {
     /// Yes: its circuit is closed.
     Closed,
-    /// Its circuit is half-open: its calls have failed, and the next one tests whether it has recovered.
+    /// Its circuit is half-open: its calls have failed, and the next call tests whether it has recovered.
     HalfOpen,
     /// No: its circuit is open, so it is ejected.
     Open {
@@ -100,12 +100,12 @@ struct Choice {
 }
 
 impl Tiers {
-    /// Chooses an endpoint that is not `excluded`: the cheapest healthy one, with a discount for near ones. If none is healthy,
-    /// the one that is expected back first is better than none. `look` returns an endpoint's state.
+    /// Chooses an endpoint that is not `excluded`: the cheapest healthy endpoint, with a discount for nearness. If no endpoint is
+    /// healthy, chooses the endpoint that is expected back first. `candidate_at` returns an endpoint's state.
     pub(crate) fn choose(
         self,
         excluded: &[usize],
-        mut look: impl FnMut(usize) -> Candidate,
+        mut candidate_at: impl FnMut(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
         if self.count() == 0 {
@@ -113,20 +113,21 @@ impl Tiers {
         }
         // A random turn stands in for round robin: an endpoint that is due for a trial gets only its even share of the calls.
         let turn = rng.random_range(0..self.count());
-        if !excluded.contains(&turn) && look(turn).gate == CircuitStatus::HalfOpen {
+        if !excluded.contains(&turn) && candidate_at(turn).gate == CircuitStatus::HalfOpen {
             return Some(turn);
         }
-        if let Some(healthy) = self.choose_healthy(excluded, &mut look, rng) {
+        if let Some(healthy) = self.choose_healthy(excluded, &mut candidate_at, rng) {
             return Some(healthy);
         }
-        self.choose_last_resort(turn, excluded, look)
+        self.choose_last_resort(turn, excluded, candidate_at)
     }
 
     fn count(self) -> usize {
         self.local + self.near + self.far
     }
 
-    /// Drops the preference for this node's own endpoints: they rank with those of its zone, or with all if it has no zone.
+    /// Drops the preference for this node's own endpoints: they rank with the endpoints of its zone, or with all if it has no
+    /// zone.
     #[must_use]
     pub fn without_host(self, has_zone: bool) -> Self {
         let near = if has_zone { self.local + self.near } else { self.count() };
@@ -150,18 +151,19 @@ impl Tiers {
         [0..self.local, self.local..end_of_zone, end_of_zone..self.count()]
     }
 
-    /// The cheapest healthy endpoint in a sample, which takes constant time. Only if the sample has none are all examined.
+    /// The cheapest healthy endpoint in a sample, which takes constant time. All endpoints are examined only if the sample has no
+    /// healthy endpoint.
     fn choose_healthy(
         self,
         excluded: &[usize],
-        mut look: impl FnMut(usize) -> Candidate,
+        mut candidate_at: impl FnMut(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
         let mut cost_if_healthy = |index: usize| {
             if excluded.contains(&index) {
                 return None;
             }
-            let candidate = look(index);
+            let candidate = candidate_at(index);
             if candidate.gate == CircuitStatus::Closed { Some(candidate.cost) } else { None }
         };
         let equal_weight = |_| 1.0;
@@ -177,12 +179,12 @@ impl Tiers {
         self,
         start: usize,
         excluded: &[usize],
-        mut look: impl FnMut(usize) -> Candidate,
+        mut candidate_at: impl FnMut(usize) -> Candidate,
     ) -> Option<usize> {
         let all_from_start = (start..self.count()).chain(0..start);
         let best = all_from_start
             .filter(|index| !excluded.contains(index))
-            .map(|index| LastResort::new(index, look(index)))
+            .map(|index| LastResort::new(index, candidate_at(index)))
             .min_by(LastResort::compare)?;
         Some(best.index)
     }
@@ -213,7 +215,7 @@ impl Tiers {
     }
 }
 
-/// The cheapest endpoint of a `tier`: of all if it has at most `sample_size`, and otherwise of that many random ones.
+/// The cheapest endpoint of a `tier`: of all if it has at most `sample_size`, and otherwise of that many random endpoints.
 fn cheapest_in_tier(
     tier: Range<usize>,
     sample_size: usize,
@@ -261,8 +263,8 @@ struct CheapestSoFar {
 }
 
 impl CheapestSoFar {
-    /// A cheaper endpoint always replaces the choice. One that costs the same does so with a chance of its share of the tied
-    /// weight, so that each of them ends up chosen in proportion to its `weight` (reservoir sampling).
+    /// A cheaper endpoint always replaces the choice. An endpoint that costs the same does so with a chance of its share of the
+    /// tied weight, so that each of them ends up chosen in proportion to its `weight` (reservoir sampling).
     fn offer(&mut self, offered: Choice, weight: f64, rng: &mut impl Rng) {
         let Some(current) = self.choice else {
             *self = Self { choice: Some(offered), tied_weight: weight };
@@ -279,26 +281,26 @@ impl CheapestSoFar {
     }
 }
 
-/// An endpoint that may get a call because none is healthy.
+/// An endpoint that may get a call because no endpoint is healthy.
 struct LastResort {
     index: usize,
-    /// How long its gate stays shut. `None`, for an open gate, sorts first.
-    shut_for: Option<Duration>,
+    /// How long its circuit stays open. `None`, for an available endpoint, sorts first.
+    ejected_for: Option<Duration>,
     cost: f64,
 }
 
 impl LastResort {
     fn new(index: usize, candidate: Candidate) -> Self {
-        let shut_for = match candidate.gate {
+        let ejected_for = match candidate.gate {
             CircuitStatus::Open { left } => Some(left),
             CircuitStatus::Closed | CircuitStatus::HalfOpen => None,
         };
-        Self { index, shut_for, cost: candidate.cost }
+        Self { index, ejected_for, cost: candidate.cost }
     }
 
     /// The endpoint that is expected back sooner comes first, and among equals the cheaper one.
     fn compare(&self, other: &Self) -> Ordering {
-        let by_return = self.shut_for.cmp(&other.shut_for);
+        let by_return = self.ejected_for.cmp(&other.ejected_for);
         let by_cost = self.cost.total_cmp(&other.cost);
         by_return.then(by_cost)
     }
@@ -307,14 +309,14 @@ impl LastResort {
 /// Whether an endpoint responds, as far as that is known without calling it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing speaks against it.
+    /// No problem is known.
     #[default]
     Responsive,
     /// Its process does not respond to health checks in time: it is busy, or hangs.
     Unresponsive,
     /// The cluster suspects that its node has failed.
     Suspect,
-    /// Its node does not respond to this one.
+    /// Its node does not respond to this node.
     Unreachable,
 }
 
@@ -332,9 +334,9 @@ impl Condition {
         }
     }
 
-    /// The gate of an endpoint in this condition, given that of its `circuit`. As a last resort, a suspect node that still
-    /// responds here comes before a busy process, and one that cannot be reached comes last.
-    pub(crate) fn gate(self, circuit: CircuitStatus) -> CircuitStatus {
+    /// The status of an endpoint in this condition, given the status of its `circuit`. As a last resort, a suspect node that
+    /// still responds here comes before a busy process, and an unreachable node comes last.
+    pub(crate) fn status(self, circuit: CircuitStatus) -> CircuitStatus {
         // A last resort is chosen by the time that is `left`, so these times are ranks, not forecasts.
         let is_ejected = matches!(circuit, CircuitStatus::Open { .. });
         match self {

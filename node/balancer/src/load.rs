@@ -1,8 +1,9 @@
 //! The cost of a call: its expected time at an endpoint, in multiples of its method's usual time.
 //!
-//! That is `slowness × max(1, calls / concurrency)`. Calls that start well below the concurrency measure the slowness. The others
-//! correct the concurrency, as TCP Vegas does its window: it rises until they take a little longer than predicted. Latencies are
-//! averaged as logarithms, on which a rare slow call has little effect. One call alone never makes an endpoint slow.
+//! That is `slowness × max(1, calls / concurrency)`. Calls that start well below the concurrency measure the slowness. The other
+//! calls correct the concurrency, as TCP Vegas does its window: it rises until they take a little longer than predicted.
+//! Latencies are averaged as logarithms, on which a rare slow call has little effect. One call alone never makes an endpoint
+//! slow.
 
 use super::{LOCALITY, history::WINDOW};
 use p2p_types::MonotonicTime;
@@ -17,11 +18,11 @@ const MEAN_WINDOW: f64 = 10.0;
 const INITIAL_VARIANCE: f64 = 0.1;
 /// The time constant with which measurements of slowness decay.
 const DECAY: Duration = Duration::from_secs(3);
-/// Endpoints within this of the usual, as a logarithm, count as equal.
+/// Endpoints within this of the usual, as a logarithm, are treated as equal.
 const TOLERANCE: f64 = 0.25;
 const INITIAL_CONCURRENCY: f64 = 2.0;
 /// How much longer than predicted calls may take, as a logarithm, before the concurrency falls.
-const QUEUEING: f64 = 0.05;
+const QUEUEING_TARGET: f64 = 0.05;
 /// The additive increase of the concurrency. Each call that queues halves it, down to a hundredth.
 const INITIAL_INCREASE: f64 = 0.2;
 
@@ -50,18 +51,20 @@ impl Baseline {
 
     /// The logarithm of how much longer than usual a call took.
     fn excess(&self, took: Duration) -> f64 {
-        (took + if self.is_http { HTTP_JITTER } else { JITTER }).as_secs_f64().ln() - self.mean
+        let jitter = if self.is_http { HTTP_JITTER } else { JITTER };
+        (took + jitter).as_secs_f64().ln() - self.mean
     }
 }
 
 /// What is known of one endpoint's speed.
 #[derive(Clone, Debug)]
 pub(super) struct LoadModel {
-    /// The sum of the calls' excess over their usual time, and their number, as of `measured`.
+    /// The sum of the calls' excess over their usual time, and their number, as of `measured_at`.
     excess: f64,
     samples: f64,
-    measured: MonotonicTime,
-    /// The excess of the last call, if that alone would have made the endpoint slow. It counts only if the next call is slow, too.
+    measured_at: MonotonicTime,
+    /// The excess of the last call, if that alone would have made the endpoint slow. It becomes a sample only if the next call is
+    /// slow, too.
     unconfirmed: Option<f64>,
     /// The variance of the method that was observed last.
     variance: f64,
@@ -71,12 +74,19 @@ pub(super) struct LoadModel {
     increase: f64,
 }
 
+/// How much slower than usual an endpoint is, as a logarithm.
+struct Slowness {
+    estimate: f64,
+    /// The part of `estimate` that noise does not explain.
+    beyond_noise: f64,
+}
+
 impl Default for LoadModel {
     fn default() -> Self {
         Self {
             excess: 0.0,
             samples: 0.0,
-            measured: MonotonicTime::default(),
+            measured_at: MonotonicTime::default(),
             unconfirmed: None,
             variance: 0.0,
             concurrency: INITIAL_CONCURRENCY,
@@ -88,23 +98,25 @@ impl Default for LoadModel {
 impl LoadModel {
     /// The share of their weight that the measurements still have at `now`.
     fn decay(&self, now: MonotonicTime) -> f64 {
-        (-now.since(self.measured).div_duration_f64(DECAY)).exp()
+        (-now.since(self.measured_at).div_duration_f64(DECAY)).exp()
     }
 
-    /// The logarithm of its slowness, and the part of that which is beyond noise. Noisy methods need more calls to show any.
-    fn slowness(&self, now: MonotonicTime) -> (f64, f64) {
+    /// The endpoint's slowness at `now`. A noisy method needs more calls to show any slowness.
+    fn slowness(&self, now: MonotonicTime) -> Slowness {
         let decay = self.decay(now);
         let samples = self.samples * decay + (self.variance / TOLERANCE).max(0.1);
         let estimate = self.excess * decay / samples;
         let noise = TOLERANCE + (self.variance / samples).sqrt();
-        (estimate, estimate - estimate.clamp(-noise, noise))
+        Slowness { estimate, beyond_noise: estimate - estimate.clamp(-noise, noise) }
     }
 
-    /// The cost with others `ahead` at its instance. While none of them queues, they add less than the discount for locality.
+    /// The cost of a call with other calls `ahead` at its instance. While no call queues, those calls add less than the discount
+    /// for locality.
     pub(super) fn cost(&self, now: MonotonicTime, ahead: f64) -> f64 {
-        let (_, slowness) = self.slowness(now);
+        let slowness = self.slowness(now).beyond_noise;
         let queueing = ((ahead + 1.0) / self.concurrency).max(1.0);
-        slowness.exp() * queueing * (1.0 + 0.8 * LOCALITY * ahead / (ahead + 1.0))
+        let crowding = 1.0 + 0.8 * LOCALITY * ahead / (ahead + 1.0);
+        slowness.exp() * queueing * crowding
     }
 
     /// Records a successful call that had others `ahead` of it. Only a call that did not queue changes the mean and the
@@ -127,7 +139,7 @@ impl LoadModel {
         usual.peak = took.max(usual.peak.mul_f64(1.0 - 1.0 / MEAN_WINDOW));
     }
 
-    /// Learns the concurrency from a call that may have queued, and the slowness from one that has not. `excess` is the
+    /// Learns the concurrency from a call that may have queued, and the slowness from a call that has not. `excess` is the
     /// logarithm of how much longer than usual the call took, and `variance` that of its method.
     ///
     /// Returns by how much the prediction was too low, unless the call may have queued.
@@ -136,11 +148,12 @@ impl LoadModel {
         let load = (ahead + 1.0) / self.concurrency;
         let queueing = load.max(1.0);
         // A call has not queued if few were ahead of it. Nor does a queue explain that it took longer than all of them in turn.
-        let queued = ahead > 0.0 && load > 0.5 && excess <= (ahead + 1.0).ln() + TOLERANCE + variance.sqrt();
+        let may_have_queued =
+            ahead > 0.0 && load > 0.5 && excess <= (ahead + 1.0).ln() + TOLERANCE + variance.sqrt();
         let excess = excess - queueing.ln();
-        let (estimate, slowness) = self.slowness(now);
-        if queued {
-            let error = (QUEUEING + slowness - excess).clamp(-2.0, 2.0);
+        let Slowness { estimate, beyond_noise } = self.slowness(now);
+        if may_have_queued {
+            let error = (QUEUEING_TARGET + beyond_noise - excess).clamp(-2.0, 2.0);
             // Calls near the concurrency say the most about it, and noise matters less the longer the queue is.
             let weight = load.min(1.0).powi(2) / (queueing + 4.0 * variance / queueing);
             self.concurrency = (self.concurrency + weight * error).max(1.0);
@@ -149,18 +162,19 @@ impl LoadModel {
             }
         }
         // Without a sign of queueing, try more: calls above the concurrency are too rare to raise it.
-        if excess - estimate < QUEUEING && (queued || self.concurrency < INITIAL_CONCURRENCY) {
+        if excess - estimate < QUEUEING_TARGET && (may_have_queued || self.concurrency < INITIAL_CONCURRENCY)
+        {
             self.concurrency += self.increase;
         }
         // What the lowest concurrency cannot explain is slowness, too: from other nodes' calls, for example.
-        if !queued || self.concurrency == 1.0 {
+        if !may_have_queued || self.concurrency == 1.0 {
             self.measure(now, excess);
         }
-        (!queued).then_some(excess - estimate)
+        if may_have_queued { None } else { Some(excess - estimate) }
     }
 
     /// Learns the slowness from a call's `excess`. A slow endpoint gets no calls that could clear it, so it takes two slow calls
-    /// in a row to become one.
+    /// in a row to make an endpoint slow.
     fn measure(&mut self, now: MonotonicTime, excess: f64) {
         let unconfirmed = self.unconfirmed.take();
         if excess <= TOLERANCE {
@@ -181,15 +195,15 @@ impl LoadModel {
         }
     }
 
+    /// Adds a measurement. The earlier samples decay with time, and together weigh at most half a [`WINDOW`].
     fn add_sample(&mut self, now: MonotonicTime, excess: f64) {
-        let kept = self.decay(now).min(WINDOW / 2.0 / self.samples);
-        self.excess = self.excess * kept + excess;
-        self.samples = self.samples * kept + 1.0;
-        self.measured = now;
+        let retained = self.decay(now).min(WINDOW / 2.0 / self.samples);
+        self.excess = self.excess * retained + excess;
+        self.samples = self.samples * retained + 1.0;
+        self.measured_at = now;
     }
 
     fn is_slow(&self, now: MonotonicTime) -> bool {
-        let (_, beyond_noise) = self.slowness(now);
-        beyond_noise > 0.0
+        self.slowness(now).beyond_noise > 0.0
     }
 }

@@ -1,4 +1,4 @@
-//! What is usual for one method over all its endpoints, which are compared with that.
+//! What is usual for one method over all its endpoints, as the baseline with which each endpoint is compared.
 
 use super::{Rotation, history::WINDOW, load::Baseline, lock};
 use p2p_types::{MonotonicTime, Protocol};
@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-/// How long a call of a method that has never succeeded may take before it counts as overdue.
+/// How long a call of a method that has never succeeded may take before it is overdue.
 const OVERDUE_UNMEASURED: Duration = Duration::from_secs(3);
 /// A busy host delays any call by this much.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
@@ -18,7 +18,7 @@ const OVERDUE_MIN: Duration = Duration::from_millis(50);
 /// not reveal them.
 const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a large response makes the next ones of its method count as large.
+/// How long after a large response the next responses of its method are expected to be large.
 const LARGE_FOR: Duration = Duration::from_secs(300);
 
 /// How a call loads its endpoint.
@@ -28,7 +28,7 @@ pub enum CallKind {
     Unary,
     /// It may be idle for ever.
     Stream,
-    /// Its method has no schema. It counts as unary once a call of that method has ended like one.
+    /// Its method has no schema. It is treated as unary once a call of that method has ended like a unary call.
     Unknown,
 }
 
@@ -71,7 +71,8 @@ impl MethodStats {
         self.errors += f64::from(is_server_error) - self.errors / WINDOW;
     }
 
-    /// How often a working endpoint responds with a server error, as to bad requests. `assumed_errors` are added to those seen.
+    /// How often a working endpoint responds with a server error, as to bad requests. `assumed_errors` are added to the observed
+    /// errors.
     pub(super) fn error_rate(&self, assumed_errors: f64) -> f64 {
         (self.errors + assumed_errors) / (self.calls + 1.0)
     }
@@ -83,19 +84,22 @@ impl MethodStats {
 
     /// After how long an HTTP request may be a long poll; `None` for other protocols.
     pub(super) fn poll_age(&self) -> Option<Duration> {
-        self.latency.is_http.then(|| self.overdue(CallKind::Unary).min(POLL_AGE_MAX))
+        if !self.latency.is_http {
+            return None;
+        }
+        Some(self.overdue(CallKind::Unary).min(POLL_AGE_MAX))
     }
 
-    /// After how long a call is so late that its endpoint gets no further turns of others: four times a latency that is already
-    /// rare, plus [`OVERDUE_MIN`].
-    pub(super) fn overdue(&self, workload: CallKind) -> Duration {
-        let unmeasured = if workload == CallKind::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
+    /// After how long a call is so late that its endpoint takes over no more turns from other endpoints: four times a latency
+    /// that is already rare, plus [`OVERDUE_MIN`].
+    pub(super) fn overdue(&self, kind: CallKind) -> Duration {
+        let unmeasured = if kind == CallKind::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
         self.latency.above_mean(4.0).map_or(unmeasured, |rare| 4 * rare + OVERDUE_MIN)
     }
 }
 
 impl MethodState {
-    /// `id` tells it from the other methods of its service.
+    /// `id` distinguishes the method from the other methods of its service.
     pub(crate) fn new(id: u64) -> Self {
         Self { id, ..Self::default() }
     }
@@ -132,7 +136,7 @@ impl MethodState {
         lock(&self.stats).latency.above_mean(0.0).is_some_and(|mean| waited < mean)
     }
 
-    /// Whether a call has waited far longer than recent ones. Until then, a process that does not respond to probes may just be
+    /// Whether a call has waited far longer than recent calls. Until then, a process that does not respond to probes may just be
     /// busy with calls like it.
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {
         let latency = lock(&self.stats).latency;

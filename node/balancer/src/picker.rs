@@ -173,7 +173,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
             if is_skipped {
                 may_skip_failing = false;
             }
-            let is_available = match state.gate {
+            let is_available = match state.status {
                 CircuitStatus::Closed => !is_skipped,
                 CircuitStatus::HalfOpen => true,
                 CircuitStatus::Open { .. } => false,
@@ -185,10 +185,10 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
         None
     }
 
-    /// Whether no candidate may take the call. A trial exists to test the pick. For streams, a candidate's history proves nothing,
-    /// because a stream that ends early looks like a complete one.
+    /// Whether no candidate may take the call. A trial exists to test the pick. For streams, a candidate's history proves
+    /// nothing, because a stream that ends early looks like a complete stream.
     fn must_stay_with(&self, pick: &RoundRobinPick) -> bool {
-        self.call.workload == CallKind::Stream || pick.state.gate == CircuitStatus::HalfOpen
+        self.call.workload == CallKind::Stream || pick.state.status == CircuitStatus::HalfOpen
     }
 
     /// Makes this call a probe of the endpoint, if the call may be one. Returns whether it is.
@@ -217,8 +217,8 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
         }
     }
 
-    /// The cheapest endpoint in a random sample, of which only the pick and the eligible candidates count. The pick, if the
-    /// sample has none of them.
+    /// The cheapest endpoint in a random sample, of which only the pick and the eligible candidates are considered. Returns the
+    /// pick if the sample has no such endpoint.
     fn cheapest_eligible(&self, pick: &RoundRobinPick, to_beat: CostToBeat, rng: &mut impl Rng) -> Choice {
         let cost_of = |index| {
             if index == pick.index {
@@ -236,7 +236,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
     /// the pick's, and none of them has waited for `wait_max`. So an endpoint that fails fast cannot attract all calls.
     fn cost_if_eligible(&self, index: usize, pick: &RoundRobinPick, wait_max: Duration) -> Option<Cost> {
         let candidate = self.assess(index);
-        if candidate.gate != CircuitStatus::Closed || candidate.seems_hung {
+        if candidate.status != CircuitStatus::Closed || candidate.seems_hung {
             return None;
         }
         // The history of a pick that hangs stays as good as it was, so any healthy candidate may take its call.

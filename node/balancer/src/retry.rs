@@ -3,18 +3,18 @@
 use p2p_types::MonotonicTime;
 
 /// The length of the sliding window, in seconds.
-const SECONDS: usize = 10;
+const WINDOW_SECONDS: usize = 10;
 /// The percentage of calls that may be retried.
-const PERCENT: u64 = 20;
+const RETRY_PERCENT: u64 = 20;
 /// The number of retries per second that is always allowed.
-const FLOOR: u64 = 10;
+const RETRIES_PER_SECOND_MIN: u64 = 10;
 
 /// A retry budget: if every call fails, unlimited retries would double the load that causes the failures. A fifth of the
 /// calls of the last 10 s may be retried, or 10 per second if that is more.
 #[derive(Clone, Debug, Default)]
 pub struct RetryBudget {
-    /// One bucket per second, at the index `second % SECONDS`.
-    buckets: [Bucket; SECONDS],
+    /// One bucket per second, at the index `second % WINDOW_SECONDS`.
+    buckets: [Bucket; WINDOW_SECONDS],
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,12 +25,12 @@ struct Bucket {
 }
 
 impl RetryBudget {
-    /// The bucket of the present second, emptied if it still holds an earlier one.
+    /// The bucket of the present second, emptied if it still holds an earlier second.
     fn bucket(&mut self, now: MonotonicTime) -> &mut Bucket {
         let second = now.elapsed().as_secs();
-        let length = u64::try_from(SECONDS).unwrap_or(1);
-        let place = usize::try_from(second % length).unwrap_or_default();
-        let bucket = &mut self.buckets[place];
+        let length = u64::try_from(WINDOW_SECONDS).unwrap_or(1);
+        let index = usize::try_from(second % length).unwrap_or_default();
+        let bucket = &mut self.buckets[index];
         if bucket.second != second {
             *bucket = Bucket { second, ..Bucket::default() };
         }
@@ -45,11 +45,15 @@ impl RetryBudget {
     /// Takes one retry from the budget; returns whether one was left.
     pub fn take(&mut self, now: MonotonicTime) -> bool {
         let second = now.elapsed().as_secs();
-        let length = u64::try_from(SECONDS).unwrap_or(1);
+        let length = u64::try_from(WINDOW_SECONDS).unwrap_or(1);
         let recent = self.buckets.iter().filter(|bucket| bucket.second + length > second);
-        let (calls, retries) =
-            recent.fold((0, 0), |(calls, retries), bucket| (calls + bucket.calls, retries + bucket.retries));
-        let allowed = (calls * PERCENT / 100).max(FLOOR * length);
+        let mut calls = 0;
+        let mut retries = 0;
+        for bucket in recent {
+            calls += bucket.calls;
+            retries += bucket.retries;
+        }
+        let allowed = (calls * RETRY_PERCENT / 100).max(RETRIES_PER_SECOND_MIN * length);
         if retries >= allowed {
             return false;
         }
@@ -98,13 +102,13 @@ mod tests {
         ) {
             let (mut budget, mut now) = (RetryBudget::default(), 0);
             let (mut calls, mut retries) = (Vec::new(), Vec::new());
-            for (pause, called, asked) in steps {
-                now += pause;
+            for (delay, called, requested) in steps {
+                now += delay;
                 for _ in 0..called {
                     budget.called(at(now));
                     calls.push(now / 1000);
                 }
-                for _ in 0..asked {
+                for _ in 0..requested {
                     let within = |times: &[u64]| times.iter().filter(|time| **time + 10 > now / 1000).count() as u64;
                     let allowed = (within(&calls) / 5).max(100);
                     let had = within(&retries);

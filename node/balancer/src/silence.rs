@@ -1,7 +1,7 @@
 //! Detects connections that have fallen silent.
 //!
 //! Silence is evidence about a connection, never about a call: a slow method on a live connection is not penalised, because
-//! probes are answered beside it. Time is counted in ticks, so that a node that was paused itself accuses nobody.
+//! probes get responses beside it. Time is counted in ticks, so that a node that was paused itself blames no connection.
 
 use std::time::Duration;
 

@@ -14,8 +14,8 @@ pub struct SpiffeGlob {
 impl SpiffeGlob {
     /// Whether the pattern matches `id`.
     pub(crate) fn matches(&self, id: &SpiffeId) -> bool {
-        let named = self.name.as_ref().is_none_or(|name| *name == id.name);
-        self.cluster == id.cluster && self.role == id.role && named
+        let name_matches = self.name.as_ref().is_none_or(|name| *name == id.name);
+        self.cluster == id.cluster && self.role == id.role && name_matches
     }
 }
 
@@ -118,7 +118,8 @@ impl Allow {
         matches!(self, Self::Subject(subject) if subject.as_str() == OTHERS_BY_DEFAULT)
     }
 
-    /// Whether it includes `principal`, or the local user `uid`. A token never reaches beyond its scope.
+    /// Whether these callers include `principal`, or the local user `uid`. `in_scope` says whether the scope of the principal's
+    /// token includes the method; a token never reaches beyond its scope.
     pub fn admits(&self, principal: &Principal, in_scope: bool, uid: Option<u32>) -> bool {
         match (self, principal) {
             (Self::Anonymous, _) => true,
@@ -138,7 +139,7 @@ impl Allow {
         }
     }
 
-    /// Whether it includes nobody but admins.
+    /// Whether these callers include nobody but admins.
     pub fn is_admin(&self) -> bool {
         matches!(self, Self::Admin | Self::Certificate(SpiffeGlob { role: Role::Admin, .. }))
     }

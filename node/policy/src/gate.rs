@@ -1,4 +1,4 @@
-//! The decision about a call of a user service. Real calls, `rpc explain` and the tests of a policy all ask [`Gate::decide`].
+//! The decision about a call of a user service. Real calls, `rpc explain` and the tests of a policy all call [`Gate::decide`].
 
 use super::{Allow, DefaultAccess, Policy, Rule, Rules};
 use p2p_types::{ClusterId, NodeId, Principal, Role, SpiffeId, TokenHolder};
@@ -7,7 +7,7 @@ use std::{fmt, sync::LazyLock};
 /// A caller, as far as rules are concerned.
 #[derive(Clone, Copy, Debug)]
 pub struct Requester<'a> {
-    /// Who it is apart from its workload.
+    /// Who the caller is, apart from its workload.
     pub principal: &'a Principal,
     /// Its workload, which replaces the principal. The gate checks the claim.
     pub workload: Option<&'a str>,
@@ -23,7 +23,7 @@ pub struct Requester<'a> {
     pub in_scope: bool,
     /// Whether an admin chose the subject of its token, or allowed the token that issued it to choose it.
     pub subject_vouched: bool,
-    /// Whether it came with a forwarded certificate that is not believed. It then has credentials, but no name.
+    /// Whether it came with a forwarded certificate that is not trusted. The caller then has credentials, but no name.
     pub is_unverified: bool,
 }
 
@@ -49,26 +49,26 @@ impl<'a> Requester<'a> {
         }
     }
 
-    /// Whether `who` includes it, by the rules of a node's own `access`.
-    pub fn is(&self, who: &Allow) -> bool {
+    /// Whether `callers` includes this caller, by the rules of a node's own `access`.
+    pub fn is(&self, callers: &Allow) -> bool {
         if self.is_unverified {
-            return matches!(who, Allow::Anonymous | Allow::Authenticated);
+            return matches!(callers, Allow::Anonymous | Allow::Authenticated);
         }
         match self.workload {
-            Some(name) if *who == Allow::Authenticated || who.workload() == Some(name) => true,
+            Some(name) if *callers == Allow::Authenticated || callers.workload() == Some(name) => true,
             // A workload replaces the principal, so beyond that only `anonymous` and its local user include it.
             Some(_) => {
                 let in_scope = false;
-                who.admits(&Principal::Anonymous, in_scope, self.uid)
+                callers.admits(&Principal::Anonymous, in_scope, self.uid)
             }
-            None => who.admits(self.principal, self.in_scope, self.uid),
+            None => callers.admits(self.principal, self.in_scope, self.uid),
         }
     }
 
     /// [`Self::is`] by the rules of a policy, which ignores a subject that nobody vouches for.
-    fn is_strictly(&self, who: &Allow) -> bool {
-        let is_subject = matches!(who, Allow::Subject(_)) && who.workload().is_none();
-        (self.subject_vouched || !is_subject) && self.is(who)
+    fn is_strictly(&self, callers: &Allow) -> bool {
+        let is_subject = matches!(callers, Allow::Subject(_)) && callers.workload().is_none();
+        (self.subject_vouched || !is_subject) && self.is(callers)
     }
 
     /// Whether it has neither credentials nor a local user.
@@ -90,7 +90,7 @@ impl<'a> Requester<'a> {
         if claimed == forwarder { None } else { Some(forwarder) }
     }
 
-    /// The caller that services and other nodes are shown.
+    /// The caller as services and other nodes see it, once it acts as `identity`.
     pub fn presented(self, identity: ActsAs) -> Self {
         match identity {
             ActsAs::Own => self,
@@ -99,14 +99,14 @@ impl<'a> Requester<'a> {
         }
     }
 
-    /// What a provider learns of it from the entry node.
+    /// What a provider learns of the caller from the entry node.
     pub fn forwarded(self, entry: &'a SpiffeId) -> Self {
         let principal = if self.workload.is_some() { &Principal::Anonymous } else { self.principal };
         Self { principal, uid: None, user_name: None, bridge: None, forwarded_by: Some(entry), ..self }
     }
 }
 
-/// Shows a caller with its kind, so that none passes for another.
+/// Displays a caller with its kind, so that no caller can be mistaken for another kind.
 impl fmt::Display for Requester<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_unverified {
@@ -123,11 +123,11 @@ impl fmt::Display for Requester<'_> {
     }
 }
 
-/// Runs `ask` with a typical caller among `who`, who presents credentials at the provider and has the method in scope.
-pub fn as_caller<T>(who: &Allow, cluster: &ClusterId, ask: impl FnOnce(&Requester<'_>) -> T) -> T {
-    let principal = who.example(cluster);
-    let uid = if let Allow::User(uid) = who { Some(*uid) } else { None };
-    ask(&Requester { workload: who.workload(), uid, ..Requester::of(&principal) })
+/// Runs `decide` with a typical caller among `callers`, who presents credentials at the provider and has the method in scope.
+pub fn as_caller<T>(callers: &Allow, cluster: &ClusterId, decide: impl FnOnce(&Requester<'_>) -> T) -> T {
+    let principal = callers.example(cluster);
+    let uid = if let Allow::User(uid) = callers { Some(*uid) } else { None };
+    decide(&Requester { workload: callers.workload(), uid, ..Requester::of(&principal) })
 }
 
 impl Allow {
@@ -178,9 +178,9 @@ impl Verdict {
 /// The identity with which a call goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ActsAs {
-    /// The caller's.
+    /// The caller's own identity.
     Own,
-    /// That which its user has without a policy: this one only audits, and would deny the workload.
+    /// The identity that the caller's user has without a policy. The policy only audits, and would deny the workload.
     WithoutWorkload,
     /// No name: neither rules nor the service may rely on a certificate that an untrusted node claims.
     Unverified,
@@ -193,20 +193,21 @@ impl Rule {
     }
 
     fn lists(&self, requester: &Requester<'_>) -> bool {
-        self.allow.iter().any(|who| requester.is_strictly(who) && !who.is_others_by_default())
+        self.allow.iter().any(|callers| requester.is_strictly(callers) && !callers.is_others_by_default())
     }
 
     /// What this rule says about `requester`. A caller that it does not list is denied, unless the rule leaves others to the
     /// `default`.
     fn verdict(&self, requester: &Requester<'_>, default: Verdict) -> Verdict {
-        // A `via` replaces the coordinators as the nodes through which the rule's certificates count.
+        // By default, coordinators are trusted to forward a caller's certificate. A `via` replaces them with the nodes that it
+        // names.
         let is_trusted = match requester.claimed_by() {
             None => true,
             Some(forwarder) if self.via.is_some() => self.is_via(forwarder),
             Some(forwarder) => forwarder.role == Role::Coordinator,
         };
-        let believed = if is_trusted { *requester } else { requester.presented(ActsAs::Unverified) };
-        if self.lists(&believed) {
+        let trusted_caller = if is_trusted { *requester } else { requester.presented(ActsAs::Unverified) };
+        if self.lists(&trusted_caller) {
             Verdict::Allowed(self.line)
         } else if self.allow.iter().any(Allow::is_others_by_default) {
             default
@@ -246,7 +247,7 @@ impl Policy {
 
     /// The identity with which a call of `path` goes on.
     pub fn identity(&self, requester: &Requester<'_>, path: &str) -> ActsAs {
-        // In any mode, a worker is believed about another's certificate only if the rule's `via` names it.
+        // In any mode, a worker is trusted to forward another caller's certificate only if the rule's `via` names it.
         if let Some(forwarder) = requester.claimed_by()
             && forwarder.role != Role::Coordinator
             && !self.access.find(path).is_some_and(|rule| rule.is_via(forwarder))
@@ -266,7 +267,7 @@ impl Policy {
         &EMPTY
     }
 
-    /// The decision of a node without its own `access`. A workload calls at one of its nodes.
+    /// The decision of a node without its own `access`. A workload is assumed to call at one of its nodes.
     pub fn decide_typical(&self, requester: &Requester<'_>, path: &str) -> Decision {
         // The call enters at a made-up node that matches the workload's first glob. For other callers, any name will do.
         let home = requester.workload.and_then(|name| self.workloads.get(name)?.nodes.first());
@@ -276,7 +277,7 @@ impl Policy {
     }
 
     /// Whether the workload `name` runs at the node where the call entered, as the caller's user or behind its bridge.
-    fn places(&self, name: &str, requester: &Requester<'_>, node: &NodeId) -> bool {
+    fn places_workload(&self, name: &str, requester: &Requester<'_>, node: &NodeId) -> bool {
         let Some(workload) = self.workloads.get(name) else { return false };
         let entry = requester.forwarded_by.map_or(node, |entry| &entry.name);
         workload.runs_on(entry)
@@ -285,7 +286,7 @@ impl Policy {
     }
 }
 
-/// The rules in force at one node.
+/// The current rules of one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Gate<'a> {
     /// The cluster's policy, and the node.
@@ -318,32 +319,43 @@ pub struct Decision {
     /// The identity with which it goes on.
     pub identity: ActsAs,
     verdict: Verdict,
-    own: OwnRule,
-    /// Whether only a raw listener refuses the call.
-    needs_rule: bool,
+    own_access: OwnRule,
+    /// Whether the call is refused only because it came through a listener with `service`; see [`Self::without_defaults`].
+    is_refused_by_listener: bool,
 }
 
 impl Gate<'_> {
     /// Decides about a call of `path`, a method of a user service.
     pub fn decide(&self, requester: &Requester<'_>, path: &str) -> Decision {
         let policy = self.policy.map_or(Policy::empty(), |(policy, _)| policy);
+
+        // 1. A certificate that an untrusted node has forwarded loses its name.
         let identity = policy.identity(requester, path);
         let requester =
             if identity == ActsAs::Unverified { requester.presented(identity) } else { *requester };
-        let verdict =
-            if self.places(&requester) { policy.verdict(&requester, path) } else { Verdict::NotPlaced };
 
-        // A false claim of a workload is refused in any mode, or the service would see it.
+        // 2. The cluster's policy gives its verdict.
+        let verdict = if self.is_workload_placed(&requester) {
+            policy.verdict(&requester, path)
+        } else {
+            Verdict::NotPlaced
+        };
+
+        // 3. A policy that only audits lets a denied call pass. A false claim of a workload is refused in any mode, or the
+        // service would see it.
         let is_denial_audited = policy.audit && verdict.denies() && verdict != Verdict::NotPlaced;
-        // Such a call is treated as without rules and workloads, so a caller still needs credentials.
+        // An audited call is decided as if there were no rules and workloads, so its caller still needs credentials.
         let requester =
             if is_denial_audited { requester.presented(ActsAs::WithoutWorkload) } else { requester };
-        let own = self.own_rule(&requester, path);
-        let lacks_rule = verdict == Verdict::NeedsRule && own == OwnRule::None;
+
+        // 4. The node's own `access` may refuse the caller, or supply the rule that the caller needs.
+        let own_access = self.own_rule(&requester, path);
+        let lacks_rule = verdict == Verdict::NeedsRule && own_access == OwnRule::None;
         let audited = is_denial_audited || (policy.audit && lacks_rule);
 
+        // 5. The call must pass both the policy and the node.
         let passes_policy = audited || !(verdict.denies() || lacks_rule);
-        let passes_node = match own {
+        let passes_node = match own_access {
             OwnRule::Refuses(_) => false,
             OwnRule::Lists(_) => true,
             // A caller that no rule lists needs credentials.
@@ -355,22 +367,22 @@ impl Gate<'_> {
             audited,
             identity,
             verdict,
-            own,
-            needs_rule: false,
+            own_access,
+            is_refused_by_listener: false,
         }
     }
 
-    /// Whether the caller is no workload, or one that the policy places where the call entered.
-    fn places(&self, requester: &Requester<'_>) -> bool {
+    /// Whether the caller is no workload, or a workload that the policy places where the call entered.
+    fn is_workload_placed(&self, requester: &Requester<'_>) -> bool {
         let Some(workload) = requester.workload else { return true };
-        self.policy.is_some_and(|(policy, node)| policy.places(workload, requester, node))
+        self.policy.is_some_and(|(policy, node)| policy.places_workload(workload, requester, node))
     }
 
-    /// Every rule that matches `path` in any letter case must list the caller.
+    /// What the node's own `access` says. Every rule that matches `path` in any letter case must list the caller.
     fn own_rule(&self, requester: &Requester<'_>, path: &str) -> OwnRule {
         let matches = self.access.matches(path);
         for rule in matches.other_case.iter().chain(&matches.exact) {
-            if !rule.allow.iter().any(|who| requester.is(who)) {
+            if !rule.allow.iter().any(|callers| requester.is(callers)) {
                 return OwnRule::Refuses(rule.line);
             }
         }
@@ -384,14 +396,14 @@ impl Gate<'_> {
 impl Decision {
     /// Whether a rule lists the caller, so that it is not admitted by a default.
     pub fn is_by_rule(&self) -> bool {
-        matches!(self.verdict, Verdict::Allowed(_)) || matches!(self.own, OwnRule::Lists(_))
+        matches!(self.verdict, Verdict::Allowed(_)) || matches!(self.own_access, OwnRule::Lists(_))
     }
 
     /// The decision for a connection to a listener with `service`, where no default admits a caller: any web page can send
     /// bytes to a local port, in the name of the browser's user.
     pub fn without_defaults(self) -> Self {
         if (self.allowed || self.is_left_to_provider) && !self.is_by_rule() {
-            Self { allowed: false, is_left_to_provider: false, needs_rule: true, ..self }
+            Self { allowed: false, is_left_to_provider: false, is_refused_by_listener: true, ..self }
         } else {
             self
         }
@@ -399,13 +411,13 @@ impl Decision {
 
     /// Whether the policy denies the call because no rule lists its caller.
     pub fn is_unlisted(&self) -> bool {
-        let lacks_rule = self.verdict == Verdict::NeedsRule && self.own == OwnRule::None;
+        let lacks_rule = self.verdict == Verdict::NeedsRule && self.own_access == OwnRule::None;
         !self.audited && (lacks_rule || matches!(self.verdict, Verdict::Denied(_) | Verdict::DeniedByDefault))
     }
 
     /// The deciding rule, in words.
     pub fn reason(&self, requester: &Requester<'_>) -> String {
-        if self.needs_rule {
+        if self.is_refused_by_listener {
             return "for TCP and HTTP services, a listener admits only callers that a rule names".to_owned();
         }
         let is_token = matches!(requester.principal, Principal::Token(_));
@@ -442,7 +454,7 @@ impl Decision {
                 format!("no policy rule allows Unix user {uid}")
             }
             Verdict::Unruled => "no policy rule lists the caller".to_owned(),
-            Verdict::NeedsRule if self.own != OwnRule::None => "no policy rule lists the caller".to_owned(),
+            Verdict::NeedsRule if self.own_access != OwnRule::None => "no policy rule lists the caller".to_owned(),
             Verdict::NeedsRule => {
                 "no policy rule lists the caller, and only admins, coordinators and access tokens may call without one"
                     .to_owned()
@@ -469,9 +481,9 @@ impl Decision {
         }
     }
 
-    /// What the node makes of a call that the policy lets pass, as the end of that sentence.
+    /// What the node decides about a call that the policy lets pass, as the end of that sentence.
     fn own_reason(&self, requester: &Requester<'_>) -> String {
-        match (self.own, self.verdict) {
+        match (self.own_access, self.verdict) {
             (OwnRule::Lists(number), _) => format!("; rule {number} of the node's `access` lists the caller"),
             (OwnRule::Refuses(number), _) => {
                 format!("; rule {number} of the node's `access` does not list the caller")

@@ -33,6 +33,8 @@ impl NameGlob {
 
     /// Whether it matches all of `name`.
     pub fn matches(&self, name: &str) -> bool {
+        // The text before the first star is a prefix, and the text after the last star a suffix. The parts between them must
+        // appear in order.
         let mut parts = self.0.split('*');
         let Some(mut rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
         let Some(last) = parts.next_back() else { return rest.is_empty() };
@@ -48,7 +50,7 @@ impl NameGlob {
         self.matches(&other.0)
     }
 
-    /// Whether some name matches both. If both have a star, only their ends can conflict.
+    /// Whether some name matches both globs. If both have a star, only their ends can conflict.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let (Some((head, tail)), Some((other_head, other_tail))) = (self.ends(), other.ends()) else {
             return self.covers(other) || other.covers(self);
@@ -57,7 +59,7 @@ impl NameGlob {
             && (tail.ends_with(other_tail) || other_tail.ends_with(tail))
     }
 
-    /// The text before the first star, and that after the last.
+    /// The text before the first star, and the text after the last star; `None` without a star.
     fn ends(&self) -> Option<(&str, &str)> {
         let (head, _) = self.0.split_once('*')?;
         let (_, tail) = self.0.rsplit_once('*')?;

@@ -23,7 +23,10 @@ pub struct InterfaceGlob(Box<str>);
 impl InterfaceGlob {
     /// Whether it matches the interface `name`.
     pub(crate) fn matches(&self, name: &str) -> bool {
-        self.0.strip_suffix('*').map_or(*self.0 == *name, |prefix| name.starts_with(prefix))
+        match self.0.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => *self.0 == *name,
+        }
     }
 
     /// Whether some name matches both.
@@ -31,7 +34,8 @@ impl InterfaceGlob {
         self.matches(other.0.trim_end_matches('*')) || other.matches(self.0.trim_end_matches('*'))
     }
 
-    /// Why it does not stand for the containers of one project, with the remedy; `None` if it may.
+    /// Why the glob does not reliably stand for the containers of one project, with the remedy; `None` if there is no known
+    /// reason.
     pub fn objection(&self) -> Option<&'static str> {
         if self.is_made_up_by_docker() {
             Some(
@@ -62,7 +66,7 @@ impl InterfaceGlob {
         id.len() == 12 && is_lower_hex(id)
     }
 
-    /// Whether it ends with a star, and such a name could begin with the text before that.
+    /// Whether the glob ends with a star, and a name that Docker makes up could begin with the text before the star.
     fn covers_names_made_up_by_docker(&self) -> bool {
         let Some(start) = self.0.strip_suffix('*') else { return false };
         "br-".starts_with(start) || start.strip_prefix("br-").is_some_and(is_lower_hex)

@@ -8,10 +8,10 @@
 //! | `lib` | workloads, rules and providers |
 //! | `gate` | the decision about a call |
 //! | `allow` `glob` `interface` `rules` | callers, names, bridges and methods as rules write them |
-//! | `listener` | the ports that it opens |
+//! | `listener` | the ports that the policy opens |
 //! | `route` | the choice of endpoints by labels, weights and hashes |
 //!
-//! The node's own services are beyond its reach, so no policy can lock admins out.
+//! The node's own services are beyond the policy's reach, so no policy can lock admins out.
 
 mod allow;
 mod gate;
@@ -70,16 +70,16 @@ pub struct Policy {
 pub struct Workload {
     /// Its name, which has the form of a node id.
     pub name: NodeId,
-    /// The nodes that may speak for it.
+    /// The nodes that may make calls in the workload's name.
     pub nodes: Vec<NameGlob>,
-    /// The user's name or id; empty if it has none.
+    /// The user's name or id; empty if the workload has no user.
     pub user: String,
     /// The bridges of its containers.
     pub interface: Option<InterfaceGlob>,
 }
 
 impl Workload {
-    /// Whether `node` may speak for it.
+    /// Whether `node` may make calls in the workload's name.
     pub fn runs_on(&self, node: &NodeId) -> bool {
         any_matches(&self.nodes, node)
     }
@@ -104,7 +104,7 @@ impl Workload {
         own.overlaps(theirs) && self.shares_node_with(other)
     }
 
-    /// Whether some node may speak for both this workload and `other`.
+    /// Whether both this workload and `other` run on some node.
     pub fn shares_node_with(&self, other: &Self) -> bool {
         self.nodes.iter().any(|own| other.nodes.iter().any(|theirs| own.overlaps(theirs)))
     }
@@ -143,7 +143,8 @@ fn any_matches(globs: &[NameGlob], node: &NodeId) -> bool {
 }
 
 impl Policy {
-    /// The entry of `providers` for `service`, which may be a pattern: then that for its services without a narrower one.
+    /// The entry of `providers` for `service`. For a pattern, it is the entry for the pattern's services that have no narrower
+    /// entry.
     pub fn providers_of(&self, service: &str) -> Option<&Providers> {
         if self.providers.entries().is_empty() { None } else { self.providers.find(&format!("{service}/*")) }
     }
@@ -173,6 +174,7 @@ impl Policy {
     /// The first cluster that a rule names.
     pub fn cluster(&self) -> Option<&ClusterId> {
         let mut callers = self.access.entries().iter().flat_map(|rule| &rule.allow);
-        callers.find_map(|who| if let Allow::Certificate(glob) = who { Some(&glob.cluster) } else { None })
+        callers
+            .find_map(|allow| if let Allow::Certificate(glob) = allow { Some(&glob.cluster) } else { None })
     }
 }

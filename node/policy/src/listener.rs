@@ -4,7 +4,7 @@ use super::{NameGlob, Policy, any_matches};
 use p2p_types::{NodeId, Protocol, ServiceName, host_name::HostName, namespace::Namespace};
 use std::net::SocketAddr;
 
-/// One entry.
+/// One entry of `listeners`.
 #[derive(Clone, Debug)]
 pub struct PolicyListener {
     /// Its line in the document.
@@ -19,17 +19,17 @@ pub struct PolicyListener {
     pub name: Option<HostName>,
     /// The namespace of the services that it reaches.
     pub namespace: Option<Namespace>,
-    /// The only service that it reaches; without one, all gRPC and HTTP services.
+    /// The only service that it reaches; without a service, all gRPC and HTTP services.
     pub service: Option<ServiceName>,
-    /// What `service` speaks: TCP or HTTP. Without one, gRPC.
+    /// What `service` speaks: TCP or HTTP. Without a service, gRPC.
     pub protocol: Protocol,
-    /// Further names that it accepts in `Host`, as a node's own listener keeps them.
+    /// Further names that it accepts in `Host`, in the same form as for a node's own listener.
     pub hosts: Vec<String>,
     /// The origins of other web pages that may use it, in the form that browsers send.
     pub allowed_origins: Vec<String>,
 }
 
-/// The full name of the service that a listener reaches; without a service, the pattern of all in its namespace.
+/// The full name of the service that a listener reaches; without a service, the pattern of all services in its namespace.
 pub fn listener_target(namespace: Option<&Namespace>, service: Option<&ServiceName>) -> String {
     let name = service.map_or("*", ServiceName::as_str);
     match namespace {

@@ -19,13 +19,13 @@ pub struct Route {
     pub split: Vec<Subset>,
     /// The longest that a unary call may take.
     pub timeout: Option<Duration>,
-    /// Replaces what the schema says.
+    /// Whether the methods are idempotent, whatever their schema declares.
     pub idempotent: Option<bool>,
     /// The request header whose value chooses the instance, in lower case.
     pub hash_on: Option<String>,
     /// How long a call waits while no instance can take it.
     pub queue_timeout: Option<Duration>,
-    /// Whether a server holds the calls on purpose, until it has something to say.
+    /// Whether a server holds the calls on purpose, until it has something to send.
     pub long_poll: Option<bool>,
 }
 
@@ -47,17 +47,17 @@ pub struct Instance<'a> {
     pub name: &'a str,
     /// Its own labels, then those of its node.
     pub labels: [&'a Labels; 2],
-    /// Whether nothing speaks against it.
+    /// Whether the instance has no known problem.
     pub healthy: bool,
 }
 
-/// The instances of each subset of a split, by their index. It holds as long as the instances and their labels do, so that a call
-/// need not look at them all.
+/// The instances of each subset of a split, by their index. The result stays valid until the instances or their labels change, so
+/// a call need not examine all instances.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Subsets {
     /// Without a split, one subset has all instances.
     pub members: Vec<Vec<usize>>,
-    /// The instances for any attempt: those in a subset with a weight.
+    /// The instances for any attempt: the members of the subsets with a weight.
     pub eligible: Vec<usize>,
 }
 
@@ -68,12 +68,12 @@ pub struct Selection {
     pub subset: usize,
     /// The instances for the first attempt.
     pub preferred: Vec<usize>,
-    /// The instances for any attempt: those in a subset with a weight.
+    /// The instances for any attempt: the members of the subsets with a weight.
     pub eligible: Vec<usize>,
 }
 
 impl Subset {
-    /// Whether `instance` has its labels.
+    /// Whether `instance` has all labels of this subset. A label of the instance overrides the same label of its node.
     pub(crate) fn contains(&self, instance: &Instance<'_>) -> bool {
         self.labels
             .iter()
@@ -91,7 +91,7 @@ impl Subset {
 
 /// An instance in the rendezvous for a key. The greatest wins, and the fields are compared in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
+struct RankedInstance {
     is_healthy: bool,
     rank: u64,
     index: usize,
@@ -116,7 +116,7 @@ impl Route {
         self.long_poll == Some(true)
     }
 
-    /// Whether it has a say in the choice of the instance.
+    /// Whether the route affects the choice of the instance.
     pub fn steers(&self) -> bool {
         !self.split.is_empty() || self.hash_on.is_some()
     }
@@ -144,20 +144,23 @@ impl Route {
         Subsets { members, eligible }
     }
 
-    /// The subsets that get calls: those with a weight and a healthy instance, or else with any instance.
+    /// The subsets that get calls: the weighted subsets that have a healthy instance, or else the weighted subsets that have any
+    /// instance.
     pub fn usable(&self, instances: &[Instance<'_>]) -> Vec<usize> {
-        self.usable_of(&self.arrange(instances), |at| instances[at].healthy)
+        self.usable_of(&self.arrange(instances), |index| instances[index].healthy)
     }
 
     /// [`Self::usable`] for instances that are already arranged.
     fn usable_of(&self, subsets: &Subsets, is_healthy: impl Fn(usize) -> bool) -> Vec<usize> {
-        let weighted = (0..self.split.len()).filter(|at| self.split[*at].weight > 0);
-        let healthy: Vec<usize> =
-            weighted.clone().filter(|at| subsets.members[*at].iter().copied().any(&is_healthy)).collect();
+        let weighted = (0..self.split.len()).filter(|index| self.split[*index].weight > 0);
+        let healthy: Vec<usize> = weighted
+            .clone()
+            .filter(|index| subsets.members[*index].iter().copied().any(&is_healthy))
+            .collect();
         if !healthy.is_empty() {
             return healthy;
         }
-        weighted.filter(|at| !subsets.members[*at].is_empty()).collect()
+        weighted.filter(|index| !subsets.members[*index].is_empty()).collect()
     }
 
     /// The subset for a call whose `hash_on` header is `key`; `None` if no instance is eligible. A provider passes the subset
@@ -183,14 +186,14 @@ impl Route {
         {
             return Some(drawn);
         }
-        let score = |at: &usize| self.split[*at].score(seed);
+        let score = |index: &usize| self.split[*index].score(seed);
         let best = usable.into_iter().max_by(|one, other| score(one).total_cmp(&score(other)));
         // Without a split, all instances are in subset 0.
         Some(best.unwrap_or(0))
     }
 
-    /// The one among the `members` of a subset that gets `key`: a healthy one, if there is any. `names` returns the node and
-    /// the name of an instance.
+    /// The instance among the `members` of a subset that gets `key`. It is healthy, unless no member is. `names` returns the node
+    /// and the name of an instance.
     pub fn place<'a>(
         key: &[u8],
         members: &[usize],
@@ -201,10 +204,10 @@ impl Route {
         let mut best = None;
         for &index in members {
             let rank = hash(seed, names(index).map(str::as_bytes));
-            let if_healthy = Candidate { is_healthy: true, rank, index };
+            let if_healthy = RankedInstance { is_healthy: true, rank, index };
             // Health costs more to look up, and matters only for an instance that could win.
             if Some(if_healthy) > best {
-                best = best.max(Some(Candidate { is_healthy: is_healthy(index), ..if_healthy }));
+                best = best.max(Some(RankedInstance { is_healthy: is_healthy(index), ..if_healthy }));
             }
         }
         best.map(|best| best.index)
@@ -219,11 +222,11 @@ impl Route {
         rng: &mut impl Rng,
     ) -> Option<Selection> {
         let mut subsets = self.arrange(instances);
-        let is_healthy = |at: usize| instances[at].healthy;
+        let is_healthy = |index: usize| instances[index].healthy;
         let subset = self.draw(&subsets, is_healthy, key, drawn, rng)?;
         let mut preferred = subsets.members.swap_remove(subset);
         if let Some(key) = key {
-            let names = |at: usize| [instances[at].node, instances[at].name];
+            let names = |index: usize| [instances[index].node, instances[index].name];
             preferred = Vec::from_iter(Self::place(key, &preferred, names, is_healthy));
         }
         Some(Selection { subset, preferred, eligible: subsets.eligible })
@@ -232,6 +235,7 @@ impl Route {
 
 /// FNV-1a with the finalizer of SplitMix64. Nodes of all releases must agree on it.
 fn hash<'a>(seed: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+    // The byte 0xff ends each part, so that ("ab", "c") and ("a", "bc") differ.
     let bytes = parts.into_iter().flat_map(|part| part.iter().chain(&[0xff]));
     let hash = bytes.fold(seed ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

@@ -8,22 +8,22 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug)]
 pub struct Rules<T> {
     entries: Vec<T>,
-    /// By the start of the paths that a glob matches (`a.b.`, `a.b.C/`, `a.b.C/D`), in lower case: each spelling of it.
-    /// The order of the map is never seen.
+    /// The spellings of each glob's prefix (`a.b.`, `a.b.C/`, `a.b.C/D`), by that prefix in lower case. No result depends on the
+    /// order of the map.
     index: HashMap<Box<str>, Vec<Spelling>>,
-    /// The lengths of those starts, so that a lookup tries no others.
+    /// The lengths of the prefixes, so that a lookup tries no other lengths.
     lengths: Vec<usize>,
 }
 
-/// The start of the paths that a glob matches, in the letter case of an entry.
+/// The prefix of the paths that a glob matches, in the letter case of an entry.
 #[derive(Clone, Debug)]
 struct Spelling {
-    start: Box<str>,
+    prefix: Box<str>,
     /// The index of the first entry that spells it so.
     entry: usize,
 }
 
-/// Whether the first `length` bytes of `path` could be the start of a glob: nothing, a package, a service or all of it.
+/// Whether the first `length` bytes of `path` could be the prefix of a glob: nothing, a package, a service or all of it.
 fn is_boundary(path: &str, length: usize) -> bool {
     length == path.len() || matches!(path.as_bytes().get(..length), Some([] | [.., b'.' | b'/']))
 }
@@ -37,26 +37,26 @@ impl<T> Default for Rules<T> {
 /// The entries for one method.
 #[derive(Debug)]
 pub(crate) struct Matches<'a, T> {
-    /// The first one that matches it.
+    /// The first entry that matches the method.
     pub exact: Option<&'a T>,
-    /// Those before it that spell the method in another letter case, in order. Servers such as ASP.NET Core ignore case, so
-    /// the call may run the method that they mean.
+    /// The entries before `exact` that spell the method in another letter case, in order. Servers such as ASP.NET Core ignore
+    /// case, so the call may run the method that they mean.
     pub other_case: Vec<&'a T>,
 }
 
 impl<T> Rules<T> {
     /// Appends an entry.
     pub fn push(&mut self, methods: &Scope, entry: T) {
-        let at = self.entries.len();
+        let position = self.entries.len();
         self.entries.push(entry);
         for glob in methods.globs().iter().map(ToString::to_string) {
-            let start = glob.trim_end_matches('*');
-            if !self.lengths.contains(&start.len()) {
-                self.lengths.push(start.len());
+            let prefix = glob.trim_end_matches('*');
+            if !self.lengths.contains(&prefix.len()) {
+                self.lengths.push(prefix.len());
             }
-            let spellings = self.index.entry(start.to_ascii_lowercase().into()).or_default();
-            if spellings.iter().all(|known| *known.start != *start) {
-                spellings.push(Spelling { start: start.into(), entry: at });
+            let spellings = self.index.entry(prefix.to_ascii_lowercase().into()).or_default();
+            if spellings.iter().all(|known| *known.prefix != *prefix) {
+                spellings.push(Spelling { prefix: prefix.into(), entry: position });
             }
         }
     }
@@ -77,15 +77,15 @@ impl<T> Rules<T> {
                 continue;
             }
             let Some(spellings) = self.index.get(&lower[..length]) else { continue };
-            // Whoever names both spellings tells them apart.
-            match spellings.iter().find(|spelling| *spelling.start == path[..length]) {
+            // If an entry has this exact spelling, the author distinguishes the spellings, so the other spellings do not apply.
+            match spellings.iter().find(|spelling| *spelling.prefix == path[..length]) {
                 Some(same) => exact = exact.min(same.entry),
                 None => other_case.extend(spellings.iter().map(|spelling| spelling.entry)),
             }
         }
-        other_case.retain(|at| *at < exact);
+        other_case.retain(|position| *position < exact);
         other_case.sort_unstable();
-        let other_case = other_case.into_iter().map(|at| &self.entries[at]).collect();
+        let other_case = other_case.into_iter().map(|position| &self.entries[position]).collect();
         Matches { exact: self.entries.get(exact), other_case }
     }
 
@@ -100,7 +100,7 @@ impl<T> Rules<T> {
         other_case.first().copied().or(exact)
     }
 
-    /// The entries that have a say about `path`: those for another letter case, and the first one that matches it.
+    /// The entries that apply to `path`: the entries for another letter case, and the first entry that matches exactly.
     pub fn find_all(&self, path: &str) -> impl Iterator<Item = &T> + use<'_, T> {
         let Matches { exact, other_case } = self.matches(path);
         other_case.into_iter().chain(exact)
@@ -113,30 +113,30 @@ impl<T> Rules<T> {
 
     /// The services and the patterns, such as `shop.*`, that entries name as a whole.
     pub fn services(&self) -> impl Iterator<Item = String> {
-        self.starts().filter_map(|start| {
-            if start.ends_with('.') {
-                return Some(format!("{start}*"));
+        self.prefixes().filter_map(|prefix| {
+            if prefix.ends_with('.') {
+                return Some(format!("{prefix}*"));
             }
-            start.strip_suffix('/').map(str::to_owned)
+            prefix.strip_suffix('/').map(str::to_owned)
         })
     }
 
     /// What entries name, as the argument of a command: `shop.Orders`, `shop.Orders/Get` or `shop.*`. Sorted.
     pub fn names(&self) -> BTreeSet<String> {
         let mut names: BTreeSet<String> = self.services().collect();
-        for start in self.starts() {
-            if let Some((service, method)) = start.split_once('/')
+        for prefix in self.prefixes() {
+            if let Some((service, method)) = prefix.split_once('/')
                 && !method.is_empty()
             {
                 names.insert(service.to_owned());
-                names.insert(start.to_owned());
+                names.insert(prefix.to_owned());
             }
         }
         names
     }
 
-    fn starts(&self) -> impl Iterator<Item = &str> {
-        self.index.values().flatten().map(|spelling| &*spelling.start)
+    fn prefixes(&self) -> impl Iterator<Item = &str> {
+        self.index.values().flatten().map(|spelling| &*spelling.prefix)
     }
 
     /// All entries, in order.

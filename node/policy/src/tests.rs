@@ -16,7 +16,7 @@ fn policy(allow: &[&str], via: Option<&str>) -> Policy {
 }
 
 #[test]
-fn a_certificate_is_believed_only_from_coordinators_listed_nodes_and_its_holder() {
+fn a_certificate_is_trusted_only_from_coordinators_listed_nodes_and_its_holder() {
     let decide = |via, who: &str, forwarder: &str| {
         let forwarder: SpiffeId = format!("spiffe://{}/{forwarder}", cluster()).parse().unwrap();
         as_caller(&who.parse().unwrap(), &cluster(), |caller| {
@@ -57,7 +57,7 @@ proptest! {
         scopes.iter().enumerate().for_each(|(at, scope)| rules.push(scope, at));
         let first = scopes.iter().position(|scope| scope.matches(&path));
         prop_assert_eq!(rules.find(&path).copied(), first);
-        let other = path.chars().zip(flips).map(|(it, flip)| if flip { it.to_ascii_uppercase() } else { it.to_ascii_lowercase() });
+        let other = path.chars().zip(flips).map(|(letter, flip)| if flip { letter.to_ascii_uppercase() } else { letter.to_ascii_lowercase() });
         let other: String = other.collect();
         prop_assert_eq!(rules.find_in_any_case(&other).copied(), first);
         prop_assert_eq!(scopes.iter().position(|scope| scope.matches_in_any_case(&other)), first);
@@ -222,7 +222,7 @@ fn a_workers_claim_of_an_admin_passes_only_where_any_credentials_would() {
 }
 
 #[test]
-fn a_route_is_shown_with_each_of_its_settings() {
+fn a_route_is_displayed_with_each_of_its_settings() {
     assert_eq!(Route { line: 3, ..Route::default() }.to_string(), "line 3 of the policy");
     let route = Route {
         line: 3,

@@ -32,8 +32,8 @@ fn chosen(all: &[(f64, CircuitStatus)], near: usize, tried: &[usize]) -> Vec<usi
     let mut rng = StdRng::seed_from_u64(7);
     let mut counts = vec![0; all.len()];
     for _ in 0..1000 {
-        let look = |index: usize| Candidate { cost: all[index].0, gate: all[index].1 };
-        if let Some(index) = remote_tiers(all.len(), near).choose(tried, look, &mut rng) {
+        let candidate_at = |index: usize| Candidate { cost: all[index].0, gate: all[index].1 };
+        if let Some(index) = remote_tiers(all.len(), near).choose(tried, candidate_at, &mut rng) {
             counts[index] += 1;
         }
     }
@@ -76,29 +76,29 @@ fn who_is_ejected_is_passed_over_while_another_is_healthy() {
 fn who_is_due_for_a_trial_gets_one_call_at_a_time() {
     let mut circuit = Circuit::default();
     for _ in 0..5 {
-        circuit.ended(seconds(1.0), false, Outcome::Failed);
+        circuit.ended(seconds(1.0), false, Verdict::Failed);
     }
     assert_eq!(circuit.state(seconds(2.0)), CircuitState::Open { left: Duration::from_secs(4) });
     let now = seconds(6.0);
-    assert_eq!((circuit.gate(now), circuit.state(now)), (CircuitStatus::HalfOpen, CircuitState::HalfOpen));
+    assert_eq!((circuit.status(now), circuit.state(now)), (CircuitStatus::HalfOpen, CircuitState::HalfOpen));
     // It is chosen when it is its turn, whatever it costs.
-    let counts = chosen(&[(900.0, circuit.gate(now)), (1.0, FREE)], 0, &[]);
+    let counts = chosen(&[(900.0, circuit.status(now)), (1.0, FREE)], 0, &[]);
     assert!((450..550).contains(&counts[0]), "{counts:?}");
     assert!(circuit.begin(now));
-    assert_eq!(circuit.gate(now), CircuitStatus::Open { left: Duration::ZERO });
+    assert_eq!(circuit.status(now), CircuitStatus::Open { left: Duration::ZERO });
     // A trial that hangs does not block others for long.
     let later = now + Duration::from_secs(10);
-    assert_eq!(circuit.gate(later), CircuitStatus::HalfOpen);
+    assert_eq!(circuit.status(later), CircuitStatus::HalfOpen);
     assert!(circuit.begin(later));
-    assert_eq!(circuit.gate(later), CircuitStatus::Open { left: Duration::ZERO });
-    circuit.ended(later, true, Outcome::Unknown);
+    assert_eq!(circuit.status(later), CircuitStatus::Open { left: Duration::ZERO });
+    circuit.ended(later, true, Verdict::Unknown);
     let now = later;
     // A caller that gives up has tested nothing.
-    circuit.ended(now, true, Outcome::Unknown);
-    assert_eq!(circuit.gate(now), CircuitStatus::HalfOpen);
+    circuit.ended(now, true, Verdict::Unknown);
+    assert_eq!(circuit.status(now), CircuitStatus::HalfOpen);
     assert!(circuit.begin(now));
-    circuit.ended(now, true, Outcome::Answered);
-    assert_eq!((circuit.gate(now), circuit.state(now)), (FREE, CircuitState::Closed));
+    circuit.ended(now, true, Verdict::Responded);
+    assert_eq!((circuit.status(now), circuit.state(now)), (FREE, CircuitState::Closed));
 }
 
 #[test]
@@ -106,25 +106,25 @@ fn who_keeps_failing_is_ejected_for_twice_as_long_each_time_and_forgiven_after_a
     let mut circuit = Circuit::default();
     let mut now = seconds(100.0);
     for _ in 0..4 {
-        assert!(!circuit.ended(now, false, Outcome::Failed));
+        assert!(!circuit.ended(now, false, Verdict::Failed));
     }
-    assert!(circuit.ended(now, false, Outcome::Failed));
+    assert!(circuit.ended(now, false, Verdict::Failed));
     // A call that began earlier adds no evidence.
-    assert!(!circuit.ended(now, false, Outcome::Failed));
-    for pause in [5, 10, 20, 20] {
-        assert_eq!(circuit.state(now), CircuitState::Open { left: Duration::from_secs(pause) });
-        assert!(circuit.begin(now) && !circuit.ended(now, true, Outcome::Failed), "a last resort");
-        now = now + Duration::from_secs(pause);
+    assert!(!circuit.ended(now, false, Verdict::Failed));
+    for delay in [5, 10, 20, 20] {
+        assert_eq!(circuit.state(now), CircuitState::Open { left: Duration::from_secs(delay) });
+        assert!(circuit.begin(now) && !circuit.ended(now, true, Verdict::Failed), "a last resort");
+        now = now + Duration::from_secs(delay);
         assert!(circuit.begin(now));
-        assert!(circuit.ended(now, true, Outcome::Failed));
+        assert!(circuit.ended(now, true, Verdict::Failed));
     }
     now = now + Duration::from_secs(60);
     assert!(circuit.begin(now));
-    assert!(!circuit.ended(now, true, Outcome::Answered));
+    assert!(!circuit.ended(now, true, Verdict::Responded));
     let fails = |circuit: &Circuit, at: MonotonicTime| {
         let mut circuit = circuit.clone();
         for _ in 0..5 {
-            circuit.ended(at, false, Outcome::Failed);
+            circuit.ended(at, false, Verdict::Failed);
         }
         circuit.state(at)
     };
@@ -139,7 +139,7 @@ fn half_of_enough_calls_within_the_window_eject_and_fewer_do_not() {
     let run = |every: u32, calls: u32, apart: f64| {
         let mut circuit = Circuit::default();
         (1..=calls).any(|call| {
-            let outcome = if call.is_multiple_of(every) { Outcome::Failed } else { Outcome::Answered };
+            let outcome = if call.is_multiple_of(every) { Verdict::Failed } else { Verdict::Responded };
             circuit.ended(seconds(f64::from(call) * apart), false, outcome)
         })
     };
@@ -152,11 +152,11 @@ fn half_of_enough_calls_within_the_window_eject_and_fewer_do_not() {
 #[test]
 fn a_choice_examines_a_constant_number_of_endpoints() {
     let (tiers, mut looks) = (Tiers { local: 1000, near: 1000, far: 100_000 }, 0);
-    let look = |_| {
+    let candidate_at = |_| {
         looks += 1;
         Candidate { cost: 1.0, gate: FREE }
     };
-    tiers.choose(&[], look, &mut StdRng::seed_from_u64(0));
+    tiers.choose(&[], candidate_at, &mut StdRng::seed_from_u64(0));
     assert_eq!(looks, 3 * CHOICES + 1);
 }
 
@@ -205,11 +205,11 @@ impl Service {
     /// Makes `count` concurrent calls, and returns why their endpoint is ejected afterwards.
     fn call(&mut self, at: usize, count: usize, key: Option<u64>, outcome: CallOutcome) -> Option<Ejection> {
         let endpoint = &self.endpoints[at];
-        let tickets: Vec<_> =
+        let guards: Vec<_> =
             (0..count).map(|_| endpoint.begin(self.now, &self.method, CallKind::Unary, key)).collect();
         self.now = self.now + milliseconds(10);
-        for mut ticket in tickets {
-            endpoint.end(self.now, &self.method, &mut ticket, outcome, Some(milliseconds(10)));
+        for mut guard in guards {
+            endpoint.end(self.now, &self.method, &mut guard, outcome, Some(milliseconds(10)));
         }
         endpoint.report(self.now).ejection
     }
@@ -289,7 +289,7 @@ fn a_web_server_that_hangs_traps_one_request_in_ten_seconds() {
                 )),
             }
         }
-        trapped.retain(|ticket| ticket.began > seconds(6.0));
+        trapped.retain(|guard| guard.started_at > seconds(6.0));
         assert!((5..=6).contains(&trapped.len()), "{every_tenth:?}: {} in a minute", trapped.len());
     }
 }
@@ -358,10 +358,10 @@ proptest! {
     ) {
         let tried: Vec<usize> = tried.into_iter().filter(|index| *index < all.len()).collect();
         let tiers = remote_tiers(all.len(), near);
-        let look = |index: usize| Candidate { cost: f64::from(all[index].0), gate: all[index].1 };
+        let candidate_at = |index: usize| Candidate { cost: f64::from(all[index].0), gate: all[index].1 };
         let untried: BTreeSet<usize> = (0..all.len()).filter(|index| !tried.contains(index)).collect();
         let is_shut = |index: &usize| matches!(all[*index].1, CircuitStatus::Open { .. });
-        let Some(index) = tiers.choose(&tried, look, &mut StdRng::seed_from_u64(seed)) else {
+        let Some(index) = tiers.choose(&tried, candidate_at, &mut StdRng::seed_from_u64(seed)) else {
             prop_assert!(untried.is_empty());
             return Ok(());
         };
@@ -380,22 +380,22 @@ proptest! {
         events in proptest::collection::vec((0_u64..8_000, 0_u8..3), 1..300),
     ) {
         let (mut circuit, mut now) = (Circuit::default(), MonotonicTime::default());
-        for (pause, event) in events {
-            now = now + milliseconds(pause);
+        for (delay, event) in events {
+            now = now + milliseconds(delay);
             if let CircuitState::Open { left } = circuit.state(now) {
                 prop_assert!(left <= Duration::from_secs(20));
                 continue;
             }
-            let trial = circuit.gate(now) == CircuitStatus::HalfOpen;
+            let trial = circuit.status(now) == CircuitStatus::HalfOpen;
             prop_assert_eq!(circuit.begin(now), trial, "one at a time, and only while it is not closed");
-            let outcome = [Outcome::Answered, Outcome::Failed, Outcome::Unknown][usize::from(event)];
+            let outcome = [Verdict::Responded, Verdict::Failed, Verdict::Unknown][usize::from(event)];
             let ejected = circuit.ended(now, trial, outcome);
-            prop_assert!(!ejected || outcome == Outcome::Failed);
+            prop_assert!(!ejected || outcome == Verdict::Failed);
             prop_assert_eq!(ejected, matches!(circuit.state(now), CircuitState::Open { .. }));
         }
         now = now + Duration::from_secs(60);
         let trial = circuit.begin(now);
-        circuit.ended(now, trial, Outcome::Answered);
-        prop_assert_eq!(circuit.gate(now), CircuitStatus::Closed);
+        circuit.ended(now, trial, Verdict::Responded);
+        prop_assert_eq!(circuit.status(now), CircuitStatus::Closed);
     }
 }

@@ -29,9 +29,9 @@ impl Pair {
     }
 
     fn call(&mut self, at: usize, took: Duration) {
-        let mut ticket = self.endpoints[at].begin(self.now, &self.method, CallKind::Unary, None);
+        let mut guard = self.endpoints[at].begin(self.now, &self.method, CallKind::Unary, None);
         self.now = self.now + took;
-        self.endpoints[at].end(self.now, &self.method, &mut ticket, CallOutcome::Success, Some(took));
+        self.endpoints[at].end(self.now, &self.method, &mut guard, CallOutcome::Success, Some(took));
         self.now = self.now + milliseconds(30);
     }
 

@@ -1,5 +1,5 @@
 //! What a health check sends to each kind of server, and what the response means. No check has credentials, so an error passes
-//! unless it says that the server takes no clients of ours.
+//! unless it means that the server accepts no clients from this node.
 
 use super::Database;
 
@@ -11,24 +11,24 @@ const USER: &[u8] = b"p2p_check\0";
 /// What a response says of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
-    /// It answers clients.
+    /// The server responds to clients.
     Ready,
-    /// It is starting or stopping, in these words.
+    /// The server is starting or stopping, and has sent this message.
     NotReady(String),
-    /// It refuses every client from the node's address, in these words.
+    /// The server refuses every client from the node's address, with this message.
     RefusesAddress(String),
-    /// It speaks another protocol.
+    /// The server speaks another protocol.
     OtherProtocol,
 }
 
 /// What a check does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum CheckStep {
     /// Reads more of the response.
     Read,
-    /// Sends this, and reads a new answer.
+    /// Sends these bytes, and reads a new response.
     Reply(Vec<u8>),
-    /// Ends.
+    /// Ends the check with this result.
     End(CheckResult),
 }
 
@@ -45,7 +45,7 @@ pub fn request(database: Database) -> Vec<u8> {
 }
 
 /// What follows from the `response` so far.
-pub fn next_step(database: Database, response: &[u8]) -> Step {
+pub fn next_step(database: Database, response: &[u8]) -> CheckStep {
     let step = match database {
         Database::Postgres => postgres(response),
         Database::MySql => mysql(response),
@@ -55,7 +55,7 @@ pub fn next_step(database: Database, response: &[u8]) -> Step {
     };
     match step {
         Some(step) => step,
-        None if response.len() < RESPONSE_MAX => Step::Read,
+        None if response.len() < RESPONSE_MAX => CheckStep::Read,
         None => OTHER_PROTOCOL,
     }
 }
@@ -66,8 +66,8 @@ pub fn farewell(database: Database) -> Vec<u8> {
     if database == Database::MySql { mysql_packet(0, &[COM_QUIT]) } else { Vec::new() }
 }
 
-const READY: Step = Step::End(CheckResult::Ready);
-const OTHER_PROTOCOL: Step = Step::End(CheckResult::OtherProtocol);
+const READY: CheckStep = CheckStep::End(CheckResult::Ready);
+const OTHER_PROTOCOL: CheckStep = CheckStep::End(CheckResult::OtherProtocol);
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -80,10 +80,11 @@ fn postgres_startup() -> Vec<u8> {
     [&length.to_be_bytes(), body.as_slice()].concat()
 }
 
-/// Reads a request to authenticate, or an error. Like the other readers, it returns `None` for an incomplete answer.
-fn postgres(response: &[u8]) -> Option<Step> {
+/// Reads a request to authenticate, or an error. Like the other readers, it returns `None` for an incomplete response.
+fn postgres(response: &[u8]) -> Option<CheckStep> {
     let (&kind, rest) = response.split_first()?;
     let length = u32::from_be_bytes(*rest.first_chunk()?) as usize;
+    // `R` requests authentication, and `E` is an error. The length includes its own four bytes.
     if !b"RE".contains(&kind) || !(4..RESPONSE_MAX).contains(&length) {
         return Some(OTHER_PROTOCOL);
     }
@@ -91,13 +92,13 @@ fn postgres(response: &[u8]) -> Option<Step> {
     // Each field of an error is a letter and a text. The codes 57P0x are for a start, a stop and a crash.
     let field = |letter: &[u8]| body.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(letter));
     if kind == b'E' && field(b"C57P0").is_some() {
-        return Some(Step::End(CheckResult::NotReady(text(field(b"M").unwrap_or_default()))));
+        return Some(CheckStep::End(CheckResult::NotReady(text(field(b"M").unwrap_or_default()))));
     }
     Some(READY)
 }
 
 /// Takes the handshake to its end, since the server blocks a host that leaves 100 of them unfinished.
-fn mysql(response: &[u8]) -> Option<Step> {
+fn mysql(response: &[u8]) -> Option<CheckStep> {
     const GREETING: u8 = 10;
     const OK: u8 = 0;
     const ERROR: u8 = 0xff;
@@ -110,12 +111,12 @@ fn mysql(response: &[u8]) -> Option<Step> {
     }
     let (&kind, body) = rest.get(..length)?.split_first()?;
     Some(match (sequence, kind) {
-        (_, ERROR) => Step::End(mysql_error(body)),
-        (0, GREETING) => Step::Reply(mysql_login()),
+        (_, ERROR) => CheckStep::End(mysql_error(body)),
+        (0, GREETING) => CheckStep::Reply(mysql_login()),
         (0, _) => OTHER_PROTOCOL,
         (_, OK) => READY,
-        // Another method of authentication asks for the password, which is empty.
-        _ => Step::Reply(mysql_packet(sequence + 1, &[])),
+        // Another method of authentication requests the password, which is empty.
+        _ => CheckStep::Reply(mysql_packet(sequence + 1, &[])),
     })
 }
 
@@ -153,26 +154,26 @@ fn line(response: &[u8]) -> Option<&[u8]> {
     Some(response[..end].trim_ascii_end())
 }
 
-fn redis(line: &[u8]) -> Step {
+fn redis(line: &[u8]) -> CheckStep {
     match line.strip_prefix(b"-") {
-        Some(error) if error.starts_with(b"LOADING") => Step::End(CheckResult::NotReady(text(error))),
+        Some(error) if error.starts_with(b"LOADING") => CheckStep::End(CheckResult::NotReady(text(error))),
         // The rest of this error advises turning the protection off.
-        Some(error) if error.starts_with(b"DENIED") => {
-            Step::End(CheckResult::RefusesAddress("DENIED, because it runs in protected mode".to_owned()))
-        }
+        Some(error) if error.starts_with(b"DENIED") => CheckStep::End(CheckResult::RefusesAddress(
+            "DENIED, because it runs in protected mode".to_owned(),
+        )),
         Some(_) => READY,
         None if line == b"+PONG" => READY,
         None => OTHER_PROTOCOL,
     }
 }
 
-fn memcached(line: &[u8]) -> Step {
-    let words: [&[u8]; 4] = [b"VERSION", b"ERROR", b"CLIENT_ERROR", b"SERVER_ERROR"];
-    if words.iter().any(|word| line.starts_with(word)) { READY } else { OTHER_PROTOCOL }
+fn memcached(line: &[u8]) -> CheckStep {
+    let prefixes: [&[u8]; 4] = [b"VERSION", b"ERROR", b"CLIENT_ERROR", b"SERVER_ERROR"];
+    if prefixes.iter().any(|prefix| line.starts_with(prefix)) { READY } else { OTHER_PROTOCOL }
 }
 
 /// Reads the start of the method `Connection.Start`, or the header with which a broker names another version.
-fn amqp(response: &[u8]) -> Option<Step> {
+fn amqp(response: &[u8]) -> Option<CheckStep> {
     const METHOD_ON_CHANNEL_0: &[u8] = &[1, 0, 0];
     let start = response.get(..4)?;
     Some(if start == b"AMQP" || start.starts_with(METHOD_ON_CHANNEL_0) { READY } else { OTHER_PROTOCOL })
@@ -181,7 +182,7 @@ fn amqp(response: &[u8]) -> Option<Step> {
 /// Reads `response` as that of each server. For the fuzz targets.
 pub fn fuzz(response: &[u8]) {
     for database in Database::ALL {
-        assert!(next_step(database, response) != Step::Read || response.len() < RESPONSE_MAX);
+        assert!(next_step(database, response) != CheckStep::Read || response.len() < RESPONSE_MAX);
     }
 }
 
@@ -198,15 +199,15 @@ mod tests {
         mysql_packet(sequence, &[&[0xff][..], &code.to_le_bytes(), message.as_bytes()].concat())
     }
 
-    fn answers() -> Vec<(Database, Vec<u8>, Step)> {
-        let not_ready = |words: &str| Step::End(CheckResult::NotReady(words.to_owned()));
-        let refuses = |words: &str| Step::End(CheckResult::RefusesAddress(words.to_owned()));
+    fn responses() -> Vec<(Database, Vec<u8>, CheckStep)> {
+        let not_ready = |message: &str| CheckStep::End(CheckResult::NotReady(message.to_owned()));
+        let refuses = |message: &str| CheckStep::End(CheckResult::RefusesAddress(message.to_owned()));
         vec![
             (Postgres, b"R\0\0\0\x08\0\0\0\x03".to_vec(), READY),
             (Postgres, postgres_error("53300", "too many clients"), READY),
             (Postgres, postgres_error("57P03", "starting up"), not_ready("starting up")),
-            (MySql, mysql_packet(0, b"\x0a11.4\0"), Step::Reply(mysql_login())),
-            (MySql, mysql_packet(2, b"\xfecaching_sha2_password\0"), Step::Reply(vec![0, 0, 0, 3])),
+            (MySql, mysql_packet(0, b"\x0a11.4\0"), CheckStep::Reply(mysql_login())),
+            (MySql, mysql_packet(2, b"\xfecaching_sha2_password\0"), CheckStep::Reply(vec![0, 0, 0, 3])),
             (MySql, mysql_packet(2, &[0; 7]), READY),
             (MySql, mysql_error(2, 1045, "Access denied"), READY),
             (MySql, mysql_error(0, 1040, "Too many connections"), READY),
@@ -225,13 +226,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_judged_once_it_is_complete() {
-        for (database, response, step) in answers() {
+    fn a_response_is_judged_once_it_is_complete() {
+        for (database, response, step) in responses() {
             assert_eq!(next_step(database, &response), step, "{database:?} {response:?}");
             for length in 0..response.len() {
                 assert_eq!(
                     next_step(database, &response[..length]),
-                    Step::Read,
+                    CheckStep::Read,
                     "{database:?} {response:?} {length}"
                 );
             }
@@ -239,16 +240,17 @@ mod tests {
     }
 
     #[test]
-    fn no_answer_passes_for_that_of_another_server() {
-        let strangers = [&b"HTTP/1.1 400 Bad Request\r\n"[..], b"SSH-2.0-OpenSSH\r\n", &[b'x'; RESPONSE_MAX]];
+    fn no_response_is_taken_for_another_kind_of_server() {
+        let foreign_responses =
+            [&b"HTTP/1.1 400 Bad Request\r\n"[..], b"SSH-2.0-OpenSSH\r\n", &[b'x'; RESPONSE_MAX]];
         for database in Database::ALL {
-            for response in strangers {
+            for response in foreign_responses {
                 assert_eq!(next_step(database, response), OTHER_PROTOCOL, "{database:?}");
             }
-            for (other, response, _) in answers().into_iter().filter(|(other, ..)| *other != database) {
+            for (other, response, _) in responses().into_iter().filter(|(other, ..)| *other != database) {
                 let step = next_step(database, &response);
                 assert!(
-                    step == OTHER_PROTOCOL || step == Step::Read,
+                    step == OTHER_PROTOCOL || step == CheckStep::Read,
                     "{other:?} as {database:?}: {response:?}"
                 );
             }

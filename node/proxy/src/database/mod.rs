@@ -11,19 +11,19 @@ mod check;
 mod silence;
 mod symptoms;
 
-pub use check::{CheckResult, RESPONSE_MAX, Step, farewell, fuzz, next_step, request};
+pub use check::{CheckResult, CheckStep, RESPONSE_MAX, farewell, fuzz, next_step, request};
 pub use symptoms::Symptoms;
 
 use p2p_types::Database;
 
-/// How a server is checked while nothing speaks against it. Some log each check in their protocol.
+/// How a server is checked while it seems healthy. Some servers log each check in their protocol, so they get a quieter check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routine {
-    /// In its protocol.
+    /// A check in the server's protocol.
     Protocol,
     /// The server must close a connection that ends without a byte.
     EmptyConnection,
-    /// Its port must be open. Its [`Symptoms`] say when it needs a check in its protocol.
+    /// The server's port must be open. Its [`Symptoms`] decide when it needs a check in its protocol.
     Port,
 }
 

@@ -1,54 +1,57 @@
 //! What in the traffic of a server calls for a check in its protocol.
 
-use super::{CheckResult, Database, Step, next_step, silence::Silence};
+use super::{CheckResult, CheckStep, Database, next_step, silence::Silence};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// PostgreSQL first declines TLS, and then refuses the client.
+/// How many responses of a connection may be a refusal. PostgreSQL first declines TLS, and then refuses the client.
 const FIRST_RESPONSES: usize = 2;
 
 /// Shared by all connections of an instance.
 #[derive(Debug, Default)]
 pub struct Symptoms {
+    /// Whether any client gets a response.
     towards_all: Silence,
-    /// The sessions of a pool may go on while the process that accepts new ones hangs.
+    /// Whether new connections get a response. The sessions of a pool may go on while the process that accepts new sessions
+    /// hangs.
     towards_new: Silence,
+    /// Whether the server has refused a client since the last check.
     has_refused: AtomicBool,
 }
 
 impl Symptoms {
     /// A client has connected.
     pub fn client_connected(&self) {
-        self.towards_all.client_spoke();
-        self.towards_new.client_spoke();
+        self.towards_all.record_client_bytes();
+        self.towards_new.record_client_bytes();
     }
 
     /// A client has sent bytes.
-    pub fn client_spoke(&self) {
-        self.towards_all.client_spoke();
+    pub fn record_client_bytes(&self) {
+        self.towards_all.record_client_bytes();
     }
 
-    /// The server has sent `bytes` on a connection after this many `earlier` responses, or has closed it if there are none.
-    pub fn server_spoke(&self, database: Database, earlier: usize, bytes: &[u8]) {
-        self.towards_all.server_spoke();
+    /// The server has sent `bytes` on a connection after this many `earlier` responses, or has closed the connection if `bytes`
+    /// is empty.
+    pub fn record_server_bytes(&self, database: Database, earlier: usize, bytes: &[u8]) {
+        self.towards_all.record_server_bytes();
         if earlier >= FIRST_RESPONSES {
             return;
         }
-        self.towards_new.server_spoke();
-        if let Step::End(CheckResult::NotReady(_) | CheckResult::RefusesAddress(_)) =
+        self.towards_new.record_server_bytes();
+        if let CheckStep::End(CheckResult::NotReady(_) | CheckResult::RefusesAddress(_)) =
             next_step(database, bytes)
         {
             self.has_refused.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Call this once per health check. Returns whether that check must speak the protocol; each symptom counts once.
+    /// Call this once per health check. Returns whether that check must speak the protocol; each symptom is reported once.
     pub fn take(&self) -> bool {
-        let found = [
-            self.towards_all.has_lasted(),
-            self.towards_new.has_lasted(),
-            self.has_refused.swap(false, Ordering::Relaxed),
-        ];
-        found.contains(&true)
+        // Each of the three advances or resets its state, so all must be evaluated.
+        let is_silent_to_all = self.towards_all.take_overdue();
+        let is_silent_to_new = self.towards_new.take_overdue();
+        let has_refused = self.has_refused.swap(false, Ordering::Relaxed);
+        is_silent_to_all || is_silent_to_new || has_refused
     }
 }
 
@@ -57,11 +60,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_pool_does_not_hide_a_new_client_that_gets_no_answer() {
+    fn a_busy_pool_does_not_hide_a_new_client_that_gets_no_response() {
         let symptoms = Symptoms::default();
         symptoms.client_connected();
         let ticks = [(); 3].map(|()| {
-            symptoms.server_spoke(Database::Postgres, 9, b"a row");
+            symptoms.record_server_bytes(Database::Postgres, 9, b"a row");
             symptoms.take()
         });
         assert_eq!(ticks, [false, true, false]);
@@ -73,8 +76,8 @@ mod tests {
             let symptoms = Symptoms::default();
             let [low, high] = code.to_le_bytes();
             symptoms.client_connected();
-            symptoms.server_spoke(Database::MySql, 0, &[3, 0, 0, 0, 0xff, low, high]);
-            symptoms.server_spoke(Database::MySql, 1, &[]);
+            symptoms.record_server_bytes(Database::MySql, 0, &[3, 0, 0, 0, 0xff, low, high]);
+            symptoms.record_server_bytes(Database::MySql, 1, &[]);
             assert_eq!([symptoms.take(), symptoms.take()], [is_symptom, false]);
         }
     }

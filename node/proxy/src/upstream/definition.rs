@@ -39,7 +39,7 @@ pub enum LoadError {
         /// The system's error.
         source: io::Error,
     },
-    /// Its settings are unusable.
+    /// The settings of the service are unusable.
     #[error("services: {service}: {problem}")]
     Unusable {
         /// The service.
@@ -54,7 +54,7 @@ pub enum LoadError {
 pub(crate) struct UpstreamId {
     /// A service or a package pattern.
     pub name: ServiceName,
-    /// Which of its processes on this host.
+    /// Which of the service's processes on this host it is.
     pub instance: InstanceName,
 }
 
@@ -81,7 +81,7 @@ pub struct Definition {
     pub name: Option<ServiceName>,
     /// Which of the service's processes on this host it is.
     pub instance: InstanceName,
-    /// How it is reached and checked.
+    /// How the process is reached and checked.
     pub settings: Settings,
 }
 
@@ -89,7 +89,7 @@ pub struct Definition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     entry: UpstreamConfig,
-    /// Its `FileDescriptorSet`.
+    /// The encoded `FileDescriptorSet` of its services.
     pub descriptors: Option<Arc<Bytes>>,
     /// The CA certificates against which its certificate is verified, as PEM. If they came from `tls_ca`, that file is read
     /// again for each connection.
@@ -131,9 +131,9 @@ impl Definition {
         );
         Trust::of(&settings).map_err(unusable)?;
         if let Some(files) = settings.certificate_paths()
-            && let Err(why) = read_client_certificate(&files)
+            && let Err(reason) = read_client_certificate(&files)
         {
-            return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), why }).into()));
+            return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), reason }).into()));
         }
         if let Some(name) = &config.name {
             settings.full_name(name).map_err(unusable)?;
@@ -141,7 +141,7 @@ impl Definition {
         Ok(Self { name: config.name.clone(), instance: config.instance.clone(), settings })
     }
 
-    /// `None` if the full name is too long.
+    /// The id of this definition's upstream for the service `name`; `None` if the name is too long with its namespace.
     pub(super) fn id(&self, name: &ServiceName) -> Option<UpstreamId> {
         Some(UpstreamId { name: self.settings.full_name(name).ok()?, instance: self.instance.clone() })
     }
@@ -187,7 +187,8 @@ fn load_descriptors(config: &UpstreamConfig) -> Result<Option<Bytes>, LoadError>
 }
 
 impl Settings {
-    /// Keeps of `entry` what says how the process is reached and checked, so that a change of the rest does not replace it.
+    /// Keeps only the parts of `entry` that determine how the process is reached and checked. A change of the other parts then
+    /// leaves the settings equal, and does not replace the upstream.
     pub fn new(mut entry: UpstreamConfig, descriptors: Option<Bytes>, ca_pem: Option<Bytes>) -> Self {
         entry.name = None;
         entry.instance = InstanceName::default();
@@ -213,12 +214,13 @@ impl Settings {
         self.protocol
     }
 
-    /// Whether it must get no call unless its check passes.
+    /// Whether the process must get no call unless its check passes.
     pub(super) fn is_fenced_by_check(&self) -> bool {
         self.health_url.is_some() && (self.standby || self.obeys_health_url())
     }
 
-    /// Whether one failed check of a `health_url` stops its calls, and ends its streams. Otherwise the rules of HTTP hold.
+    /// Whether one failed check of a `health_url` stops its calls, and ends its streams. Otherwise the rules for HTTP services
+    /// apply.
     pub(super) fn obeys_health_url(&self) -> bool {
         self.fence && self.protocol.rules().obeys_health_url
     }
@@ -228,9 +230,9 @@ impl Settings {
         self.protocol().is_grpc() && self.reflection && self.descriptors.is_none()
     }
 
-    /// The database whose protocol its health check speaks.
+    /// The database whose protocol the health check speaks. Only `health: auto` speaks such a protocol.
     pub(super) fn checked_database(&self) -> Option<Database> {
-        self.database.filter(|_| self.health == HealthCheck::Auto)
+        if self.health == HealthCheck::Auto { self.database } else { None }
     }
 
     /// Its address as it is stored and published.
@@ -240,18 +242,19 @@ impl Settings {
 
     /// The name in the cluster of a service that the process knows as `name`.
     pub(super) fn full_name(&self, name: &ServiceName) -> Result<ServiceName, Problem> {
-        let full =
-            self.namespace.as_ref().map_or_else(|| Ok(name.clone()), |namespace| namespace.service(name));
-        full.map_err(|error| Problem::Bounds(error.to_string()))
+        let Some(namespace) = &self.namespace else { return Ok(name.clone()) };
+        namespace.service(name).map_err(|error| Problem::Bounds(error.to_string()))
     }
 
     /// The name by which the process knows the service that the cluster calls `full`.
     pub(super) fn own_name(&self, full: &ServiceName) -> ServiceName {
-        let own = self
-            .namespace
-            .as_ref()
-            .and_then(|namespace| ServiceName::or_pattern(namespace.strip(full.as_str())?).ok());
-        own.unwrap_or_else(|| full.clone())
+        if let Some(namespace) = &self.namespace
+            && let Some(stripped) = namespace.strip(full.as_str())
+            && let Ok(own) = ServiceName::or_pattern(stripped)
+        {
+            return own;
+        }
+        full.clone()
     }
 }
 
@@ -261,8 +264,8 @@ pub(super) fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
     let file = File::open(path).map_err(|error| hardening::explain(error, path))?;
     file.take(limit as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > limit {
-        let why = format!("it is larger than {limit} bytes");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        let reason = format!("it is larger than {limit} bytes");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(bytes.into())
 }

@@ -33,7 +33,7 @@ struct CodeLabels {
     code: &'static str,
 }
 
-/// The statuses that have a series of their own. The others are the caller's business, and share one.
+/// The status codes that have a series of their own. The other codes blame the caller, and share the series `other`.
 fn named_codes() -> impl Iterator<Item = &'static str> {
     let is_named = |outcome: CallOutcome| outcome == CallOutcome::Success || outcome.class().failed;
     CallOutcome::statuses().filter_map(move |(name, outcome)| is_named(outcome).then_some(name))
@@ -43,7 +43,7 @@ fn code_labels(service: &UpstreamId) -> impl Iterator<Item = CodeLabels> {
     named_codes().chain(["other"]).map(|code| CodeLabels { service: service.to_string(), code })
 }
 
-/// The reasons for failed calls, in addition to the words of [`DialError`].
+/// The reasons for failed calls, in addition to the labels of [`DialError`].
 const CALL_FAILURES: [&str; 6] = ["busy", "closed", "lost", "not_grpc", "no_status", "protocol"];
 
 /// Metrics of all upstreams of a node.
@@ -76,7 +76,7 @@ impl UpstreamMetrics {
         }
     }
 
-    /// Creates all series of a service. If it replaces an earlier one, the existing series continue.
+    /// Creates all series of a service. If the service replaces an earlier definition, the existing series continue.
     pub(super) fn of(&self, service: &UpstreamId) -> ServiceMetrics {
         let labels = service_labels(service);
         ServiceMetrics {
@@ -119,7 +119,7 @@ pub(super) struct ServiceMetrics {
     requests: Vec<Counter>,
     calls: BTreeMap<&'static str, Counter>,
     checks: BTreeMap<&'static str, Counter>,
-    /// Calls that it has not answered completely.
+    /// Calls whose response is not complete yet.
     pub(super) in_flight: Gauge,
     healthy: Gauge,
     pub(super) drained: Gauge,
@@ -128,7 +128,7 @@ pub(super) struct ServiceMetrics {
 impl ServiceMetrics {
     /// Counts a request that has ended.
     pub(super) fn ended(&self, code: Code) {
-        // The counters are in the order of `named_codes`, followed by that of all other codes.
+        // The counters are in the order of `named_codes`, followed by the counter for all other codes.
         let index = named_codes().take_while(|name| *name != code_label(code)).count();
         self.requests[index].inc();
     }
@@ -168,13 +168,13 @@ fn counters(
 
 /// All reasons for failed calls.
 fn call_failures() -> impl Iterator<Item = &'static str> {
-    CALL_FAILURES.into_iter().chain(DialError::WORDS)
+    CALL_FAILURES.into_iter().chain(DialError::LABELS)
 }
 
 /// All reasons for failed checks and registrations.
 fn problems() -> impl Iterator<Item = &'static str> {
     // "timeout" is in both lists.
-    Problem::WORDS.into_iter().chain(DialError::WORDS)
+    Problem::LABELS.into_iter().chain(DialError::LABELS)
 }
 
 fn service_labels(service: &UpstreamId) -> ServiceLabels {
@@ -190,17 +190,18 @@ mod tests {
     fn a_service_that_is_gone_leaves_no_series_and_what_ends_late_brings_none_back() {
         let all = Metrics::default();
         let metrics = UpstreamMetrics::register(&all);
-        let shown = || all.encode(Format::OpenMetrics).expect("text").matches("service=\"ci.Run1\"").count();
+        let series_count =
+            || all.encode(Format::OpenMetrics).expect("text").matches("service=\"ci.Run1\"").count();
         let service = UpstreamId::parse("ci.Run1").expect("a name");
         let of_service = metrics.of(&service);
         let reasons = of_service.calls.len() + of_service.checks.len() + of_service.requests.len();
-        assert_eq!(shown(), reasons + 3, "each from the start, and three gauges");
+        assert_eq!(series_count(), reasons + 3, "each from the start, and three gauges");
         metrics.forget(&service);
-        assert_eq!(shown(), 0);
+        assert_eq!(series_count(), 0);
         of_service.call_failed("lost");
         of_service.check_failed("timeout");
         of_service.set_healthy(false);
         of_service.in_flight.dec();
-        assert_eq!(shown(), 0);
+        assert_eq!(series_count(), 0);
     }
 }

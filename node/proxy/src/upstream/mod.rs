@@ -34,7 +34,7 @@ mod state;
 
 pub use call::{ConnectionGuard, StreamEnd, TcpInstance};
 pub(crate) use call::{QueueTicket, Seniority, Upstream, UpstreamCall, hang_up};
-pub use change::orders::{Registered, Selector, Terms};
+pub use change::commands::{Registered, Selector, Terms};
 pub(crate) use connection::http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION};
 pub use connection::{client_certificate::read_client_certificate, source::NodeNetwork};
 pub(crate) use definition::UpstreamId;
@@ -44,7 +44,7 @@ pub(crate) use problem::Problem;
 pub use state::ServiceFile;
 
 use crate::registry::Registry;
-use change::{configured::Configured, orders::Orders};
+use change::{commands::AdminCommands, configured::Configured};
 use hosting::{Hosting, admission::Admission};
 use p2p_identity::IdentityStore;
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
@@ -59,12 +59,12 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 pub struct Upstreams {
     hosting: Arc<Hosting>,
     configured: Arc<Configured>,
-    orders: Orders,
+    commands: AdminCommands,
     leases: Leases,
 }
 
 impl Upstreams {
-    /// Creates it without upstreams. `allow_remote` allows registrations to name other hosts.
+    /// Starts without any upstream. `allow_remote` allows registrations to name other hosts.
     pub fn new(
         registry: Arc<Registry>,
         identity: Arc<IdentityStore>,
@@ -74,9 +74,9 @@ impl Upstreams {
     ) -> Arc<Self> {
         let admission = Admission::new(registry.clone(), identity, allow_remote);
         let hosting = Hosting::new(registry, admission, Store::new(file), metrics);
-        let orders = Orders::new(hosting.clone());
-        let leases = Leases::start(hosting.clone(), orders.clone());
-        Arc::new(Self { configured: Configured::new(hosting.clone()), orders, leases, hosting })
+        let commands = AdminCommands::new(hosting.clone());
+        let leases = Leases::start(hosting.clone(), commands.clone());
+        Arc::new(Self { configured: Configured::new(hosting.clone()), commands, leases, hosting })
     }
 
     /// The leases of deploys.
@@ -84,7 +84,7 @@ impl Upstreams {
         &self.leases
     }
 
-    /// Sets whether registrations may name other hosts. If not, existing registrations that do are no longer served.
+    /// Sets whether registrations may name other hosts. If not, existing registrations of other hosts are no longer served.
     pub fn allow_remote(&self, allow: bool) {
         self.hosting.admission.allow_remote(allow);
     }
@@ -94,24 +94,24 @@ impl Upstreams {
         self.hosting.own.set(listeners, socket);
     }
 
-    /// Sets what the address is chosen by from which servers on loopback are dialled. Each call also notices whether the host has
-    /// gained or lost that address.
+    /// Sets the facts from which the source address for servers on loopback is chosen. Each call also notices whether the host
+    /// has gained or lost that address.
     pub fn follow_network(&self, network: NodeNetwork) {
         self.hosting.own.sources.follow(network);
     }
 
-    /// By how many services the limit would be exceeded with these in the configuration.
+    /// By how many services the limit would be exceeded if the configuration had the entries `configured`.
     pub fn excess_with(&self, configured: &[Definition]) -> usize {
         self.configured.excess_with(configured)
     }
 
     /// The warnings about the services that `configured` would add to this node.
     pub fn warnings_of(&self, configured: &[Definition]) -> Vec<String> {
-        change::newcomer::warnings(&self.configured.hosting, configured)
+        change::new_provider::warnings(&self.configured.hosting, configured)
     }
 
-    /// Starts the configured and the registered upstreams: all of them at the start, later only those that have changed.
-    /// Returns whether anything has changed. Unchanged upstreams and calls in flight are not affected.
+    /// Starts the configured and the registered upstreams: all of them at the start, later only the changed upstreams. Returns
+    /// whether anything has changed. Unchanged upstreams and calls in flight are not affected.
     pub async fn reconfigure(&self, configured: Vec<Definition>) -> bool {
         self.configured.replace(configured).await
     }
@@ -123,19 +123,20 @@ impl Upstreams {
     ///
     /// If the upstream is not allowed or unusable, or cannot be saved. Nothing has changed in that case.
     pub async fn add(&self, definition: Definition, terms: Terms) -> Result<Registered, Fault> {
-        self.orders.add(definition, terms).await
+        self.commands.add(definition, terms).await
     }
 
     /// Removes registrations. Returns the number of calls still in flight, which finish.
     ///
     /// # Errors
     ///
-    /// If there is none, or the change cannot be saved.
-    pub async fn delete(&self, selector: Selector, by: String) -> Result<u32, Fault> {
-        self.orders.delete(selector, by).await
+    /// If there is no such registration, or the change cannot be saved.
+    pub async fn delete(&self, selector: Selector, actor: String) -> Result<u32, Fault> {
+        self.commands.delete(selector, actor).await
     }
 
-    /// Enables, drains or disables upstreams. The state survives restarts. One that comes back gets calls once a new check passes.
+    /// Enables, drains or disables upstreams. The state survives restarts. An upstream that is enabled again gets calls once a
+    /// new check passes.
     ///
     /// # Errors
     ///
@@ -144,9 +145,9 @@ impl Upstreams {
         &self,
         selector: Selector,
         state: ServiceState,
-        by: String,
+        actor: String,
     ) -> Result<(), Fault> {
-        self.orders.change_state_if(selector, state, by, |_| true).await
+        self.commands.change_state_if(selector, state, actor, |_| true).await
     }
 
     /// Ends the open streams of upstreams with UNAVAILABLE, and returns their number.
@@ -155,7 +156,7 @@ impl Upstreams {
     ///
     /// There is no such upstream.
     pub fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
-        self.orders.end_streams(selector)
+        self.commands.end_streams(selector)
     }
 
     /// The addresses of all upstreams and of their health URLs.
@@ -180,10 +181,9 @@ impl Upstreams {
 
     /// Closes the idle connections to HTTP servers of the client connections with these `ids` at `entry_node`.
     pub fn close_connections(&self, entry_node: &NodeId, ids: &[u64]) {
-        self.hosting
-            .services()
-            .values()
-            .for_each(|hosted| hosted.upstream.close_connections(entry_node, ids));
+        for hosted in self.hosting.services().values() {
+            hosted.upstream.close_connections(entry_node, ids);
+        }
     }
 
     /// Stops watching the upstreams. Calls in flight continue.

@@ -4,7 +4,7 @@ use super::connection::dial::DialError;
 use p2p_schema::SchemaError;
 use std::sync::Arc;
 
-/// Why an upstream's service is not being served. Shown to admins; callers only learn that nobody provides it.
+/// Why an upstream's service is not being served. Admins see the problem; callers only learn that nobody provides the service.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Problem {
     /// Just started: nothing is known yet.
@@ -19,7 +19,7 @@ pub enum Problem {
     /// The connection broke.
     #[error("it drops {0}")]
     Broken(String),
-    /// It does not implement gRPC reflection.
+    /// The process does not implement gRPC reflection.
     #[error(
         "it offers no gRPC reflection that lists its services; name a service or a pattern such as 'shop.*', or provide its \
          .proto files (--proto FILE, or proto in services:)"
@@ -28,10 +28,10 @@ pub enum Problem {
     /// Reflection does not know the service.
     #[error("it does not implement the service; {listed}")]
     NoService {
-        /// A hint with the services that it lists.
+        /// A hint with the services that the process lists.
         listed: String,
     },
-    /// Reflection failed or gave an invalid answer.
+    /// Reflection failed or gave an invalid response.
     #[error("its gRPC reflection failed: {0}")]
     Reflection(String),
     /// The descriptors exceed a limit.
@@ -40,16 +40,16 @@ pub enum Problem {
     /// The descriptors are invalid or incomplete.
     #[error("its descriptors are unusable: {0}")]
     Descriptors(String),
-    /// The service conflicts with one of this or another node, such as by the streaming kind of a method.
+    /// The service conflicts with a service of this or another node, such as by the streaming kind of a method.
     #[error("{0}")]
     Conflict(String),
     /// The node's certificate does not grant the service.
     #[error("{0}")]
     NotGranted(String),
-    /// `grpc.health.v1` reports that it is not serving, or an error.
+    /// `grpc.health.v1` reports that the process is not serving, or an error.
     #[error("its health check answers {0}")]
     Unhealthy(String),
-    /// It does not implement `grpc.health.v1`, which the settings require.
+    /// The process does not implement `grpc.health.v1`, which the settings require.
     #[error("it implements no grpc.health.v1; add it there, or choose health auto, tcp or none")]
     NoHealth,
     /// The CA certificates in its settings are unusable.
@@ -59,22 +59,22 @@ pub enum Problem {
 
 impl From<SchemaError> for Problem {
     fn from(error: SchemaError) -> Self {
-        let why = error.to_string();
+        let message = error.to_string();
         match error {
-            SchemaError::ImportCycle(_) | SchemaError::TooMany { .. } => Self::Bounds(why),
+            SchemaError::ImportCycle(_) | SchemaError::TooMany { .. } => Self::Bounds(message),
             SchemaError::Unreadable(_)
             | SchemaError::Descriptors(_)
             | SchemaError::Twice(_)
             | SchemaError::Edition(_)
             | SchemaError::NoService(_)
-            | SchemaError::Method(_) => Self::Descriptors(why),
+            | SchemaError::Method(_) => Self::Descriptors(message),
         }
     }
 }
 
 impl Problem {
-    /// All words except those of `DialError`, so that every series exists from the start.
-    pub(super) const WORDS: [&str; 13] = [
+    /// All metric labels except the labels of `DialError`, so that every series exists from the start.
+    pub(super) const LABELS: [&str; 13] = [
         "starting",
         "timeout",
         "broken",
@@ -90,7 +90,7 @@ impl Problem {
         "ca",
     ];
 
-    /// The label for metrics, one of `WORDS` or of those of `DialError`.
+    /// The label for metrics: one of `LABELS`, or of `DialError::LABELS`.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -110,7 +110,7 @@ impl Problem {
         }
     }
 
-    /// Whether a single occurrence is enough to stop sending it calls. A lost packet or a pause is not.
+    /// Whether a single occurrence is enough to stop sending calls to the process. A lost packet or a short stall is not enough.
     pub(crate) fn is_certain(&self) -> bool {
         match self {
             Self::Timeout(_) | Self::Broken(_) => false,

@@ -63,7 +63,7 @@ impl Stored {
         self.services.remove(service);
     }
 
-    /// Removes a registration, but not that the service is drained or disabled.
+    /// Removes a registration. If the service is drained or disabled, that state stays.
     pub(super) fn end_registration(&mut self, service: &str) {
         let Some(stored) = self.services.get_mut(service) else { return };
         stored.registration = None;
@@ -79,7 +79,7 @@ pub(super) struct StoredService {
     /// `draining` or `disabled`; anything else means `serving`.
     #[serde(default)]
     pub(super) state: String,
-    /// When it got that state, in Unix seconds; `None` while it is serving, or if a release before 0.9.0 stored it.
+    /// When the service got that state, in Unix seconds; `None` while it is serving, or if a release before 0.9.0 stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<u64>,
     /// The registration; `None` for a service that is only in the configuration.
@@ -91,7 +91,7 @@ pub(super) struct StoredService {
 }
 
 impl StoredService {
-    /// Sets the state that an admin has asked for `now`. Asking for the same state again keeps its time.
+    /// Sets the state that an admin has requested `now`. Requesting the same state again keeps the earlier time.
     pub(super) fn set_state(&mut self, state: ServiceState, now: SystemTime) {
         if state == ServiceState::Serving {
             self.since = None;
@@ -101,7 +101,7 @@ impl StoredService {
         self.state = state.as_str().to_owned();
     }
 
-    /// When it was drained or disabled, if that is known.
+    /// When the service was drained or disabled, if that is known.
     pub(super) fn withdrawn_at(&self) -> Option<SystemTime> {
         UNIX_EPOCH.checked_add(Duration::from_secs(self.since?))
     }
@@ -119,7 +119,7 @@ pub(super) struct StoredRegistration {
     pub(super) lease_seconds: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     descriptors: String,
-    /// The key in [`Stored::descriptor_sets`] that takes the place of `descriptors`.
+    /// The key in [`Stored::descriptor_sets`] that replaces `descriptors`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     descriptor_set: Option<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -130,7 +130,7 @@ pub(super) struct StoredRegistration {
 }
 
 /// Releases up to 0.10.0 stored this prefix before the address of a registration with a namespace or a health URL.
-const RESTRICTED: &str = "restricted:";
+const RESTRICTED_PREFIX: &str = "restricted:";
 
 impl StoredRegistration {
     pub(super) fn new(settings: &Settings, registered_by: String, lease: Option<Duration>) -> Self {
@@ -149,7 +149,7 @@ impl StoredRegistration {
     /// The settings of the upstream; `None` if the file was edited by hand and is invalid.
     pub(super) fn settings(&self, shared: &DescriptorSets) -> Option<Settings> {
         let mut encoded = self.encoded.clone();
-        if let Some(address) = self.encoded.upstream.strip_prefix(RESTRICTED) {
+        if let Some(address) = self.encoded.upstream.strip_prefix(RESTRICTED_PREFIX) {
             address.clone_into(&mut encoded.upstream);
         }
         let DecodedSettings { mut entry, skipped } = encoded.decode().ok()?;
@@ -183,10 +183,10 @@ fn decode_base64(text: &str, max_bytes: usize) -> Option<Bytes> {
 }
 
 /// Parses the requested state in the file.
-pub(super) fn state_of(word: &str) -> ServiceState {
+pub(super) fn state_of(text: &str) -> ServiceState {
     [ServiceState::Draining, ServiceState::Disabled]
         .into_iter()
-        .find(|state| state.as_str() == word)
+        .find(|state| state.as_str() == text)
         .unwrap_or(ServiceState::Serving)
 }
 
@@ -220,8 +220,8 @@ impl ServiceFile {
         Ok(Self { file, stored })
     }
 
-    /// Keeps the `names` that the process at `address` lists, and forgets processes that are not `configured`. They count even
-    /// if the file cannot be written, since they can be listed again.
+    /// Stores the `names` that the process at `address` lists, and forgets processes that are not `configured`. The names take
+    /// effect even if the file cannot be written, since they can be listed again.
     fn remember_listing(
         &mut self,
         address: String,
@@ -249,17 +249,18 @@ impl ServiceFile {
 pub(super) struct Store {
     /// Locked for long only by the blocking thread of a change.
     file: Arc<Mutex<ServiceFile>>,
-    turn: tokio::sync::Mutex<()>,
+    /// Held for a whole change, from its checks to its effect in memory.
+    change_lock: tokio::sync::Mutex<()>,
 }
 
 impl Store {
     pub(super) fn new(file: ServiceFile) -> Self {
-        Self { file: Arc::new(Mutex::new(file)), turn: tokio::sync::Mutex::default() }
+        Self { file: Arc::new(Mutex::new(file)), change_lock: tokio::sync::Mutex::default() }
     }
 
-    /// Waits for the turn to change the configuration, a registration or a state, so that disk and memory agree.
+    /// Waits for the exclusive right to change the configuration, a registration or a state, so that disk and memory agree.
     pub(super) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.turn.lock().await
+        self.change_lock.lock().await
     }
 
     /// The contents of the file. Never blocks a task that holds the [lock](Self::lock).
@@ -299,7 +300,7 @@ mod tests {
     use p2p_config::{HealthCheck, Labels, UpstreamConfig};
     use std::{fs, num::NonZeroU32};
 
-    fn spec() -> Settings {
+    fn sample_settings() -> Settings {
         let mut entry =
             UpstreamConfig::at("https://localhost:8443".parse().unwrap(), p2p_types::Protocol::Grpc);
         entry.health_url = "http://localhost:8008/up?key=k".parse().ok();
@@ -322,7 +323,8 @@ mod tests {
     fn a_registration_reads_back_as_it_was_and_what_newer_releases_add_stays() {
         let home = tempfile::tempdir().expect("a directory");
         let directory = StateDirectory::open(home.path()).expect("opened");
-        let registration = StoredRegistration::new(&spec(), "admin".to_owned(), Some(Duration::from_secs(9)));
+        let registration =
+            StoredRegistration::new(&sample_settings(), "admin".to_owned(), Some(Duration::from_secs(9)));
         let service = StoredService {
             state: ServiceState::Draining.as_str().to_owned(),
             registration: Some(registration),
@@ -330,7 +332,7 @@ mod tests {
         };
         file(&directory)
             .change(|stored| drop(stored.services.insert("shop.Stock".to_owned(), service)))
-            .expect("kept");
+            .expect("saved");
         let path = directory.path().join("service_state.json");
         let text = fs::read_to_string(&path).expect("there");
         let newer = text.replace("\"state\":", "\"weight\": 3,\n\"state\":");
@@ -341,10 +343,10 @@ mod tests {
         assert_eq!(state_of(&service.state), ServiceState::Draining);
         let registration = service.registration.as_ref().expect("registered");
         let read = registration.settings(&again.stored.descriptor_sets).expect("whole");
-        assert_eq!(format!("{read:?}"), format!("{:?}", spec()));
-        assert_eq!(read.health_url, spec().health_url, "with its key");
+        assert_eq!(format!("{read:?}"), format!("{:?}", sample_settings()));
+        assert_eq!(read.health_url, sample_settings().health_url, "with its key");
         assert_eq!((registration.lease_seconds, registration.registered_by.as_str()), (9, "admin"));
-        again.change(|_| {}).expect("kept");
+        again.change(|_| {}).expect("saved");
         assert!(fs::read_to_string(&path).expect("there").contains("\"weight\": 3"));
     }
 
@@ -356,7 +358,7 @@ mod tests {
         let large = Bytes::from(vec![7; 90_000]);
         let sets = [("a", large.clone()), ("b", large.clone()), ("c", large), ("d", vec![8; 90_000].into())];
         for (name, set) in sets.clone() {
-            let settings = Settings::new((*spec()).clone(), Some(set), None);
+            let settings = Settings::new((*sample_settings()).clone(), Some(set), None);
             let registration = Some(StoredRegistration::new(&settings, String::new(), None));
             let service = StoredService { registration, ..StoredService::default() };
             file(&directory).change(|stored| drop(stored.services.insert(name.to_owned(), service))).unwrap();
@@ -374,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_counts_although_it_cannot_be_saved() {
+    fn a_listing_takes_effect_although_it_cannot_be_saved() {
         let home = tempfile::tempdir().unwrap();
         let mut file = file(&StateDirectory::open(home.path()).unwrap());
         home.close().unwrap();
@@ -386,17 +388,23 @@ mod tests {
 
     #[test]
     fn a_namespace_reads_back_with_or_without_the_prefix() {
-        let mut spec = spec();
-        (spec.namespace, spec.health_url) = ("staging".parse().ok(), None);
-        let mut registration = StoredRegistration::new(&spec, String::new(), None);
-        assert_eq!(format!("{:?}", registration.settings(&BTreeMap::new())), format!("{:?}", Some(&spec)));
-        registration.encoded.upstream.insert_str(0, RESTRICTED);
-        assert_eq!(format!("{:?}", registration.settings(&BTreeMap::new())), format!("{:?}", Some(&spec)));
+        let mut settings = sample_settings();
+        (settings.namespace, settings.health_url) = ("staging".parse().ok(), None);
+        let mut registration = StoredRegistration::new(&settings, String::new(), None);
+        assert_eq!(
+            format!("{:?}", registration.settings(&BTreeMap::new())),
+            format!("{:?}", Some(&settings))
+        );
+        registration.encoded.upstream.insert_str(0, RESTRICTED_PREFIX);
+        assert_eq!(
+            format!("{:?}", registration.settings(&BTreeMap::new())),
+            format!("{:?}", Some(&settings))
+        );
     }
 
     #[test]
     fn an_ended_lease_leaves_only_that_the_service_is_drained_or_disabled() {
-        let registration = Some(StoredRegistration::new(&spec(), String::new(), None));
+        let registration = Some(StoredRegistration::new(&sample_settings(), String::new(), None));
         let mut stored = Stored::default();
         for state in [ServiceState::Serving, ServiceState::Draining, ServiceState::Disabled] {
             let state = state.as_str().to_owned();
@@ -415,7 +423,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_an_upstream_is_not_started_and_a_damaged_file_is_moved_aside() {
-        let whole = StoredRegistration::new(&spec(), String::new(), None);
+        let whole = StoredRegistration::new(&sample_settings(), String::new(), None);
         for broken in [
             StoredRegistration { encoded: EncodedSettings::default(), ..whole.clone() },
             StoredRegistration { descriptors: "no base64".to_owned(), ..whole.clone() },

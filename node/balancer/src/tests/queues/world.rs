@@ -117,8 +117,8 @@ struct World<'a> {
     turns: Vec<usize>,
     /// When each worker of each instance is free.
     workers: Vec<Vec<f64>>,
-    /// Each call's balancers, endpoints and tickets.
-    tickets: Vec<Vec<(usize, usize, EndpointGuard)>>,
+    /// Each call's balancers, endpoints and guards.
+    guards: Vec<Vec<(usize, usize, EndpointGuard)>>,
     run: Run,
 }
 
@@ -126,7 +126,7 @@ impl World<'_> {
     fn choose(&mut self, policy: Policy, call: &Call) -> usize {
         let count = self.scenario.instances.len();
         self.turns[call.entry] += 1;
-        self.tickets.push(Vec::new());
+        self.guards.push(Vec::new());
         let (turn, mut node) = (self.turns[call.entry], self.scenario.entries[call.entry]);
         let mut tiers = self.balancers[node].tiers;
         match policy {
@@ -136,8 +136,8 @@ impl World<'_> {
                 .min_by_key(|at| self.in_flight[call.entry][*at])
                 .unwrap(),
             Policy::Ours => loop {
-                let (at, ticket) = self.balancers[node].choose(tiers, call, self.scenario, &mut self.rng);
-                self.tickets.last_mut().unwrap().push((node, at, ticket));
+                let (at, guard) = self.balancers[node].choose(tiers, call, self.scenario, &mut self.rng);
+                self.guards.last_mut().unwrap().push((node, at, guard));
                 match self.balancers[node].targets[at] {
                     Target::Instance(instance) => break instance,
                     Target::Node(next) => {
@@ -180,17 +180,17 @@ impl World<'_> {
     fn end(&mut self, number: usize) {
         let Served { call, instance, outcome, took, .. } = self.run.calls[number];
         self.in_flight[call.entry][instance] -= usize::from(!call.is_stream);
-        for (node, at, mut ticket) in std::mem::take(&mut self.tickets[number]) {
+        for (node, at, mut guard) in std::mem::take(&mut self.guards[number]) {
             let balancer = &self.balancers[node];
             // A provider's node does not see the time on the network.
-            let seen = took - self.scenario.round_trip(self.scenario.entries[call.entry], node);
-            let seen = (!call.is_stream).then(|| Duration::from_secs_f64(seen.max(0.0)));
+            let observed = took - self.scenario.round_trip(self.scenario.entries[call.entry], node);
+            let observed = (!call.is_stream).then(|| Duration::from_secs_f64(observed.max(0.0)));
             let change = balancer.states[at].end(
                 moment(call.at + took),
                 balancer.method(&call),
-                &mut ticket,
+                &mut guard,
                 outcome,
-                seen,
+                observed,
             );
             self.run.ejections += usize::from(matches!(change, Some(Change::Ejected { .. })));
             if change.is_some() {
@@ -225,7 +225,7 @@ pub(super) fn run(scenario: &Scenario, policy: Policy) -> Run {
         in_flight: vec![vec![0; count]; scenario.entries.len()],
         turns: scenario.entries.iter().map(|_| rng.random_range(0..count)).collect(),
         workers: scenario.instances.iter().map(|instance| vec![0.0; instance.workers]).collect(),
-        tickets: Vec::new(),
+        guards: Vec::new(),
         run: Run::default(),
         rng,
     };

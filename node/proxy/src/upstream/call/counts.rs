@@ -1,4 +1,4 @@
-//! How the calls of an instance have ended since it was last enabled. A deploy judges a new release by that.
+//! How the calls of an instance have ended since it was last enabled. A deploy judges a new release by these counts.
 
 use p2p_proto::v1::CallCounts;
 use p2p_types::{MonotonicTime, outcome::CallOutcome};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 #[derive(Debug, Default)]
 pub(crate) struct CallCounter {
-    /// When the counts began, in nanoseconds. A call that began earlier went to the previous process.
+    /// When counting started, in nanoseconds. A call that started earlier went to the previous process.
     since: AtomicU64,
     succeeded: AtomicU64,
     failed: AtomicU64,
@@ -18,16 +18,16 @@ fn nanoseconds(moment: MonotonicTime) -> u64 {
 }
 
 impl CallCounter {
-    /// Counts a call that `began` then, unless its `outcome` says nothing about the process.
-    pub(crate) fn record(&self, began: MonotonicTime, outcome: CallOutcome) {
+    /// Counts a call that has ended, unless it went to the previous process, or its `outcome` says nothing about the process.
+    pub(crate) fn record(&self, started_at: MonotonicTime, outcome: CallOutcome) {
         let is_neutral = matches!(
             outcome,
             CallOutcome::Cancelled | CallOutcome::Refused | CallOutcome::Denied | CallOutcome::Planned
         );
-        if is_neutral || nanoseconds(began) < self.since.load(Relaxed) {
+        if is_neutral || nanoseconds(started_at) < self.since.load(Relaxed) {
             return;
         }
-        // A release that has lost a method is as bad for its callers as one that fails.
+        // A release that has lost a method is as bad for its callers as a release whose calls fail.
         if outcome.class().failed || outcome == CallOutcome::Unimplemented {
             self.failed.fetch_add(1, Relaxed);
             self.failed_in_a_row.fetch_add(1, Relaxed);

@@ -23,30 +23,40 @@ use std::{
 };
 use tonic::{Status, body::Body};
 
+/// The `grpc-status` of a call that has succeeded.
+const GRPC_OK: &str = "0";
+
 /// What the head of a response means for an upload that is still running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RestOfUpload {
-    /// The server has declined it, so the call does not wait for it.
+    /// The server has declined the upload, so the call does not wait for it.
     Refused,
-    /// The server gets it, but has said that it may close first (RFC 9112 § 9.5), or has no use for it.
+    /// The server gets the upload, but has announced that it may close first (RFC 9112 § 9.5), or has no use for a body.
     Optional,
-    /// The call fails unless the server gets all of it.
+    /// The call fails unless the server gets the whole upload.
     Required,
 }
 
-/// What lasts until both bodies have ended.
+/// The resources of an HTTP request, which are released once both bodies have ended.
 pub(super) struct Exchange {
     pub(super) slot: UpstreamCall,
     pub(super) connection: ServerConnection,
     pub(super) upload: Upload,
     pub(super) rest: RestOfUpload,
+    /// Kept only for its `Drop`, which fails a request body that is still held back.
     pub(super) _hold: Option<Hold>,
 }
 
 impl Exchange {
-    /// Ends with `messages`, the body of the call's response.
+    /// Ties the exchange to `messages`, the body of the call's response, so that both end together.
     pub(super) fn attach(self, messages: Body) -> Body {
         Body::new(ResponseBody { messages, exchange: Some(self) })
+    }
+
+    /// Whether the upload is not complete, and the server has not refused the rest.
+    fn awaits_upload(&self) -> bool {
+        let is_uploaded = matches!(self.upload.end(), Some(UploadEnd::Complete));
+        !is_uploaded && self.rest != RestOfUpload::Refused
     }
 
     /// The trailers of the call, given those of a complete response. An upload that has broken off replaces them only if it was
@@ -62,13 +72,14 @@ impl Exchange {
             (Some(UploadEnd::Failed(status)), RestOfUpload::Required) => trailers_of(status.clone()),
             (Some(UploadEnd::ServerClosed), RestOfUpload::Required) => {
                 upstream.metrics.call_failed("lost");
-                let why = "accepted an upload, but closed the connection before its end";
-                upstream.fault(Reason::UpstreamInvalid, why).to_trailers()
+                let message = "accepted an upload, but closed the connection before its end";
+                upstream.fault(Reason::UpstreamInvalid, message).to_trailers()
             }
         }
     }
 
-    /// Ends the response for the client, which may be waiting for that, and the call once the upload has ended.
+    /// The end of a response whose upload is still running. The client may be waiting for the end of the response, so it gets
+    /// that now. The call's trailers follow once the upload has ended.
     fn finish_later(self, trailers: HeaderMap) -> Body {
         // The server's own trailers can only travel with the status.
         let has_only_status = trailers.len() == 1;
@@ -95,17 +106,19 @@ impl HttpBody for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let mut trailers =
-            match ready!(Pin::new(&mut self.messages).poll_frame(context)?).map(Frame::into_trailers) {
-                Some(Ok(trailers)) => trailers,
-                Some(Err(data)) => return Poll::Ready(Some(Ok(data))),
-                None => return Poll::Ready(None),
-            };
-        // The code 0 is OK. After any other, the exchange is dropped, and its connection is not used again.
-        let is_complete = status::code(&trailers).is_some_and(|code| code == "0");
-        if let Some(exchange) = self.exchange.take().filter(|_| is_complete) {
-            let is_uploaded = matches!(exchange.upload.end(), Some(UploadEnd::Complete));
-            if !is_uploaded && exchange.rest != RestOfUpload::Refused {
+        let Some(frame) = ready!(Pin::new(&mut self.messages).poll_frame(context)?) else {
+            return Poll::Ready(None);
+        };
+        let mut trailers = match frame.into_trailers() {
+            Ok(trailers) => trailers,
+            Err(data_frame) => return Poll::Ready(Some(Ok(data_frame))),
+        };
+        // After an error status, the exchange is taken and dropped, so its connection is not used again.
+        let is_complete = status::code(&trailers).is_some_and(|code| code == GRPC_OK);
+        if let Some(exchange) = self.exchange.take()
+            && is_complete
+        {
+            if exchange.awaits_upload() {
                 self.messages = exchange.finish_later(trailers);
                 return self.poll_frame(context);
             }

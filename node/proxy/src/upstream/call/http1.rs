@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     router::AttemptError,
-    upstream::connection::http_client::{KEEPS, KEEPS_CONNECTION, Owner, SendError, ServerConnection},
+    upstream::connection::http_client::{KEEPS_CONNECTION, KEEPS_VALUE, Owner, SendError, ServerConnection},
 };
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body as _;
@@ -67,8 +67,8 @@ impl RequestBody {
         Self { upload, hold, is_suspicious, has_safe_method }
     }
 
-    /// Whether the client must not get the response with `status`: it would take its body for stored, although the server has
-    /// not got all of it.
+    /// Whether the client must not get the response with `status`: it would believe that its body was stored, although the server
+    /// has not received the whole body.
     fn is_accepted_unread(&self, status: StatusCode) -> bool {
         let is_sent = matches!(self.upload.end(), Some(UploadEnd::Complete));
         self.is_suspicious && !is_sent && status < StatusCode::BAD_REQUEST
@@ -90,7 +90,7 @@ impl RequestBody {
         if status >= StatusCode::BAD_REQUEST {
             return RestOfUpload::Refused;
         }
-        // Clients such as curl stop sending at a redirect, so no server can count on the rest.
+        // Clients such as curl stop sending at a redirect, so no server can rely on the rest.
         if self.has_safe_method || status.is_redirection() {
             return RestOfUpload::Optional;
         }
@@ -102,7 +102,7 @@ impl Upstream {
     /// Makes the request that `call` carries. An error means that nothing was sent. Once the server may have seen the request,
     /// failures are responses: the entry node decides about a retry.
     ///
-    /// A request `is_repetition` if a server may have processed an earlier attempt. If it `is_long_poll`, a caller that stops
+    /// `is_repetition` means that a server may have processed an earlier attempt. `is_long_poll` means that a caller who stops
     /// waiting for the response is no sign that the server hangs.
     pub(crate) async fn send_http(
         self: &Arc<Self>,
@@ -128,14 +128,14 @@ impl Upstream {
         }
         let connection = match self.http_connection(owner, request.headers()).await {
             Ok(connection) => connection,
-            Err(why) => return self.without_response(why, &Upload::default()),
+            Err(failure) => return self.without_response(failure, &Upload::default()),
         };
 
         // Guard against a body that the server could read as another request (request smuggling).
         let mut is_suspicious = false;
         if self.settings.check_bodies {
             match http_call::begins_with_request_line(&mut request).await {
-                Ok(verdict) => is_suspicious = verdict,
+                Ok(begins_like_request) => is_suspicious = begins_like_request,
                 Err(error) => return Ok(status_of_failure(&error).into_http()),
             }
         }
@@ -145,14 +145,14 @@ impl Upstream {
 
         // Send the request, and wait for the head of the response.
         let body = RequestBody::watch(&mut request, length, is_suspicious);
-        let awaited = self.traffic.responses.await_one().unless(is_long_poll);
+        let awaited = self.traffic.hang_detector.start_wait().unless_long_poll(is_long_poll);
         let responded = self.wait_for_server(awaited, pin!(pool.send(connection, request))).await;
         let (response, mut connection) = match responded {
             Ok(responded) => responded,
-            Err(why) => return self.without_response(why, &body.upload),
+            Err(failure) => return self.without_response(failure, &body.upload),
         };
         // Any response shows that the server does not hang.
-        self.traffic.responses.reset();
+        self.traffic.hang_detector.reset();
         if is_last_of_client {
             connection.client_is_done();
         }
@@ -160,7 +160,7 @@ impl Upstream {
             connection.retire();
         }
         if body.is_accepted_unread(response.status()) {
-            return Ok(self.responded_too_early(response.status()).into_http());
+            return Ok(self.report_early_response(response.status()).into_http());
         }
 
         // Pass the response on.
@@ -172,19 +172,19 @@ impl Upstream {
         Ok(self.pass_on_response(response, exchange))
     }
 
-    /// An idle connection of `owner` that can carry a request with `headers`, or a new one.
+    /// An idle connection of `owner` that can carry a request with `headers`, or else a new connection.
     async fn http_connection(
         &self,
         owner: Owner,
         headers: &HeaderMap,
     ) -> Result<ServerConnection, NoResponse> {
         let pool = &self.channel.connector().http;
-        let awaited = self.traffic.responses.await_one();
+        let awaited = self.traffic.hang_detector.start_wait();
         self.wait_for_server(awaited, pin!(pool.checkout(owner, headers))).await
     }
 
-    /// Waits for `step`, unless a drain ends the wait. If the caller gives up first, `awaited` is dropped before its end, and
-    /// counts as a sign that the server hangs.
+    /// Waits for `step`, unless a drain ends the wait. If the caller gives up first, `awaited` is dropped before its end, which
+    /// is recorded as a sign that the server hangs.
     async fn wait_for_server<T>(
         &self,
         awaited: AwaitedResponse<'_>,
@@ -199,7 +199,7 @@ impl Upstream {
     }
 
     /// Turns a `101 Switching Protocols` into a stream of the connection's bytes. `upgrade` is the client's side of that stream,
-    /// if the client has asked for one.
+    /// if the client has requested an upgrade.
     async fn pass_on_upgrade(
         self: &Arc<Self>,
         mut response: Response<Incoming>,
@@ -208,19 +208,19 @@ impl Upstream {
     ) -> Response<Body> {
         let stream_end = self.stream_end();
         let Some(upgrade) = upgrade else {
-            return self.not_http("an upgrade that was not requested").into_http();
+            return self.report_not_http("an upgrade that was not requested").into_http();
         };
         let connection = match hyper::upgrade::on(&mut response).await {
             Ok(connection) => TokioIo::new(connection),
-            Err(error) => return self.cut(&error, Code::Unavailable).into_http(),
+            Err(error) => return self.report_cut(&error, Code::Unavailable).into_http(),
         };
         let (head, _) = response.into_parts();
-        let mut response = upgrade.serve(head, connection).map(|body| holding_slot(body, slot));
+        let mut response = upgrade.serve(head, connection).map(|body| keep_slot_with(body, slot));
         response.extensions_mut().insert(stream_end);
         response
     }
 
-    /// Turns an ordinary `response` into that of the call, whose body keeps `exchange` until both bodies have ended.
+    /// Turns an ordinary `response` into the call's response, whose body keeps `exchange` until both bodies have ended.
     fn pass_on_response(
         self: &Arc<Self>,
         response: Response<Incoming>,
@@ -238,11 +238,12 @@ impl Upstream {
 
         let upload = exchange.upload.clone();
         let upstream = self.clone();
-        let trailers_if_cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
+        let trailers_if_cut =
+            move |error: hyper::Error| trailers_of(upstream.report_disconnect(&error, &upload));
         let mut response = http_call::to_call_response(response, trailers_if_cut);
-        if exchange.connection.awaits_notice() && !server_closes {
-            // The connection is kept for this client, so the entry node must say when the client has closed its own.
-            response.headers_mut().insert(KEEPS_CONNECTION, KEEPS);
+        if exchange.connection.awaits_close_notice() && !server_closes {
+            // The connection is kept for this client, so the entry node must report when the client closes its own connection.
+            response.headers_mut().insert(KEEPS_CONNECTION, KEEPS_VALUE);
         }
         if let Some(stream_end) = stream_end {
             response.extensions_mut().insert(stream_end);
@@ -258,26 +259,28 @@ impl Upstream {
     /// The result of a request that the server has not responded to: an error if nothing was sent, otherwise a status.
     fn without_response(
         &self,
-        why: NoResponse,
+        failure: NoResponse,
         upload: &Upload,
     ) -> Result<Response<Body>, Box<AttemptError>> {
-        match why {
+        match failure {
             NoResponse::Drained(fault) => Ok(fault.into_grpc()),
             NoResponse::Failed(SendError::Dial(error)) => {
-                Err(self.not_sent(error.as_str(), &error.to_string()))
+                Err(self.report_not_sent(error.as_str(), &error.to_string()))
             }
             NoResponse::Failed(SendError::Unsent(error)) => {
-                Err(self.not_sent("closed", &error_chain(&error)))
+                Err(self.report_not_sent("closed", &error_chain(&error)))
             }
             NoResponse::Failed(SendError::Sent(error)) if error.is_parse() => {
-                Ok(self.not_http(&error.to_string()).into_http())
+                Ok(self.report_not_http(&error.to_string()).into_http())
             }
-            NoResponse::Failed(SendError::Sent(error)) => Ok(self.disconnected(&error, upload).into_http()),
+            NoResponse::Failed(SendError::Sent(error)) => {
+                Ok(self.report_disconnect(&error, upload).into_http())
+            }
         }
     }
 
     /// The status of a request whose connection has ended with `error`. If its own body has failed, the server is not to blame.
-    fn disconnected(&self, error: &dyn Error, upload: &Upload) -> Status {
+    fn report_disconnect(&self, error: &dyn Error, upload: &Upload) -> Status {
         match upload.end() {
             Some(UploadEnd::Failed(status)) => {
                 if status.code() == Code::InvalidArgument {
@@ -285,42 +288,44 @@ impl Upstream {
                 }
                 status.clone()
             }
-            Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => self.cut(error, Code::Unavailable),
+            Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => {
+                self.report_cut(error, Code::Unavailable)
+            }
         }
     }
 
     /// The status of a request whose suspicious body the server has not awaited before its response with `status`.
-    fn responded_too_early(&self, status: StatusCode) -> Status {
-        let why = format!(
+    fn report_early_response(&self, status: StatusCode) -> Status {
+        let message = format!(
             "responded with {} before it had read a body that begins with an HTTP request line, so it did not get the whole \
              body; if the server never takes an unread body for a second request, give the service `check_bodies: false` \
              (--no-check-bodies)",
             status.as_u16()
         );
-        let fault = self.fault(Reason::UpstreamInvalid, &why);
+        let fault = self.fault(Reason::UpstreamInvalid, &message);
         self.log_refused_body(&fault.message);
         fault.to_status()
     }
 
-    /// Logs `why` a body has not reached the server, because only this node's operator can allow such bodies.
-    fn log_refused_body(&self, why: &str) {
+    /// Logs why a body has not reached the server, because only this node's operator can allow such bodies.
+    fn log_refused_body(&self, message: &str) {
         static WARNINGS: Throttle = Throttle::new();
         if let Some(count) = WARNINGS.admit(self.name().to_string()) {
-            p2p_types::warn!(service = %self.name(), count, why, "refused the body of a request");
+            p2p_types::warn!(service = %self.name(), count, why = message, "refused the body of a request");
         }
     }
 
-    /// The status of a request to which the server has sent `what` instead of a valid response.
-    fn not_http(&self, what: &str) -> Status {
+    /// The status of a request to which the server has sent no valid response. `mismatch` describes what it has sent.
+    fn report_not_http(&self, mismatch: &str) -> Status {
         self.metrics.call_failed("no_status");
-        self.fault(Reason::UpstreamInvalid, &format!("sent no valid HTTP/1 response: {what}")).to_status()
+        self.fault(Reason::UpstreamInvalid, &format!("sent no valid HTTP/1 response: {mismatch}")).to_status()
     }
 }
 
-/// `body`, which keeps `slot` until it is dropped, so that an upgraded connection counts as a call in flight.
-fn holding_slot(body: Body, slot: UpstreamCall) -> Body {
+/// `body`, which keeps `slot` until it is dropped, so that an upgraded connection stays a call in flight.
+fn keep_slot_with(body: Body, slot: UpstreamCall) -> Body {
     Body::new(body.map_frame(move |frame| {
-        let _held = &slot;
+        let _captured = &slot;
         frame
     }))
 }

@@ -1,13 +1,13 @@
 //! The slots of an instance (`max_concurrent`), and the tickets that wait for one.
 //!
-//! A ticket stands in the line of each instance that may serve its call, and gets the first slot that becomes free at any of them.
+//! A ticket waits in the queue of each instance that may serve its call, and gets the first slot that becomes free at any of
+//! them.
 
 use super::Upstream;
 use p2p_types::lock;
 use std::{
     collections::BTreeMap,
     fmt,
-    num::NonZeroU32,
     sync::{
         Arc, Mutex,
         atomic::{
@@ -25,7 +25,7 @@ pub(crate) struct UpstreamCall {
 }
 
 impl UpstreamCall {
-    /// For a call that was just added to `in_flight`.
+    /// The slot of a call that the caller has just added to `in_flight`.
     pub(super) fn counted(upstream: &Arc<Upstream>) -> Self {
         upstream.metrics.in_flight.inc();
         Self { upstream: upstream.clone() }
@@ -33,8 +33,8 @@ impl UpstreamCall {
 
     /// Adds a call to `in_flight`, unless that has reached `max_concurrent`.
     pub(super) fn take(upstream: &Arc<Upstream>) -> Option<Self> {
-        let most = upstream.settings.max_concurrent.map_or(u32::MAX, NonZeroU32::get);
-        let one_more = |calls| if calls < most { Some(calls + 1) } else { None };
+        let slots_max = upstream.slots_max();
+        let one_more = |calls| if calls < slots_max { Some(calls + 1) } else { None };
         upstream.traffic.in_flight.try_update(SeqCst, SeqCst, one_more).ok()?;
         Some(Self::counted(upstream))
     }
@@ -48,7 +48,8 @@ impl Drop for UpstreamCall {
     fn drop(&mut self) {
         let traffic = &self.upstream.traffic;
         self.upstream.metrics.in_flight.dec();
-        // A ticket is counted before it looks for a slot, so either it finds this one, or this finds the ticket.
+        // A ticket is counted before it looks for a slot. So either the ticket finds this free slot, or the next line finds the
+        // ticket.
         traffic.in_flight.fetch_sub(1, SeqCst);
         if traffic.tickets.count() > 0 {
             traffic.tickets.hand_out_slots();
@@ -56,7 +57,7 @@ impl Drop for UpstreamCall {
     }
 }
 
-/// What orders tickets: the least gets the next slot.
+/// The order of tickets: the smallest value gets the next slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Seniority {
     /// See [`p2p_balancer::backlog::Position::has_closed`].
@@ -65,23 +66,34 @@ pub(crate) struct Seniority {
     pub(crate) arrived: Instant,
 }
 
-/// The seniority of a ticket, and a number that makes it unique.
-type Rank = (Seniority, u64);
+/// The position of a ticket in each of its queues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    priority: Seniority,
+    /// Makes the rank unique.
+    number: u64,
+}
 
-/// Where the slot of a ticket goes. The first instance that has one takes the sender out.
+/// Where the slot of a ticket is sent. The first instance with a free slot takes the sender out, so a ticket gets only one slot.
 type Recipient = Arc<Mutex<Option<oneshot::Sender<UpstreamCall>>>>;
 
-/// A ticket in the line of one instance.
-struct Waiting {
+/// A ticket in the queue of one instance.
+struct QueuedTicket {
     /// The definition of the instance whose `max_concurrent` applies.
     upstream: Arc<Upstream>,
     recipient: Recipient,
 }
 
+/// A slot that was taken for a ticket, but not sent to it yet.
+struct SlotGrant {
+    sender: oneshot::Sender<UpstreamCall>,
+    slot: UpstreamCall,
+}
+
 /// The tickets that wait for a slot of one instance, the oldest first.
 #[derive(Default)]
 pub(crate) struct TicketQueue {
-    waiting: Mutex<BTreeMap<Rank, Waiting>>,
+    waiting: Mutex<BTreeMap<Rank, QueuedTicket>>,
     /// The length of `waiting`, which spares calls the lock.
     count: AtomicU32,
 }
@@ -97,7 +109,8 @@ impl TicketQueue {
         self.count.load(SeqCst)
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<Rank, Waiting>) -> T) -> T {
+    /// Changes `waiting` under its lock, and updates `count`.
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<Rank, QueuedTicket>) -> T) -> T {
         let mut waiting = lock(&self.waiting);
         let result = change(&mut waiting);
         self.count.store(u32::try_from(waiting.len()).unwrap_or(u32::MAX), SeqCst);
@@ -106,27 +119,29 @@ impl TicketQueue {
 
     /// Gives each free slot to the oldest ticket.
     fn hand_out_slots(&self) {
-        // A slot is sent outside the lock: if its ticket has just gone, it is freed again.
-        while let Some((recipient, slot)) = self.change(Self::serve_oldest) {
-            recipient.send(slot).ok();
+        // A slot is sent outside the lock: if its ticket has just gone, the slot is dropped, which takes the lock again.
+        while let Some(SlotGrant { sender, slot }) = self.change(Self::serve_oldest) {
+            sender.send(slot).ok();
         }
     }
 
-    /// Takes a free slot for the oldest ticket that has none, and removes that ticket.
-    fn serve_oldest(
-        waiting: &mut BTreeMap<Rank, Waiting>,
-    ) -> Option<(oneshot::Sender<UpstreamCall>, UpstreamCall)> {
+    /// Takes a free slot for the oldest ticket that still needs a slot, and removes that ticket. `None` if there is no such
+    /// ticket, or no free slot.
+    fn serve_oldest(waiting: &mut BTreeMap<Rank, QueuedTicket>) -> Option<SlotGrant> {
         loop {
             let oldest = waiting.first_entry()?;
             let mut recipient = lock(&oldest.get().recipient);
-            let slot =
-                if recipient.is_some() { Some(UpstreamCall::take(&oldest.get().upstream)?) } else { None };
-            let served = recipient.take().zip(slot);
+            if recipient.is_none() {
+                // Another instance has served this ticket.
+                drop(recipient);
+                oldest.remove();
+                continue;
+            }
+            let slot = UpstreamCall::take(&oldest.get().upstream)?;
+            let sender = recipient.take().expect("checked under the same lock");
             drop(recipient);
             oldest.remove();
-            if served.is_some() {
-                return served;
-            }
+            return Some(SlotGrant { sender, slot });
         }
     }
 }
@@ -140,17 +155,17 @@ pub(crate) struct QueueTicket {
 }
 
 impl QueueTicket {
-    /// Enters a call with this `seniority` into the lines of `instances`.
-    pub(crate) fn present(instances: Vec<Arc<Upstream>>, seniority: Seniority) -> Self {
+    /// Enters a call with this `priority` into the queues of `instances`.
+    pub(crate) fn present(instances: Vec<Arc<Upstream>>, priority: Seniority) -> Self {
         static NUMBERS: AtomicU64 = AtomicU64::new(0);
-        let rank = (seniority, NUMBERS.fetch_add(1, Relaxed));
+        let rank = Rank { priority, number: NUMBERS.fetch_add(1, Relaxed) };
         let (sender, slot) = oneshot::channel();
         let recipient = Arc::new(Mutex::new(Some(sender)));
         for upstream in &instances {
-            let line = &upstream.traffic.tickets;
-            let ticket = Waiting { upstream: upstream.clone(), recipient: recipient.clone() };
-            line.change(|waiting| waiting.insert(rank, ticket));
-            line.hand_out_slots();
+            let queue = &upstream.traffic.tickets;
+            let ticket = QueuedTicket { upstream: upstream.clone(), recipient: recipient.clone() };
+            queue.change(|waiting| waiting.insert(rank, ticket));
+            queue.hand_out_slots();
         }
         Self { rank, instances, slot }
     }
@@ -160,13 +175,13 @@ impl QueueTicket {
         (&mut self.slot).await.ok()
     }
 
-    /// Leaves the lines, and returns how many tickets wait in the shortest.
+    /// Leaves the queues, and returns how many tickets wait in the shortest queue.
     pub(crate) fn leave(&self) -> u32 {
         let mut fewest = u32::MAX;
         for upstream in &self.instances {
-            let line = &upstream.traffic.tickets;
-            line.change(|waiting| waiting.remove(&self.rank));
-            fewest = fewest.min(line.count());
+            let queue = &upstream.traffic.tickets;
+            queue.change(|waiting| waiting.remove(&self.rank));
+            fewest = fewest.min(queue.count());
         }
         fewest
     }

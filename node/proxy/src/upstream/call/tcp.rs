@@ -1,4 +1,4 @@
-//! The connections of a TCP service: new ones, and those that go on after a restart.
+//! The connections of a TCP service: new connections, and connections that resume after a restart.
 
 use super::{StreamEnd, Upstream, UpstreamCall, hang_up};
 use crate::{database::Routine, router::AttemptError};
@@ -16,15 +16,15 @@ use tonic::body::Body;
 /// Names the server of a TCP connection, also for another process of this node. It is an extension of the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpInstance {
-    /// Its service.
+    /// The name of the service.
     pub service: String,
     /// Empty for the default instance.
     pub name: String,
-    /// Its `upstream`.
+    /// The setting `upstream` of the instance.
     pub address: String,
 }
 
-/// Counts a connection at its instance.
+/// Keeps a resumed connection counted as a call in flight at its instance.
 #[derive(Debug)]
 pub struct ConnectionGuard {
     slot: UpstreamCall,
@@ -40,7 +40,8 @@ impl Upstream {
         }
     }
 
-    /// Dials a TCP service for a call of `method`. The result turns the request into the response.
+    /// Dials a TCP service for a call of `method`. Returns a function that takes the call's request body, joins it to the
+    /// connection, and returns the call's response.
     pub(crate) async fn connect_tcp(
         self: &Arc<Self>,
         slot: UpstreamCall,
@@ -51,7 +52,7 @@ impl Upstream {
                 self.fault(Reason::Unknown, "is a TCP service; reach it through a listener with `service`");
             return Err(AttemptError::new(RetryReason::Refused, fault));
         }
-        let failed = |label, why: String| self.refuse(label, RetryReason::NotSent, self.unreachable(&why));
+        let failed = |label, cause: String| self.report_not_sent(label, &cause);
         let end = self.stream_end();
         let stream = self
             .channel
@@ -60,12 +61,12 @@ impl Upstream {
             .await
             .map_err(|error| failed(error.as_str(), error.to_string()))?;
         let socket = Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
-        if self.followed_database().is_some() {
+        if self.watched_database().is_some() {
             self.traffic.symptoms.client_connected();
         }
         let upstream = self.clone();
         Ok(move |request| {
-            let request = upstream.follow_client(request);
+            let request = upstream.watch_client(request);
             upstream.annotate(tcp::serve(socket.clone(), request, slot), socket, end)
         })
     }
@@ -76,33 +77,33 @@ impl Upstream {
         ConnectionGuard { slot: UpstreamCall::counted(self), end: self.stream_end() }
     }
 
-    /// Its database, if the traffic decides when that is checked.
-    fn followed_database(&self) -> Option<Database> {
+    /// The kind of database, if its traffic is watched for symptoms that call for a health check.
+    fn watched_database(&self) -> Option<Database> {
         self.settings.checked_database().filter(|database| Routine::of(*database) == Routine::Port)
     }
 
     /// Records when the client of `request` sends bytes.
-    fn follow_client(&self, request: Body) -> Body {
-        if self.followed_database().is_none() {
+    fn watch_client(&self, request: Body) -> Body {
+        if self.watched_database().is_none() {
             return request;
         }
         let traffic = self.traffic.clone();
         Body::new(request.map_frame(move |frame| {
             if frame.data_ref().is_some_and(|data| tcp::has_payload(data.len())) {
-                traffic.symptoms.client_spoke();
+                traffic.symptoms.record_client_bytes();
             }
             frame
         }))
     }
 
-    /// Records when the server of `response` sends bytes, or closes. A close is all that answers a client's farewell.
-    fn follow_server(&self, response: Body) -> Body {
-        let Some(database) = self.followed_database() else { return response };
+    /// Records when the server of `response` sends bytes, or closes. A close is the only response to a client's last message.
+    fn watch_server(&self, response: Body) -> Body {
+        let Some(database) = self.watched_database() else { return response };
         let mut responses = 0;
         let traffic = self.traffic.clone();
         Body::new(response.map_frame(move |frame| {
             if let Some(data) = frame.data_ref() {
-                traffic.symptoms.server_spoke(database, responses, tcp::payload(data));
+                traffic.symptoms.record_server_bytes(database, responses, tcp::payload(data));
                 responses += 1;
             }
             frame
@@ -112,7 +113,7 @@ impl Upstream {
     /// Adds to the `response` of a connection the mark of a hang-up, the `end` of its stream, and its instance.
     fn annotate(&self, response: Response<Body>, socket: Socket, end: StreamEnd) -> Response<Body> {
         let mut response =
-            response.map(|body| hang_up::mark(self.follow_server(body), socket, self.traffic.clone()));
+            response.map(|body| hang_up::mark(self.watch_server(body), socket, self.traffic.clone()));
         response.extensions_mut().insert(end);
         response.extensions_mut().insert(self.as_tcp_instance());
         response
@@ -127,7 +128,7 @@ impl ConnectionGuard {
 
     /// Whether the instance has yet to pass the check of its `health_url`.
     pub fn is_barred(&self) -> bool {
-        self.slot.upstream.traffic.barred.load(Ordering::SeqCst)
+        self.slot.upstream.traffic.refuses_calls.load(Ordering::SeqCst)
     }
 
     /// The response to the `request` that has claimed `parked`.
@@ -136,7 +137,7 @@ impl ConnectionGuard {
             return Err(Fault::new(Reason::NotFound, fault.message));
         }
         let upstream = self.slot.upstream.clone();
-        let (response, socket) = tcp::resume(parked, upstream.follow_client(request), self.slot)
+        let (response, socket) = tcp::resume(parked, upstream.watch_client(request), self.slot)
             .map_err(|_| upstream.fault(Reason::NotFound, "has reset the connection"))?;
         Ok(upstream.annotate(response, socket, self.end))
     }

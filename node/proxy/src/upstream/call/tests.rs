@@ -1,5 +1,10 @@
-use super::*;
-use http::Request;
+use super::{
+    response::{GRPC_STATUS, grpc_mismatch, strip_node_headers},
+    *,
+};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Request, header};
+use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -13,19 +18,19 @@ fn headers(content_type: Option<&'static str>) -> HeaderMap {
 }
 
 #[test]
-fn only_http_200_with_a_grpc_media_type_is_an_answer() {
+fn only_http_200_with_a_grpc_media_type_is_a_grpc_response() {
     for fine in ["application/grpc", "application/grpc+proto", "application/grpc;charset=utf-8"] {
-        assert_eq!(not_grpc(StatusCode::OK, &headers(Some(fine))), None, "{fine}");
+        assert_eq!(grpc_mismatch(StatusCode::OK, &headers(Some(fine))), None, "{fine}");
     }
     for bad in [Some("text/html"), Some("application/grpc-web"), Some("application/grpcx"), None] {
-        assert!(not_grpc(StatusCode::OK, &headers(bad)).is_some(), "{bad:?}");
+        assert!(grpc_mismatch(StatusCode::OK, &headers(bad)).is_some(), "{bad:?}");
     }
-    let why = not_grpc(StatusCode::NOT_FOUND, &headers(Some("application/grpc")));
-    assert!(why.is_some_and(|why| why.contains("404")));
+    let mismatch = grpc_mismatch(StatusCode::NOT_FOUND, &headers(Some("application/grpc")));
+    assert!(mismatch.is_some_and(|mismatch| mismatch.contains("404")));
 }
 
 #[test]
-fn what_only_nodes_write_is_not_taken_from_an_upstream() {
+fn node_headers_are_stripped_from_a_response() {
     let mut response = headers(Some("application/grpc"));
     for name in ["p2p-principal", "p2p-unprocessed", "x-own"] {
         response.insert(HeaderName::from_static(name), HeaderValue::from_static("1"));
@@ -35,14 +40,14 @@ fn what_only_nodes_write_is_not_taken_from_an_upstream() {
     assert!(response.contains_key("x-own"));
 }
 
-/// A process that starts answering `MetricsGuard`, and never answers other calls.
+/// A process that starts a response to the method `Started`, and never responds to other calls.
 async fn process() -> Settings {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
         let (tcp, _) = listener.accept().await.expect("a connection");
         let service = service_fn(|request: Request<Incoming>| async move {
-            if !request.uri().path().ends_with("/Begun") {
+            if !request.uri().path().ends_with("/Started") {
                 std::future::pending::<()>().await;
             }
             let endless = futures_util::stream::pending::<Result<Frame<Bytes>, !>>();
@@ -54,14 +59,14 @@ async fn process() -> Settings {
         // How the connection ends does not matter here.
         builder.serve_connection(TokioIo::new(tcp), service).await.ok();
     });
-    let mut settings = crate::upstream::change::orders::tests::stock();
+    let mut settings = crate::upstream::change::commands::tests::stock();
     settings.upstream = format!("http://{address}").parse().expect("a URL");
     settings
 }
 
 /// A call with an empty request, which is cut off when the sender is dropped.
 fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
-    let (going_on, ended) = oneshot::channel::<()>();
+    let (keep_open, ended) = oneshot::channel::<()>();
     let end = futures_util::stream::once(async move {
         drop(ended.await);
         Err::<Frame<Bytes>, _>(Status::unauthenticated("the access token is revoked"))
@@ -69,7 +74,7 @@ fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
     let mut request = Box::new(Request::new(Body::new(StreamBody::new(end))));
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = format!("/shop.Stock/{method}").parse().expect("a path");
-    (going_on, request)
+    (keep_open, request)
 }
 
 async fn send(upstream: &Arc<Upstream>, request: Box<Request<Body>>) -> Response<Body> {
@@ -80,26 +85,27 @@ async fn send(upstream: &Arc<Upstream>, request: Box<Request<Body>>) -> Response
 }
 
 #[tokio::test]
-async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
-    let (spec, metrics) = (process().await, Metrics::default());
-    let channel = crate::upstream::connection::channel::open(&spec, &Arc::default()).expect("without TLS");
+async fn a_request_that_breaks_off_is_not_blamed_on_the_process() {
+    let (settings, metrics) = (process().await, Metrics::default());
+    let channel =
+        crate::upstream::connection::channel::open(&settings, &Arc::default()).expect("without TLS");
     let upstreams = UpstreamMetrics::register(&metrics);
     let upstream = Upstream::new(
         UpstreamId::parse("shop.Stock").expect("a name"),
-        spec,
+        settings,
         channel,
         Arc::default(),
         &upstreams,
     );
 
-    let (going_on, begun) = request("Begun");
-    let response = send(&upstream, begun).await;
-    drop(going_on);
+    let (keep_open, started) = request("Started");
+    let response = send(&upstream, started).await;
+    drop(keep_open);
     let response = response.into_body().collect().await.expect("its end");
     assert_eq!(response.trailers().expect("a status")[GRPC_STATUS], "1");
 
-    let (going_on, silent) = request("Silent");
-    drop(going_on);
+    let (keep_open, silent) = request("Silent");
+    drop(keep_open);
     let response = send(&upstream, silent).await;
     assert_eq!(response.headers()[GRPC_STATUS], "1");
 

@@ -1,4 +1,5 @@
-//! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
+//! The open calls of an instance. All definitions of the instance share this state, so that no call is orphaned when one
+//! definition replaces another.
 
 use super::{counts::CallCounter, slots::TicketQueue};
 use crate::{database::Symptoms, endpoint::moment, stats::hang::Unanswered, upstream::UpstreamId};
@@ -17,19 +18,20 @@ use tokio::{sync::watch, time::Instant};
 /// How long a request may wait for its response even if a drain ends streams at once.
 const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
+/// The calls of one instance, and the signals that refuse or end them.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) in_flight: AtomicU32,
     pub(crate) tickets: TicketQueue,
-    /// Whether it may get no call at all, whatever other nodes still believe.
-    pub(crate) barred: AtomicBool,
-    /// The TCP connections on which it has sent bytes, and which it has not closed.
+    /// Whether the instance refuses all new calls, even if other nodes still believe that it is healthy.
+    pub(crate) refuses_calls: AtomicBool,
+    /// The TCP connections on which the server has sent bytes, and which it has not closed.
     pub(crate) responding: GuardCount,
-    pub(crate) responses: Responses,
-    /// Kept only for a database whose routine check is that of its port.
+    pub(crate) hang_detector: HangDetector,
+    /// Recorded only for a database whose routine check tests just its port.
     pub(crate) symptoms: Symptoms,
     pub(crate) calls: CallCounter,
-    /// Whether its health check has fenced it off, so that no stream may stay open.
+    /// Whether the health check has fenced the instance off, so that no stream may stay open.
     fenced: AtomicBool,
     /// Signals a drain or a fence. Each open stream holds a receiver, and so does each request that awaits its response.
     end_streams: watch::Sender<()>,
@@ -38,7 +40,7 @@ pub(crate) struct Traffic {
 impl Traffic {
     /// Forgets how the previous process has responded.
     pub(crate) fn expect_new_process(&self) {
-        self.responses.reset();
+        self.hang_detector.reset();
         self.calls.reset(now());
     }
 
@@ -49,7 +51,7 @@ impl Traffic {
         open
     }
 
-    /// Sets whether the instance is fenced. A new fence ends the open streams, and those that are just opening.
+    /// Sets whether the instance is fenced. A new fence ends the open streams, including streams that are just opening.
     pub(crate) fn set_fenced(&self, fenced: bool) {
         if !self.fenced.swap(fenced, Ordering::SeqCst) && fenced {
             self.end_streams();
@@ -66,37 +68,44 @@ impl Traffic {
         Box::pin(tokio::time::sleep_until(earliest)).await;
     }
 
-    /// Resolves when a stream that opens now must end, with whether the instance is fenced rather than drained.
-    pub(crate) fn stream_end(self: Arc<Self>) -> impl Future<Output = bool> {
+    /// Resolves when a stream that opens now must end, with the cause.
+    pub(crate) fn stream_end(self: Arc<Self>) -> impl Future<Output = StreamEndCause> {
         let mut signal = self.end_streams.subscribe();
         async move {
             if !self.fenced.load(Ordering::SeqCst) {
-                // Its sender lives as long as `self`.
+                // This cannot fail: the sender lives as long as `self`.
                 signal.changed().await.ok();
             }
-            self.fenced.load(Ordering::SeqCst)
+            if self.fenced.load(Ordering::SeqCst) { StreamEndCause::Fenced } else { StreamEndCause::Drained }
         }
     }
+}
+
+/// Why the open streams of an instance must end.
+pub(crate) enum StreamEndCause {
+    Drained,
+    Fenced,
 }
 
 fn now() -> MonotonicTime {
     moment(std::time::Instant::now())
 }
 
-/// Whether the HTTP requests of an instance get responses.
+/// Detects an HTTP server that hangs, from the requests that callers abandon.
 #[derive(Debug)]
-pub(crate) struct Responses(Mutex<Unanswered>);
+pub(crate) struct HangDetector(Mutex<Unanswered>);
 
-impl Default for Responses {
+impl Default for HangDetector {
     fn default() -> Self {
         Self(Mutex::new(Unanswered::since(now())))
     }
 }
 
-impl Responses {
-    /// Counts a request as abandoned if the result is dropped before its end.
-    pub(crate) fn await_one(&self) -> AwaitedResponse<'_> {
-        AwaitedResponse(Some(self))
+impl HangDetector {
+    /// Starts the wait for a response. If the returned guard is dropped before [`AwaitedResponse::end`], the request is
+    /// abandoned.
+    pub(crate) fn start_wait(&self) -> AwaitedResponse<'_> {
+        AwaitedResponse { detector: Some(self) }
     }
 
     /// Starts anew, after a response or for a new process.
@@ -105,33 +114,36 @@ impl Responses {
     }
 
     /// Whether the instance hangs: callers keep giving up, and it has not responded for a while.
-    pub(crate) fn have_ceased(&self) -> bool {
+    pub(crate) fn is_hanging(&self) -> bool {
         lock(&self.0).hangs(now())
     }
 }
 
-/// A wait for a response, which counts as abandoned if it is dropped while it holds `Some`.
-pub(crate) struct AwaitedResponse<'a>(Option<&'a Responses>);
+/// A wait for a response. Dropping it records an abandoned request.
+pub(crate) struct AwaitedResponse<'a> {
+    /// `None` if the drop is to record nothing.
+    detector: Option<&'a HangDetector>,
+}
 
 impl AwaitedResponse<'_> {
-    /// Never counts the request if it `is_long_poll`, whose caller may leave before any response is due.
-    pub(crate) fn unless(mut self, is_long_poll: bool) -> Self {
+    /// Exempts a long poll, whose caller may leave before any response is due.
+    pub(crate) fn unless_long_poll(mut self, is_long_poll: bool) -> Self {
         if is_long_poll {
-            self.0 = None;
+            self.detector = None;
         }
         self
     }
 
     /// The wait has ended while the caller was still there.
     pub(crate) fn end(mut self) {
-        self.0 = None;
+        self.detector = None;
     }
 }
 
 impl Drop for AwaitedResponse<'_> {
     fn drop(&mut self) {
-        if let Some(responses) = self.0 {
-            lock(&responses.0).abandon(now());
+        if let Some(detector) = self.detector {
+            lock(&detector.0).abandon(now());
         }
     }
 }
@@ -141,7 +153,7 @@ impl Drop for AwaitedResponse<'_> {
 pub(crate) struct TrafficById(Mutex<BTreeMap<UpstreamId, Weak<Traffic>>>);
 
 impl TrafficById {
-    /// The traffic of the instance `id`: that of an earlier definition if it is still in use, or else a new one.
+    /// The traffic of the instance `id`: shared with an earlier definition that is still in use, or else new.
     pub(crate) fn of(&self, id: &UpstreamId) -> Arc<Traffic> {
         let mut all = lock(&self.0);
         all.retain(|_, traffic| traffic.strong_count() > 0);

@@ -1,4 +1,4 @@
-//! How far the body of an HTTP request has got. hyper sends it in a task of its own, and does not tell.
+//! How far the body of an HTTP request has got. hyper sends it in a task of its own, and reports no progress.
 
 use super::request_cut_off;
 use bytes::Bytes;
@@ -15,8 +15,8 @@ use tonic::{Code, Status, body::Body};
 #[derive(Debug)]
 pub(super) enum UploadEnd {
     Complete,
-    /// The body was cut or refused, and the call ends with this status. hyper then closes the connection, which must not count
-    /// against the server.
+    /// The body was cut or refused, and the call ends with this status. hyper then closes the connection, for which the server
+    /// must not be blamed.
     Failed(Status),
     /// hyper has dropped the body before its end.
     ServerClosed,
@@ -31,7 +31,7 @@ pub(super) fn status_of_failure(error: &Status) -> Status {
     }
 }
 
-/// Tells how the body of a request has ended. Holds `None` for a request without a body.
+/// A handle from which the end of a request body can be read. It holds `None` for a request without a body.
 #[derive(Clone, Default)]
 pub(super) struct Upload(Option<Arc<SetOnce<UploadEnd>>>);
 
@@ -42,13 +42,16 @@ impl Upload {
             return Self(None);
         }
         let end = Arc::new(SetOnce::new());
-        *body = Body::new(Watched { body: std::mem::take(body), remaining: length, end: end.clone() });
+        *body = Body::new(WatchedBody { body: std::mem::take(body), remaining: length, end: end.clone() });
         Self(Some(end))
     }
 
     /// How the upload has ended; `None` while it runs. A request without a body is complete.
     pub(super) fn end(&self) -> Option<&UploadEnd> {
-        self.0.as_ref().map_or(Some(&UploadEnd::Complete), |end| end.get())
+        match &self.0 {
+            Some(end) => end.get(),
+            None => Some(&UploadEnd::Complete),
+        }
     }
 
     pub(super) async fn ended(&self) {
@@ -59,14 +62,25 @@ impl Upload {
 }
 
 /// A request body that reports its end.
-struct Watched {
+struct WatchedBody {
     body: Body,
     /// The bytes still to come, if the length is known. hyper does not poll again after the last of them.
     remaining: Option<u64>,
     end: Arc<SetOnce<UploadEnd>>,
 }
 
-impl HttpBody for Watched {
+impl WatchedBody {
+    /// Subtracts `frame` from the remaining bytes. Returns the end of the upload if this frame is the last.
+    fn record_frame(&mut self, frame: &Frame<Bytes>) -> Option<UploadEnd> {
+        // A frame without data has the trailers.
+        let Some(data) = frame.data_ref() else { return Some(UploadEnd::Complete) };
+        let remaining = self.remaining.as_mut()?;
+        *remaining = remaining.saturating_sub(data.len() as u64);
+        if *remaining == 0 { Some(UploadEnd::Complete) } else { None }
+    }
+}
+
+impl HttpBody for WatchedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -75,13 +89,10 @@ impl HttpBody for Watched {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let end = match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
-            Some(Ok(Some(data))) => {
-                self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
-                (self.remaining == Some(0)).then_some(UploadEnd::Complete)
-            }
-            Some(Ok(None)) | None => Some(UploadEnd::Complete),
+        let end = match &frame {
+            Some(Ok(frame)) => self.record_frame(frame),
             Some(Err(error)) => Some(UploadEnd::Failed(status_of_failure(error))),
+            None => Some(UploadEnd::Complete),
         };
         if let Some(end) = end {
             self.end.set(end).ok();
@@ -90,8 +101,9 @@ impl HttpBody for Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchedBody {
     fn drop(&mut self) {
+        // This has no effect if the body has ended before.
         self.end.set(UploadEnd::ServerClosed).ok();
     }
 }

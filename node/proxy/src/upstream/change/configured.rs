@@ -6,7 +6,7 @@ use crate::upstream::{
     connection::channel::Channel,
     hosting::{
         Hosting, health,
-        hosted::{FirstCheck, Hosted, offer},
+        hosted::{FirstCheck, Hosted, Registrant, offer},
         watch::log_problem,
     },
     problem::Problem,
@@ -28,17 +28,17 @@ use tokio::task::JoinSet;
 /// An upstream that should run.
 struct Wanted {
     settings: Settings,
-    /// Who registered it, and its lease; `None` if it is configured.
-    registered: Option<(String, Option<Duration>)>,
-    /// The state that an admin has asked for.
-    asked: ServiceState,
+    /// `None` if the upstream is configured.
+    registrant: Option<Registrant>,
+    /// The state that an admin has requested.
+    requested_state: ServiceState,
 }
 
 /// Keeps the running upstreams in step with the configuration.
 #[derive(Debug)]
 pub(crate) struct Configured {
     pub(crate) hosting: Arc<Hosting>,
-    /// The entries in force. They change only with the store locked.
+    /// The current entries of `services:`. They change only with the store locked.
     definitions: Mutex<Arc<[Definition]>>,
     /// The tasks that follow the entries without a name.
     listings: Mutex<JoinSet<()>>,
@@ -59,14 +59,14 @@ impl Configured {
         let named: BTreeSet<_> =
             configured.iter().filter_map(|entry| entry.id(entry.name.as_ref()?)).collect();
         let services = self.hosting.services();
-        let beside =
-            services.iter().filter(|(id, hosted)| hosted.registered.is_some() && !named.contains(id));
-        (beside.count() + configured.len()).saturating_sub(MAX_SERVICES)
+        let registrations =
+            services.iter().filter(|(id, hosted)| hosted.registrant.is_some() && !named.contains(id));
+        (registrations.count() + configured.len()).saturating_sub(MAX_SERVICES)
     }
 
-    /// Puts `configured` in force. Returns whether any upstream was started, replaced or removed.
+    /// Makes `configured` the current configuration. Returns whether any upstream was started, replaced or removed.
     pub(crate) async fn replace(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
-        let _turn = self.hosting.store.lock().await;
+        let _change = self.hosting.store.lock().await;
         let unnamed = configured.iter().filter(|entry| entry.name.is_none());
         *lock(&self.listings) =
             unnamed.map(|entry| listing::follow(self.clone(), entry.settings.clone())).collect();
@@ -83,14 +83,15 @@ impl Configured {
         let this = self.clone();
         let address = settings.upstream.to_string();
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+        // A task of its own finishes the change even if a reload aborts the caller.
         let commit = tokio::spawn(async move {
             let store = &this.hosting.store;
-            let _turn = store.lock().await;
+            let _change = store.lock().await;
             if store.stored().listed.get(&address) != Some(&names) {
                 let configured = lock(&this.definitions).clone();
                 let unnamed = configured.iter().filter(|entry| entry.name.is_none());
-                let current = unnamed.map(|entry| entry.settings.upstream.to_string()).collect();
-                store.remember_listing(address, names, current).await?;
+                let addresses = unnamed.map(|entry| entry.settings.upstream.to_string()).collect();
+                store.remember_listing(address, names, addresses).await?;
                 this.reconcile(&configured).await;
             }
             Ok(())
@@ -101,20 +102,10 @@ impl Configured {
     /// Makes the running upstreams match `configured` and the file, with the store locked. Returns whether any has changed.
     async fn reconcile(&self, configured: &[Definition]) -> bool {
         let mut wanted = wanted(configured, &self.hosting.store.stored());
-        let gone: Vec<UpstreamId> = {
-            let services = self.hosting.services();
-            let ids = services.iter().filter(|(_, hosted)| hosted.registered.is_none());
-            ids.map(|(id, _)| id).filter(|id| !wanted.contains_key(*id)).cloned().collect()
-        };
-        // An upstream that already runs with the same settings, and from the same kind of source, is left alone.
-        wanted.retain(|id, wanted| {
-            self.hosting.services().get(id).is_none_or(|hosted| {
-                hosted.upstream.settings != wanted.settings
-                    || hosted.registered.is_some() != wanted.registered.is_some()
-            })
-        });
+        let gone = self.configured_but_unwanted(&wanted);
+        wanted.retain(|id, wanted| !self.is_running(id, wanted));
         let changed = !gone.is_empty() || !wanted.is_empty();
-        // First the new ones, so that a renamed instance leaves no gap.
+        // The new upstreams start first, so that a renamed instance leaves no gap.
         join_all(wanted.into_iter().map(|(id, wanted)| self.run(id, wanted))).await;
         for id in &gone {
             self.hosting.remove(id);
@@ -123,10 +114,30 @@ impl Configured {
         changed
     }
 
-    /// Starts an upstream. One that replaces or joins another of its name is checked first, so that no call is lost if it is
-    /// serving. If it is not, its predecessor goes all the same: the old methods must not be provided in its name.
+    /// The running upstreams that came from the configuration, and are not `wanted` any more.
+    fn configured_but_unwanted(&self, wanted: &BTreeMap<UpstreamId, Wanted>) -> Vec<UpstreamId> {
+        let mut ids = Vec::new();
+        for (id, hosted) in self.hosting.services().iter() {
+            if hosted.registrant.is_none() && !wanted.contains_key(id) {
+                ids.push(id.clone());
+            }
+        }
+        ids
+    }
+
+    /// Whether `id` already runs with the `wanted` settings, and from the same source: the configuration or a registration.
+    fn is_running(&self, id: &UpstreamId, wanted: &Wanted) -> bool {
+        let services = self.hosting.services();
+        let Some(hosted) = services.get(id) else { return false };
+        hosted.upstream.settings == wanted.settings
+            && hosted.registrant.is_some() == wanted.registrant.is_some()
+    }
+
+    /// Starts an upstream. If it replaces or joins an upstream of the same name, it is checked first, so that a healthy successor
+    /// loses no call. The predecessor is replaced even if the check fails: its methods must not be provided in the new
+    /// upstream's name.
     async fn run(&self, id: UpstreamId, wanted: Wanted) {
-        let Wanted { settings, registered, asked } = wanted;
+        let Wanted { settings, registrant, requested_state } = wanted;
         let channel = match self.hosting.open(&settings) {
             Ok(channel) => channel,
             Err(problem) => {
@@ -139,51 +150,56 @@ impl Configured {
             .services()
             .iter()
             .any(|(known, hosted)| known.name == id.name && hosted.learned.is_some());
-        let mut seen = None;
+        let mut first_check = None;
         if is_name_known {
-            match self.first_check(&id, &settings, &channel, registered.is_some()).await {
-                Ok(found) => seen = Some(found),
+            match self.first_check(&id, &settings, &channel, registrant.is_some()).await {
+                Ok(check) => first_check = Some(check),
                 Err(problem) => {
                     p2p_types::warn!(service = %id, upstream = %settings.upstream, %problem, "the new upstream is not serving yet");
                 }
             }
         }
-        let has_failed = matches!(seen, Some((_, Err(_))));
+        let has_failed = first_check.as_ref().is_some_and(|check: &FirstCheck| check.health.is_err());
         let stored = self.hosting.store.stored().services;
-        let hosted = Hosted::new(self.hosting.upstream(id.clone(), settings, channel), registered, asked);
-        self.hosting.insert(hosted.with_time_from(stored.get(&id.to_string())), seen);
+        let hosted =
+            Hosted::new(self.hosting.upstream(id.clone(), settings, channel), registrant, requested_state);
+        self.hosting.insert(hosted.with_withdrawal_time(stored.get(&id.to_string())), first_check);
         // The problem is logged here, because later checks log only changes.
         if has_failed && let Some(hosted) = self.hosting.services().get(&id) {
-            let is_planned = asked != ServiceState::Serving;
+            let is_planned = requested_state != ServiceState::Serving;
             log_problem(hosted, is_planned);
         }
     }
 
-    /// Discovers the methods of an upstream, and the reason if it is not healthy.
+    /// Discovers the methods of an upstream, and checks its health.
     async fn first_check(
         &self,
         id: &UpstreamId,
         settings: &Settings,
         channel: &Channel,
-        registered: bool,
+        is_registered: bool,
     ) -> Result<FirstCheck, Problem> {
-        self.hosting.admission.granted(id, settings, registered)?;
-        let learned = self.hosting.within_bounds(id, settings, learn(&id.name, settings, channel).await?);
-        self.hosting.admission.fits(&self.hosting.services(), &[offer(id, settings, Some(&learned))])?;
-        Ok((learned, health::check(&id.name, settings, channel).await))
+        self.hosting.admission.check_granted(id, settings, is_registered)?;
+        let learned =
+            self.hosting.drop_oversized_schema(id, settings, learn(&id.name, settings, channel).await?);
+        self.hosting
+            .admission
+            .check_fits(&self.hosting.services(), &[offer(id, settings, Some(&learned))])?;
+        let health = health::check(&id.name, settings, channel).await;
+        Ok(FirstCheck { learned, health })
     }
 }
 
-/// All upstreams that should run. Of two with one id, an entry with a name comes before one without, and that before a
-/// registration.
+/// All upstreams that should run. If two have the same id, the order of precedence is: an entry with a name, an entry without a
+/// name, a registration.
 fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wanted> {
     let mut wanted = BTreeMap::new();
-    let mut want = |id: UpstreamId, settings, registered| {
-        let asked = stored
+    let mut want = |id: UpstreamId, settings, registrant| {
+        let requested_state = stored
             .services
             .get(&id.to_string())
             .map_or(ServiceState::Serving, |stored| state_of(&stored.state));
-        add_wanted(&mut wanted, id, Wanted { settings, registered, asked });
+        add_wanted(&mut wanted, id, Wanted { settings, registrant, requested_state });
     };
     for entry in configured {
         if let Some(name) = &entry.name
@@ -213,7 +229,7 @@ fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wa
                 0 => None,
                 seconds => Some(Duration::from_secs(seconds)),
             };
-            want(id, settings, Some((registration.registered_by.clone(), lease)));
+            want(id, settings, Some(Registrant { name: registration.registered_by.clone(), lease }));
         } else {
             p2p_types::error!(service = key, "a registered service is unreadable and not started");
         }
@@ -224,7 +240,7 @@ fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wa
 /// Adds `upstream`, unless its `id` is taken, or the node has too many.
 fn add_wanted(wanted: &mut BTreeMap<UpstreamId, Wanted>, id: UpstreamId, upstream: Wanted) {
     if let Some(first) = wanted.get(&id) {
-        if upstream.registered.is_some() {
+        if upstream.registrant.is_some() {
             p2p_types::warn!(service = %id, "a registered service is also in the configuration, which takes precedence");
         } else if first.settings.upstream != upstream.settings.upstream {
             p2p_types::warn!(service = %id, upstream = %upstream.settings.upstream, "another process provides this service already; give each its own instance");

@@ -11,7 +11,7 @@ pub(super) struct ChangedSettings(BTreeMap<String, String>);
 impl ChangedSettings {
     pub(super) fn of(settings: &Settings, lease: Option<Duration>) -> Self {
         let mut changed = settings.changed_settings();
-        // The query may hold a key.
+        // The URL's query may contain a secret.
         if let Some(url) = &settings.health_url {
             changed.insert("health_url".to_owned(), url.redacted());
         }

@@ -4,11 +4,11 @@
 //! |---|---|
 //! | `configured` | the configuration, at the start and at a reload |
 //! | `listing` | its entries without a name, which stand for all services of their process |
-//! | `newcomer` | the warnings for a node that begins to provide a service |
-//! | `orders` `dropped` | commands of admins: register, deregister, set the state; what registering again loses |
+//! | `new_provider` | the warnings for a node that begins to provide a service |
+//! | `commands` `dropped` | commands of admins: register, deregister, set the state; what registering again loses |
 
+pub(super) mod commands;
 pub(super) mod configured;
 mod dropped;
 mod listing;
-pub(super) mod newcomer;
-pub(super) mod orders;
+pub(super) mod new_provider;

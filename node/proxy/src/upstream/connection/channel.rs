@@ -29,7 +29,7 @@ use tokio::{
 };
 
 /// How long a second connection may take to respond before the process is blamed for the silence of the first.
-const SECOND_OPINION: Duration = Duration::from_millis(200);
+const REPLACEMENT_GRACE: Duration = Duration::from_millis(200);
 /// How long a probe waits for the server to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a connection must stay open to show that a server is behind its port.
@@ -37,43 +37,59 @@ const CONFIRM_TIME: Duration = Duration::from_millis(300);
 
 pub(crate) type Channel = Arc<Pool<UpstreamConnector>>;
 
-/// The channel to the process of `settings`, without any connection yet.
+/// The pool of connections to the process of `settings`, without any connection yet.
 pub(crate) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Channel, Problem> {
-    let probed = settings.health != p2p_config::HealthCheck::None;
+    let may_probe = settings.health != p2p_config::HealthCheck::None;
     let dialler = Arc::new(Dialler::new(settings, own.clone())?);
-    // A health URL that is only a path is requested from the process itself.
-    let health_url = settings.health_url.clone().map(|url| {
-        if url.is_relative() {
-            return Dialler::for_checks(settings, own.clone()).map(|dialler| (url, Arc::new(dialler)));
-        }
-        let server = UpstreamTarget::plain(UpstreamAddress::Tcp(url.server.clone()), Protocol::Http);
-        Dialler::at(server, settings).map(|dialler| (url, Arc::new(dialler)))
-    });
+    let health_url = match &settings.health_url {
+        Some(url) => Some(HealthEndpoint::new(url.clone(), settings, own)?),
+        None => None,
+    };
     Ok(Pool::new(UpstreamConnector {
         http: HttpClient::new(dialler.clone()),
         dialler,
-        health_url: health_url.transpose()?,
+        health_url,
         source_changes: own.sources.changes(),
         pending_check: PendingCheck::default(),
-        probed,
-        silent: watch::Sender::default(),
+        may_probe,
+        silent_connections: watch::Sender::default(),
     }))
 }
 
+/// A health URL with its dialler. The dialler keeps the last known addresses, so that an outage of DNS fails no check.
+#[derive(Debug)]
+pub(crate) struct HealthEndpoint {
+    pub(crate) url: HealthUrl,
+    pub(crate) dialler: Arc<Dialler>,
+}
+
+impl HealthEndpoint {
+    fn new(url: HealthUrl, settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Self, Problem> {
+        // A health URL that is only a path is requested from the process itself.
+        let dialler = if url.is_relative() {
+            Dialler::for_checks(settings, own.clone())?
+        } else {
+            let server = UpstreamTarget::plain(UpstreamAddress::Tcp(url.server.clone()), Protocol::Http);
+            Dialler::at(server, settings)?
+        };
+        Ok(Self { url, dialler: Arc::new(dialler) })
+    }
+}
+
+/// Opens the connections of a [`Channel`], and holds what the calls and checks of one upstream share.
 #[derive(Debug)]
 pub(crate) struct UpstreamConnector {
     pub(crate) dialler: Arc<Dialler>,
-    /// Has the connections of an HTTP service.
+    /// The pool of an HTTP service, whose connections are not HTTP/2.
     pub(crate) http: HttpClient,
-    /// The health URL with its dialler, which keeps the last known addresses, so that an outage of DNS fails no check.
-    pub(crate) health_url: Option<(HealthUrl, Arc<Dialler>)>,
+    pub(crate) health_url: Option<HealthEndpoint>,
     pub(crate) pending_check: PendingCheck,
-    /// Has changed if the source address has, since this channel was opened.
+    /// Signals each change of the source address since this channel was opened.
     source_changes: watch::Receiver<()>,
     /// Whether the process may be sent probes.
-    probed: bool,
+    may_probe: bool,
     /// The number of silent connections for which no replacement responds, either.
-    silent: watch::Sender<usize>,
+    silent_connections: watch::Sender<usize>,
 }
 
 /// Checks that the port which calls use accepts connections.
@@ -95,14 +111,14 @@ pub(crate) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), P
     Ok(())
 }
 
-/// Makes the next calls dial. Those in flight finish.
+/// Makes the next calls dial. Calls in flight finish.
 pub(crate) fn reconnect(channel: &Channel) {
     channel.retain(|_| false);
     channel.connector().http.clear();
 }
 
-/// Closes the pooled connections whenever the source address changes: those from loopback would let clients pass for local, and
-/// those from an address that is gone would hang.
+/// Closes the pooled connections whenever the source address changes. Connections from loopback would let clients pass for local,
+/// and connections from an address that is gone would hang.
 pub(crate) async fn follow_source(channel: &Channel) {
     let mut changes = channel.connector().source_changes.clone();
     while changes.changed().await.is_ok() {
@@ -116,9 +132,9 @@ impl UpstreamConnector {
         &self.dialler.url
     }
 
-    /// Above zero while the process does not respond.
+    /// Watches the number of silent connections without a replacement. It is above zero while the process does not respond.
     pub(crate) fn silence(&self) -> watch::Receiver<usize> {
-        self.silent.subscribe()
+        self.silent_connections.subscribe()
     }
 
     /// Opens a connection for a TCP service.
@@ -158,38 +174,39 @@ impl Connector for UpstreamConnector {
 
     fn added(channel: &Channel, connection: &Connection) {
         channel.retain(|open| !open.is_exhausted());
-        if channel.connector().probed {
-            let (pool, silent) = (Arc::downgrade(channel), connection.liveness().clone());
-            connection.monitor(move || replace(pool.clone(), silent.clone()));
+        if channel.connector().may_probe {
+            let pool = Arc::downgrade(channel);
+            let liveness = connection.liveness().clone();
+            connection.monitor(move || replace_silent(pool.clone(), liveness.clone()));
         }
     }
 }
 
-/// Dials until a new connection responds in place of a `silent` one. From [`SECOND_OPINION`] until then, the process itself
-/// counts as silent.
-async fn replace(pool: Weak<Pool<UpstreamConnector>>, silent: Arc<Liveness>) {
-    let Some(count) = pool.upgrade().map(|pool| pool.connector().silent.clone()) else { return };
-    let blame = async {
-        sleep(SECOND_OPINION).await;
-        let _blamed = Blamed::new(count);
+/// Dials until a new connection responds, to replace the silent connection that has this `liveness`. If that takes longer than
+/// [`REPLACEMENT_GRACE`], the process itself is reported as silent meanwhile.
+async fn replace_silent(pool: Weak<Pool<UpstreamConnector>>, liveness: Arc<Liveness>) {
+    let Some(count) = pool.upgrade().map(|pool| pool.connector().silent_connections.clone()) else { return };
+    let report_silence = async {
+        sleep(REPLACEMENT_GRACE).await;
+        let _guard = SilenceGuard::new(count);
         pending().await
     };
-    if beside(blame, Pool::restore(pool)).await {
-        silent.replaced.cancel();
+    if beside(report_silence, Pool::restore(pool)).await {
+        liveness.replaced.cancel();
     }
 }
 
-/// Counts towards [`UpstreamConnector::silence`] until it is dropped.
-struct Blamed(watch::Sender<usize>);
+/// Adds one to [`UpstreamConnector::silence`] until it is dropped.
+struct SilenceGuard(watch::Sender<usize>);
 
-impl Blamed {
+impl SilenceGuard {
     fn new(count: watch::Sender<usize>) -> Self {
         count.send_modify(|count| *count += 1);
         Self(count)
     }
 }
 
-impl Drop for Blamed {
+impl Drop for SilenceGuard {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }

@@ -22,45 +22,49 @@ pub fn read_client_certificate(paths: &CertificatePaths) -> Result<Arc<Certified
 #[derive(Debug, Default)]
 pub(crate) struct ClientCertificate {
     files: Option<CertificatePaths>,
-    /// Stands in while the files are unusable, as between the renewal of one and that of the other.
-    last: Mutex<Option<Arc<CertifiedKey>>>,
+    /// The last usable key pair. It is presented while the files are unusable, as when only one of the two has been renewed.
+    last_usable: Mutex<Option<Arc<CertifiedKey>>>,
 }
 
 impl ClientCertificate {
     pub(crate) fn new(files: Option<CertificatePaths>) -> Self {
-        Self { files, last: Mutex::default() }
+        Self { files, last_usable: Mutex::default() }
     }
 
     /// What to present in the next handshake, as the files are now.
-    pub(crate) async fn offer(&self) -> Result<Arc<Offer>, String> {
+    pub(crate) async fn offer(&self) -> Result<Arc<CertificateOffer>, String> {
         let Some(files) = self.files.clone() else { return Ok(Arc::default()) };
         let read = tokio::task::spawn_blocking(move || read_client_certificate(&files))
             .await
             .map_err(|error| error.to_string())?;
-        let mut last = lock(&self.last);
+        let mut last_usable = lock(&self.last_usable);
         match read {
-            Ok(key) => *last = Some(key),
-            Err(error) if last.is_none() => return Err(error),
+            Ok(key) => *last_usable = Some(key),
+            Err(error) if last_usable.is_none() => return Err(error),
             Err(error) => {
                 p2p_types::warn!(error, "the client certificate cannot be read; using the last one")
             }
         }
-        Ok(Arc::new(Offer { key: last.clone(), demanded: AtomicBool::new(false) }))
+        Ok(Arc::new(CertificateOffer { key: last_usable.clone(), demanded: AtomicBool::new(false) }))
     }
 }
 
 /// The client's part of one handshake.
 #[derive(Debug, Default)]
-pub(crate) struct Offer {
+pub(crate) struct CertificateOffer {
     key: Option<Arc<CertifiedKey>>,
-    /// Whether the server has asked for a client certificate.
+    /// Whether the server has requested a client certificate.
     demanded: AtomicBool,
 }
 
-impl Offer {
-    /// Why the connection has probably failed. With TLS 1.3, a refused client only sees it close.
+impl CertificateOffer {
+    /// Why the connection has probably failed; `None` if the server has not requested a certificate. With TLS 1.3, a refused
+    /// client only sees the connection close.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
-        self.demanded.load(Relaxed).then_some(match self.key {
+        if !self.demanded.load(Relaxed) {
+            return None;
+        }
+        Some(match self.key {
             Some(_) => "the process did not accept the client certificate in tls_cert",
             None => {
                 "the process demands a client certificate; set tls_cert and tls_key (--tls-cert, --tls-key)"
@@ -69,7 +73,7 @@ impl Offer {
     }
 }
 
-impl ResolvesClientCert for Offer {
+impl ResolvesClientCert for CertificateOffer {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.demanded.store(true, Relaxed);
         self.key.clone()

@@ -3,7 +3,7 @@
 use super::{
     client_certificate::ClientCertificate,
     own::OwnAddresses,
-    preface::Looking,
+    preface::ProtocolDetector,
     source::{self, NoSource},
     trust::Trust,
 };
@@ -85,28 +85,28 @@ pub enum DialError {
         error: io::Error,
     },
     /// This node has no address to connect from.
-    #[error("{url} is not dialled: {why}")]
+    #[error("{url} is not dialled: {reason}")]
     Source {
         /// The URL of the process.
         url: UpstreamTarget,
         /// The reason.
-        why: NoSource,
+        reason: NoSource,
     },
     /// The TLS handshake failed, or this node does not accept its result.
-    #[error("{url}: no TLS connection: {why}")]
+    #[error("{url}: no TLS connection: {reason}")]
     Tls {
         /// The URL of the process.
         url: UpstreamTarget,
         /// The reason.
-        why: String,
+        reason: String,
     },
 }
 
 impl DialError {
-    /// All words, so that every series exists from the start.
-    pub(crate) const WORDS: [&str; 5] = ["refused", "timeout", "name", "network", "tls"];
+    /// All metric labels, so that every series exists from the start.
+    pub(crate) const LABELS: [&str; 5] = ["refused", "timeout", "name", "network", "tls"];
 
-    /// The label for metrics, one of `WORDS`.
+    /// The label for metrics, one of `LABELS`.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {
             Self::Refused(_) => "refused",
@@ -134,7 +134,7 @@ enum Handshake {
 /// Opens connections to one process.
 #[derive(Debug)]
 pub(crate) struct Dialler {
-    /// The URL at which it listens.
+    /// The URL at which the process listens.
     pub(crate) url: UpstreamTarget,
     host: Host,
     tls: Option<Trust>,
@@ -150,6 +150,7 @@ pub(crate) struct Dialler {
 }
 
 impl Dialler {
+    /// Dials the process for the calls of clients.
     pub(crate) fn new(settings: &Settings, own: Arc<OwnAddresses>) -> Result<Self, Problem> {
         Ok(Self { is_for_clients: true, ..Self::for_checks(settings, own)? })
     }
@@ -174,13 +175,13 @@ impl Dialler {
         })
     }
 
-    /// Opens a connection.
+    /// Opens an HTTP/2 connection.
     pub(crate) async fn dial(&self) -> Result<Connection, DialError> {
         let mut source_changes = self.own.sources.changes();
-        self.in_time(async {
+        self.with_timeout(async {
             loop {
                 let connection = self.open().await?;
-                // A change of the source has emptied the pool, which must not get a connection from the old one now.
+                // A change of the source has emptied the pool, which must not get a connection from the old source now.
                 if !source_changes.borrow_and_update().has_changed() {
                     return Ok(connection);
                 }
@@ -189,7 +190,7 @@ impl Dialler {
         .await
     }
 
-    /// The address that the process sees as its clients'; `None` if it is not known to be on loopback.
+    /// The address from which the process sees its clients connect; `None` if the process is not known to be on loopback.
     pub(crate) fn source(&self) -> Option<IpAddr> {
         let reached = *lock(&self.reached);
         let server = reached.or(self.loopback_addresses().first().copied())?;
@@ -208,14 +209,17 @@ impl Dialler {
 
     /// Fails if the process is on loopback, and this node has no address from which to connect to it.
     pub(crate) fn check_source(&self) -> Result<(), DialError> {
-        let mut result = Ok(());
+        let mut first_error = None;
         for server in self.loopback_addresses() {
-            let Err(why) = self.own.sources.verified(server, self.fixed_source) else { return Ok(()) };
-            if result.is_ok() {
-                result = Err(DialError::Source { url: self.url.clone(), why });
+            let Err(reason) = self.own.sources.verified(server, self.fixed_source) else { return Ok(()) };
+            if first_error.is_none() {
+                first_error = Some(DialError::Source { url: self.url.clone(), reason });
             }
         }
-        result
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// The loopback addresses that the URL names, in the order in which they are tried.
@@ -233,8 +237,10 @@ impl Dialler {
     /// Tests whether the process accepts connections, by opening and closing one.
     pub(crate) async fn knock(&self) -> Result<(), DialError> {
         match &self.url.address {
-            UpstreamAddress::Tcp(_) => self.in_time(self.connect_with(Handshake::HalfOpen)).await.map(drop),
-            UpstreamAddress::Unix(path) => self.in_time(self.connect_unix(path)).await.map(drop),
+            UpstreamAddress::Tcp(_) => {
+                self.with_timeout(self.connect_with(Handshake::HalfOpen)).await.map(drop)
+            }
+            UpstreamAddress::Unix(path) => self.with_timeout(self.connect_unix(path)).await.map(drop),
         }
     }
 
@@ -255,7 +261,11 @@ impl Dialler {
         authority(&self.url.address)
     }
 
-    async fn in_time<T>(&self, dialling: impl Future<Output = Result<T, DialError>>) -> Result<T, DialError> {
+    /// Limits `dialling` to [`DIAL_TIMEOUT`].
+    async fn with_timeout<T>(
+        &self,
+        dialling: impl Future<Output = Result<T, DialError>>,
+    ) -> Result<T, DialError> {
         let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
         tokio::time::timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(timeout)
     }
@@ -274,11 +284,11 @@ impl Dialler {
         };
         self.host.connect(open).await.map_err(|error| match error {
             HostError::Unresolved(_) => DialError::Name(self.url.clone()),
-            HostError::Connect(error) => self.failed(error),
+            HostError::Connect(error) => self.dial_error(error),
         })
     }
 
-    /// Connects from the source address, or from its successor if the host has just lost it.
+    /// Connects from the source address, or from its successor if the host has just lost that address.
     async fn connect_to(&self, address: SocketAddr, handshake: Handshake) -> io::Result<TcpStream> {
         if !self.is_for_clients {
             return connect_from(None, address, handshake).await;
@@ -298,14 +308,15 @@ impl Dialler {
     }
 
     async fn connect_unix(&self, path: &Path) -> Result<UnixStream, DialError> {
-        self.own.check_socket(&self.url.address).map_err(|error| self.failed(error))?;
-        UnixStream::connect(path).await.map_err(|error| self.failed(hardening::explain(error, path)))
+        self.own.check_socket(&self.url.address).map_err(|error| self.dial_error(error))?;
+        UnixStream::connect(path).await.map_err(|error| self.dial_error(hardening::explain(error, path)))
     }
 
-    fn failed(&self, error: io::Error) -> DialError {
+    /// Classifies the system's `error` of a dial.
+    fn dial_error(&self, error: io::Error) -> DialError {
         let url = self.url.clone();
         let error = match error.downcast::<NoSource>() {
-            Ok(why) => return DialError::Source { url, why },
+            Ok(reason) => return DialError::Source { url, reason },
             Err(error) => error,
         };
         if error.kind() == io::ErrorKind::ConnectionRefused {
@@ -318,7 +329,7 @@ impl Dialler {
         }
     }
 
-    /// Opens an HTTP/2 connection, with TLS if the URL asks for it.
+    /// Opens an HTTP/2 connection, with TLS if the URL is https.
     async fn open(&self) -> Result<Connection, DialError> {
         let address = match &self.url.address {
             UpstreamAddress::Tcp(url) => &url.address,
@@ -328,10 +339,12 @@ impl Dialler {
         };
         let tcp = self.connect().await?;
         let Some(trust) = &self.tls else { return self.handshake(ReadAhead::of(tcp)).await };
-        self.secure(tcp, trust, &address.host, b"h2", |tls| async move {
-            if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
-                let why = "the process does not speak HTTP/2 (no ALPN h2); for HTTP/1, add --protocol http";
-                return Err(DialError::Tls { url: self.url.clone(), why: why.to_owned() });
+        self.start_tls(tcp, trust, &address.host, b"h2", |tls| async move {
+            let (_, session) = tls.get_ref();
+            if session.alpn_protocol() != Some(b"h2") {
+                let reason =
+                    "the process does not speak HTTP/2 (no ALPN h2); for HTTP/1, add --protocol http";
+                return Err(DialError::Tls { url: self.url.clone(), reason: reason.to_owned() });
             }
             self.handshake(tls).await
         })
@@ -345,14 +358,14 @@ impl Dialler {
         };
         let tcp = self.connect().await?;
         let Some(trust) = &self.tls else { return Ok(Box::new(tcp)) };
-        let tls = self.secure(tcp, trust, host, b"http/1.1", |tls| std::future::ready(Ok(tls))).await?;
+        let tls = self.start_tls(tcp, trust, host, b"http/1.1", |tls| std::future::ready(Ok(tls))).await?;
         Ok(Box::new(tls))
     }
 
     /// Makes a TLS handshake that offers the protocol `alpn`, and then runs `start` on the stream. With TLS 1.3, a refused client
-    /// certificate shows only as a network error in `start`, so such an error is reported as that refusal if the server has asked
-    /// for a certificate.
-    async fn secure<T, F: Future<Output = Result<T, DialError>>>(
+    /// certificate shows only as a network error in `start`, so such an error is reported as that refusal if the server has
+    /// requested a certificate.
+    async fn start_tls<T, F: Future<Output = Result<T, DialError>>>(
         &self,
         tcp: TcpStream,
         trust: &Trust,
@@ -360,7 +373,7 @@ impl Dialler {
         alpn: &[u8],
         start: impl FnOnce(TlsStream<TcpStream>) -> F,
     ) -> Result<T, DialError> {
-        let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
+        let tls_error = |reason: String| DialError::Tls { url: self.url.clone(), reason };
         let name = match (&self.tls_server_name, host) {
             (Some(TlsServerName(name)), _) => name.clone(),
             (None, SeedHost::Ip(ip)) => ServerName::IpAddress((*ip).into()),
@@ -387,9 +400,9 @@ impl Dialler {
     fn handshake_failed(&self, error: &io::Error, refusal: Option<&str>) -> DialError {
         // No response, as from a port forwarder whose process is gone.
         if error.kind() != io::ErrorKind::InvalidData {
-            return self.failed(io::Error::other(format!("no TLS connection: {error}")));
+            return self.dial_error(io::Error::other(format!("no TLS connection: {error}")));
         }
-        let why = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             // With TLS 1.2, the refusal is part of the handshake.
             Some(rustls::Error::AlertReceived(_)) if let Some(refusal) = refusal => {
                 format!("{refusal} ({error})")
@@ -399,7 +412,7 @@ impl Dialler {
             }
             Some(_) | None => error.to_string(),
         };
-        DialError::Tls { url: self.url.clone(), why }
+        DialError::Tls { url: self.url.clone(), reason }
     }
 
     /// Starts HTTP/2, and waits until the process responds: the kernel completes TCP connections even if the process does not
@@ -408,17 +421,17 @@ impl Dialler {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let invalid = |why: &str| {
-            let why = format!(
-                "{why}; if it is no gRPC server, add --protocol http (`protocol: http` in a file), or write tcp://HOST:PORT"
+        let invalid = |reason: &str| {
+            let reason = format!(
+                "{reason}; if it is no gRPC server, add --protocol http (`protocol: http` in a file), or write tcp://HOST:PORT"
             );
-            self.failed(io::Error::new(io::ErrorKind::InvalidData, why))
+            self.dial_error(io::Error::new(io::ErrorKind::InvalidData, reason))
         };
         let scheme = if self.url.address.is_tls() { Scheme::HTTPS } else { Scheme::HTTP };
         let authority = authority(&self.url.address)
             .parse()
             .map_err(|_| invalid("the address is not a valid authority"))?;
-        let (stream, protocol) = Looking::at(stream);
+        let (stream, protocol) = ProtocolDetector::wrap(stream);
         let opened = Connection::open(stream, Outbound::Upstream, (scheme, authority), Arc::default()).await;
         let connection = opened.map_err(|error| invalid(&error_chain(&error)))?;
         protocol.await.unwrap_or(Err("it closes the connection at once")).map_err(invalid)?;
@@ -437,6 +450,7 @@ async fn connect_from(
         source::bind(&socket, source)?;
     }
     if handshake == Handshake::HalfOpen {
+        // Without quick ACKs, the handshake's last ACK is delayed. A linger of zero makes the close a reset.
         #[cfg(target_os = "linux")]
         rustix::net::sockopt::set_tcp_quickack(&socket, false).ok();
         rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).ok();
@@ -465,7 +479,8 @@ mod tests {
         let silent = socket.listen(1).expect("listens");
         let address = silent.local_addr().expect("an address");
         // Fills the backlog of connections to accept; the next one gets no response.
-        let (mut waiting, moment) = (Vec::new(), Duration::from_millis(100));
+        let mut waiting = Vec::new();
+        let moment = Duration::from_millis(100);
         while let Ok(taken) = tokio::time::timeout(moment, TcpStream::connect(address)).await {
             waiting.push(taken.expect("it waits"));
         }
@@ -473,7 +488,7 @@ mod tests {
             return p2p_testkit::skip("no IPv6 on loopback");
         };
         let url = format!("http://localhost:{}", address.port()).parse().expect("a URL");
-        Dialler::at(url, &crate::upstream::change::orders::tests::stock())
+        Dialler::at(url, &crate::upstream::change::commands::tests::stock())
             .unwrap()
             .knock()
             .await

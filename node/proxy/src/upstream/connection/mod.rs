@@ -5,7 +5,7 @@
 //! | `channel` | the pool of an upstream, and who is blamed for its silence |
 //! | `http_client` `http_socket` | the pool of an HTTP service; its sockets |
 //! | `dial` | connecting: TCP, TLS and HTTP/2 |
-//! | `trust` `pinned` `client_certificate` | whom this node trusts, and what it presents if asked |
+//! | `trust` `pinned` `client_certificate` | whom this node trusts, and what it presents on request |
 //! | `own` | the node's own addresses, which it never dials |
 //! | `source/` | the address from which it dials a server on loopback |
 //! | `preface` | detection of the protocol by the first bytes received |

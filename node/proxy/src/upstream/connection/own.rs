@@ -54,7 +54,8 @@ impl OwnAddresses {
     }
 }
 
-/// Whether `listener` would accept a connection to `dialled`. One on the wildcard address does so at each address of this host.
+/// Whether `listener` would accept a connection to `dialled`. A listener on the wildcard address does so at each address of this
+/// host.
 fn accepts(listener: SocketAddr, dialled: SocketAddr) -> bool {
     let listener_ip = listener.ip().to_canonical();
     if listener_ip.is_unspecified() {

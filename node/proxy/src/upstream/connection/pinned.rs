@@ -14,6 +14,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 
+/// Accepts a certificate that is itself in `tls_ca`, or that a CA in `tls_ca` has issued.
 #[derive(Debug)]
 pub(crate) struct PinnedOrIssued {
     pub(crate) pinned: Vec<CertificateDer<'static>>,
@@ -34,7 +35,7 @@ fn check_dates_and_name(der: &CertificateDer<'_>, name: &ServerName<'_>, now: Un
     }
     let mut common_names =
         certificate.subject().iter_common_name().filter_map(|attribute| attribute.as_str().ok());
-    // RFC 6125 § 6.4.4: the subject counts only without alternative names.
+    // RFC 6125 § 6.4.4: the subject names the host only if there are no alternative names.
     if matches!(certificate.subject_alternative_name(), Ok(None))
         && common_names.any(|common_name| common_name.eq_ignore_ascii_case(&name.to_str()))
     {
@@ -57,8 +58,8 @@ impl ServerCertVerifier for PinnedOrIssued {
             .as_ref()
             .is_some_and(|certificate| certificate.version() != x509_parser::x509::X509Version::V3)
         {
-            let why = "its certificate is of X.509 version 1; make one with a subjectAltName";
-            return Err(Error::General(why.to_owned()));
+            let message = "its certificate is of X.509 version 1; make one with a subjectAltName";
+            return Err(Error::General(message.to_owned()));
         }
         if self.pinned.iter().any(|pinned| pinned.as_ref() == end_entity.as_ref()) {
             return check_dates_and_name(end_entity, name, now).map(|()| ServerCertVerified::assertion());
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_certificate_counts_only_within_its_dates() {
+    fn a_pinned_certificate_is_valid_only_within_its_dates() {
         let own = self_signed("db", &["db"]);
         assert_eq!([2000, 2001, 2002].map(|year| accepts(&own, &own, "db", year)), [false, true, false]);
     }

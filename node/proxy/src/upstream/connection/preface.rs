@@ -1,5 +1,5 @@
-//! Detection of the protocol by the first bytes received. Without it, h2 would report HTTP/1 as a frame with an invalid size,
-//! and regard a connection as open that the process has not accepted.
+//! Detection of the protocol by the first bytes received. Without it, h2 would report HTTP/1 as a frame with an invalid size, and
+//! regard a connection as open before the process has accepted it.
 
 use p2p_transport::{
     frame_head::{FrameHead, kind::SETTINGS},
@@ -16,31 +16,33 @@ use tokio::{
 };
 
 /// `Ok` for HTTP/2, otherwise a description of what was found instead.
-type Word = Result<(), &'static str>;
+type Detection = Result<(), &'static str>;
 
 /// Inspects the first bytes of a stream.
-pub(crate) struct Looking {
-    seen: Vec<u8>,
-    told: Option<oneshot::Sender<Word>>,
+pub(crate) struct ProtocolDetector {
+    /// The first bytes, up to the length of a frame's head.
+    head: Vec<u8>,
+    /// `None` once the result is sent.
+    sender: Option<oneshot::Sender<Detection>>,
 }
 
-impl Looking {
+impl ProtocolDetector {
     /// Wraps the stream. The receiver gets the result, or is closed if the stream ends first.
-    pub(crate) fn at<S>(stream: S) -> (Tap<S, Self>, oneshot::Receiver<Word>) {
-        let (told, word) = oneshot::channel();
-        (Tap::through(stream, Self { seen: Vec::new(), told: Some(told) }), word)
+    pub(crate) fn wrap<S>(stream: S) -> (Tap<S, Self>, oneshot::Receiver<Detection>) {
+        let (sender, receiver) = oneshot::channel();
+        (Tap::through(stream, Self { head: Vec::new(), sender: Some(sender) }), receiver)
     }
 
-    fn tell(&mut self, word: Word) {
-        if let Some(told) = self.told.take() {
+    fn report(&mut self, detection: Detection) {
+        if let Some(sender) = self.sender.take() {
             // An error means that nobody is waiting any more.
-            told.send(word).ok();
+            sender.send(detection).ok();
         }
     }
 }
 
-/// What a server speaks, if its first bytes show that it is not HTTP/2; `None` if it is, or they are too few to tell.
-fn foreign(head: &[u8]) -> Option<&'static str> {
+/// What a server speaks, if its first bytes show that it is not HTTP/2; `None` if it is, or they are too few to decide.
+fn foreign_protocol(head: &[u8]) -> Option<&'static str> {
     if head.len() < 5 && b"HTTP/".starts_with(head) {
         None
     } else if head.starts_with(b"HTTP/") {
@@ -56,7 +58,7 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
     }
 }
 
-impl Reading for Looking {
+impl Reading for ProtocolDetector {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,
@@ -64,17 +66,17 @@ impl Reading for Looking {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // Another read means that h2 has processed the previous bytes, so the settings of the process are in effect.
-        if self.seen.len() == FrameHead::LEN {
-            self.tell(Ok(()));
+        if self.head.len() == FrameHead::LEN {
+            self.report(Ok(()));
         }
         let before = buffer.filled().len();
         ready!(stream.poll_read(context, buffer))?;
-        if self.seen.len() < FrameHead::LEN {
+        if self.head.len() < FrameHead::LEN {
             let new = &buffer.filled()[before..];
-            self.seen.extend(new.iter().take(FrameHead::LEN - self.seen.len()));
-            if let Some(what) = foreign(&self.seen) {
-                self.tell(Err(what));
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, what)));
+            self.head.extend(new.iter().take(FrameHead::LEN - self.head.len()));
+            if let Some(description) = foreign_protocol(&self.head) {
+                self.report(Err(description));
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, description)));
             }
         }
         Poll::Ready(Ok(()))
@@ -83,14 +85,23 @@ impl Reading for Looking {
 
 #[cfg(test)]
 mod tests {
-    use super::foreign;
+    use super::foreign_protocol;
 
     #[test]
-    fn what_is_no_http2_is_told_by_its_first_bytes() {
-        assert_eq!(foreign(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
-        assert_eq!(foreign(b"HT"), None, "not enough to tell");
-        assert!(foreign(b"HTTP/1.1 400 Bad Request").is_some_and(|why| why.contains("HTTP/1")));
-        assert!(foreign(&[0x15, 3, 3, 0, 2, 2, 40]).is_some_and(|why| why.contains("TLS")));
-        assert!(foreign(b"SSH-2.0-").is_some_and(|why| why.contains("does not speak HTTP/2")));
+    fn other_protocols_are_detected_by_their_first_bytes() {
+        assert_eq!(foreign_protocol(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
+        assert_eq!(foreign_protocol(b"HT"), None, "not enough to tell");
+        assert!(
+            foreign_protocol(b"HTTP/1.1 400 Bad Request")
+                .is_some_and(|description| description.contains("HTTP/1"))
+        );
+        assert!(
+            foreign_protocol(&[0x15, 3, 3, 0, 2, 2, 40])
+                .is_some_and(|description| description.contains("TLS"))
+        );
+        assert!(
+            foreign_protocol(b"SSH-2.0-")
+                .is_some_and(|description| description.contains("does not speak HTTP/2"))
+        );
     }
 }

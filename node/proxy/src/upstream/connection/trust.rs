@@ -19,12 +19,12 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// `tls_ca`.
+/// The CA certificates of an upstream (`tls_ca`). If they come from a file, it is read again for each handshake.
 #[derive(Debug)]
 pub(crate) struct Trust {
     file: Option<PathBuf>,
-    /// Stands in while the file is unusable, as in the middle of its replacement.
-    last: Mutex<ClientConfig>,
+    /// The last usable configuration. It is used while the file is unusable, as in the middle of its replacement.
+    last_usable: Mutex<ClientConfig>,
 }
 
 impl Trust {
@@ -34,20 +34,20 @@ impl Trust {
             return Ok(None);
         }
         let config = client_config(settings.ca_pem.as_deref().unwrap_or_default())?;
-        Ok(Some(Self { file: settings.tls_ca.clone(), last: Mutex::new(config) }))
+        Ok(Some(Self { file: settings.tls_ca.clone(), last_usable: Mutex::new(config) }))
     }
 
     /// The configuration for the next handshake, as the file is now.
     pub(crate) async fn config(&self) -> ClientConfig {
         if let Some(file) = &self.file {
             match read(file.clone()).await {
-                Ok(config) => *lock(&self.last) = config,
+                Ok(config) => *lock(&self.last_usable) = config,
                 Err(error) => {
                     p2p_types::warn!(file = %file.display(), %error, "using the last CA certificates")
                 }
             }
         }
-        lock(&self.last).clone()
+        lock(&self.last_usable).clone()
     }
 }
 
@@ -58,7 +58,7 @@ async fn read(file: PathBuf) -> Result<ClientConfig, Problem> {
 }
 
 fn client_config(pem: &[u8]) -> Result<ClientConfig, Problem> {
-    let unusable = |why: String| Problem::Ca(why);
+    let unusable = |reason: String| Problem::Ca(reason);
     if pem.len() > MAX_CA_BYTES {
         return Err(unusable(format!("more than {MAX_CA_BYTES} bytes")));
     }
@@ -72,7 +72,7 @@ fn client_config(pem: &[u8]) -> Result<ClientConfig, Problem> {
         .with_no_client_auth())
 }
 
-/// Trusts `certificates`, and those that they have issued.
+/// Trusts `certificates`, and the certificates that they have issued.
 pub(crate) fn verifier(certificates: Vec<CertificateDer<'static>>) -> Result<PinnedOrIssued, String> {
     if certificates.is_empty() {
         return Err("no certificate in it".to_owned());

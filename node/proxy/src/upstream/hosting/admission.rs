@@ -30,19 +30,19 @@ impl Admission {
         self.allow_remote.store(allow, Ordering::Relaxed);
     }
 
-    /// Checks that `id` is not reserved and that the certificate grants it. An upstream that is `registered` must also have an
-    /// allowed address.
-    pub(crate) fn granted(
+    /// Checks that `id` is not reserved and that the certificate grants it. If the upstream `is_registered`, its address must be
+    /// allowed, too.
+    pub(crate) fn check_granted(
         &self,
         id: &UpstreamId,
         settings: &Settings,
-        registered: bool,
+        is_registered: bool,
     ) -> Result<(), Problem> {
         let name = &id.name;
         if name.is_reserved() {
-            let why =
+            let message =
                 format!("{name} is reserved: the package p2p, health and reflection are the node's own");
-            return Err(Problem::NotGranted(why));
+            return Err(Problem::NotGranted(message));
         }
         let identity = self.identity.current();
         let certificate = identity.certificate();
@@ -52,7 +52,7 @@ impl Admission {
                 "the certificate of this node grants {granted}, but not {name}; a join token with --allow-service grants others"
             )));
         }
-        if registered { self.may_dial(settings) } else { Ok(()) }
+        if is_registered { self.may_dial(settings) } else { Ok(()) }
     }
 
     /// Checks that a registration names only this host, for its process and its health URL, unless other hosts are allowed.
@@ -75,24 +75,30 @@ impl Admission {
         )))
     }
 
-    /// Whether `offers` can be published together with the other `services`.
-    pub(crate) fn fits(&self, services: &HostedById, offers: &[Offer]) -> Result<(), Problem> {
-        offers.iter().try_for_each(|offer| self.agrees(offer))?;
-        let is_replaced = |known: &Offer| {
-            offers.iter().any(|new| (&new.name, &new.instance) == (&known.name, &known.instance))
-        };
-        let others = services.values().filter_map(|hosted| Some(&hosted.shown.as_ref()?.offer));
+    /// Checks that `offers` can be published together with the other `services`.
+    pub(crate) fn check_fits(&self, services: &HostedById, offers: &[Offer]) -> Result<(), Problem> {
+        for offer in offers {
+            self.check_agrees(offer)?;
+        }
+        let is_replaced =
+            |known: &Offer| offers.iter().any(|new| new.name == known.name && new.instance == known.instance);
+        let others = services.values().filter_map(|hosted| Some(&hosted.published.as_ref()?.offer));
         records::check(others.filter(|known| !is_replaced(known)).chain(offers))
     }
 
-    /// Whether `offer` agrees with the services of the cluster.
-    pub(crate) fn agrees(&self, offer: &Offer) -> Result<(), Problem> {
+    /// Checks that `offer` agrees with the services of the cluster.
+    pub(crate) fn check_agrees(&self, offer: &Offer) -> Result<(), Problem> {
         if self.registry.local().get(&offer.name).is_some_and(|service| !service.is_upstream()) {
             return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
         }
-        let conflict = offer.described.iter().find_map(|service| self.registry.conflict(&service.methods));
-        conflict
-            .or_else(|| self.registry.clash(offer))
-            .map_or(Ok(()), |conflict| Err(Problem::Conflict(conflict)))
+        for service in offer.described.iter() {
+            if let Some(conflict) = self.registry.conflict(&service.methods) {
+                return Err(Problem::Conflict(conflict));
+            }
+        }
+        if let Some(clash) = self.registry.clash(offer) {
+            return Err(Problem::Conflict(clash));
+        }
+        Ok(())
     }
 }

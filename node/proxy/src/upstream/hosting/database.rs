@@ -1,9 +1,9 @@
 //! The health check of a database, in the server's own protocol. `crate::database` has the messages.
 
-use super::health::{Failure, Remedy, short};
+use super::health::{CheckFailure, Remedy, short};
 use crate::{
     database,
-    database::{CheckResult, RESPONSE_MAX, Routine, Step},
+    database::{CheckResult, CheckStep, RESPONSE_MAX, Routine},
     upstream::{
         connection::{channel::Channel, dial::Dialler},
         problem::Problem,
@@ -27,52 +27,53 @@ use tokio::{
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_RESPONSE: Problem = Problem::Timeout("the health check");
 
-/// The connection of a check that has timed out, for which the next check waits, too. If each check opened its own, a frozen
-/// MariaDB would find them all abandoned when it thaws, and block this host.
+/// The task of a check that has timed out. The next check waits for the same task. If each check opened its own connection, a
+/// frozen MariaDB would find them all abandoned when it thaws, and block this host.
 #[derive(Debug, Default)]
 pub(crate) struct PendingCheck(Mutex<Option<JoinHandle<Result<CheckResult, Problem>>>>);
 
-/// Asks the server whether it takes clients, and waits for at most `patience`.
+/// Checks whether the server accepts clients, and waits for at most `check_timeout`.
 pub(super) async fn check(
     database: Database,
     routine: Routine,
     channel: &Channel,
-    patience: Duration,
-) -> Result<(), Failure> {
-    let (problem, remedy) = match ask(database, routine, channel, patience).await {
+    check_timeout: Duration,
+) -> Result<(), CheckFailure> {
+    let (problem, remedy) = match await_result(database, routine, channel, check_timeout).await {
         Ok(CheckResult::Ready) => return Ok(()),
-        Ok(CheckResult::NotReady(words)) => (Problem::Unhealthy(format!("{:?}", short(&words))), None),
-        Ok(CheckResult::RefusesAddress(words)) => {
-            (Problem::Unhealthy(format!("{:?}", short(&words))), Some(Remedy::AdmitAddress(database)))
+        Ok(CheckResult::NotReady(message)) => (Problem::Unhealthy(format!("{:?}", short(&message))), None),
+        Ok(CheckResult::RefusesAddress(message)) => {
+            (Problem::Unhealthy(format!("{:?}", short(&message))), Some(Remedy::AdmitAddress(database)))
         }
         Ok(CheckResult::OtherProtocol) => {
-            let words = format!("in another protocol than that of {}", database.name());
-            (Problem::Unhealthy(words), Some(Remedy::Scheme(database)))
+            let message = format!("in another protocol than that of {}", database.name());
+            (Problem::Unhealthy(message), Some(Remedy::Scheme(database)))
         }
         Err(problem @ Problem::Dial(_)) => (problem, None),
         Err(problem) => (problem, Some(Remedy::Scheme(database))),
     };
-    let mut failure = Failure { remedy, may_fence: false, ..problem.into() };
-    // A server that says so itself is no last resort.
+    let mut failure = CheckFailure { remedy, may_fence: false, ..problem.into() };
+    // A server that itself reports that it accepts no clients must not be a last resort.
     if failure.check == Check::Failed {
         failure.check = Check::Unavailable;
     }
     Err(failure)
 }
 
-async fn ask(
+/// Waits for the result of the pending check, or else of a new check. After a timeout, the check stays pending.
+async fn await_result(
     database: Database,
     routine: Routine,
     channel: &Channel,
-    patience: Duration,
+    check_timeout: Duration,
 ) -> Result<CheckResult, Problem> {
     let connector = channel.connector();
     let PendingCheck(pending) = &connector.pending_check;
     // A response from before this check may be that of the previous process.
     let earlier = lock(pending).take().filter(|task| !task.is_finished());
     let mut task = earlier
-        .unwrap_or_else(|| tokio::spawn(connect_and_ask(database, routine, connector.dialler.clone())));
-    match timeout(patience, &mut task).await {
+        .unwrap_or_else(|| tokio::spawn(connect_and_check(database, routine, connector.dialler.clone())));
+    match timeout(check_timeout, &mut task).await {
         Ok(Ok(result)) => result,
         Ok(Err(_panicked)) => Err(NO_RESPONSE),
         Err(_elapsed) => {
@@ -82,7 +83,8 @@ async fn ask(
     }
 }
 
-async fn connect_and_ask(
+/// Opens a connection, and makes one check over it.
+async fn connect_and_check(
     database: Database,
     routine: Routine,
     dialler: Arc<Dialler>,
@@ -92,7 +94,7 @@ async fn connect_and_ask(
         if routine == Routine::EmptyConnection {
             return await_close(&mut stream).await;
         }
-        converse(database, &mut stream).await
+        exchange_messages(database, &mut stream).await
     };
     match timeout(CONNECTION_TIMEOUT, verdict).await {
         Ok(Ok(verdict)) => Ok(verdict),
@@ -101,29 +103,30 @@ async fn connect_and_ask(
     }
 }
 
-/// The kernel accepts connections for a frozen server, but only a running one closes them. A reset is a close, too.
+/// Waits until the server closes an empty connection. The kernel accepts connections for a frozen server, but only a running
+/// server closes them. A reset is a close, too.
 async fn await_close(stream: &mut TcpStream) -> io::Result<CheckResult> {
     stream.shutdown().await.ok();
     stream.read_u8().await.ok();
     Ok(CheckResult::Ready)
 }
 
-/// Failed writes are ignored: a server at its limit answers and closes without reading.
-async fn converse(database: Database, stream: &mut TcpStream) -> io::Result<CheckResult> {
+/// Exchanges the messages of a check. Failed writes are ignored: a server at its limit responds and closes without reading.
+async fn exchange_messages(database: Database, stream: &mut TcpStream) -> io::Result<CheckResult> {
     stream.write_all(&database::request(database)).await.ok();
     let mut response = Vec::with_capacity(RESPONSE_MAX);
     loop {
         match database::next_step(database, &response) {
-            Step::Read => {
+            CheckStep::Read => {
                 if stream.read_buf(&mut response).await? == 0 {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
             }
-            Step::Reply(reply) => {
+            CheckStep::Reply(reply) => {
                 stream.write_all(&reply).await.ok();
                 response.clear();
             }
-            Step::End(verdict) => {
+            CheckStep::End(verdict) => {
                 stream.write_all(&database::farewell(database)).await.ok();
                 return Ok(verdict);
             }

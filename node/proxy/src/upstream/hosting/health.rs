@@ -6,7 +6,7 @@ use crate::{
     upstream::{
         Settings,
         connection::{
-            channel::{Channel, probe},
+            channel::{Channel, HealthEndpoint, probe},
             dial::{DialError, Dialler, Stream},
         },
         problem::Problem,
@@ -37,16 +37,16 @@ const RESPONSE_MAX: usize = 4096;
 
 /// A failed check.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CheckFailure {
     pub(crate) problem: Problem,
-    /// Whether no response came. Only that uses up a lease.
-    pub(crate) silent: bool,
-    /// How the failure counts towards the state of the instance.
+    /// Whether no response came. Only such a failure lets the lease of a registration run out.
+    pub(crate) is_silent: bool,
+    /// What the failure means for the state of the instance.
     pub(crate) check: Check,
     /// Whether the server may have declined on purpose, as with NOT_SERVING, Patroni's 503 or Vault's 429. A 404 suggests a
     /// wrong URL, a 401 or 403 a missing login, and a 500 a fault.
     pub(crate) has_declined: bool,
-    /// Whether it counts towards a fence. Only a health URL decides who is the primary.
+    /// Whether the failure may fence the instance. Only a health URL decides who is the primary.
     pub(crate) may_fence: bool,
     pub(crate) remedy: Option<Remedy>,
 }
@@ -54,18 +54,32 @@ pub(crate) struct Failure {
 /// What may cure a failed check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Remedy {
+    /// Raise `health_timeout`.
     HealthTimeout,
+    /// Set `health_host`, since the server may check the header `Host`.
     HealthHost,
+    /// Let the server respond at its health path without a redirect.
     ExemptFromRedirect,
+    /// Let the server respond at its health path without a login.
     ExemptFromLogin,
     /// The server may not be the database that its scheme declares.
     Scheme(Database),
+    /// Let the database accept clients from the node's address.
     AdmitAddress(Database),
 }
 
-impl From<Problem> for Failure {
+/// How a call of `grpc.health.v1.Health/Check` has ended.
+enum GrpcCheck {
+    Serving,
+    /// There was no connection, or the response is not SERVING.
+    Failed(CheckFailure),
+    /// The server has ended the call with this error status, which the caller interprets.
+    ErrorStatus(tonic::Status),
+}
+
+impl From<Problem> for CheckFailure {
     fn from(problem: Problem) -> Self {
-        let silent = match &problem {
+        let is_silent = match &problem {
             Problem::Timeout(_) | Problem::Broken(_) => true,
             Problem::Dial(error) => !matches!(**error, DialError::Tls { .. } | DialError::Source { .. }),
             Problem::Starting
@@ -87,33 +101,39 @@ impl From<Problem> for Failure {
         } else {
             Check::NoResult
         };
-        Self { problem, silent, check, has_declined: false, may_fence: true, remedy: None }
+        Self { problem, is_silent, check, has_declined: false, may_fence: true, remedy: None }
     }
 }
 
 /// Performs a single health check of the configured kind.
-pub(crate) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
-    check_by(Routine::Protocol, name, settings, channel).await
+pub(crate) async fn check(
+    name: &ServiceName,
+    settings: &Settings,
+    channel: &Channel,
+) -> Result<(), CheckFailure> {
+    check_with_routine(Routine::Protocol, name, settings, channel).await
 }
 
-/// [`check`] in a way that a database does not log.
+/// [`check`] for an upstream that seems healthy. A database gets its [`Routine`], which leaves no line in its log.
 pub(crate) async fn check_routinely(
     name: &ServiceName,
     settings: &Settings,
     channel: &Channel,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     let routine = settings.checked_database().map_or(Routine::Port, Routine::of);
-    check_by(routine, name, settings, channel).await
+    check_with_routine(routine, name, settings, channel).await
 }
 
-async fn check_by(
+/// Checks a database by `routine`, after its health URL if it has one. Other upstreams ignore `routine`.
+async fn check_with_routine(
     routine: Routine,
     name: &ServiceName,
     settings: &Settings,
     channel: &Channel,
-) -> Result<(), Failure> {
-    let Some(database) = settings.checked_database().filter(|_| routine != Routine::Port) else {
-        return check_without_database(name, settings, channel).await;
+) -> Result<(), CheckFailure> {
+    let database = match settings.checked_database() {
+        Some(database) if routine != Routine::Port => database,
+        Some(_) | None => return check_without_database(name, settings, channel).await,
     };
     if settings.health_url.is_some() {
         check_without_database(name, settings, channel).await?;
@@ -126,13 +146,16 @@ async fn check_without_database(
     name: &ServiceName,
     settings: &Settings,
     channel: &Channel,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     // A health URL is requested from loopback, and would pass although no call can reach the process.
     channel.connector().dialler.check_source().map_err(|error| Problem::Dial(error.into()))?;
     let mut result = match &channel.connector().health_url {
-        Some((url, dialler)) => tokio::time::timeout(settings.health_timeout, get(url, dialler, settings))
-            .await
-            .unwrap_or_else(|_elapsed| Err(Problem::Timeout("its health_url").into())),
+        Some(HealthEndpoint { url, dialler }) => {
+            match tokio::time::timeout(settings.health_timeout, check_url(url, dialler, settings)).await {
+                Ok(result) => result,
+                Err(_elapsed) => Err(Problem::Timeout("its health_url").into()),
+            }
+        }
         None => check_process(name, settings, channel).await,
     };
     if let Err(failure) = &mut result
@@ -143,34 +166,49 @@ async fn check_without_database(
     result
 }
 
-/// The check that `health` names.
-async fn check_process(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
+/// The check that the setting `health` names.
+async fn check_process(
+    name: &ServiceName,
+    settings: &Settings,
+    channel: &Channel,
+) -> Result<(), CheckFailure> {
     let name = &settings.own_name(name);
     let health = settings.health;
     let protocol = settings.protocol();
     if protocol.is_grpc() && matches!(health, HealthCheck::Grpc | HealthCheck::Auto) {
-        // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
+        // Dials first: a dial has its own timeout, and a more precise error than a missing response.
         channel.get(()).await.map_err(Problem::from)?;
     }
-    let failed = |status: &tonic::Status| Failure { silent: false, ..problem_of_status(status).into() };
-    let asked = async {
+    let checking = async {
         match health {
             HealthCheck::None => Ok(()),
             HealthCheck::Tcp => Ok(channel.connector().knock().await.map_err(Problem::from)?),
             HealthCheck::Auto if !protocol.is_grpc() => Ok(probe(channel, protocol).await?),
-            HealthCheck::Grpc => {
-                ask(name, settings, channel).await.unwrap_or_else(|status| Err(failed(&status)))
-            }
-            HealthCheck::Auto => ask(name, settings, channel).await.unwrap_or_else(|status| {
-                // The process has responded. It has no health service, no status in it, or shows that only to its own users.
-                let alive =
-                    [Code::Unimplemented, Code::NotFound, Code::Unauthenticated, Code::PermissionDenied];
-                if alive.contains(&status.code()) { Ok(()) } else { Err(failed(&status)) }
-            }),
+            HealthCheck::Grpc | HealthCheck::Auto => match call_check(name, settings, channel).await {
+                GrpcCheck::Serving => Ok(()),
+                GrpcCheck::Failed(failure) => Err(failure),
+                GrpcCheck::ErrorStatus(status)
+                    if health == HealthCheck::Auto && offers_no_health(&status) =>
+                {
+                    Ok(())
+                }
+                GrpcCheck::ErrorStatus(status) => {
+                    Err(CheckFailure { is_silent: false, ..problem_of_status(&status).into() })
+                }
+            },
         }
     };
     let timeout = |_elapsed| Err(Problem::Timeout("the health check").into());
-    tokio::time::timeout(settings.health_timeout, asked).await.unwrap_or_else(timeout)
+    tokio::time::timeout(settings.health_timeout, checking).await.unwrap_or_else(timeout)
+}
+
+/// Whether `status` means that the process has no health service, has no status in it, or reveals the status only to its own
+/// users. The process has responded, which is enough for `health: auto`.
+fn offers_no_health(status: &tonic::Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unimplemented | Code::NotFound | Code::Unauthenticated | Code::PermissionDenied
+    )
 }
 
 /// Whether [`check`] only begins a TCP handshake, so that the server never accepts the connection.
@@ -183,46 +221,49 @@ pub(crate) fn is_half_open(settings: &Settings) -> bool {
     knocks && settings.health_url.is_none() && settings.checked_database().is_none()
 }
 
-/// Those of the `services` of a pattern that say NOT_SERVING. One that does not respond stays as it was `before`.
+/// Checks each of the `services` of a pattern, and returns the services that report NOT_SERVING. A service without a usable
+/// response stays as it was `before`.
 pub(crate) async fn not_serving(
     services: impl Iterator<Item = &ServiceName>,
     before: &BTreeSet<ServiceName>,
     settings: &Settings,
     channel: &Channel,
 ) -> BTreeSet<ServiceName> {
-    let mut found = BTreeSet::new();
+    let mut declining = BTreeSet::new();
     if settings.health_url.is_some() || !matches!(settings.health, HealthCheck::Grpc | HealthCheck::Auto) {
-        return found;
+        return declining;
     }
     let deadline = Instant::now() + settings.health_timeout;
-    // In turn, so that the checks take at most one worker.
+    // One after the other, so that the checks occupy at most one worker of the process.
     for name in services {
-        let has_declined =
-            match timeout_at(deadline, ask_for(settings.own_name(name).as_str(), settings, channel)).await {
-                // The results nest: in time, without an error status, and serving.
-                Ok(Ok(Ok(()))) => false,
-                Ok(Ok(Err(failure))) if !failure.silent => failure.has_declined,
-                Ok(Err(status)) if status.code() == Code::Unimplemented => break,
-                Ok(Err(status)) if status.code() == Code::NotFound => false,
-                Ok(Ok(Err(_)) | Err(_)) | Err(_) => before.contains(name),
-            };
+        let own_name = settings.own_name(name);
+        let response = timeout_at(deadline, call_check_for(own_name.as_str(), settings, channel)).await;
+        let has_declined = match response {
+            Ok(GrpcCheck::Serving) => false,
+            Ok(GrpcCheck::Failed(failure)) if !failure.is_silent => failure.has_declined,
+            // The process has no health service.
+            Ok(GrpcCheck::ErrorStatus(status)) if status.code() == Code::Unimplemented => break,
+            // The service has no status of its own.
+            Ok(GrpcCheck::ErrorStatus(status)) if status.code() == Code::NotFound => false,
+            Ok(GrpcCheck::Failed(_) | GrpcCheck::ErrorStatus(_)) | Err(_) => before.contains(name),
+        };
         if has_declined {
-            found.insert(name.clone());
+            declining.insert(name.clone());
         }
     }
-    found
+    declining
 }
 
 /// The problem of a server that responds with NOT_SERVING, or another `status` but SERVING.
-pub(crate) fn reported(status: ServingStatus) -> Problem {
+pub(crate) fn problem_of_serving_status(status: ServingStatus) -> Problem {
     Problem::Unhealthy(status.as_str_name().to_owned())
 }
 
 /// Checks the health `url` with a GET over a new connection. Any 2xx passes.
-async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<(), Failure> {
-    let failed = |error: &dyn std::fmt::Display| Failure {
+async fn check_url(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<(), CheckFailure> {
+    let failed = |error: &dyn std::fmt::Display| CheckFailure {
         problem: Problem::Unhealthy(format!("nothing at {}: {}", url.redacted(), short(&error.to_string()))),
-        silent: true,
+        is_silent: true,
         check: Check::NoResult,
         has_declined: false,
         may_fence: true,
@@ -231,9 +272,12 @@ async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<
     let is_own_port = url.is_relative()
         || matches!(&settings.upstream, UpstreamAddress::Tcp(own) if own.address == url.server.address);
     let stream = dialler.dial_http().await.map_err(|error| {
-        // A refusal at the port of the process itself is certain. One at another port says nothing about the process.
+        // A refusal at the port of the process itself is certain. A refusal at another port says nothing about the process.
         let is_stopping = is_own_port && matches!(error, DialError::Refused(_));
-        Failure { check: if is_stopping { Check::Unavailable } else { Check::NoResult }, ..failed(&error) }
+        CheckFailure {
+            check: if is_stopping { Check::Unavailable } else { Check::NoResult },
+            ..failed(&error)
+        }
     })?;
     // hyper talks to a pipe, which `request_first` connects to the server.
     let (client, pipe) = tokio::io::duplex(RESPONSE_MAX);
@@ -245,9 +289,10 @@ async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<
     };
     let request =
         request.header(header::CONNECTION, "close").body(String::new()).map_err(|error| failed(&error))?;
-    let broken = OnceLock::<std::io::Error>::new();
+    // The I/O error of the real connection. hyper sees only that the pipe has closed.
+    let pipe_error = OnceLock::<std::io::Error>::new();
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(|error| match broken.get() {
+        let response = sender.send_request(request).await.map_err(|error| match pipe_error.get() {
             // With TLS 1.3, a client is refused only after the handshake.
             Some(cause) if dialler.url.address.is_tls() => failed(&format!(
                 "it may want a client certificate (tls_cert, tls_key), or another one: {cause}"
@@ -262,18 +307,19 @@ async fn get(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> Result<
         if status.is_success() { Ok(()) } else { Err(failure_of_status(status, url)) }
     };
     let drive = async {
-        // The request reports their errors.
-        let copy = async { request_first(pipe, stream).await.map_err(|error| broken.set(error)) };
+        // Errors of these two futures also fail the request, which reports them.
+        let copy = async { request_first(pipe, stream).await.map_err(|error| pipe_error.set(error)) };
         drop(tokio::join!(connection, copy));
         pending().await
     };
     beside(drive, exchange).await
 }
 
-fn failure_of_status(status: StatusCode, url: &HealthUrl) -> Failure {
+/// The failure of a health URL that responds with `status`, which is not 2xx.
+fn failure_of_status(status: StatusCode, url: &HealthUrl) -> CheckFailure {
     let redirect = if status.is_redirection() { " (a redirect)" } else { "" };
     let response = format!("HTTP {}{redirect} at {}", status.as_u16(), url.redacted());
-    let mut failure = Failure::from(Problem::Unhealthy(response));
+    let mut failure = CheckFailure::from(Problem::Unhealthy(response));
     failure.has_declined = !matches!(
         status,
         StatusCode::UNAUTHORIZED
@@ -303,20 +349,17 @@ async fn request_first(mut client: DuplexStream, mut server: Box<dyn Stream>) ->
     tokio::io::copy(&mut server, &mut client).await.map(drop)
 }
 
-/// Calls `Check` for the service, or for the whole process if the service has no separate state. The result is that of
-/// [`ask_for`].
-async fn ask(
-    name: &ServiceName,
-    settings: &Settings,
-    channel: &Channel,
-) -> Result<Result<(), Failure>, tonic::Status> {
+/// Calls `Check` for the service, or for the whole process if the service has no separate state.
+async fn call_check(name: &ServiceName, settings: &Settings, channel: &Channel) -> GrpcCheck {
     if name.package_pattern().is_none() {
-        match ask_for(name.as_str(), settings, channel).await {
-            Err(status) if status.code() == Code::NotFound => {}
-            asked => return asked,
+        let response = call_check_for(name.as_str(), settings, channel).await;
+        let is_unknown =
+            matches!(&response, GrpcCheck::ErrorStatus(status) if status.code() == Code::NotFound);
+        if !is_unknown {
+            return response;
         }
     }
-    ask_for("", settings, channel).await
+    call_check_for("", settings, channel).await
 }
 
 /// The problem of a server that ends `Check` with the error `status`.
@@ -332,16 +375,11 @@ fn problem_of_status(status: &tonic::Status) -> Problem {
     Problem::Unhealthy(format!("{}: {}", p2p_telemetry::code_label(code), short(status.message())))
 }
 
-/// Calls `Check` for `service`, which is empty for the whole process. The outer error is a status that the call has ended with,
-/// for the caller to interpret. The inner one is a failed check: no connection, or a response other than SERVING.
-async fn ask_for(
-    service: &str,
-    settings: &Settings,
-    channel: &Channel,
-) -> Result<Result<(), Failure>, tonic::Status> {
+/// Calls `Check` for `service`, which is empty for the whole process.
+async fn call_check_for(service: &str, settings: &Settings, channel: &Channel) -> GrpcCheck {
     let connection = match channel.get(()).await {
         Ok(connection) => connection,
-        Err(error) => return Ok(Err(Problem::from(error).into())),
+        Err(error) => return GrpcCheck::Failed(Problem::from(error).into()),
     };
     let mut client = HealthClient::new(connection)
         .accept_compressed(CompressionEncoding::Gzip)
@@ -352,19 +390,22 @@ async fn ask_for(
     match client.check(request).await {
         Ok(response) => {
             let status = response.into_inner().status();
-            let failure =
-                || Failure { has_declined: status == ServingStatus::NotServing, ..reported(status).into() };
-            Ok(if status == ServingStatus::Serving { Ok(()) } else { Err(failure()) })
+            if status == ServingStatus::Serving {
+                return GrpcCheck::Serving;
+            }
+            let has_declined = status == ServingStatus::NotServing;
+            GrpcCheck::Failed(CheckFailure { has_declined, ..problem_of_serving_status(status).into() })
         }
-        Err(status) => match broken(&status) {
-            Some(problem) => Ok(Err(problem.into())),
-            None => Err(status),
+        Err(status) => match problem_of_broken_connection(&status) {
+            Some(problem) => GrpcCheck::Failed(problem.into()),
+            None => GrpcCheck::ErrorStatus(status),
         },
     }
 }
 
-/// The problem behind a status that was created locally because the connection broke.
-pub(crate) fn broken(status: &tonic::Status) -> Option<Problem> {
+/// The problem behind a status that was created locally because the connection broke; `None` for a status that the server has
+/// sent.
+pub(crate) fn problem_of_broken_connection(status: &tonic::Status) -> Option<Problem> {
     let error = std::error::Error::source(status)?;
     // Some servers reset a stream at its deadline.
     if error.downcast_ref::<h2::Error>().is_some_and(|error| error.reason() == Some(h2::Reason::CANCEL)) {

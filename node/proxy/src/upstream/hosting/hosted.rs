@@ -1,8 +1,8 @@
-//! One upstream of this node: what an admin has asked for, what its checks have found, and what follows from both.
+//! One upstream of this node: what an admin has requested, what its checks have found, and what follows from both.
 
-use super::health::{self, Failure, Remedy};
+use super::health::{self, CheckFailure, Remedy};
 use crate::{
-    registry::{Offer, Process, Timeouts},
+    registry::{Offer, Process},
     upstream::{
         Settings, UpstreamId,
         call::Upstream,
@@ -12,7 +12,7 @@ use crate::{
         state::StoredService,
     },
 };
-use p2p_balancer::instance::{Check, Health, Rules, State};
+use p2p_balancer::instance::{Check, CheckRules, Health, HealthState};
 use p2p_config::{SeedHost, UpstreamAddress, format_duration};
 use p2p_proto::{
     Timestamp,
@@ -30,35 +30,55 @@ use std::{
 };
 use tokio::{task::AbortHandle, time::Instant};
 
-/// How long a deployed process may take to start before that is a finding.
+/// How long a deployed process may take to start before it is no longer reported as `starting`.
 const START_GRACE: Duration = Duration::from_secs(60);
 
 /// The methods and the health of an upstream, as found before it is hosted.
-pub(crate) type FirstCheck = (Learned, Result<(), Failure>);
+pub(crate) struct FirstCheck {
+    pub(crate) learned: Learned,
+    pub(crate) health: Result<(), CheckFailure>,
+}
+
+/// Who has registered an upstream, and for how long.
+#[derive(Debug)]
+pub(crate) struct Registrant {
+    pub(crate) name: String,
+    /// How long the registration outlasts the last response of the process; `None` for no limit.
+    pub(crate) lease: Option<Duration>,
+}
+
+/// The test, after an upstream is enabled, whether its port keeps a full connection open. The upstream's task makes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PortTest {
+    /// The upstream was not just enabled, or has passed a health check since.
+    NotNeeded,
+    /// The test has yet to pass.
+    Due,
+    Passed,
+}
 
 /// An upstream and its state.
 #[derive(Debug)]
 pub(crate) struct Hosted {
     pub(crate) upstream: Arc<Upstream>,
-    /// Who registered it, and its lease; `None` if it is configured.
-    pub(crate) registered: Option<(String, Option<Duration>)>,
+    /// `None` if the upstream is configured.
+    pub(crate) registrant: Option<Registrant>,
     /// The state requested by an admin: serving, draining or disabled.
-    pub(crate) asked: ServiceState,
+    pub(crate) requested_state: ServiceState,
     /// When it was drained or disabled, if it is. The file has this time, too.
     pub(crate) withdrawn_at: Option<SystemTime>,
     /// The lease of a deploy on its process.
     pub(crate) deploy_lease: Option<DeployLease>,
+    /// Its methods; `None` until a check has discovered them.
     pub(crate) learned: Option<Learned>,
     /// Whether a check has passed, which shows that its settings fit its server.
     has_ever_passed: bool,
     health: Health,
     /// When it was enabled, until it passes a check.
     starting_since: Option<Instant>,
-    /// Whether its port has kept a connection open since it was enabled. Enabling sets `Some(false)`, which asks its task to test
-    /// that; `None` before, and once a check has passed.
-    pub(crate) is_port_confirmed: Option<bool>,
-    /// When its last check ended; `None` if none has since it was added or enabled.
-    pub(crate) checked: Option<Instant>,
+    pub(crate) port_test: PortTest,
+    /// When its last check ended; `None` if no check has ended since it was added or enabled.
+    pub(crate) checked_at: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
     pub(crate) problem: Option<Problem>,
     /// When the first of the checks that have failed in a row ended.
@@ -66,19 +86,21 @@ pub(crate) struct Hosted {
     remedy: Option<Remedy>,
     /// Whether its problem is a response which may be on purpose.
     has_declined: bool,
-    /// The services of its pattern that say NOT_SERVING, while the process serves.
+    /// The services of its pattern that report NOT_SERVING, while the process serves.
     pub(crate) not_serving: BTreeSet<ServiceName>,
-    /// When its lease began to run.
-    pub(crate) renewed: (Instant, SystemTime),
+    /// When the lease of its registration was last renewed.
+    lease_renewed: Instant,
+    /// The same moment by the wall clock, for display.
+    lease_renewed_at: SystemTime,
     /// Whether its last check got no response.
-    pub(crate) silent: bool,
+    pub(crate) is_silent: bool,
     /// Its entry in the registry.
-    pub(crate) shown: Option<Arc<Process>>,
+    pub(crate) published: Option<Arc<Process>>,
     /// The task that watches it.
     pub(crate) task: Option<AbortHandle>,
 }
 
-/// What the registry is told about whether an upstream takes calls.
+/// Whether an upstream takes calls, as it is published in the registry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Availability {
     pub(super) state: ServiceState,
@@ -89,21 +111,19 @@ pub(super) struct Availability {
 }
 
 /// What an upstream would publish, with or without what was `learned` of it. The streams of a service that is not gRPC have no
-/// idle timeout unless it sets one.
+/// idle timeout unless the service sets one.
 pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learned>) -> Offer {
+    let mut timeouts = settings.timeouts();
+    // Connection pools keep connections idle for hours, and so do WebSockets. Zero turns the timeout off.
+    if timeouts.stream_idle.is_none() && !settings.protocol().is_grpc() {
+        timeouts.stream_idle = Some(Duration::ZERO);
+    }
     Offer {
         name: id.name.clone(),
         instance: id.instance.clone(),
         labels: settings.labels.as_map().clone(),
         protocol: settings.protocol(),
-        // Connection pools keep connections idle for hours, and so do WebSockets.
-        timeouts: Timeouts {
-            stream_idle: settings
-                .timeouts()
-                .stream_idle
-                .or((!settings.protocol().is_grpc()).then_some(Duration::ZERO)),
-            ..settings.timeouts()
-        },
+        timeouts,
         namespaced: settings.namespace.is_some(),
         described: match learned {
             Some(learned) => learned.services.clone(),
@@ -112,21 +132,36 @@ pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
     }
 }
 
-/// Whether a declined check may be on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
+/// Whether a declined check may be on purpose. Broken web servers respond with 503, too, so only the operator can declare a web
+/// server a standby.
 pub(crate) fn may_be_standby(settings: &Settings) -> bool {
     settings.standby || (settings.protocol() == Protocol::Tcp && settings.fence)
+}
+
+/// Whether both settings check the same process in the same way.
+fn have_same_check(old: &Settings, new: &Settings) -> bool {
+    old.upstream == new.upstream
+        && old.protocol() == new.protocol()
+        && old.database == new.database
+        && old.health == new.health
+        && old.health_url == new.health_url
+        && old.health_host == new.health_host
+        && old.fence == new.fence
+        && old.ca_pem == new.ca_pem
+        && old.tls_server_name == new.tls_server_name
+        && old.certificate_paths() == new.certificate_paths()
 }
 
 impl Hosted {
     pub(crate) fn new(
         upstream: Arc<Upstream>,
-        registered: Option<(String, Option<Duration>)>,
-        asked: ServiceState,
+        registrant: Option<Registrant>,
+        requested_state: ServiceState,
     ) -> Self {
         Self {
             upstream,
-            registered,
-            asked,
+            registrant,
+            requested_state,
             withdrawn_at: None,
             deploy_lease: None,
             failing_since: None,
@@ -135,22 +170,23 @@ impl Hosted {
             has_ever_passed: false,
             health: Health::default(),
             starting_since: None,
-            is_port_confirmed: None,
-            checked: None,
+            port_test: PortTest::NotNeeded,
+            checked_at: None,
             problem: Some(Problem::Starting),
             has_declined: false,
             not_serving: BTreeSet::new(),
-            renewed: (Instant::now(), SystemTime::now()),
-            silent: false,
-            shown: None,
+            lease_renewed: Instant::now(),
+            lease_renewed_at: SystemTime::now(),
+            is_silent: false,
+            published: None,
             task: None,
         }
     }
 
-    /// Takes the time at which it was drained or disabled from its `stored` state. One that an older release has stored without
-    /// a time counts from now.
-    pub(crate) fn with_time_from(mut self, stored: Option<&StoredService>) -> Self {
-        if self.asked != ServiceState::Serving {
+    /// Takes the time at which it was drained or disabled from its `stored` state. If an older release has stored the state
+    /// without a time, the time is now.
+    pub(crate) fn with_withdrawal_time(mut self, stored: Option<&StoredService>) -> Self {
+        if self.requested_state != ServiceState::Serving {
             self.withdrawn_at =
                 Some(stored.and_then(StoredService::withdrawn_at).unwrap_or_else(SystemTime::now));
         }
@@ -158,17 +194,19 @@ impl Hosted {
     }
 
     pub(crate) fn lease(&self) -> Option<Duration> {
-        self.registered.as_ref().and_then(|(_, lease)| *lease)
+        self.registrant.as_ref().and_then(|registrant| registrant.lease)
     }
 
-    /// Records whether a check got no response, and returns whether the lease has expired. It runs from the first such check,
-    /// because the one before may be longer ago than the whole lease.
-    pub(crate) fn update_lease(&mut self, silent: bool) -> bool {
-        if !(silent && self.silent) {
-            self.renewed = (Instant::now(), SystemTime::now());
+    /// Records whether a check got no response, and returns whether the lease has expired. The lease runs from the first of the
+    /// silent checks, because the check before may be longer ago than the whole lease.
+    pub(crate) fn update_lease(&mut self, is_silent: bool) -> bool {
+        let is_still_silent = is_silent && self.is_silent;
+        if !is_still_silent {
+            self.lease_renewed = Instant::now();
+            self.lease_renewed_at = SystemTime::now();
         }
-        self.silent = silent;
-        silent && self.lease().is_some_and(|lease| self.renewed.0.elapsed() > lease)
+        self.is_silent = is_silent;
+        is_silent && self.lease().is_some_and(|lease| self.lease_renewed.elapsed() > lease)
     }
 
     /// The address of its process, which other registrations may share.
@@ -177,16 +215,20 @@ impl Hosted {
     }
 
     /// The state that an admin or a deploy wants: serving, draining or disabled.
-    pub(crate) fn wanted(&self) -> ServiceState {
+    pub(crate) fn desired_state(&self) -> ServiceState {
         let is_deployed = self.deploy_lease.is_some_and(|lease| lease.phase() == LeasePhase::Draining);
-        if self.asked == ServiceState::Serving && is_deployed { ServiceState::Draining } else { self.asked }
+        if self.requested_state == ServiceState::Serving && is_deployed {
+            ServiceState::Draining
+        } else {
+            self.requested_state
+        }
     }
 
     /// The state to publish.
     pub(crate) fn state(&self) -> ServiceState {
-        match (self.wanted(), &self.problem) {
+        match (self.desired_state(), &self.problem) {
             (ServiceState::Serving, Some(_)) => ServiceState::NotServing,
-            (wanted, _) => wanted,
+            (desired_state, _) => desired_state,
         }
     }
 
@@ -198,52 +240,57 @@ impl Hosted {
         }
     }
 
-    /// Applies the state to calls at once, before any node learns of it. A failing health URL bars new calls, unless the upstream
-    /// is a last resort. A fence ends open streams, if the protocol obeys the URL.
+    /// Applies the state to calls at once, before any node learns of it. While its health URL fails, new calls are refused,
+    /// unless the upstream is a last resort. A fence ends open streams, if the protocol obeys the URL.
     pub(super) fn apply_to_calls(&self, availability: Availability) {
         let upstream = &self.upstream;
-        upstream.metrics.drained.set((self.wanted() != ServiceState::Serving).into());
+        upstream.metrics.drained.set((self.desired_state() != ServiceState::Serving).into());
         let fails_health_url = self.problem.is_some() && upstream.settings.health_url.is_some();
-        upstream.traffic.barred.store(fails_health_url && !availability.unresponsive, Ordering::SeqCst);
+        upstream
+            .traffic
+            .refuses_calls
+            .store(fails_health_url && !availability.unresponsive, Ordering::SeqCst);
         let ends_streams = upstream.settings.obeys_health_url();
         upstream.traffic.set_fenced(ends_streams && self.is_fenced());
     }
 
     /// Whether the entry in the registry has this `availability`, and is up to date otherwise, too.
-    pub(super) fn is_shown_as(&self, availability: Availability) -> bool {
-        let Some(shown) = &self.shown else { return false };
+    pub(super) fn is_published_as(&self, availability: Availability) -> bool {
+        let Some(published) = &self.published else { return false };
         if let Some(learned) = &self.learned
-            && !Arc::ptr_eq(&learned.services, &shown.offer.described)
+            && !Arc::ptr_eq(&learned.services, &published.offer.described)
         {
             return false;
         }
-        shown.state == availability.state
-            && shown.unresponsive == availability.unresponsive
-            && shown.port_closed == availability.port_closed
-            && shown.lease == self.deploy_lease
-            && shown.not_serving == self.not_serving
-            && shown.ejection == shown.endpoint.ejection()
+        published.state == availability.state
+            && published.unresponsive == availability.unresponsive
+            && published.port_closed == availability.port_closed
+            && published.lease == self.deploy_lease
+            && published.not_serving == self.not_serving
+            && published.ejection == published.endpoint.ejection()
     }
 
     /// Records the result of a check.
-    pub(crate) fn record(&mut self, result: Result<(), Failure>) {
+    pub(crate) fn record(&mut self, result: Result<(), CheckFailure>) {
         let settings = &self.upstream.settings;
         let (check, may_fence) = match &result {
             Ok(()) => (Check::Passed, false),
             Err(failure) => (failure.check, failure.may_fence),
         };
-        let rules =
-            Rules { interval: settings.health_interval, fences: may_fence && settings.is_fenced_by_check() };
-        let since_last_check = self.checked.map_or(Duration::ZERO, |at| at.elapsed());
+        let rules = CheckRules {
+            interval: settings.health_interval,
+            fences: may_fence && settings.is_fenced_by_check(),
+        };
+        let since_last_check = self.checked_at.map_or(Duration::ZERO, |at| at.elapsed());
         self.health.record(check, since_last_check, rules);
-        self.checked = Some(Instant::now());
+        self.checked_at = Some(Instant::now());
         self.has_ever_passed |= result.is_ok();
         if check == Check::Passed {
             self.starting_since = None;
-            self.is_port_confirmed = None;
+            self.port_test = PortTest::NotNeeded;
         }
         match result {
-            Err(failure) if self.health.state() != State::Up => self.record_problem(failure),
+            Err(failure) if self.health.state() != HealthState::Up => self.record_problem(failure),
             // A failure that leaves it up is tolerated.
             Ok(()) | Err(_) => {
                 self.has_declined = false;
@@ -256,7 +303,7 @@ impl Hosted {
     }
 
     /// Records why the upstream is not healthy. A timeout does not replace a negative response, which still explains its state.
-    fn record_problem(&mut self, failure: Failure) {
+    fn record_problem(&mut self, failure: CheckFailure) {
         self.failing_since.get_or_insert_with(SystemTime::now);
         let is_timeout = matches!(failure.problem, Problem::Timeout(_));
         if is_timeout && matches!(self.problem, Some(Problem::Unhealthy(_))) {
@@ -269,23 +316,11 @@ impl Hosted {
 
     /// Takes over the health of the definition `before`, if both check the same process in the same way.
     pub(crate) fn inherit(&mut self, before: &Self) {
-        let old = &before.upstream.settings;
-        let new = &self.upstream.settings;
-        if old.upstream == new.upstream
-            && old.protocol() == new.protocol()
-            && old.database == new.database
-            && old.health == new.health
-            && old.health_url == new.health_url
-            && old.health_host == new.health_host
-            && old.fence == new.fence
-            && old.ca_pem == new.ca_pem
-            && old.tls_server_name == new.tls_server_name
-            && old.certificate_paths() == new.certificate_paths()
-        {
+        if have_same_check(&before.upstream.settings, &self.upstream.settings) {
             self.health = before.health;
             self.starting_since = before.starting_since;
-            self.is_port_confirmed = before.is_port_confirmed;
-            self.checked = before.checked;
+            self.port_test = before.port_test;
+            self.checked_at = before.checked_at;
             self.problem.clone_from(&before.problem);
             self.failing_since = before.failing_since;
             self.remedy = before.remedy;
@@ -294,7 +329,7 @@ impl Hosted {
         }
     }
 
-    /// Forgets what was known of the process, because another may have taken its place.
+    /// Forgets what was known of the process, because another process may have replaced it.
     pub(crate) fn expect_new_process(&mut self) {
         self.health = Health::default();
         self.starting_since = Some(Instant::now());
@@ -310,28 +345,28 @@ impl Hosted {
     /// Whether it gets the calls that no other instance can take: timeouts may mean that it is busy, and a check or two may
     /// fail by chance.
     pub(crate) fn is_last_resort(&self) -> bool {
-        let settings = &self.upstream.settings;
         let is_in_doubt = match self.health.state() {
-            // The checks pass, but a connection has fallen silent, and no new one responds.
-            State::Up => *self.upstream.channel.connector().silence().borrow() > 0,
-            State::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
-            State::Silent | State::Down => {
-                // NOT_SERVING is no accident, unlike an HTTP status.
-                let tolerates =
-                    !settings.obeys_health_url() || (settings.protocol().is_grpc() && !self.has_declined);
-                tolerates
-                    && self.health.may_be_transient()
-                    && !settings.standby
-                    && !settings.is_fenced_by_check()
-            }
-            State::Unchecked | State::Fenced => false,
+            // The checks pass, but a connection has fallen silent, and no new connection responds.
+            HealthState::Up => *self.upstream.channel.connector().silence().borrow() > 0,
+            HealthState::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
+            HealthState::Silent | HealthState::Down => self.may_fail_by_chance(),
+            HealthState::Unchecked | HealthState::Fenced => false,
         };
-        is_in_doubt && self.wanted() == ServiceState::Serving && self.learned.is_some()
+        is_in_doubt && self.desired_state() == ServiceState::Serving && self.learned.is_some()
+    }
+
+    /// Whether its failed checks may be an accident, and its settings let it get calls in spite of them.
+    fn may_fail_by_chance(&self) -> bool {
+        let settings = &self.upstream.settings;
+        // NOT_SERVING is no accident, unlike an HTTP status.
+        let is_tolerated =
+            !settings.obeys_health_url() || (settings.protocol().is_grpc() && !self.has_declined);
+        is_tolerated && self.health.may_be_transient() && !settings.standby && !settings.is_fenced_by_check()
     }
 
     /// Whether its health URL has fenced it off.
     pub(crate) fn is_fenced(&self) -> bool {
-        self.health.state() == State::Fenced
+        self.health.state() == HealthState::Fenced
     }
 
     /// Whether its problem is that connections to it are refused.
@@ -339,9 +374,9 @@ impl Hosted {
         matches!(&self.problem, Some(Problem::Dial(error)) if matches!(**error, DialError::Refused(_)))
     }
 
-    /// Whether its last check has not passed, or an admin awaits a new one.
+    /// Whether its last check has not passed, or an admin awaits a new check.
     pub(super) fn is_in_question(&self) -> bool {
-        self.problem.is_some() || self.health.has_missed_check() || self.is_port_confirmed == Some(false)
+        self.problem.is_some() || self.health.has_missed_check() || self.port_test == PortTest::Due
     }
 
     /// Whether it is a TCP server that would serve if its port were open.
@@ -351,7 +386,7 @@ impl Hosted {
         let is_starting_database = self.starting_since.is_some() && settings.checked_database().is_some();
         self.is_refusing()
             && !is_starting_database
-            && self.wanted() == ServiceState::Serving
+            && self.desired_state() == ServiceState::Serving
             && settings.protocol().carries_connections()
             && settings.health_url.is_none()
             && !settings.standby
@@ -362,7 +397,7 @@ impl Hosted {
         may_be_standby(&self.upstream.settings) && self.has_declined
     }
 
-    /// The setting that may cure its failing check, in a sentence; empty if there is none.
+    /// The setting that may cure its failing check, in a sentence; empty if there is no advice.
     fn advice(&self) -> String {
         let settings = &self.upstream.settings;
         if let Some(advice) = self.advise_firewall() {
@@ -428,7 +463,8 @@ impl Hosted {
         Some(if localhost.is_empty() { firewall } else { format!("{localhost}; {firewall}") })
     }
 
-    /// The advice for a refused connection to a loopback address: servers that listen on `localhost` may get only one of its two.
+    /// The advice for a refused connection to a loopback address: servers that listen on `localhost` may get only one of
+    /// 127.0.0.1 and ::1.
     fn advise_localhost(&self) -> String {
         let Some(Problem::Dial(error)) = &self.problem else { return String::new() };
         let DialError::Refused(target) = &**error else { return String::new() };
@@ -463,7 +499,7 @@ impl Hosted {
         if !info.healthy || !self.not_serving.contains(service) {
             return info;
         }
-        let problem = health::reported(ServingStatus::NotServing).to_string();
+        let problem = health::problem_of_serving_status(ServingStatus::NotServing).to_string();
         UpstreamInfo {
             healthy: false,
             problem,
@@ -477,8 +513,7 @@ impl Hosted {
 
     pub(crate) fn info(&self) -> UpstreamInfo {
         let Upstream { id, settings, .. } = &*self.upstream;
-        let (_, renewed_at) = self.renewed;
-        let expires = self.lease().and_then(|lease| renewed_at.checked_add(lease));
+        let expires = self.lease().and_then(|lease| self.lease_renewed_at.checked_add(lease));
         let health = match &settings.health_url {
             Some(url) => url.redacted(),
             None => settings.health.as_str().to_owned(),
@@ -490,21 +525,25 @@ impl Hosted {
             instance: id.instance.as_str().to_owned(),
             url: settings.target().to_string(),
             database: settings.database.map(Database::scheme).unwrap_or_default().to_owned(),
-            configured: self.registered.is_none(),
-            registered_by: self.registered.as_ref().map(|(by, _)| by.clone()).unwrap_or_default(),
-            state: self.wanted().into(),
+            configured: self.registrant.is_none(),
+            registered_by: self
+                .registrant
+                .as_ref()
+                .map(|registrant| registrant.name.clone())
+                .unwrap_or_default(),
+            state: self.desired_state().into(),
             healthy: self.problem.is_none(),
             problem: self.problem.as_ref().map(ToString::to_string).unwrap_or_default(),
             health,
             in_flight: self.upstream.in_flight(),
             max_concurrent: settings.max_concurrent.map_or(0, NonZeroU32::get),
             lease_expires_at: expires.map(timestamp),
-            lease_renewed: expires.is_some() && !self.silent,
-            checked: self.checked.is_some(),
+            lease_renewed: expires.is_some() && !self.is_silent,
+            checked: self.checked_at.is_some(),
             standby: self.is_standby(),
-            standby_accepts: self.is_standby() && self.is_port_confirmed == Some(true),
+            standby_accepts: self.is_standby() && self.port_test == PortTest::Passed,
             declines: self.has_declined,
-            hangs: !self.is_refusing() && self.upstream.traffic.responses.have_ceased(),
+            hangs: !self.is_refusing() && self.upstream.traffic.hang_detector.is_hanging(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
             since: self.withdrawn_at.or(self.failing_since).map(timestamp),
             advice: self.advice(),

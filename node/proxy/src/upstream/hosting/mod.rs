@@ -5,7 +5,7 @@
 //! | `hosted` | one upstream and its state |
 //! | `admission` `records` | whether this node may host it; whether other nodes will accept what it publishes |
 //! | `watch` | its task, which discovers its methods, checks its health, and updates the registry |
-//! | `health` | the health checks; `p2p_balancer::instance` decides what they mean |
+//! | `health` `database` | the health checks; `p2p_balancer::instance` decides what they mean |
 
 pub(super) mod admission;
 mod database;
@@ -34,7 +34,7 @@ use crate::{
     registry::{Offer, Process, Registry},
 };
 use admission::Admission;
-use hosted::{Availability, FirstCheck, Hosted, offer};
+use hosted::{Availability, FirstCheck, Hosted, PortTest, offer};
 use p2p_balancer::{Condition, instance::Check};
 use p2p_proto::v1::{Coverage, ServiceState, UpstreamInfo};
 use p2p_telemetry::Metrics;
@@ -50,12 +50,31 @@ use watch::Watch;
 /// The upstreams of a node, by id.
 pub(super) type HostedById = BTreeMap<UpstreamId, Hosted>;
 
+/// Gives a new upstream the methods from its `first` check, the health of its `predecessor`, and the result of that check.
+fn adopt_first_check(hosted: &mut Hosted, first: FirstCheck, predecessor: Option<&Hosted>) {
+    hosted.learned = Some(first.learned);
+    if let Some(predecessor) = predecessor {
+        hosted.inherit(predecessor);
+    }
+    // Only the upstream's task makes the port test, and a half-open check cannot replace it.
+    if hosted.port_test == PortTest::Due && health::is_half_open(&hosted.upstream.settings) {
+        return;
+    }
+    // The task checks again at once. One moment of silence must not be recorded twice against a healthy upstream.
+    let is_missed = first.health.as_ref().is_err_and(|failure| failure.check == Check::NoResult);
+    if is_missed && hosted.problem.is_none() {
+        return;
+    }
+    hosted.record(first.health);
+}
+
 /// Holds the upstreams of a node, and publishes their states.
 #[derive(Debug)]
 pub(super) struct Hosting {
     pub(super) registry: Arc<Registry>,
     pub(super) admission: Admission,
     pub(super) store: Store,
+    /// The node's own addresses, which are never dialled, and its source addresses.
     pub(super) own: Arc<OwnAddresses>,
     pub(super) metrics: UpstreamMetrics,
     /// Notified after each check of any upstream.
@@ -123,13 +142,13 @@ impl Hosting {
 
     pub(super) fn conflicts(&self) -> Vec<(ServiceName, String)> {
         let conflict = |(id, hosted): (&UpstreamId, &Hosted)| {
-            let Some(Problem::Conflict(why)) = &hosted.problem else { return None };
-            Some((id.name.clone(), why.clone()))
+            let Some(Problem::Conflict(message)) = &hosted.problem else { return None };
+            Some((id.name.clone(), message.clone()))
         };
         self.services().iter().filter_map(conflict).collect()
     }
 
-    /// A definition of the instance `id`, which shares the open calls of earlier ones.
+    /// A definition of the instance `id`, which shares the open calls of earlier definitions.
     pub(super) fn upstream(&self, id: UpstreamId, settings: Settings, channel: Channel) -> Arc<Upstream> {
         let traffic = self.traffic.of(&id);
         Upstream::new(id, settings, channel, traffic, &self.metrics)
@@ -139,14 +158,14 @@ impl Hosting {
     pub(super) async fn until_checked(&self, ids: &[UpstreamId]) {
         loop {
             let changed = self.check_ended.notified();
-            if self.services().iter().all(|(id, hosted)| hosted.checked.is_some() || !ids.contains(id)) {
+            if self.services().iter().all(|(id, hosted)| hosted.checked_at.is_some() || !ids.contains(id)) {
                 return;
             }
             changed.await;
         }
     }
 
-    /// Starts the checks of an upstream anew. One that is under way no longer counts.
+    /// Starts the checks of an upstream anew. A check that is under way is aborted, and its result is ignored.
     pub(super) fn start_checks(self: &Arc<Self>, hosted: &mut Hosted) {
         let task = tokio::spawn(Watch::new(self.clone(), hosted.upstream.clone()).run());
         if let Some(before) = hosted.task.replace(task.abort_handle()) {
@@ -154,14 +173,14 @@ impl Hosting {
         }
     }
 
-    /// Has an upstream checked now. Until that ends, it counts as unchecked.
+    /// Starts a check of an upstream now. Until the check ends, the upstream is unchecked.
     pub(super) fn check_anew(self: &Arc<Self>, hosted: &mut Hosted) {
-        hosted.checked = None;
-        hosted.is_port_confirmed = Some(false);
+        hosted.checked_at = None;
+        hosted.port_test = PortTest::Due;
         self.start_checks(hosted);
     }
 
-    /// Gives each upstream the lease that covers it now. One whose drain has ended gets calls once a new check passes.
+    /// Gives each upstream the lease that covers it now. An upstream whose drain has ended gets calls once a new check passes.
     pub(super) fn apply_leases(self: &Arc<Self>, services: &mut HostedById) {
         let mut changed = Vec::new();
         for (id, hosted) in services.iter_mut() {
@@ -169,16 +188,16 @@ impl Hosting {
             if lease == hosted.deploy_lease {
                 continue;
             }
-            let was_withdrawn = hosted.wanted() != ServiceState::Serving;
+            let was_withdrawn = hosted.desired_state() != ServiceState::Serving;
             hosted.deploy_lease = lease;
-            if was_withdrawn && hosted.wanted() == ServiceState::Serving {
+            if was_withdrawn && hosted.desired_state() == ServiceState::Serving {
                 hosted.expect_new_process();
                 self.check_anew(hosted);
             }
             changed.push(id.clone());
         }
         for id in &changed {
-            self.update(services, id);
+            self.refresh_entry(services, id);
         }
         if !changed.is_empty() {
             self.publish(services);
@@ -192,25 +211,14 @@ impl Hosting {
         let mut services = self.services();
         let mut before = services.remove(&id);
         hosted.deploy_lease = lock(&self.leases).covering(&id.to_string(), &hosted.address());
-        if let Some((learned, result)) = first {
-            hosted.learned = Some(learned);
-            if let Some(before) = &before {
-                hosted.inherit(before);
-            }
-            // Its task checks again at once, and one moment of silence must not count twice.
-            let is_missed = result.as_ref().is_err_and(|failure| failure.check == Check::NoResult);
-            // Only its task confirms a port.
-            let is_unconfirmed =
-                hosted.is_port_confirmed == Some(false) && health::is_half_open(&hosted.upstream.settings);
-            if !is_unconfirmed && (!is_missed || hosted.problem.is_some()) {
-                hosted.record(result);
-            }
+        if let Some(first) = first {
+            adopt_first_check(&mut hosted, first, before.as_ref());
         }
         hosted.upstream.metrics.set_healthy(hosted.problem.is_none());
         hosted.task = before.as_mut().and_then(|before| before.task.take());
         self.start_checks(&mut hosted);
         services.insert(id.clone(), hosted);
-        self.update(&mut services, &id);
+        self.refresh_entry(&mut services, &id);
         self.publish(&services);
         before
     }
@@ -228,60 +236,62 @@ impl Hosting {
     }
 
     /// Updates the registry with the state of an upstream.
-    pub(super) fn show(&self, services: &mut HostedById, id: &UpstreamId) {
-        if self.update(services, id) {
+    pub(super) fn publish_state(&self, services: &mut HostedById, id: &UpstreamId) {
+        if self.refresh_entry(services, id) {
             self.publish(services);
         }
     }
 
     /// Replaces the processes in the registry with the entries of all `services`.
     fn publish(&self, services: &HostedById) {
-        self.registry
-            .host_processes(&services.values().filter_map(|hosted| hosted.shown.clone()).collect::<Vec<_>>());
+        self.registry.host_processes(
+            &services.values().filter_map(|hosted| hosted.published.clone()).collect::<Vec<_>>(),
+        );
     }
 
     /// Renews the entry of an upstream for the registry. Returns whether it has changed.
-    fn update(&self, services: &mut HostedById, id: &UpstreamId) -> bool {
+    fn refresh_entry(&self, services: &mut HostedById, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
         // Read once, since another task may find the process silent at any time.
         let availability = hosted.availability();
         hosted.apply_to_calls(availability);
-        if hosted.is_shown_as(availability) {
+        if hosted.is_published_as(availability) {
             return false;
         }
         let offer = offer(id, &hosted.upstream.settings, hosted.learned.as_ref());
         if !self.may_publish(services, hosted, &offer) {
             return false;
         }
-        let process = self.process(hosted, offer, availability);
+        let process = self.registry_entry(hosted, offer, availability);
         if let Some(hosted) = services.get_mut(id) {
-            hosted.shown = Some(Arc::new(process));
+            hosted.published = Some(Arc::new(process));
         }
         true
     }
 
     /// Whether `offer` may be published. The name of an upstream is published before its methods are known, so that callers get
-    /// UNAVAILABLE instead of UNIMPLEMENTED. No check has admitted the upstream by then, so that is done here.
+    /// UNAVAILABLE instead of UNIMPLEMENTED. No check has admitted the upstream by then, so its admission is checked here.
     fn may_publish(&self, services: &HostedById, hosted: &Hosted, offer: &Offer) -> bool {
         if hosted.learned.is_some() {
             return true;
         }
         // A closed port that was published can always be taken back.
-        let is_port_shown_closed = hosted.shown.as_ref().is_some_and(|shown| shown.port_closed);
-        if is_port_shown_closed && !hosted.has_closed_port() {
+        let is_port_published_closed =
+            hosted.published.as_ref().is_some_and(|published| published.port_closed);
+        if is_port_published_closed && !hosted.has_closed_port() {
             return true;
         }
         let Upstream { id, settings, .. } = &*hosted.upstream;
-        self.admission.granted(id, settings, hosted.registered.is_some()).is_ok()
-            && self.admission.fits(services, std::slice::from_ref(offer)).is_ok()
+        self.admission.check_granted(id, settings, hosted.registrant.is_some()).is_ok()
+            && self.admission.check_fits(services, std::slice::from_ref(offer)).is_ok()
     }
 
     /// The entry of an upstream for the registry.
-    fn process(&self, hosted: &Hosted, offer: Offer, availability: Availability) -> Process {
+    fn registry_entry(&self, hosted: &Hosted, offer: Offer, availability: Availability) -> Process {
         let Availability { state, unresponsive, port_closed } = availability;
         let upstream = &hosted.upstream;
-        let endpoint = match &hosted.shown {
-            Some(shown) if shown.takes_calls() => shown.endpoint.clone(),
+        let endpoint = match &hosted.published {
+            Some(published) if published.takes_calls() => published.endpoint.clone(),
             // A process that comes back starts with a clean record.
             Some(_) | None => {
                 self.registry.endpoint(&upstream.id.name, Transport::Upstream(upstream.clone()))
@@ -307,9 +317,14 @@ impl Hosting {
         process
     }
 
-    /// `learned`, or else no schema, if the records of this node have no room for what reflection has delivered.
-    pub(super) fn within_bounds(&self, id: &UpstreamId, settings: &Settings, learned: Learned) -> Learned {
-        match self.admission.fits(&self.services(), &[offer(id, settings, Some(&learned))]) {
+    /// `learned`, or else no schema, if the records of this node are too small for what reflection has delivered.
+    pub(super) fn drop_oversized_schema(
+        &self,
+        id: &UpstreamId,
+        settings: &Settings,
+        learned: Learned,
+    ) -> Learned {
+        match self.admission.check_fits(&self.services(), &[offer(id, settings, Some(&learned))]) {
             Err(problem @ Problem::Bounds(_)) if settings.is_reflected() => {
                 Learned { services: Arc::default(), failure: Some(problem), ..learned }
             }
@@ -317,9 +332,11 @@ impl Hosting {
         }
     }
 
-    /// Removes the registration of an upstream whose lease has expired, unless another one has replaced it since.
+    /// Removes the registration of an upstream whose lease has expired, unless another registration has replaced it since.
     pub(super) async fn end_lease(self: &Arc<Self>, upstream: &Arc<Upstream>) -> Result<(), Fault> {
-        let (this, upstream) = (self.clone(), upstream.clone());
+        let this = self.clone();
+        let upstream = upstream.clone();
+        // A task of its own, because the removal aborts the upstream's task, which is the caller.
         let commit = tokio::spawn(async move {
             let _change = this.store.lock().await;
             let present = this.services().get(&upstream.id).map(|hosted| hosted.upstream.clone());
@@ -336,20 +353,20 @@ impl Hosting {
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Removes registrations, with the store locked. `on_disk` does so in the file. Returns the number of their calls that are
-    /// still in flight.
+    /// Removes registrations, with the store locked. `remove_stored` removes one registration from the file. Returns the number
+    /// of their calls that are still in flight.
     pub(super) async fn forget(
         &self,
         ids: &[UpstreamId],
-        on_disk: fn(&mut Stored, &str),
-        by: &str,
+        remove_stored: fn(&mut Stored, &str),
+        actor: &str,
     ) -> Result<u32, Fault> {
         let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
-        self.store.save(move |stored| keys.iter().for_each(|key| on_disk(stored, key))).await?;
+        self.store.save(move |stored| keys.iter().for_each(|key| remove_stored(stored, key))).await?;
         let mut in_flight = 0;
         for id in ids {
             in_flight += self.remove(id).map_or(0, |hosted| hosted.upstream.in_flight());
-            p2p_types::info!(service = %id, by, "service deregistered");
+            p2p_types::info!(service = %id, by = actor, "service deregistered");
         }
         Ok(in_flight)
     }

@@ -15,26 +15,34 @@ const RECORD_BYTES: usize = 160;
 /// Bytes per label or instance besides its text.
 const ENTRY_BYTES: usize = 16;
 
+/// What determines the size of one service's record.
+struct RecordSize<'a> {
+    methods: BTreeSet<&'a str>,
+    bytes_without_methods: usize,
+}
+
 /// Checks that the records fit, whichever of the processes are serving.
 pub(crate) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), Problem> {
-    // For each service: the names of its methods, and the bytes of its record without them.
-    let mut records = BTreeMap::<&str, (BTreeSet<&str>, usize)>::new();
+    let mut records = BTreeMap::<&str, RecordSize<'_>>::new();
     for offer in offers {
         let labels: usize =
             offer.labels.iter().map(|(name, value)| name.len() + value.len() + ENTRY_BYTES).sum();
         let instance = offer.instance.as_str().len() + ENTRY_BYTES;
         for name in offer.names().map(|name| name.as_str()) {
-            // The labels that all instances share stand in the record once more.
+            // The labels that all instances share appear in the record once more.
             let shared = if offer.instance.as_str().is_empty() { 0 } else { labels };
-            let (methods, bytes) =
-                records.entry(name).or_insert((BTreeSet::new(), RECORD_BYTES + 4 * name.len() + shared));
-            methods.extend(offer.methods(name).iter().map(|method| method.path.method()));
-            *bytes += labels + instance;
+            let record = records.entry(name).or_insert(RecordSize {
+                methods: BTreeSet::new(),
+                bytes_without_methods: RECORD_BYTES + 4 * name.len() + shared,
+            });
+            record.methods.extend(offer.methods(name).iter().map(|method| method.path.method()));
+            record.bytes_without_methods += labels + instance;
         }
     }
     let mut total = 0;
-    for (name, (methods, bytes)) in &records {
-        let bytes = bytes + methods.iter().map(|method| method.len() + METHOD_BYTES).sum::<usize>();
+    for (name, RecordSize { methods, bytes_without_methods }) in &records {
+        let bytes =
+            bytes_without_methods + methods.iter().map(|method| method.len() + METHOD_BYTES).sum::<usize>();
         if bytes > MAX_RECORD_BYTES || methods.len() > MAX_METHODS {
             return Err(Problem::Bounds(format!(
                 "the methods and labels of {name} take more than {MAX_RECORD_BYTES} bytes together, or it has more than {MAX_METHODS} methods"

@@ -2,8 +2,8 @@
 
 use super::{
     HostedById, Hosting,
-    health::{self, Failure},
-    hosted::{Hosted, may_be_standby, offer},
+    health::{self, CheckFailure},
+    hosted::{Hosted, PortTest, may_be_standby, offer},
 };
 use crate::upstream::{
     call::Upstream,
@@ -24,10 +24,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause between checks of an unhealthy upstream, unless its health interval is shorter.
-const RETRY: Duration = Duration::from_secs(1);
-/// Delay of a check that a failed call triggers, since calls that fail at once trigger many.
-const LEAST: Duration = Duration::from_millis(100);
+/// The delay between checks of an unhealthy upstream, unless its health interval is shorter.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay of a check that a failed call triggers, so that calls which fail together share one check.
+const TRIGGERED_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// The number of consecutive failures after which a host name is looked up again, although its connections are open.
 const FAILURES_PER_LOOKUP: u32 = 5;
 
@@ -38,7 +38,7 @@ pub(crate) struct Watch {
 }
 
 /// The state of an upstream when a check begins, copied so that no lock is held during the check.
-struct Before {
+struct Snapshot {
     is_registered: bool,
     is_healthy: bool,
     is_in_question: bool,
@@ -54,135 +54,152 @@ impl Watch {
     pub(crate) async fn run(self) {
         while AssertUnwindSafe(beside(self.follow_connections(), self.watch())).catch_unwind().await.is_err()
         {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Reacts to connections that fall silent, and to a change of the source address.
     async fn follow_connections(&self) {
         tokio::join!(self.publish_silence(), channel::follow_source(&self.upstream.channel));
     }
 
-    /// Tells the cluster at once when the process stops or resumes responding.
+    /// Publishes the upstream's state at once when the process stops or resumes responding.
     async fn publish_silence(&self) {
         let Self { hosting, upstream } = self;
         let mut silence = upstream.channel.connector().silence();
         silence.mark_changed();
         while silence.changed().await.is_ok() {
-            hosting.show(&mut hosting.services(), &upstream.id);
+            hosting.publish_state(&mut hosting.services(), &upstream.id);
         }
     }
 
-    /// Checks the upstream and publishes the result, after each pause or when a failed call asks for it. Returns when the
+    /// Checks the upstream and publishes the result, after each interval or when a failed call triggers a check. Returns when the
     /// upstream is gone, or its lease has ended.
     async fn watch(&self) {
         let Self { hosting, upstream } = self;
         let mut failures_in_a_row = 0;
         loop {
-            let seen = self.look().await;
-            failures_in_a_row = if seen.is_ok() { 0 } else { failures_in_a_row + 1 };
-            if let Err(Failure { problem, .. }) = &seen {
-                upstream.metrics.check_failed(problem.as_str());
-                p2p_types::debug!(service = %upstream.name(), %problem, "a check of an upstream failed");
-                if matches!(problem, Problem::Unhealthy(_)) && failures_in_a_row % FAILURES_PER_LOOKUP == 0 {
-                    follow_host_name(upstream);
-                }
+            let examined = self.examine().await;
+            failures_in_a_row = if examined.is_ok() { 0 } else { failures_in_a_row + 1 };
+            if let Err(failure) = &examined {
+                self.report_failure(&failure.problem, failures_in_a_row);
             }
             let mut not_serving = None;
-            if let Ok(learned) = &seen {
+            if let Ok(learned) = &examined {
                 self.restore_if_reachable().await;
                 not_serving = self.check_services(learned.as_ref()).await;
             }
-            let silent = seen.as_ref().is_err_and(|failure| failure.silent);
-            let Some(pause) = self.publish_check(seen, not_serving) else {
+            let is_silent = examined.as_ref().is_err_and(|failure| failure.is_silent);
+            let Some(delay) = self.publish_check(examined, not_serving) else {
                 return;
             };
-            let has_expired = self.update_lease(silent).await;
+            let has_expired = self.update_lease(is_silent).await;
             if has_expired {
                 p2p_types::warn!(service = %upstream.name(), "lease expired: the process has not responded for that long");
                 let Err(fault) = hosting.end_lease(upstream).await else { return };
                 p2p_types::error!(service = %upstream.name(), %fault, "cannot remove a service with an expired lease");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 () = check_requested(upstream) => {}
             }
         }
     }
 
-    /// The services of a pattern that say NOT_SERVING; `None` for other upstreams. `learned` is newer than what is published.
+    /// Counts and logs a failed check. If the process keeps reporting that it is unhealthy, its host name is looked up again.
+    fn report_failure(&self, problem: &Problem, failures_in_a_row: u32) {
+        let upstream = &self.upstream;
+        upstream.metrics.check_failed(problem.as_str());
+        p2p_types::debug!(service = %upstream.name(), %problem, "a check of an upstream failed");
+        if matches!(problem, Problem::Unhealthy(_)) && failures_in_a_row.is_multiple_of(FAILURES_PER_LOOKUP) {
+            follow_host_name(upstream);
+        }
+    }
+
+    /// The services of a pattern that report NOT_SERVING; `None` for other upstreams. `learned` is the schema that this check has
+    /// just discovered, if any.
     async fn check_services(&self, learned: Option<&Learned>) -> Option<BTreeSet<ServiceName>> {
         let Self { hosting, upstream } = self;
         // Only a pattern has several services.
         upstream.id.name.package_pattern()?;
-        let (services, before) = current(&mut hosting.services(), upstream).and_then(|hosted| {
-            Some((learned.or(hosted.learned.as_ref())?.services.clone(), hosted.not_serving.clone()))
-        })?;
+        let services;
+        let before;
+        {
+            let mut all = hosting.services();
+            let hosted = watched_state(&mut all, upstream)?;
+            services = learned.or(hosted.learned.as_ref())?.services.clone();
+            before = hosted.not_serving.clone();
+        }
         let names = services.iter().map(|service| &service.name);
         Some(health::not_serving(names, &before, &upstream.settings, &upstream.channel).await)
     }
 
-    /// Ends an ejection for failed connections. The check alone may not have used the port that calls use.
+    /// Ends an ejection for failed connections, if a probe succeeds. A passed check is not enough, since it may have used another
+    /// port than calls do.
     async fn restore_if_reachable(&self) {
         let Self { hosting, upstream } = self;
-        let shown = current(&mut hosting.services(), upstream)
-            .and_then(|hosted| Some(hosted.shown.as_ref()?.endpoint.clone()));
-        let Some(endpoint) = shown.filter(|endpoint| endpoint.ejection() == Some(Ejection::Unreachable))
-        else {
+        let published = watched_state(&mut hosting.services(), upstream)
+            .and_then(|hosted| Some(hosted.published.as_ref()?.endpoint.clone()));
+        let Some(endpoint) = published else { return };
+        if endpoint.ejection() != Some(Ejection::Unreachable) {
             return;
-        };
+        }
         if channel::probe(&upstream.channel, upstream.protocol()).await.is_ok() {
             endpoint.reached();
         }
     }
 
-    /// Records whether the process was `silent` in the last check, and returns whether its lease has expired.
-    async fn update_lease(&self, mut silent: bool) -> bool {
+    /// Records whether the process was silent in the last check, and returns whether its lease has expired.
+    async fn update_lease(&self, mut is_silent: bool) -> bool {
         let Self { hosting, upstream } = self;
         let has_lease =
-            current(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
+            watched_state(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
         // The URL may belong to another program, such as Patroni, which the process can outlive.
-        if has_lease && silent && upstream.settings.health_url.is_some() {
-            silent = upstream.channel.connector().knock().await.is_err();
+        if has_lease && is_silent && upstream.settings.health_url.is_some() {
+            is_silent = upstream.channel.connector().knock().await.is_err();
         }
-        current(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.update_lease(silent))
+        watched_state(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.update_lease(is_silent))
     }
 
-    /// After `enable`, adds one full connection to a check that says too little about the port: a half-open one reaches only
-    /// Docker's proxy, and a standby's is declined either way.
-    async fn confirm_port(&self, checked: Result<(), Failure>) -> Result<(), Failure> {
+    /// After `enable`, adds the [`PortTest`] to a check that proves too little about the port. A half-open check may reach only
+    /// Docker's proxy, and a standby declines its check whether or not its port is open.
+    async fn confirm_port(&self, health: Result<(), CheckFailure>) -> Result<(), CheckFailure> {
         let Self { hosting, upstream } = self;
-        let says_too_little = match &checked {
+        let proves_too_little = match &health {
             Ok(()) => health::is_half_open(&upstream.settings),
             Err(failure) => failure.has_declined && may_be_standby(&upstream.settings),
         };
-        let is_due = current(&mut hosting.services(), upstream)
-            .is_some_and(|hosted| hosted.is_port_confirmed == Some(false));
-        if !(says_too_little && is_due) {
-            return checked;
+        let is_due = watched_state(&mut hosting.services(), upstream)
+            .is_some_and(|hosted| hosted.port_test == PortTest::Due);
+        if !(proves_too_little && is_due) {
+            return health;
         }
         let confirmed = upstream.channel.connector().confirm_port().await;
-        if let Some(hosted) = current(&mut hosting.services(), upstream) {
-            hosted.is_port_confirmed = Some(confirmed.is_ok());
+        if let Some(hosted) = watched_state(&mut hosting.services(), upstream) {
+            hosted.port_test = if confirmed.is_ok() { PortTest::Passed } else { PortTest::Due };
         }
-        checked.and(confirmed.map_err(|problem| Failure { check: Check::Unavailable, ..problem.into() }))
+        // The failure of the check itself takes precedence.
+        health?;
+        confirmed.map_err(|problem| CheckFailure { check: Check::Unavailable, ..problem.into() })
     }
 
-    /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has. Returns those if
+    /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has. Returns the methods if
     /// they were learned anew.
-    async fn look(&self) -> Result<Option<Learned>, Failure> {
+    async fn examine(&self) -> Result<Option<Learned>, CheckFailure> {
         let Self { hosting, upstream } = self;
-        let Some(Before { is_registered, is_healthy, is_in_question, known }) = self.before_check() else {
+        let Some(Snapshot { is_registered, is_healthy, is_in_question, known }) = self.snapshot() else {
             return Ok(None);
         };
         let Upstream { id, settings, channel, .. } = &**upstream;
-        hosting.admission.granted(id, settings, is_registered)?;
+        hosting.admission.check_granted(id, settings, is_registered)?;
         channel.close_spare();
-        self.confirm_port(self.check(is_in_question).await).await?;
+        let health = self.check(is_in_question).await;
+        self.confirm_port(health).await?;
         if let Some(known) = &known
             && self.is_up_to_date(known)
         {
-            hosting.admission.agrees(&offer(id, settings, Some(known)))?;
+            hosting.admission.check_agrees(&offer(id, settings, Some(known)))?;
             return Ok(None);
         }
         let mut learned = match learn(&id.name, settings, channel).await {
@@ -193,18 +210,18 @@ impl Watch {
             }
             // The URL has responded, so this is no reason to end streams.
             Err(problem) if settings.health_url.is_some() => {
-                return Err(Failure { check: Check::Unavailable, ..problem.into() });
+                return Err(CheckFailure { check: Check::Unavailable, ..problem.into() });
             }
             Err(problem) => return Err(problem.into()),
-            Ok(learned) => hosting.within_bounds(id, settings, learned),
+            Ok(learned) => hosting.drop_oversized_schema(id, settings, learned),
         };
         self.record_schema_failure(&mut learned, known);
-        hosting.admission.fits(&hosting.services(), &[offer(id, settings, Some(&learned))])?;
+        hosting.admission.check_fits(&hosting.services(), &[offer(id, settings, Some(&learned))])?;
         Ok(Some(learned))
     }
 
     /// The health check. A database gets only its routine, unless it `is_in_question` or has a symptom.
-    async fn check(&self, is_in_question: bool) -> Result<(), Failure> {
+    async fn check(&self, is_in_question: bool) -> Result<(), CheckFailure> {
         let Upstream { id, settings, channel, traffic, .. } = &*self.upstream;
         if traffic.symptoms.take() || is_in_question {
             return health::check(&id.name, settings, channel).await;
@@ -213,24 +230,24 @@ impl Watch {
     }
 
     /// `None` if the upstream is gone.
-    fn before_check(&self) -> Option<Before> {
+    fn snapshot(&self) -> Option<Snapshot> {
         let services = self.hosting.services();
         let hosted = services.get(self.upstream.name())?;
-        Some(Before {
-            is_registered: hosted.registered.is_some(),
+        Some(Snapshot {
+            is_registered: hosted.registrant.is_some(),
             is_healthy: hosted.problem.is_none(),
             is_in_question: hosted.is_in_question(),
             known: hosted.learned.clone(),
         })
     }
 
-    /// Whether the `known` schema still holds. One from reflection is asked for again when that is due, and when the connection
-    /// has changed, since another release of the process may answer over a new one.
+    /// Whether the `known` schema is still valid. A reflected schema is requested again when a retry is due, and when the
+    /// connection has changed, since another release of the process may respond over a new connection.
     fn is_up_to_date(&self, known: &Learned) -> bool {
         if !self.upstream.settings.is_reflected() {
             return true;
         }
-        known.asked == self.upstream.channel.oldest() && !known.is_due(Instant::now())
+        known.connection_opened_at == self.upstream.channel.oldest() && !known.is_due(Instant::now())
     }
 
     /// If `learned` lacks its schema, counts that, and logs the reason when it is new. A process that is only too busy for
@@ -251,30 +268,26 @@ impl Watch {
         }
     }
 
-    /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
+    /// Publishes the result of a check. Returns the delay until the next check; `None` if the upstream is gone.
     fn publish_check(
         &self,
-        seen: Result<Option<Learned>, Failure>,
+        examined: Result<Option<Learned>, CheckFailure>,
         not_serving: Option<BTreeSet<ServiceName>>,
     ) -> Option<Duration> {
         let Self { hosting, upstream } = self;
         let mut services = hosting.services();
-        let hosted = current(&mut services, upstream)?;
+        let hosted = watched_state(&mut services, upstream)?;
         if let Some(not_serving) = not_serving {
-            for service in not_serving.difference(&hosted.not_serving) {
-                p2p_types::warn!(%service, upstream = %upstream.settings.target(), "a service of an upstream is not serving");
-            }
-            for service in hosted.not_serving.difference(&not_serving) {
-                p2p_types::info!(%service, upstream = %upstream.settings.target(), "a service of an upstream is serving");
-            }
+            log_service_changes(hosted, upstream, &not_serving);
             hosted.not_serving = not_serving;
         }
         let was_healthy = hosted.problem.is_none();
-        let first = matches!(hosted.problem, Some(Problem::Starting));
+        let is_first_check = matches!(hosted.problem, Some(Problem::Starting));
         // A problem is expected of an upstream that is out of service, or is starting after that.
-        let is_planned = hosted.wanted() != ServiceState::Serving || (first && hosted.learned.is_some());
+        let is_planned =
+            hosted.desired_state() != ServiceState::Serving || (is_first_check && hosted.learned.is_some());
         let was_standby = hosted.is_standby();
-        let result = match seen {
+        let result = match examined {
             Ok(Some(learned)) => {
                 hosted.learned = Some(learned);
                 Ok(())
@@ -283,23 +296,31 @@ impl Watch {
             Err(failure) => Err(failure),
         };
         hosted.record(result);
-        let healthy = hosted.problem.is_none();
+        let is_healthy = hosted.problem.is_none();
         let is_in_question = hosted.is_in_question();
-        let has_changed = was_healthy || first || hosted.is_standby() != was_standby;
-        match (&hosted.problem, was_healthy) {
-            (None, false) => {
-                p2p_types::info!(service = %upstream.name(), upstream = %upstream.settings.target(), "upstream is serving")
-            }
-            // A mistake in the configuration shows at the first check.
-            (Some(_), _) if has_changed => log_problem(hosted, is_planned),
-            (None, true) | (Some(_), _) => {}
+        // An error in the configuration appears at the first check, so that problem is logged, too.
+        let is_problem_new = was_healthy || is_first_check || hosted.is_standby() != was_standby;
+        if is_healthy && !was_healthy {
+            p2p_types::info!(service = %upstream.name(), upstream = %upstream.settings.target(), "upstream is serving");
+        } else if !is_healthy && is_problem_new {
+            log_problem(hosted, is_planned);
         }
-        hosting.show(&mut services, &upstream.id);
+        hosting.publish_state(&mut services, &upstream.id);
         hosting.check_ended.notify_waiters();
         let interval = upstream.settings.health_interval;
-        // The clients of a database may have waited for two intervals before its check was missed.
+        // A database is checked again soon after a missed check, because its clients may have waited for two intervals by then.
         let has_database_missed = upstream.settings.checked_database().is_some() && is_in_question;
-        Some(if healthy && !has_database_missed { interval } else { interval.min(RETRY) })
+        Some(if is_healthy && !has_database_missed { interval } else { interval.min(RETRY_DELAY) })
+    }
+}
+
+/// Logs the services of a pattern that have stopped or resumed serving. `not_serving` is newer than `hosted`.
+fn log_service_changes(hosted: &Hosted, upstream: &Upstream, not_serving: &BTreeSet<ServiceName>) {
+    for service in not_serving.difference(&hosted.not_serving) {
+        p2p_types::warn!(%service, upstream = %upstream.settings.target(), "a service of an upstream is not serving");
+    }
+    for service in hosted.not_serving.difference(not_serving) {
+        p2p_types::info!(%service, upstream = %upstream.settings.target(), "a service of an upstream is serving");
     }
 }
 
@@ -314,13 +335,14 @@ pub(crate) fn log_problem(hosted: &Hosted, is_planned: bool) {
     }
 }
 
-/// The state of `upstream`, unless another task watches it by now: an aborted one runs until it next yields.
-fn current<'a>(services: &'a mut HostedById, upstream: &Upstream) -> Option<&'a mut Hosted> {
+/// The state of `upstream`, unless another task watches it by now: an aborted task runs until it next yields.
+fn watched_state<'a>(services: &'a mut HostedById, upstream: &Upstream) -> Option<&'a mut Hosted> {
     let hosted = services.get_mut(upstream.name())?;
     (hosted.task.as_ref()?.id() == tokio::task::id()).then_some(hosted)
 }
 
-/// Makes the next request dial, since the name may lead to a successor by now. Calls in flight finish.
+/// If the upstream has a host name, makes the next request dial, since the name may lead to a successor by now. Calls in flight
+/// finish.
 fn follow_host_name(upstream: &Upstream) {
     if matches!(&upstream.settings.upstream, UpstreamAddress::Tcp(url) if matches!(url.address.host, SeedHost::Name(_)))
     {
@@ -330,8 +352,8 @@ fn follow_host_name(upstream: &Upstream) {
 
 /// Resolves after a call has failed to reach the process or lost it.
 async fn check_requested(upstream: &Upstream) {
-    upstream.gone.notified().await;
-    tokio::time::sleep(LEAST).await;
+    upstream.check_trigger.notified().await;
+    tokio::time::sleep(TRIGGERED_CHECK_DELAY).await;
 }
 
 #[cfg(test)]
@@ -339,7 +361,8 @@ mod tests {
     use super::*;
     use crate::upstream::{
         UpstreamId,
-        change::orders::tests::{stock, upstreams},
+        change::commands::tests::{stock, upstreams},
+        hosting::hosted::Registrant,
     };
     use std::assert_matches;
 
@@ -347,24 +370,24 @@ mod tests {
     async fn a_healthy_process_that_has_no_time_to_describe_itself_stays_in_service() {
         let home = tempfile::tempdir().unwrap();
         let upstreams = upstreams(home.path());
-        // The kernel accepts the connection, but nobody answers.
+        // The kernel accepts the connection, but nobody responds.
         let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut spec = stock();
-        spec.upstream = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
-        let channel = channel::open(&spec, &Arc::default()).unwrap();
-        let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), spec, channel);
+        let mut settings = stock();
+        settings.upstream = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
+        let channel = channel::open(&settings, &Arc::default()).unwrap();
+        let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), settings, channel);
         // Learned over a connection that no longer exists.
-        let known = Learned { asked: Some(std::time::Instant::now()), ..Learned::default() };
+        let known = Learned { connection_opened_at: Some(std::time::Instant::now()), ..Learned::default() };
         let mut serving = Hosted::new(upstream.clone(), None, ServiceState::Serving);
         serving.learned = Some(known);
         serving.record(Ok(()));
         upstreams.services().insert(upstream.name().clone(), serving);
         let watch = Watch::new(upstreams.clone(), upstream.clone());
-        assert_matches!(watch.look().await, Ok(None));
+        assert_matches!(watch.examine().await, Ok(None));
 
         // A process that comes back may be another release.
         upstreams.services().get_mut(upstream.name()).unwrap().problem = Some(Problem::Starting);
-        assert_matches!(watch.look().await, Err(Failure { problem: Problem::Dial(_), .. }));
+        assert_matches!(watch.examine().await, Err(CheckFailure { problem: Problem::Dial(_), .. }));
     }
 
     #[tokio::test(start_paused = true)]
@@ -374,13 +397,14 @@ mod tests {
         let id = UpstreamId::parse("shop.Stock").unwrap();
         let upstream =
             upstreams(home.path()).upstream(id, stock(), channel::open(&stock(), &Arc::default()).unwrap());
-        let mut hosted = Hosted::new(upstream, Some(("admin".to_owned(), Some(DAY))), ServiceState::Disabled);
-        for (pause, silent) in [(2 * DAY, true), (DAY, true), (DAY, false), (2 * DAY, true), (DAY, true)] {
-            tokio::time::advance(pause).await;
-            assert!(!hosted.update_lease(silent));
-            assert_eq!(hosted.info().lease_renewed, !silent);
+        let registrant = Registrant { name: "admin".to_owned(), lease: Some(DAY) };
+        let mut hosted = Hosted::new(upstream, Some(registrant), ServiceState::Disabled);
+        for (delay, is_silent) in [(2 * DAY, true), (DAY, true), (DAY, false), (2 * DAY, true), (DAY, true)] {
+            tokio::time::advance(delay).await;
+            assert!(!hosted.update_lease(is_silent));
+            assert_eq!(hosted.info().lease_renewed, !is_silent);
         }
-        tokio::time::advance(RETRY).await;
+        tokio::time::advance(RETRY_DELAY).await;
         assert!(hosted.update_lease(true));
     }
 }

@@ -1,4 +1,4 @@
-//! The leases of deploys. A lease drains processes only while its deploy renews it, so no deploy can leave one drained.
+//! The leases of deploys. A lease drains processes only while its deploy renews it, so no deploy can leave a process drained.
 //!
 //! | file | contents |
 //! |---|---|
@@ -14,7 +14,7 @@ pub(super) use table::LeaseTable;
 
 use super::{
     Selector, UpstreamId,
-    change::orders::Orders,
+    change::commands::AdminCommands,
     hosting::{HostedById, Hosting, hosted::Hosted},
 };
 use p2p_proto::v1::{DeployLease, LeaseAction, LeasePhase, ServiceState};
@@ -55,9 +55,9 @@ impl Deploy {
 /// The upstreams that a deploy's lease covers, or would cover.
 #[derive(Debug, Default)]
 pub struct Covered {
-    /// Their services, and those that the deploy names.
+    /// The services of these upstreams, and the services that the deploy names.
     pub services: BTreeSet<ServiceName>,
-    /// The upstreams that the deploy does not name, but that share a process with one that it does.
+    /// The upstreams that the deploy does not name, but that share a process with a named upstream.
     pub shared: Vec<Selector>,
     /// The other leases on those services at this node.
     pub rivals: Vec<DeployLease>,
@@ -77,20 +77,20 @@ pub struct Rivals {
 pub struct LeaseState {
     /// `None` if the deploy has no lease.
     pub lease: Option<DeployLease>,
-    /// Whether the request has created it.
+    /// Whether the request has created the lease.
     pub is_new: bool,
-    /// Whether it may drain.
+    /// Whether the deploy may drain.
     pub has_turn: bool,
     /// The number of streams that the request has ended.
     pub ended: usize,
 }
 
 impl LeaseState {
-    /// Whether the deploy has to wait for `rival`.
-    pub fn waits_for(&self, rival: &DeployLease) -> bool {
+    /// Whether the deploy has to wait for the competing lease `other`.
+    pub fn waits_for(&self, other: &DeployLease) -> bool {
         match &self.lease {
-            Some(own) => goes_before(rival, own),
-            None => rival.phase() != LeasePhase::Failed,
+            Some(own) => goes_before(other, own),
+            None => other.phase() != LeasePhase::Failed,
         }
     }
 }
@@ -99,24 +99,24 @@ impl LeaseState {
 #[derive(Debug)]
 pub struct Leases {
     hosting: Arc<Hosting>,
-    orders: Orders,
+    commands: AdminCommands,
     expiry: AbortHandle,
 }
 
 impl Leases {
     /// Resumes the leases that the last stop has saved.
-    pub(super) fn start(hosting: Arc<Hosting>, orders: Orders) -> Self {
+    pub(super) fn start(hosting: Arc<Hosting>, commands: AdminCommands) -> Self {
         let saved = hosting.store.stored().leases;
         let was_saved = !saved.is_empty();
-        lock(&hosting.leases).0 = saved.into_iter().map(|lease| lease.resume(Instant::now())).collect();
+        lock(&hosting.leases).leases = saved.into_iter().map(|lease| lease.resume(Instant::now())).collect();
         let expiry = tokio::spawn(expire(hosting.clone(), was_saved)).abort_handle();
-        Self { hosting, orders, expiry }
+        Self { hosting, commands, expiry }
     }
 
     /// Saves the leases for the next start, if the disk allows it.
     pub async fn save(&self) {
         self.expiry.abort();
-        let leases: Vec<_> = lock(&self.hosting.leases).0.iter().map(StoredLease::of).collect();
+        let leases: Vec<_> = lock(&self.hosting.leases).leases.iter().map(StoredLease::of).collect();
         let _change = self.hosting.store.lock().await;
         if leases.is_empty() && self.hosting.store.stored().leases.is_empty() {
             return;
@@ -131,6 +131,7 @@ impl Leases {
         let services = self.hosting.services();
         let subject = self.subject_of(deploy, &services);
         let mut covered = Covered::default();
+        // The named services, and the services that share a process with them.
         covered.services.extend(deploy.selectors.iter().map(|selector| selector.name.clone()));
         for (id, hosted) in services.iter() {
             if is_covered(&subject, hosted) && !deploy.selects(id) {
@@ -138,6 +139,7 @@ impl Leases {
                 covered.shared.push(Selector { name: id.name.clone(), instance: Some(id.instance.clone()) });
             }
         }
+        // The leases of other deploys on any of these services.
         for (id, hosted) in services.iter() {
             if let Some(lease) = hosted.deploy_lease
                 && lease.id != deploy.id
@@ -150,7 +152,7 @@ impl Leases {
         covered
     }
 
-    /// The subject of the lease that `deploy` has, or else of the one that it would get.
+    /// The subject of the lease that `deploy` has, or else of the lease that it would get.
     fn subject_of(&self, deploy: &Deploy, services: &HostedById) -> Subject {
         if let Some(lease) = lock(&self.hosting.leases).find(deploy.id, &deploy.names()) {
             return lease.subject.clone();
@@ -176,6 +178,7 @@ impl Leases {
         action: LeaseAction,
         rivals: &Rivals,
     ) -> Result<LeaseState, Fault> {
+        // First the actions that renew the lease, or create it.
         let is_new = match action {
             LeaseAction::Claim | LeaseAction::Drain => self.renew(deploy, next_ticket(&rivals.leases))?,
             // A deploy that takes its lease again has had its turn, so it does not queue.
@@ -189,6 +192,7 @@ impl Leases {
         };
         let Some(lease) = self.find(deploy) else { return Ok(LeaseState::default()) };
         let has_turn = lease.has_turn(&rivals.leases, rivals.is_alone, Instant::now());
+        // Then the effect on the lease and its upstreams.
         let mut ended = 0;
         match action {
             LeaseAction::Unspecified | LeaseAction::Claim | LeaseAction::Renew => {}
@@ -198,7 +202,7 @@ impl Leases {
                 ended = self.end_streams(&lease)
             }
             LeaseAction::EndStreams => {}
-            LeaseAction::Watch => self.watch(deploy, &lease).await?,
+            LeaseAction::Watch => self.start_watch_phase(deploy, &lease).await?,
             LeaseAction::Check => self.for_each_covered(&lease, |hosted| self.hosting.check_anew(hosted)),
             LeaseAction::Release => self.release(deploy),
             LeaseAction::Fail => self.advance(deploy, LeasePhase::Failed),
@@ -219,7 +223,7 @@ impl Leases {
             return Ok(false);
         }
         for selector in &deploy.selectors {
-            self.orders.select(selector)?;
+            self.commands.select(selector)?;
         }
         let mut services = self.hosting.services();
         let lease = Lease {
@@ -234,6 +238,7 @@ impl Leases {
         Ok(is_claimed)
     }
 
+    /// Moves the lease of `deploy` on to `phase`, and applies that to the upstreams.
     fn advance(&self, deploy: &Deploy, phase: LeasePhase) {
         let mut services = self.hosting.services();
         if let Some(lease) = lock(&self.hosting.leases).find(deploy.id, &deploy.names())
@@ -257,14 +262,15 @@ impl Leases {
         self.hosting.apply_leases(&mut services);
     }
 
-    /// Ends the drain of `lease`, and a stored drain of the deploy's own upstreams that is older.
-    async fn watch(&self, deploy: &Deploy, lease: &Lease) -> Result<(), Fault> {
+    /// Ends the drain of `lease`. Also enables the deploy's own upstreams whose stored drain began before the lease was claimed.
+    async fn start_watch_phase(&self, deploy: &Deploy, lease: &Lease) -> Result<(), Fault> {
         if lease.phase() >= LeasePhase::Watched {
             return Ok(());
         }
         let claimed_at = lease.claimed_at;
         let was_drained_before = move |hosted: &Hosted| {
-            hosted.asked == ServiceState::Draining && hosted.withdrawn_at.is_some_and(|at| at < claimed_at)
+            hosted.requested_state == ServiceState::Draining
+                && hosted.withdrawn_at.is_some_and(|at| at < claimed_at)
         };
         self.change_state(deploy, ServiceState::Serving, was_drained_before).await?;
         // A lease that was taken again after a lapse has not drained, but its processes are new all the same.
@@ -281,8 +287,10 @@ impl Leases {
             return Ok(());
         }
         self.advance(deploy, LeasePhase::Failed);
-        self.change_state(deploy, ServiceState::Draining, |hosted| hosted.asked == ServiceState::Serving)
-            .await
+        self.change_state(deploy, ServiceState::Draining, |hosted| {
+            hosted.requested_state == ServiceState::Serving
+        })
+        .await
     }
 
     async fn change_state(
@@ -292,7 +300,7 @@ impl Leases {
         applies: impl Fn(&Hosted) -> bool + Copy + Send + 'static,
     ) -> Result<(), Fault> {
         for selector in &deploy.selectors {
-            self.orders.change_state_if(selector.clone(), state, deploy.by.clone(), applies).await?;
+            self.commands.change_state_if(selector.clone(), state, deploy.by.clone(), applies).await?;
         }
         Ok(())
     }
@@ -303,10 +311,10 @@ impl Leases {
         ended
     }
 
-    fn for_each_covered(&self, lease: &Lease, mut act: impl FnMut(&mut Hosted)) {
+    fn for_each_covered(&self, lease: &Lease, mut action: impl FnMut(&mut Hosted)) {
         for hosted in self.hosting.services().values_mut() {
             if is_covered(&lease.subject, hosted) {
-                act(hosted);
+                action(hosted);
             }
         }
     }
@@ -325,8 +333,8 @@ fn phase_name(phase: LeasePhase) -> &'static str {
     }
 }
 
-/// Ends the leases that are no longer renewed. If they `were_saved`, first removes them from the file, so that they count for
-/// one start only.
+/// Ends the leases that are no longer renewed. If they `were_saved`, first removes them from the file, so that only one start
+/// resumes them.
 async fn expire(hosting: Arc<Hosting>, were_saved: bool) {
     if were_saved {
         let _change = hosting.store.lock().await;

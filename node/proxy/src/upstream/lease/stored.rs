@@ -1,4 +1,4 @@
-//! Leases across a graceful restart of the node, as in a reboot that a deploy's command has begun.
+//! Leases across a graceful restart of the node, as in a reboot that a deploy's command has started.
 
 use super::table::{LEASE_TTL, Lease, Subject};
 use p2p_proto::v1::DeployLease;

@@ -15,7 +15,8 @@ pub(super) const SPREAD_TIME: Duration = Duration::from_secs(2);
 /// What a lease is for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Subject {
-    /// The names in the deploy's requests, whose right was checked. Only a request with the same names reaches the lease.
+    /// The names in the deploy's requests, for which the caller's permission was checked. Only a request with the same names
+    /// reaches the lease.
     pub(super) names: Vec<String>,
     /// The ids of the upstreams that those names selected. The lease follows them to a new address.
     pub(super) upstreams: BTreeSet<String>,
@@ -37,7 +38,9 @@ impl Subject {
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
     pub(super) subject: Subject,
+    /// What other nodes learn of the lease.
     pub(super) published: DeployLease,
+    /// When the lease was claimed.
     pub(super) claimed: Instant,
     /// The time of the claim by the wall clock, to compare with the time of a stored drain.
     pub(super) claimed_at: SystemTime,
@@ -56,64 +59,66 @@ impl Lease {
         }
     }
 
-    /// Whether it may drain, given the `rivals`: the other leases on its services. `is_alone` says that no other host
-    /// provides those, so that no claim can be on its way.
-    pub(super) fn has_turn(&self, rivals: &[DeployLease], is_alone: bool, now: Instant) -> bool {
+    /// Whether the lease may drain, given the `competitors`: the other leases on its services. `is_sole_host` means that no other
+    /// host provides those services, so no claim can be on its way.
+    pub(super) fn has_turn(&self, competitors: &[DeployLease], is_sole_host: bool, now: Instant) -> bool {
         if self.phase() != LeasePhase::Claimed {
             return self.phase() == LeasePhase::Draining;
         }
-        let has_spread = is_alone || now >= self.claimed + SPREAD_TIME;
-        has_spread && !rivals.iter().any(|rival| goes_before(rival, &self.published))
+        let has_spread = is_sole_host || now >= self.claimed + SPREAD_TIME;
+        has_spread && !competitors.iter().any(|competitor| goes_before(competitor, &self.published))
     }
 }
 
-/// Whether the `claim` has to wait for `rival`.
-pub(super) fn goes_before(rival: &DeployLease, claim: &DeployLease) -> bool {
-    match rival.phase() {
-        LeasePhase::Claimed => (rival.ticket, rival.id) < (claim.ticket, claim.id),
+/// Whether the `claim` has to wait for `competitor`. Claims go in the order of their tickets, and the id breaks a tie.
+pub(super) fn goes_before(competitor: &DeployLease, claim: &DeployLease) -> bool {
+    match competitor.phase() {
+        LeasePhase::Claimed => (competitor.ticket, competitor.id) < (claim.ticket, claim.id),
         LeasePhase::Draining | LeasePhase::Watched => true,
         LeasePhase::Failed | LeasePhase::Unspecified => false,
     }
 }
 
-/// The ticket of a new claim, which queues behind all `rivals`.
-pub(super) fn next_ticket(rivals: &[DeployLease]) -> u64 {
-    rivals.iter().map(|rival| rival.ticket).max().unwrap_or(0).saturating_add(1)
+/// The ticket of a new claim, which queues behind all `competitors`.
+pub(super) fn next_ticket(competitors: &[DeployLease]) -> u64 {
+    competitors.iter().map(|competitor| competitor.ticket).max().unwrap_or(0).saturating_add(1)
 }
 
 /// The leases of a node. No two cover the same process.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseTable(pub(super) Vec<Lease>);
+pub(crate) struct LeaseTable {
+    pub(super) leases: Vec<Lease>,
+}
 
 impl LeaseTable {
     pub(super) fn find(&mut self, id: u64, names: &[String]) -> Option<&mut Lease> {
-        self.0.iter_mut().find(|lease| lease.published.id == id && lease.subject.names == names)
+        self.leases.iter_mut().find(|lease| lease.published.id == id && lease.subject.names == names)
     }
 
     /// The lease on the upstream with this id and address.
     pub(crate) fn covering(&self, upstream: &str, address: &str) -> Option<DeployLease> {
-        let lease = self.0.iter().find(|lease| lease.subject.covers(upstream, address))?;
+        let lease = self.leases.iter().find(|lease| lease.subject.covers(upstream, address))?;
         Some(lease.published)
     }
 
     /// Adds `lease`, unless a deploy that has not failed holds one of its processes. Returns whether it did.
     pub(super) fn claim(&mut self, lease: Lease) -> bool {
         let overlaps = |other: &Lease| other.subject.overlaps(&lease.subject);
-        if self.0.iter().any(|other| overlaps(other) && other.phase() != LeasePhase::Failed) {
+        if self.leases.iter().any(|other| overlaps(other) && other.phase() != LeasePhase::Failed) {
             return false;
         }
-        self.0.retain(|other| !overlaps(other));
-        self.0.push(lease);
+        self.leases.retain(|other| !overlaps(other));
+        self.leases.push(lease);
         true
     }
 
     pub(super) fn release(&mut self, id: u64, names: &[String]) {
-        self.0.retain(|lease| lease.published.id != id || lease.subject.names != names);
+        self.leases.retain(|lease| lease.published.id != id || lease.subject.names != names);
     }
 
-    /// Removes the leases that have run out, and returns them.
+    /// Removes the leases that have expired, and returns them.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<Lease> {
-        self.0.extract_if(.., |lease| lease.expires <= now).collect()
+        self.leases.extract_if(.., |lease| lease.expires <= now).collect()
     }
 }
 
@@ -187,20 +192,20 @@ mod tests {
             for tick in 0..400 {
                 let now = start + TICK * u32::try_from(tick).unwrap();
                 for (host, &(id, claims_at, _, drains_for)) in hosts.iter().enumerate() {
-                    let mut rivals = Vec::new();
+                    let mut competitors = Vec::new();
                     for (other, &(_, _, delay, _)) in hosts.iter().enumerate() {
                         if other != host && tick >= delay {
-                            rivals.extend(history[tick - delay][other]);
+                            competitors.extend(history[tick - delay][other]);
                         }
                     }
                     if tick == claims_at {
-                        leases[host] = Some(claim(id, next_ticket(&rivals), "a", now));
+                        leases[host] = Some(claim(id, next_ticket(&competitors), "a", now));
                     }
                     if drained_at[host].is_some_and(|at| tick == at + drains_for) {
                         leases[host] = None;
                     }
                     if let Some(lease) = &mut leases[host]
-                        && lease.has_turn(&rivals, false, now)
+                        && lease.has_turn(&competitors, false, now)
                     {
                         lease.advance(LeasePhase::Draining);
                         drained_at[host].get_or_insert(tick);

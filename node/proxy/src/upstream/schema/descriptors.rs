@@ -1,8 +1,8 @@
 //! Validation of descriptors from a process: checks their limits, then builds a set in a canonical order.
 //!
 //! The set consists of the files' original bytes, so that custom options survive. It then undergoes the same checks as
-//! descriptors from other nodes (in the crate `p2p_schema`). The limits here are lower, because every node must accept what
-//! this one publishes.
+//! descriptors from other nodes (in the crate `p2p_schema`). The limits here are lower, because every node must accept what this
+//! node publishes.
 
 use super::imports::{self, File};
 use crate::upstream::problem::Problem;
@@ -49,7 +49,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Adds an encoded file, unless there is already one of that name.
+    /// Adds an encoded file, unless there is already a file of that name.
     pub(crate) fn add(&mut self, encoded: Bytes) -> Result<(), Problem> {
         self.bytes = self.bytes.saturating_add(encoded.len());
         if self.bytes > MAX_BYTES {
@@ -66,7 +66,7 @@ impl Files {
         if self.files.len() == MAX_FILES && !self.contains(file.name()) {
             return Err(Problem::Bounds(format!("more than {MAX_FILES} files")));
         }
-        self.files.entry(file.name().to_owned()).or_insert((file, encoded));
+        self.files.entry(file.name().to_owned()).or_insert(File { descriptor: file, encoded });
         Ok(())
     }
 
@@ -76,43 +76,50 @@ impl Files {
 
     /// The files as one encoded set, ordered by name.
     pub(crate) fn joined(&self) -> Bytes {
-        join(self.files.values().map(|(_, encoded)| encoded.clone()).collect())
+        join(self.files.values().map(|file| file.encoded.clone()).collect())
     }
 
     /// An import that is still missing.
     pub(crate) fn missing(&self) -> Option<&str> {
-        let imports = self.files.values().flat_map(|(file, _)| &file.dependency);
+        let imports = self.files.values().flat_map(|file| &file.descriptor.dependency);
         imports.map(String::as_str).find(|name| !self.files.contains_key(*name))
     }
 
     /// The schema of files from reflection, whose imports may need repair. If the repair does not help, the error is that of the
     /// original files.
     pub(crate) fn reflected_schema(&self) -> Result<Schema, Problem> {
-        self.schema()
-            .or_else(|problem| self.with_imports().and_then(|files| files.schema()).map_err(|_| problem))
+        let original_problem = match self.schema() {
+            Ok(schema) => return Ok(schema),
+            Err(problem) => problem,
+        };
+        let repaired = self.with_imports().and_then(|files| files.schema());
+        repaired.map_err(|_| original_problem)
     }
 
     /// A copy in which each file imports what it uses, with the well-known files that are then missing.
     fn with_imports(&self) -> Result<Self, Problem> {
         let mut files = Self::default();
-        imports::declare(self.files.values()).into_iter().try_for_each(|file| files.add(file))?;
+        for file in imports::declare(self.files.values()) {
+            files.add(file)?;
+        }
         while let Some(file) = files.missing().and_then(imports::well_known) {
             files.add(file)?;
         }
         Ok(files)
     }
 
-    /// The schema that they make.
+    /// The schema of these files, which must include all their imports.
     pub(crate) fn schema(&self) -> Result<Schema, Problem> {
         if let Some(missing) = self.missing() {
-            let shown: String = missing.chars().take(256).collect();
+            let name: String = missing.chars().take(256).collect();
             return Err(Problem::Descriptors(format!(
-                "{shown:?} is imported but missing; create the set with all imports (protoc --include_imports)"
+                "{name:?} is imported but missing; create the set with all imports (protoc --include_imports)"
             )));
         }
         // Imports first, otherwise by name, so that the same files give the same set in whatever order they arrive.
-        let (files, encoded): (Vec<_>, Vec<_>) = self.files.values().cloned().unzip();
-        let set = join(imports_first(&files)?.into_iter().map(|at| encoded[at].clone()).collect());
+        let (files, encoded): (Vec<_>, Vec<_>) =
+            self.files.values().map(|file| (file.descriptor.clone(), file.encoded.clone())).unzip();
+        let set = join(imports_first(&files)?.into_iter().map(|index| encoded[index].clone()).collect());
         Ok(Schema::decode(set)?)
     }
 }
@@ -228,8 +235,11 @@ mod tests {
     #[test]
     fn circles_and_bombs_are_refused_before_a_pool_sees_them() {
         let circle = [service(1), file("a.proto", &["b.proto"], &[0]), file("b.proto", &["a.proto"], &[0])];
-        let why = schema(&circle).expect_err("refused");
-        assert_eq!((why.as_str(), why.to_string().contains("imports itself")), ("descriptor_bounds", true));
+        let problem = schema(&circle).expect_err("refused");
+        assert_eq!(
+            (problem.as_str(), problem.to_string().contains("imports itself")),
+            ("descriptor_bounds", true)
+        );
 
         assert!(schema(&[service(MAX_METHODS)]).is_ok());
         assert_eq!(schema(&[service(MAX_METHODS + 1)]).expect_err("refused").as_str(), "descriptor_bounds");
@@ -242,21 +252,21 @@ mod tests {
         let field = prost_types::FieldDescriptorProto::default();
         let message = DescriptorProto { field: vec![field; MAX_ELEMENTS], ..DescriptorProto::default() };
         let bomb = FileDescriptorProto { message_type: vec![message], ..file("bomb", &[], &[]) };
-        let why = Files::default().add(bomb.encode_to_vec().into()).expect_err("refused");
-        assert!(why.to_string().contains("fields"), "{why}");
+        let problem = Files::default().add(bomb.encode_to_vec().into()).expect_err("refused");
+        assert!(problem.to_string().contains("fields"), "{problem}");
         let huge = Bytes::from(vec![0_u8; MAX_BYTES + 1]);
         assert_eq!(Files::of_set(&huge).expect_err("refused").as_str(), "descriptor_bounds");
     }
 
     #[test]
     fn a_set_without_its_imports_says_how_to_make_one() {
-        let why = schema(&[service(1), file("a.proto", &["google/protobuf/any.proto"], &[])]);
-        assert!(why.expect_err("refused").to_string().contains("--include_imports"));
+        let problem = schema(&[service(1), file("a.proto", &["google/protobuf/any.proto"], &[])]);
+        assert!(problem.expect_err("refused").to_string().contains("--include_imports"));
         for garbage in [&b"\xff\xff"[..], b"\x0a\x02\xff\xff"] {
             let bytes = Bytes::from_static(garbage);
             assert_eq!(Files::of_set(&bytes).expect_err("refused").as_str(), "descriptors");
         }
-        let why = schema(&[file("a.proto", &[], &[])]).expect_err("refused");
-        assert!(why.to_string().contains("no service t.S"), "{why}");
+        let problem = schema(&[file("a.proto", &[], &[])]).expect_err("refused");
+        assert!(problem.to_string().contains("no service t.S"), "{problem}");
     }
 }

@@ -1,6 +1,6 @@
 //! Repairs the imports of reflected files.
 //!
-//! Node.js declares none, and sends the well-known types in a file of its own making. Other servers import those types, but
+//! Node.js declares no imports, and sends the well-known types in a file of its own making. Other servers import those types, but
 //! cannot provide their files.
 
 use bytes::Bytes;
@@ -13,32 +13,37 @@ use std::{
 };
 
 /// A file with its original bytes.
-pub(crate) type File = (FileDescriptorProto, Bytes);
+#[derive(Debug)]
+pub(crate) struct File {
+    pub(crate) descriptor: FileDescriptorProto,
+    pub(crate) encoded: Bytes,
+}
 
 /// The encoded file `name`, if it is one of Protobuf's own.
 pub(crate) fn well_known(name: &str) -> Option<Bytes> {
     DescriptorPool::global().get_file_by_name(name).map(|file| file.encode_to_vec().into())
 }
 
-/// `files`, in which each imports what it uses, and without imitations of the well-known files. Those are left to the caller.
+/// Encodes `files` so that each imports what it uses. Imitations of the well-known files are left out; the caller adds the real
+/// files.
 pub(crate) fn declare<'a>(files: impl Iterator<Item = &'a File>) -> Vec<Bytes> {
     let is_imitation = |file: &FileDescriptorProto| {
         file.package() == "google.protobuf" && !file.name().starts_with("google/protobuf/")
     };
-    let files: Vec<_> = files.filter(|(file, _)| !is_imitation(file)).collect();
+    let files: Vec<_> = files.filter(|file| !is_imitation(&file.descriptor)).collect();
     let global = DescriptorPool::global();
     // The file that defines each type, by the full name of the type.
-    let mut homes = BTreeMap::new();
-    for file in global.file_descriptor_protos().chain(files.iter().map(|(file, _)| file)) {
-        homes.extend(Types::of(file).defined.into_iter().map(|name| (name, file.name())));
+    let mut file_of_type = BTreeMap::new();
+    for file in global.file_descriptor_protos().chain(files.iter().map(|file| &file.descriptor)) {
+        file_of_type.extend(Types::of(file).defined.into_iter().map(|name| (name, file.name())));
     }
-    let with_imports = |(file, encoded): &File| {
+    let with_imports = |File { descriptor: file, encoded }: &File| {
         let used = Types::of(file).used;
         let needed: BTreeSet<_> =
-            used.iter().filter_map(|(scope, name)| resolve(&homes, scope, name)).collect();
+            used.iter().filter_map(|(scope, name)| resolve(&file_of_type, scope, name)).collect();
         let is_missing = |name: &String| name != file.name() && !file.dependency.contains(name);
         let dependency = needed.into_iter().map(str::to_owned).filter(is_missing).collect();
-        // Appended fields merge with the others, so custom options survive.
+        // Appended fields merge with the file's other fields, so custom options survive.
         let imports = FileDescriptorProto { dependency, ..FileDescriptorProto::default() };
         Bytes::from([&encoded[..], &imports.encode_to_vec()].concat())
     };
@@ -46,19 +51,19 @@ pub(crate) fn declare<'a>(files: impl Iterator<Item = &'a File>) -> Vec<Bytes> {
 }
 
 /// The file that defines the type `name`, searched from the innermost `scope` outward.
-fn resolve<'a>(homes: &BTreeMap<String, &'a str>, scope: &str, name: &str) -> Option<&'a str> {
+fn resolve<'a>(file_of_type: &BTreeMap<String, &'a str>, scope: &str, name: &str) -> Option<&'a str> {
     if name.starts_with('.') {
-        return homes.get(name).copied();
+        return file_of_type.get(name).copied();
     }
     let mut scopes = std::iter::successors(Some(scope), |scope| Some(scope.rsplit_once('.')?.0));
-    scopes.find_map(|scope| homes.get(&format!("{scope}.{name}")).copied())
+    scopes.find_map(|scope| file_of_type.get(&format!("{scope}.{name}")).copied())
 }
 
 /// The types in a file. Full names and scopes begin with a dot.
 #[derive(Default)]
 struct Types<'a> {
     defined: Vec<String>,
-    /// Each as it is written, with its scope.
+    /// Each type that is used: the scope of the use, and the name as it is written there.
     used: Vec<(Rc<str>, &'a str)>,
 }
 

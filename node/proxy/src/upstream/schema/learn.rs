@@ -1,7 +1,7 @@
 //! Discovery of an upstream's services and methods, from the descriptors in its settings or by reflection.
 //!
-//! A schema that reflection cannot deliver is no schema, and the upstream serves without one. Only reflection that shows the
-//! upstream to be another server refuses it.
+//! If reflection cannot deliver a schema, the upstream serves without a schema. It is refused only if reflection shows that it is
+//! another server.
 
 use super::{
     descriptors::{self, Files},
@@ -25,31 +25,34 @@ use std::{
 
 /// The maximum number of service names considered for a hint.
 const LISTED_MAX: usize = 64;
-/// The longest pause before a busy process is asked for its schema again.
+/// The longest delay before the schema of a busy process is requested again.
 const DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The schemas of the descriptor sets in settings. A schema takes about 40 times the memory of its set.
-static GIVEN: Interner<Schema> = Interner::new();
-/// The schemas from reflection. They are kept apart, since only they get their imports repaired.
-static REFLECTED: Interner<Schema> = Interner::new();
+static GIVEN_SCHEMAS: Interner<Schema> = Interner::new();
+/// The schemas from reflection. They have their own interner, since only they get their imports repaired.
+static REFLECTED_SCHEMAS: Interner<Schema> = Interner::new();
 
 /// What is known of an upstream's schema.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Learned {
-    /// Empty if it has none.
+    /// Empty if the upstream has no schema.
     pub(crate) services: Arc<[Described]>,
-    /// When the connection used for this was opened. Another process may answer over a later connection.
-    pub(crate) asked: Option<Instant>,
+    /// When the connection that delivered the schema was opened. Another process may respond over a later connection.
+    pub(crate) connection_opened_at: Option<Instant>,
     /// Why reflection has not delivered the schema, or not all of it.
     pub(crate) failure: Option<Problem>,
-    /// The first and the latest time in a row at which it was too busy to respond.
+    /// From the first to the latest of the consecutive requests for which the process was too busy.
     pub(crate) busy: Option<Range<Instant>>,
 }
 
 impl Learned {
-    /// Whether a busy process should be asked again. The pauses double, since each request may take one of its workers.
+    /// Whether the schema of a busy process should be requested again. The delay equals the time for which the process has been
+    /// busy, so it doubles: each request may occupy one of its workers.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.busy.as_ref().is_some_and(|busy| now >= busy.end + (busy.end - busy.start).min(DELAY_MAX))
+        let Some(busy) = &self.busy else { return false };
+        let delay = (busy.end - busy.start).min(DELAY_MAX);
+        now >= busy.end + delay
     }
 }
 
@@ -62,11 +65,11 @@ pub(crate) async fn learn(
     let mut failure = None;
     let name = &settings.own_name(name);
     let services: Vec<Described> = match (settings.protocol().fixed_methods(), &settings.descriptors) {
-        (Some(methods), _) => vec![fixed(name, settings, methods)?],
+        (Some(methods), _) => vec![describe_fixed(name, settings, methods)?],
         (None, Some(encoded)) => {
             let schema = given_schema(encoded).await?;
-            let names = included(name, services_in(&schema))?;
-            names.into_iter().map(|name| described(name, schema.clone())).collect::<Result<_, _>>()?
+            let names = matching_services(name, services_in(&schema))?;
+            names.into_iter().map(|name| describe(name, schema.clone())).collect::<Result<_, _>>()?
         }
         (None, None) if settings.reflection => match reflect_all(name, channel, &mut failure).await {
             Ok(services) => services,
@@ -84,7 +87,7 @@ pub(crate) async fn learn(
     let now = Instant::now();
     let is_busy = failure.as_ref().is_some_and(|problem| !problem.is_certain());
     let busy = if is_busy { Some(now..now) } else { None };
-    Ok(Learned { services, asked: channel.oldest(), failure, busy })
+    Ok(Learned { services, connection_opened_at: channel.oldest(), failure, busy })
 }
 
 /// What a TCP service offers before its first check. The connections that it already has need that method to resume.
@@ -93,11 +96,12 @@ pub(crate) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Descr
         return None;
     }
     let methods = settings.protocol().fixed_methods()?;
-    in_namespace(fixed(&settings.own_name(name), settings, methods).ok()?, settings).ok()
+    let service = describe_fixed(&settings.own_name(name), settings, methods).ok()?;
+    in_namespace(service, settings).ok()
 }
 
 /// Describes an HTTP or TCP service, which has the `methods` of its protocol, and no schema.
-fn fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> Result<Described, Problem> {
+fn describe_fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> Result<Described, Problem> {
     let info = |method: &&str| {
         let path = MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
         Ok(MethodInfo {
@@ -126,7 +130,7 @@ pub(crate) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<S
         Some(encoded) => services_in(&*given_schema(encoded).await?),
         None => reflection::list(channel).await?,
     };
-    bounded(user_services(&names).collect(), || "it lists no user services".to_owned())
+    check_count(user_services(&names).collect(), || "it lists no user services".to_owned())
 }
 
 /// Describes by reflection the service or pattern `wanted`. A service of a pattern that cannot be described keeps its name, and
@@ -139,7 +143,7 @@ async fn reflect_all(
     if wanted.package_pattern().is_none() {
         // Not every server lists all that it can describe.
         let Some(service) = reflect(wanted, channel).await? else {
-            // The list is asked for only for its error, which tells if this is another server.
+            // The list is requested only for its error, which shows whether this is another server.
             listed_for(wanted, channel).await?;
             return Err(undescribed(wanted));
         };
@@ -147,7 +151,12 @@ async fn reflect_all(
     }
     let mut services = Vec::new();
     for name in listed_for(wanted, channel).await? {
-        match reflect(&name, channel).await.and_then(|found| found.ok_or_else(|| undescribed(&name))) {
+        let reflected = match reflect(&name, channel).await {
+            Ok(Some(service)) => Ok(service),
+            Ok(None) => Err(undescribed(&name)),
+            Err(problem) => Err(problem),
+        };
+        match reflected {
             Ok(service) => services.push(service),
             Err(problem) if matches!(problem, Problem::Dial(_)) || !problem.is_certain() => {
                 return Err(problem);
@@ -165,29 +174,32 @@ async fn reflect_all(
     Ok(services)
 }
 
+/// Describes one service by reflection; `None` if the server does not know it.
 async fn reflect(name: &ServiceName, channel: &Channel) -> Result<Option<Described>, Problem> {
     let Some(files) = reflection::files(name, channel).await? else { return Ok(None) };
-    let schema = build(move || REFLECTED.try_get(&files.joined(), || files.reflected_schema())).await?;
-    described(name.clone(), schema).map(Some)
+    let schema =
+        build(move || REFLECTED_SCHEMAS.try_get(&files.joined(), || files.reflected_schema())).await?;
+    describe(name.clone(), schema).map(Some)
 }
 
 /// The services that reflection lists for `wanted`; at least one. A list without any user service does not prove that this is
-/// another server, so it counts as a failure of reflection.
+/// another server, so it is only a failure of reflection.
 async fn listed_for(wanted: &ServiceName, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
     let names = reflection::list(channel).await?;
     if user_services(&names).next().is_none() {
         return Err(undescribed(wanted));
     }
-    included(wanted, names)
+    matching_services(wanted, names)
 }
 
 fn undescribed(name: &ServiceName) -> Problem {
     Problem::Reflection(format!("it does not describe {name}"))
 }
 
+/// The schema of the descriptor set in an upstream's settings.
 async fn given_schema(encoded: &Bytes) -> Result<Arc<Schema>, Problem> {
     let encoded = encoded.clone();
-    build(move || GIVEN.try_get(&encoded, || Files::of_set(&encoded)?.schema())).await
+    build(move || GIVEN_SCHEMAS.try_get(&encoded, || Files::of_set(&encoded)?.schema())).await
 }
 
 /// Builds a `schema` off the async threads, since there may be a megabyte of descriptors.
@@ -198,7 +210,7 @@ async fn build(
     built.map_err(|_| Problem::Descriptors("reading them failed".to_owned()))?
 }
 
-fn described(name: ServiceName, schema: Arc<Schema>) -> Result<Described, Problem> {
+fn describe(name: ServiceName, schema: Arc<Schema>) -> Result<Described, Problem> {
     Ok(Described { methods: descriptors::methods(&schema, &name)?, name, schema })
 }
 
@@ -210,14 +222,17 @@ fn user_services(names: &[String]) -> impl Iterator<Item = ServiceName> {
     names.iter().filter_map(|name| name.parse::<ServiceName>().ok()).filter(|name| !name.is_reserved())
 }
 
-/// Those of `names` that `wanted` stands for; at least one.
-fn included(wanted: &ServiceName, names: Vec<String>) -> Result<Vec<ServiceName>, Problem> {
-    let found = user_services(&names).filter(|name| wanted.includes(name.as_str())).collect();
-    bounded(found, || listed(wanted, &names))
+/// The services among `names` that the service or pattern `wanted` stands for; at least one.
+fn matching_services(wanted: &ServiceName, names: Vec<String>) -> Result<Vec<ServiceName>, Problem> {
+    let matching = user_services(&names).filter(|name| wanted.includes(name.as_str())).collect();
+    check_count(matching, || hint_for(wanted, &names))
 }
 
-/// `names`, if there are 1 to `MAX_SERVICES` of them. `hint` is for the error if there are none.
-fn bounded(names: BTreeSet<ServiceName>, hint: impl FnOnce() -> String) -> Result<Vec<ServiceName>, Problem> {
+/// `names`, if there are 1 to `MAX_SERVICES` of them. `hint` is for the error if `names` is empty.
+fn check_count(
+    names: BTreeSet<ServiceName>,
+    hint: impl FnOnce() -> String,
+) -> Result<Vec<ServiceName>, Problem> {
     match names.len() {
         0 => Err(Problem::NoService { listed: hint() }),
         1..=MAX_SERVICES => Ok(names.into_iter().collect()),
@@ -226,7 +241,7 @@ fn bounded(names: BTreeSet<ServiceName>, hint: impl FnOnce() -> String) -> Resul
 }
 
 /// The services that the upstream implements, as a hint in case the name was misspelt.
-fn listed(wanted: &ServiceName, names: &[String]) -> String {
+fn hint_for(wanted: &ServiceName, names: &[String]) -> String {
     let names: Vec<String> = user_services(names).take(LISTED_MAX).map(|name| name.to_string()).collect();
     let patterns: Vec<String> =
         names.iter().filter_map(|name| Some(format!("{}.*", name.rsplit_once('.')?.0))).collect();
@@ -259,14 +274,14 @@ mod tests {
     fn a_busy_process_is_asked_ever_less_often() {
         let start = Instant::now();
         let mut learned = Learned { busy: Some(start..start), ..Learned::default() };
-        let mut asked = Vec::new();
+        let mut request_times = Vec::new();
         for second in 1..1200 {
             let now = start + Duration::from_secs(second);
             if learned.is_due(now) {
                 learned.busy = Some(start..now);
-                asked.push(second);
+                request_times.push(second);
             }
         }
-        assert_eq!(asked, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
+        assert_eq!(request_times, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
     }
 }

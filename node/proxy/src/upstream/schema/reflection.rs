@@ -6,7 +6,7 @@ use super::{
 };
 use crate::upstream::{
     connection::channel::Channel,
-    hosting::health::{broken, short},
+    hosting::health::{problem_of_broken_connection, short},
     problem::Problem,
 };
 use p2p_types::ServiceName;
@@ -23,7 +23,7 @@ pub(crate) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
     either_version(v1::list(channel), v1alpha::list(channel)).await
 }
 
-/// The file of `service` with its imports; `None` if the upstream denies that name.
+/// The file of `service` with its imports; `None` if the upstream does not know that name.
 pub(crate) async fn files(service: &ServiceName, channel: &Channel) -> Result<Option<Files>, Problem> {
     either_version(v1::reflect(service, channel), v1alpha::reflect(service, channel)).await
 }
@@ -33,18 +33,18 @@ async fn either_version<T>(
     v1: impl Future<Output = Result<T, Problem>>,
     v1alpha: impl Future<Output = Result<T, Problem>>,
 ) -> Result<T, Problem> {
-    let asked = async {
+    let reflecting = async {
         match v1.await {
             Err(Problem::NoReflection) => v1alpha.await,
             reflected => reflected,
         }
     };
-    tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Err(Problem::Timeout("reflection requests")))
+    tokio::time::timeout(TIMEOUT, reflecting).await.unwrap_or(Err(Problem::Timeout("reflection requests")))
 }
 
 /// The problem of a reflection stream that has ended with `status`.
-fn failed(status: &tonic::Status) -> Problem {
-    if let Some(problem) = broken(status) {
+fn problem_of_status(status: &tonic::Status) -> Problem {
+    if let Some(problem) = problem_of_broken_connection(status) {
         return problem;
     }
     let code = status.code();
@@ -55,13 +55,13 @@ fn failed(status: &tonic::Status) -> Problem {
         code,
         Code::ResourceExhausted | Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
     ) {
-        // It has no free worker.
+        // The server has no free worker.
         Problem::Timeout("reflection requests")
     } else if code == Code::OutOfRange {
         Problem::Bounds(format!("more than {MAX_BYTES} bytes"))
     } else {
-        let word = p2p_telemetry::code_label(code);
-        Problem::Reflection(format!("{word}: {}", short(status.message())))
+        let label = p2p_telemetry::code_label(code);
+        Problem::Reflection(format!("{label}: {}", short(status.message())))
     }
 }
 
@@ -72,47 +72,49 @@ macro_rules! reflection {
             use super::*;
             use tonic_reflection::pb::$version::{
                 ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
-                server_reflection_request::MessageRequest as Ask,
-                server_reflection_response::MessageResponse as Answer,
+                server_reflection_request::MessageRequest as Query,
+                server_reflection_response::MessageResponse as Reply,
             };
 
-            /// A reflection stream. Each question is sent after the previous one was answered.
-            struct Conversation {
-                asking: mpsc::Sender<ServerReflectionRequest>,
+            /// A reflection stream. Each request is sent after the response to the previous request.
+            struct Session {
+                sender: mpsc::Sender<ServerReflectionRequest>,
                 responses: tonic::Streaming<tonic_reflection::pb::$version::ServerReflectionResponse>,
             }
 
-            impl Conversation {
-                /// `None` if the server ends the stream with NOT_FOUND.
-                async fn begin(channel: &Channel, first: Ask) -> Result<Option<Self>, Problem> {
+            impl Session {
+                /// Opens the stream with its `first` request. `None` if the server ends the stream with NOT_FOUND.
+                async fn open(channel: &Channel, first: Query) -> Result<Option<Self>, Problem> {
                     let connection = channel.get(()).await?;
-                    let (asking, questions) = mpsc::channel(1);
+                    let (sender, requests) = mpsc::channel(1);
                     let mut client = ServerReflectionClient::new(connection)
                         .accept_compressed(CompressionEncoding::Gzip)
                         .accept_compressed(CompressionEncoding::Deflate)
                         .max_decoding_message_size(MAX_BYTES);
-                    // Some servers send even their headers only after the first question.
-                    if asking.send(question(first)).await.is_err() {
+                    // Some servers send even their headers only after the first request.
+                    if sender.send(to_request(first)).await.is_err() {
                         return Err(Problem::Reflection("the stream ended".to_owned()));
                     }
-                    match client.server_reflection_info(ReceiverStream::new(questions)).await {
-                        Ok(responses) => Ok(Some(Self { asking, responses: responses.into_inner() })),
+                    match client.server_reflection_info(ReceiverStream::new(requests)).await {
+                        Ok(responses) => Ok(Some(Self { sender, responses: responses.into_inner() })),
                         Err(status) if status.code() == Code::NotFound => Ok(None),
-                        Err(status) => Err(failed(&status)),
+                        Err(status) => Err(problem_of_status(&status)),
                     }
                 }
 
-                async fn ask(&mut self, ask: Ask) -> Result<Option<Answer>, Problem> {
-                    if self.asking.send(question(ask)).await.is_err() {
+                /// Sends `query`, and returns the result of [`Self::receive`].
+                async fn request(&mut self, query: Query) -> Result<Option<Reply>, Problem> {
+                    if self.sender.send(to_request(query)).await.is_err() {
                         return Err(Problem::Reflection("the stream ended early".to_owned()));
                     }
-                    self.respond().await
+                    self.receive().await
                 }
 
-                /// `None` for NOT_FOUND, with which some servers answer, and others end the stream.
-                async fn respond(&mut self) -> Result<Option<Answer>, Problem> {
+                /// The next response. `None` for NOT_FOUND, which some servers send as a response, and others as the status of
+                /// the stream.
+                async fn receive(&mut self) -> Result<Option<Reply>, Problem> {
                     match self.responses.message().await.map(|response| response?.message_response) {
-                        Ok(Some(Answer::ErrorResponse(error)))
+                        Ok(Some(Reply::ErrorResponse(error)))
                             if error.error_code == Code::NotFound as i32 =>
                         {
                             Ok(None)
@@ -120,37 +122,38 @@ macro_rules! reflection {
                         Ok(Some(response)) => Ok(Some(response)),
                         Ok(None) => Err(Problem::Reflection("the stream ended without an answer".to_owned())),
                         Err(status) if status.code() == Code::NotFound => Ok(None),
-                        Err(status) => Err(failed(&status)),
+                        Err(status) => Err(problem_of_status(&status)),
                     }
                 }
             }
 
-            fn question(ask: Ask) -> ServerReflectionRequest {
-                ServerReflectionRequest { host: String::new(), message_request: Some(ask) }
+            fn to_request(query: Query) -> ServerReflectionRequest {
+                ServerReflectionRequest { host: String::new(), message_request: Some(query) }
             }
 
-            fn add(files: &mut Files, response: Answer, wanted: &str) -> Result<(), Problem> {
+            /// Adds the files in `response`. `wanted` is the requested name, for the error.
+            fn add(files: &mut Files, response: Reply, wanted: &str) -> Result<(), Problem> {
                 match response {
-                    Answer::FileDescriptorResponse(found) => {
-                        found.file_descriptor_proto.into_iter().try_for_each(|file| files.add(file.into()))
+                    Reply::FileDescriptorResponse(reply) => {
+                        reply.file_descriptor_proto.into_iter().try_for_each(|file| files.add(file.into()))
                     }
-                    Answer::ErrorResponse(error) => Err(Problem::Reflection(format!(
+                    Reply::ErrorResponse(error) => Err(Problem::Reflection(format!(
                         "asked for {:?}: {}",
                         short(wanted),
                         short(&error.error_message)
                     ))),
-                    Answer::AllExtensionNumbersResponse(_) | Answer::ListServicesResponse(_) => {
+                    Reply::AllExtensionNumbersResponse(_) | Reply::ListServicesResponse(_) => {
                         Err(Problem::Reflection("the answer does not match the question".to_owned()))
                     }
                 }
             }
 
             pub(crate) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
-                let first = Ask::ListServices(String::new());
-                let Some(mut talk) = Conversation::begin(channel, first).await? else {
+                let first = Query::ListServices(String::new());
+                let Some(mut session) = Session::open(channel, first).await? else {
                     return Ok(Vec::new());
                 };
-                let Some(Answer::ListServicesResponse(list)) = talk.respond().await? else {
+                let Some(Reply::ListServicesResponse(list)) = session.receive().await? else {
                     return Ok(Vec::new());
                 };
                 Ok(list.service.into_iter().map(|service| service.name).collect())
@@ -160,22 +163,30 @@ macro_rules! reflection {
                 service: &ServiceName,
                 channel: &Channel,
             ) -> Result<Option<Files>, Problem> {
-                let first = Ask::FileContainingSymbol(service.to_string());
-                let Some(mut talk) = Conversation::begin(channel, first).await? else { return Ok(None) };
-                let Some(response) = talk.respond().await? else { return Ok(None) };
+                let first = Query::FileContainingSymbol(service.to_string());
+                let Some(mut session) = Session::open(channel, first).await? else { return Ok(None) };
+                let Some(response) = session.receive().await? else { return Ok(None) };
                 let mut files = Files::default();
                 add(&mut files, response, service.as_str())?;
                 while let Some(missing) = files.missing().map(str::to_owned) {
-                    let response = talk.ask(Ask::FileByFilename(missing.clone())).await;
-                    let added = response.and_then(|found| {
-                        found.map_or(Ok(()), |received| add(&mut files, received, &missing))
-                    });
-                    // A file that the server has not delivered may be one of Protobuf's own. Only otherwise is that an error.
-                    if !files.contains(&missing) {
-                        let absent =
-                            || Problem::Reflection(format!("it does not provide {:?}", short(&missing)));
-                        files.add(well_known(&missing).ok_or_else(|| added.err().unwrap_or_else(absent))?)?;
+                    let response = session.request(Query::FileByFilename(missing.clone())).await;
+                    let added = match response {
+                        Ok(Some(response)) => add(&mut files, response, &missing),
+                        Ok(None) => Ok(()),
+                        Err(problem) => Err(problem),
+                    };
+                    if files.contains(&missing) {
+                        continue;
                     }
+                    // A file that the server has not delivered may be one of Protobuf's own. Only otherwise is that an error.
+                    let Some(file) = well_known(&missing) else {
+                        added?;
+                        return Err(Problem::Reflection(format!(
+                            "it does not provide {:?}",
+                            short(&missing)
+                        )));
+                    };
+                    files.add(file)?;
                 }
                 Ok(Some(files))
             }

@@ -32,7 +32,7 @@ pub(super) struct Candidates {
     pub(super) advertised: Vec<IpAddr>,
     /// The source until now. It stays while the host has it, since servers may have rules for it.
     pub(super) previous: Option<IpAddr>,
-    /// The sources of the routes to other members, and then those of the default routes.
+    /// The sources of the routes to other members, and then the sources of the default routes.
     pub(super) routed: Vec<IpAddr>,
     /// All addresses that the host has.
     pub(super) owned: Vec<IpAddr>,
@@ -44,7 +44,7 @@ pub(super) fn dictated(family: Family, fixed: Option<IpAddr>, lives_on_loopback:
         if Family::of(fixed) == family {
             return Some(Source::Address(fixed));
         }
-        // 127.0.0.1 asks for loopback, also towards a server on ::1.
+        // 127.0.0.1 selects loopback, also towards a server on ::1.
         if fixed.is_loopback() {
             return Some(Source::Loopback);
         }
@@ -53,7 +53,8 @@ pub(super) fn dictated(family: Family, fixed: Option<IpAddr>, lives_on_loopback:
     if lives_on_loopback { Some(Source::Loopback) } else { None }
 }
 
-/// The host's own address of `family`.
+/// The first address of `family` that the host has, in the order of the fields of [`Candidates`]. Only a host without any network
+/// address falls back to loopback.
 pub(super) fn choose(family: Family, candidates: &Candidates) -> Source {
     let Candidates { advertised, previous, routed, owned } = candidates;
     for &ip in advertised.iter().chain(previous).chain(routed).chain(owned) {

@@ -1,7 +1,7 @@
 //! The address from which this node connects to a server on loopback.
 //!
 //! Many servers let a client from 127.0.0.0/8 in without a password. So the node connects from the host's own address. `choice`
-//! has the rules. This file asks the system, and keeps the response, so that a connection costs no lookup.
+//! has the rules. This file queries the system, and caches the result, so that a connection costs no lookup.
 
 mod choice;
 
@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::{net::TcpSocket, sync::watch};
 
-/// What a node knows of its place in the network.
+/// What a node knows of its position in the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeNetwork {
     /// The node's key `source_address`.
@@ -51,20 +51,20 @@ pub enum NoSource {
 /// The source addresses of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
-    state: Mutex<State>,
-    /// Notified when open connections may have a source that new ones would not get.
+    state: Mutex<SourceState>,
+    /// Notified when open connections may have a source that new connections would not get.
     changes: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SourceState {
     network: NodeNetwork,
     /// The last choice for each family; `None` until a connection needs one.
     v4: Option<Source>,
     v6: Option<Source>,
 }
 
-impl State {
+impl SourceState {
     fn chosen(&mut self, family: Family) -> &mut Option<Source> {
         match family {
             Family::V4 => &mut self.v4,
@@ -73,12 +73,13 @@ impl State {
     }
 
     /// Whether the choice of `family` may have changed, and with it the source that open connections should have.
-    fn is_in_doubt(&mut self, family: Family) -> bool {
+    fn may_be_outdated(&mut self, family: Family) -> bool {
         let chosen = match *self.chosen(family) {
             None | Some(Source::Missing) => return false,
             Some(Source::Loopback) => return true,
             Some(Source::Address(ip)) => ip,
         };
+        // The first advertised address that the host has would be chosen now.
         for &ip in &self.network.advertised {
             if Family::of(ip) == family && choice::is_network_address(ip) && is_of_this_host(ip) {
                 return ip != chosen;
@@ -99,7 +100,7 @@ impl Sources {
             self.changes.send_replace(());
         }
         for family in [Family::V4, Family::V6] {
-            if state.is_in_doubt(family)
+            if state.may_be_outdated(family)
                 && let Err(error) = self.look_up(&mut state, family)
             {
                 p2p_types::debug!(%error, "the source address was not looked up");
@@ -152,11 +153,13 @@ impl Sources {
         }
         self.look_up(&mut lock(&self.state), Family::of(server))?;
         let successor = self.towards(server, of_service)?;
-        // Only a `source_address` outlasts a lookup that has not found it.
+        // The lookup replaces a chosen address that is gone. So an address that is still returned is a configured
+        // `source_address`.
         if successor == Some(source) { Err(NoSource::Foreign(source)) } else { Ok(successor) }
     }
 
-    fn look_up(&self, state: &mut State, family: Family) -> Result<Source, NoSource> {
+    /// Chooses the source for `family` from the host's present addresses, and signals a change.
+    fn look_up(&self, state: &mut SourceState, family: Family) -> Result<Source, NoSource> {
         let before = *state.chosen(family);
         let mut owned = advertise::interface_addresses().map_err(NoSource::Unlisted)?;
         // An IPv6 address is listed before it is usable.
@@ -179,7 +182,7 @@ impl Sources {
     }
 }
 
-/// Asks the routing table, since with `ip_nonlocal_bind` a socket can be bound to any address.
+/// Whether this host has `ip`. Queries the routing table, since with `ip_nonlocal_bind` a socket can be bound to any address.
 fn is_of_this_host(ip: IpAddr) -> bool {
     match Interface::with_address(ip) {
         Ok(interface) => interface.is_some(),

@@ -1,4 +1,4 @@
-//! What a node is told when it begins to provide a service, by a registration or by a reload.
+//! The warnings for a node that begins to provide a service, by a registration or by a reload.
 
 use crate::{
     registry::{Cause, Registry},
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
 
-/// Says which other nodes provide `name` already: it may be another deployment of the same software.
+/// A warning that names the other nodes which provide `name` already: they may run another deployment of the same software.
 pub(super) fn also_provided(registry: &Registry, name: &ServiceName) -> Option<String> {
     let view = registry.cluster();
     let others = view.members.iter().filter(|(node, member)| {
@@ -23,7 +23,7 @@ pub(super) fn also_provided(registry: &Registry, name: &ServiceName) -> Option<S
     Some(format!("{name} is also provided by {}, so its calls will be shared", nodes.join(", ")))
 }
 
-/// How the policy comes to list this node as a provider of `name`.
+/// The advice on how to make the policy list this node as a provider of `name`.
 pub(super) fn how_to_admit(registry: &Registry, name: &ServiceName) -> String {
     format!(
         "an admin can add it with `p2pctl policy allow {} --providers {}`",
@@ -47,9 +47,9 @@ pub(in crate::upstream) fn warnings(hosting: &Hosting, configured: &[Definition]
     let mut warnings = Vec::new();
     for name in &added {
         let objection = registry.objection(name.as_str());
-        if let Some(why) = &objection {
+        if let Some(cause) = &objection {
             warnings.push(format!(
-                "as a provider of {name}, this node is {why}; {}",
+                "as a provider of {name}, this node is {cause}; {}",
                 how_to_admit(registry, name)
             ));
         }

@@ -1,7 +1,7 @@
 //! Commands of admins: register, deregister, set the state. Each is written to disk before it takes effect, and completes even if
 //! its caller disconnects, so that disk and memory agree.
 
-use super::{dropped::ChangedSettings, newcomer};
+use super::{dropped::ChangedSettings, new_provider};
 use crate::{
     registry::Cause,
     upstream::{
@@ -9,8 +9,8 @@ use crate::{
         connection::channel::{self, Channel},
         hosting::{
             Hosting,
-            health::{self, Failure},
-            hosted::{Hosted, offer},
+            health::{self, CheckFailure},
+            hosted::{FirstCheck, Hosted, Registrant, offer},
         },
         problem::Problem,
         schema::learn::{Learned, learn, list},
@@ -60,22 +60,22 @@ impl std::fmt::Display for Selector {
 pub struct Terms {
     /// The caller.
     pub by: String,
-    /// How long the registration outlasts the last response of the process; `None` for ever.
+    /// How long the registration outlasts the last response of the process; `None` for no limit.
     pub lease: Option<Duration>,
-    /// Whether it is refused if it would drop the health URL of the registration that it replaces.
+    /// Whether the registration is refused if it would drop the health URL of the registration that it replaces.
     pub keeps_health_url: bool,
 }
 
 /// The result of a registration.
 #[derive(Debug, Default)]
 pub struct Registered {
-    /// Whether any registration is new, or differs from the one that it replaces.
+    /// Whether any registration is new, or differs from the registration that it replaces.
     pub changed: bool,
     /// The services, or the pattern.
     pub names: Vec<ServiceName>,
     /// The registrations that they replaced.
     pub replaced: Vec<UpstreamInfo>,
-    /// The settings that the replaced registrations had, and the new ones lack.
+    /// The settings that the replaced registrations had, and the new registrations lack.
     pub dropped_settings: BTreeMap<String, String>,
     /// What could not be checked, or was left out.
     pub warnings: Vec<String>,
@@ -93,8 +93,21 @@ impl Registered {
     }
 }
 
+/// Whether a registration with `settings` and `lease` differs from the registration `before`.
 fn differs(before: &Hosted, settings: &Settings, lease: Option<Duration>) -> bool {
     before.upstream.settings != *settings || before.lease() != lease
+}
+
+/// Sets the `state` of the services `keys` in the contents of the file.
+fn store_state(stored: &mut Stored, keys: Vec<String>, state: ServiceState) {
+    for key in keys {
+        let service = stored.services.entry(key.clone()).or_default();
+        service.set_state(state, SystemTime::now());
+        // A configured service that is serving needs no entry, unless it overrides a registration.
+        if state == ServiceState::Serving && service.registration.is_none() {
+            stored.services.remove(&key);
+        }
+    }
 }
 
 /// An upstream that has passed all checks for its registration.
@@ -102,14 +115,14 @@ struct Candidate {
     id: UpstreamId,
     channel: Channel,
     learned: Learned,
-    health: Result<(), Failure>,
+    health: Result<(), CheckFailure>,
 }
 
 impl Candidate {
     /// The warning for an upstream without a schema.
     fn schema_warning(&self) -> Option<String> {
         let name = &self.id.name;
-        let lack = match &self.learned.failure {
+        let finding = match &self.learned.failure {
             Some(problem) => format!("{name} lacks a schema, because {problem}"),
             None if self.learned.services.is_empty() => {
                 format!("{name} has no schema, so its name could not be checked")
@@ -117,7 +130,7 @@ impl Candidate {
             None => return None,
         };
         Some(format!(
-            "{lack}. Clients with their own stubs can call it; for JSON and reflection, register it with --proto FILE or \
+            "{finding}. Clients with their own stubs can call it; for JSON and reflection, register it with --proto FILE or \
              --descriptors FILE"
         ))
     }
@@ -133,22 +146,22 @@ struct Registration {
 
 /// Carries out the commands of admins.
 #[derive(Clone, Debug)]
-pub(crate) struct Orders {
+pub(crate) struct AdminCommands {
     hosting: Arc<Hosting>,
 }
 
-impl Orders {
+impl AdminCommands {
     pub(crate) fn new(hosting: Arc<Hosting>) -> Self {
         Self { hosting }
     }
 
-    /// Registers the upstreams that `definition` stands for: all of them, or none if one is refused.
+    /// Registers the upstreams that `definition` stands for: all or nothing.
     pub(crate) async fn add(&self, definition: Definition, terms: Terms) -> Result<Registered, Fault> {
         let mut warnings = Vec::new();
         let mut candidates = Vec::new();
         for id in self.ids_of(&definition, &mut warnings).await? {
-            if let Some(why) = self.hosting.registry.objection(id.name.as_str()) {
-                warnings.push(format!("this node is {why}"));
+            if let Some(message) = self.hosting.registry.objection(id.name.as_str()) {
+                warnings.push(format!("this node is {message}"));
             }
             let examined = self.examine(&id, &definition.settings).await;
             let candidate =
@@ -166,7 +179,7 @@ impl Orders {
     /// Writes `registration` to disk, and then hosts its upstreams.
     async fn commit_registration(self, registration: Registration) -> Result<Registered, Fault> {
         let Registration { candidates, settings, terms, warnings } = registration;
-        let Terms { by, lease, keeps_health_url } = terms;
+        let Terms { by: actor, lease, keeps_health_url } = terms;
         let _change = self.hosting.store.lock().await;
 
         // Checked again, since others may have registered in the meantime.
@@ -177,14 +190,14 @@ impl Orders {
                 self.check_has_no_health_url(id)?;
             }
         }
-        self.has_room(&ids)?;
+        self.check_capacity(&ids)?;
         self.may_offer(&candidates, &settings)
             .map_err(|problem| self.refusal(ids.first(), &settings, &problem))?;
 
-        let stored = StoredRegistration::new(&settings, by.clone(), lease);
-        let add_to_file = move |kept: &mut Stored| {
+        let stored = StoredRegistration::new(&settings, actor.clone(), lease);
+        let add_to_file = move |file: &mut Stored| {
             for id in ids {
-                kept.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
+                file.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
             }
         };
         self.hosting.store.save(add_to_file).await?;
@@ -194,18 +207,20 @@ impl Orders {
         for Candidate { id, channel, learned, health } in candidates {
             let service = id.to_string();
             let stored = states.get(&service);
-            let asked = stored.map_or(ServiceState::Serving, |stored| state_of(&stored.state));
+            let requested_state = stored.map_or(ServiceState::Serving, |stored| state_of(&stored.state));
             registered.names.push(id.name.clone());
             let upstream = self.hosting.upstream(id, settings.clone(), channel);
-            let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked).with_time_from(stored);
+            let registrant = Registrant { name: actor.clone(), lease };
+            let hosted =
+                Hosted::new(upstream, Some(registrant), requested_state).with_withdrawal_time(stored);
             let address = settings.target();
-            let Some(before) = self.hosting.insert(hosted, Some((learned, health))) else {
-                p2p_types::info!(%service, upstream = %address, by, "service registered");
+            let Some(before) = self.hosting.insert(hosted, Some(FirstCheck { learned, health })) else {
+                p2p_types::info!(%service, upstream = %address, by = actor, "service registered");
                 registered.changed = true;
                 continue;
             };
             let changed = differs(&before, &settings, lease);
-            p2p_types::info!(%service, upstream = %address, by, changed, "service registered again");
+            p2p_types::info!(%service, upstream = %address, by = actor, changed, "service registered again");
             registered.record_replaced(&before, &settings, lease);
         }
         Ok(registered)
@@ -216,30 +231,31 @@ impl Orders {
         let services = self.hosting.services();
         let Some(hosted) = services.get(id) else { return Ok(()) };
         let Some(url) = &hosted.upstream.settings.health_url else { return Ok(()) };
-        let why = format!(
+        let message = format!(
             "{id} has the health URL {}, without which it gets calls even as a standby; repeat it, or confirm that it is to be \
              dropped",
             url.redacted()
         );
-        Err(Fault::new(Reason::Precondition, why))
+        Err(Fault::new(Reason::Precondition, message))
     }
 
-    /// Checks that no name of the `candidates` clashes with a namespace, and that their offers fit beside those of this node.
+    /// Checks that no name of the `candidates` clashes with a namespace, and that their offers fit beside this node's other
+    /// offers.
     fn may_offer(&self, candidates: &[Candidate], settings: &Settings) -> Result<(), Problem> {
         let offers: Vec<_> = candidates
             .iter()
             .map(|candidate| offer(&candidate.id, settings, Some(&candidate.learned)))
             .collect();
         for offer in &offers {
-            if let Some(why) = self.hosting.registry.possible_clash(offer) {
-                return Err(Problem::Conflict(why));
+            if let Some(message) = self.hosting.registry.possible_clash(offer) {
+                return Err(Problem::Conflict(message));
             }
         }
-        self.hosting.admission.fits(&self.hosting.services(), &offers)
+        self.hosting.admission.check_fits(&self.hosting.services(), &offers)
     }
 
-    /// The upstreams that `definition` stands for. Listed services that this node may not register become `warnings`; if none is
-    /// left, the last refusal is the error.
+    /// The upstreams that `definition` stands for. Listed services that this node may not register become `warnings`; if no
+    /// service is left, the last refusal is the error.
     async fn ids_of(
         &self,
         definition: &Definition,
@@ -257,7 +273,8 @@ impl Orders {
                 listed.await.map_err(|problem| self.refusal(None, settings, &problem))?
             }
         };
-        let (mut ids, mut refusal) = (Vec::new(), None);
+        let mut ids = Vec::new();
+        let mut refusal = None;
         for id in names.iter().map(|name| definition.id(name)) {
             let id = id.ok_or_else(|| {
                 Fault::new(Reason::InvalidArgument, "the name is too long for its namespace")
@@ -270,7 +287,7 @@ impl Orders {
                 }
             }
         }
-        self.has_room(&ids)?;
+        self.check_capacity(&ids)?;
         if ids.is_empty()
             && let Some(fault) = refusal
         {
@@ -279,13 +296,13 @@ impl Orders {
         Ok(ids)
     }
 
-    /// Says which other nodes provide one of the names already: it may be another deployment of the same software.
+    /// A warning if other nodes provide one of the names already: they may run another deployment of the same software.
     fn shared_with(&self, candidates: &[Candidate]) -> Option<String> {
         let described = candidates
             .iter()
             .flat_map(|candidate| candidate.learned.services.iter().map(|service| &service.name));
         let mut names = candidates.iter().map(|candidate| &candidate.id.name).chain(described);
-        let shared = names.find_map(|name| newcomer::also_provided(&self.hosting.registry, name))?;
+        let shared = names.find_map(|name| new_provider::also_provided(&self.hosting.registry, name))?;
         Some(format!("{shared}; if this is another deployment, register it with --namespace"))
     }
 
@@ -294,13 +311,14 @@ impl Orders {
         let channel = self.hosting.open(settings)?;
         let works_elsewhere =
             |known: &Hosted| known.problem.is_none() && known.upstream.settings.upstream != settings.upstream;
-        // A mistyped address must not replace one that works.
+        // A mistyped address must not replace a working address.
         if settings.health != HealthCheck::None
             && self.hosting.services().get(id).is_some_and(works_elsewhere)
         {
             channel::probe(&channel, settings.protocol()).await?;
         }
-        let learned = self.hosting.within_bounds(id, settings, learn(&id.name, settings, &channel).await?);
+        let learned =
+            self.hosting.drop_oversized_schema(id, settings, learn(&id.name, settings, &channel).await?);
         let health = health::check(&id.name, settings, &channel).await;
         Ok(Candidate { id: id.clone(), channel, learned, health })
     }
@@ -308,10 +326,10 @@ impl Orders {
     /// Counts a registration that `problem` has prevented, and returns its fault. `id` is `None` if no name is known yet.
     fn refusal(&self, id: Option<&UpstreamId>, settings: &Settings, problem: &Problem) -> Fault {
         self.hosting.metrics.refused(problem.as_str());
-        let what = id.map_or_else(|| "the process".to_owned(), ToString::to_string);
+        let subject = id.map_or_else(|| "the process".to_owned(), ToString::to_string);
         Fault::new(
             Reason::Precondition,
-            format!("{what} at {} is not registered: {problem}", settings.target()),
+            format!("{subject} at {} is not registered: {problem}", settings.target()),
         )
     }
 
@@ -321,44 +339,45 @@ impl Orders {
         let is_registered = true;
         self.hosting
             .admission
-            .granted(id, settings, is_registered)
+            .check_granted(id, settings, is_registered)
             .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
         if let Some(Cause::Ignored(line)) = self.hosting.registry.objection(id.name.as_str()) {
-            let (node, name) = (self.hosting.registry.node(), &id.name);
-            let why = format!(
+            let node = self.hosting.registry.node();
+            let name = &id.name;
+            let message = format!(
                 "{node} may not provide {name}: `providers` in line {line} of the policy does not list it; for \
                  another environment, such as staging, register it with --namespace; for another instance, {}",
-                newcomer::how_to_admit(&self.hosting.registry, name)
+                new_provider::how_to_admit(&self.hosting.registry, name)
             );
-            return Err(Fault::new(Reason::Denied, why));
+            return Err(Fault::new(Reason::Denied, message));
         }
-        if self.hosting.services().get(id).is_some_and(|known| known.registered.is_none()) {
-            let why = format!("{id} is in the configuration of this node (services:); change it there");
-            return Err(Fault::new(Reason::Precondition, why));
+        if self.hosting.services().get(id).is_some_and(|known| known.registrant.is_none()) {
+            let message = format!("{id} is in the configuration of this node (services:); change it there");
+            return Err(Fault::new(Reason::Precondition, message));
         }
         Ok(())
     }
 
-    /// Checks that those of `ids` which are new keep the node within its limit of services.
-    fn has_room(&self, ids: &[UpstreamId]) -> Result<(), Fault> {
+    /// Checks that the new upstreams among `ids` keep the node within its limit of services.
+    fn check_capacity(&self, ids: &[UpstreamId]) -> Result<(), Fault> {
         let services = self.hosting.services();
         let count = services.len();
         if count + ids.iter().filter(|id| !services.contains_key(id)).count() > MAX_SERVICES {
-            let why = format!(
+            let message = format!(
                 "this node already has {count} upstream services, and takes {MAX_SERVICES}; deregister some first"
             );
-            return Err(Fault::new(Reason::Precondition, why));
+            return Err(Fault::new(Reason::Precondition, message));
         }
         Ok(())
     }
 
-    pub(crate) async fn delete(&self, selector: Selector, by: String) -> Result<u32, Fault> {
-        let commit = tokio::spawn(self.clone().commit_deletion(selector, by));
+    pub(crate) async fn delete(&self, selector: Selector, actor: String) -> Result<u32, Fault> {
+        let commit = tokio::spawn(self.clone().commit_deletion(selector, actor));
         commit.await.map_err(Fault::internal)?
     }
 
     /// Removes the registrations that `selector` names. Returns the number of their calls that are still in flight.
-    async fn commit_deletion(self, selector: Selector, by: String) -> Result<u32, Fault> {
+    async fn commit_deletion(self, selector: Selector, actor: String) -> Result<u32, Fault> {
         let _change = self.hosting.store.lock().await;
         let stored = self.hosting.store.stored().services;
         let mut running = Vec::new();
@@ -366,7 +385,7 @@ impl Orders {
         let mut hidden = Vec::new();
         for id in self.select(&selector)? {
             let key = id.to_string();
-            if self.hosting.services().get(&id).is_some_and(|hosted| hosted.registered.is_some()) {
+            if self.hosting.services().get(&id).is_some_and(|hosted| hosted.registrant.is_some()) {
                 running.push(id);
             } else if stored.get(&key).is_some_and(|service| service.registration.is_some()) {
                 hidden.push(key);
@@ -374,72 +393,33 @@ impl Orders {
         }
         if running.is_empty() && hidden.is_empty() {
             let name = &selector.name;
-            let why = format!(
+            let message = format!(
                 "{name} is in the configuration of this node (services:); remove it there, or disable it"
             );
-            return Err(Fault::new(Reason::Precondition, why));
+            return Err(Fault::new(Reason::Precondition, message));
         }
         for key in hidden {
             let service = key.clone();
             self.hosting.store.save(move |stored| stored.end_registration(&key)).await?;
             p2p_types::info!(
                 service,
-                by,
+                by = actor,
                 "hidden registration removed; the entry of the configuration stays"
             );
         }
-        self.hosting.forget(&running, Stored::remove, &by).await
+        self.hosting.forget(&running, Stored::remove, &actor).await
     }
 
-    /// Saves and applies the `state` of the selected upstreams. Enabling restarts their checks, and waits up to [`CHECK_WAIT`]
-    /// for the results.
-    /// Only the upstreams to which it `applies` are changed.
+    /// Saves and applies the `state` of the selected upstreams for which `applies` returns true. Enabling restarts their checks,
+    /// and waits up to [`CHECK_WAIT`] for the results.
     pub(crate) async fn change_state_if(
         &self,
         selector: Selector,
         state: ServiceState,
-        by: String,
+        actor: String,
         applies: impl Fn(&Hosted) -> bool + Send + 'static,
     ) -> Result<(), Fault> {
-        let this = self.clone();
-        let commit = tokio::spawn(async move {
-            let _change = this.hosting.store.lock().await;
-            let mut ids = this.select(&selector)?;
-            ids.retain(|id| this.hosting.services().get(id).is_some_and(&applies));
-            if ids.is_empty() {
-                return Ok(ids);
-            }
-            let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
-            this.hosting
-                .store
-                .save(move |stored| {
-                    for key in keys {
-                        let service = stored.services.entry(key.clone()).or_default();
-                        service.set_state(state, SystemTime::now());
-                        // A configured service that is serving needs no entry, unless it overrides a registration.
-                        if state == ServiceState::Serving && service.registration.is_none() {
-                            stored.services.remove(&key);
-                        }
-                    }
-                })
-                .await?;
-            let stored = this.hosting.store.stored().services;
-            let mut services = this.hosting.services();
-            for id in &ids {
-                let Some(hosted) = services.get_mut(id) else { continue };
-                if state == ServiceState::Serving {
-                    if hosted.asked != state {
-                        hosted.expect_new_process();
-                    }
-                    this.hosting.check_anew(hosted);
-                }
-                hosted.asked = state;
-                hosted.withdrawn_at = stored.get(&id.to_string()).and_then(StoredService::withdrawn_at);
-                this.hosting.show(&mut services, id);
-                p2p_types::info!(service = %id, state = state.as_str(), by, "service state changed");
-            }
-            Ok::<_, Fault>(ids)
-        });
+        let commit = tokio::spawn(self.clone().commit_state(selector, state, actor, applies));
         let ids = commit.await.map_err(Fault::internal)??;
         if state == ServiceState::Serving {
             tokio::time::timeout(CHECK_WAIT, self.hosting.until_checked(&ids)).await.ok();
@@ -447,13 +427,55 @@ impl Orders {
         Ok(())
     }
 
+    /// Writes `state` to disk, and then applies it. Returns the upstreams that have got the state.
+    async fn commit_state(
+        self,
+        selector: Selector,
+        state: ServiceState,
+        actor: String,
+        applies: impl Fn(&Hosted) -> bool + Send + 'static,
+    ) -> Result<Vec<UpstreamId>, Fault> {
+        let _change = self.hosting.store.lock().await;
+        let mut ids = self.select(&selector)?;
+        ids.retain(|id| self.hosting.services().get(id).is_some_and(&applies));
+        if ids.is_empty() {
+            return Ok(ids);
+        }
+        let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
+        self.hosting.store.save(move |stored| store_state(stored, keys, state)).await?;
+        self.apply_state(&ids, state, &actor);
+        Ok(ids)
+    }
+
+    /// Gives the running upstreams `ids` the `state` that was just saved, and publishes it.
+    fn apply_state(&self, ids: &[UpstreamId], state: ServiceState, actor: &str) {
+        let stored = self.hosting.store.stored().services;
+        let mut services = self.hosting.services();
+        for id in ids {
+            let Some(hosted) = services.get_mut(id) else { continue };
+            if state == ServiceState::Serving {
+                // The process may have been replaced while it was drained or disabled.
+                if hosted.requested_state != state {
+                    hosted.expect_new_process();
+                }
+                self.hosting.check_anew(hosted);
+            }
+            hosted.requested_state = state;
+            hosted.withdrawn_at = stored.get(&id.to_string()).and_then(StoredService::withdrawn_at);
+            self.hosting.publish_state(&mut services, id);
+            p2p_types::info!(service = %id, state = state.as_str(), by = actor, "service state changed");
+        }
+    }
+
+    /// Ends the open streams of the selected upstreams, and returns their number.
     pub(crate) fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
-        let (ids, services) = (self.select(selector)?, self.hosting.services());
-        Ok(ids
-            .iter()
-            .filter_map(|id| services.get(id))
-            .map(|hosted| hosted.upstream.traffic.end_streams())
-            .sum())
+        let ids = self.select(selector)?;
+        let services = self.hosting.services();
+        let mut ended = 0;
+        for hosted in ids.iter().filter_map(|id| services.get(id)) {
+            ended += hosted.upstream.traffic.end_streams();
+        }
+        Ok(ended)
     }
 
     /// Another live member that provides `name`.
@@ -463,13 +485,13 @@ impl Orders {
             .members
             .iter()
             .filter(|(node, member)| *node != self.hosting.registry.node() && member.may_serve());
-        let found = others.find(|(_, member)| {
+        let provider = others.find(|(_, member)| {
             member.records.services.values().any(|service| service.name == name.as_str())
         });
-        found.map(|(node, _)| node.clone())
+        provider.map(|(node, _)| node.clone())
     }
 
-    /// The upstreams that `selector` names. If there is none, the error suggests what the admin may have meant.
+    /// The upstreams that `selector` names. If there is no such upstream, the error suggests what the admin may have meant.
     pub(crate) fn select(&self, Selector { name, instance }: &Selector) -> Result<Vec<UpstreamId>, Fault> {
         let services = self.hosting.services();
         let named = || services.keys().filter(|id| id.name == *name);
@@ -481,7 +503,7 @@ impl Orders {
             return Ok(ids);
         }
         let names: BTreeSet<&ServiceName> = services.keys().map(|id| &id.name).collect();
-        let why = if names.contains(name)
+        let message = if names.contains(name)
             && let Some(instance) = instance
         {
             let known: Vec<_> = named().map(|id| id.instance.to_string()).collect();
@@ -497,7 +519,7 @@ impl Orders {
         } else {
             format!("this node has no upstream for {name}; `p2pctl services list -o wide` shows all services")
         };
-        Err(Fault::new(Reason::NotFound, why))
+        Err(Fault::new(Reason::NotFound, message))
     }
 }
 
@@ -555,25 +577,25 @@ pub(crate) mod tests {
     fn run(upstreams: &Arc<Hosting>, registered_by: Option<&str>) -> Arc<Upstream> {
         let channel = channel::open(&stock(), &Arc::default()).unwrap();
         let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel);
-        let registered = registered_by.map(|by| (by.to_owned(), None));
-        upstreams.insert(Hosted::new(upstream.clone(), registered, ServiceState::Serving), None);
+        let registrant = registered_by.map(|name| Registrant { name: name.to_owned(), lease: None });
+        upstreams.insert(Hosted::new(upstream.clone(), registrant, ServiceState::Serving), None);
         upstream
     }
 
     #[tokio::test]
-    async fn a_registration_outlives_orders_for_the_configured_service_before_it() {
+    async fn a_registration_outlives_commands_for_the_configured_service_that_hides_it() {
         let home = tempfile::tempdir().unwrap();
         let upstreams = upstreams(home.path());
         let registration = StoredRegistration::new(&stock(), "admin".to_owned(), None);
         let service = StoredService { registration: Some(registration), ..StoredService::default() };
         upstreams
             .store
-            .save(|kept| drop(kept.services.insert("shop.Stock".to_owned(), service)))
+            .save(|stored| drop(stored.services.insert("shop.Stock".to_owned(), service)))
             .await
             .unwrap();
         let upstream = run(&upstreams, None);
         for state in [ServiceState::Draining, ServiceState::Serving] {
-            Orders::new(upstreams.clone())
+            AdminCommands::new(upstreams.clone())
                 .change_state_if(
                     Selector { name: upstream.id.name.clone(), instance: None },
                     state,
@@ -582,23 +604,23 @@ pub(crate) mod tests {
                 )
                 .await
                 .expect("set");
-            let kept = upstreams.store.stored().services["shop.Stock"].clone();
-            assert_eq!(kept.state, state.as_str());
-            assert!(kept.registration.is_some(), "{state:?}");
+            let stored = upstreams.store.stored().services["shop.Stock"].clone();
+            assert_eq!(stored.state, state.as_str());
+            assert!(stored.registration.is_some(), "{state:?}");
         }
     }
 
     #[tokio::test]
     async fn a_health_url_is_kept_unless_the_caller_may_drop_it() {
         let home = tempfile::tempdir().unwrap();
-        let orders = Orders::new(upstreams(home.path()));
+        let commands = AdminCommands::new(upstreams(home.path()));
         let register = async |health_url: Option<&str>, keeps_health_url| {
             let mut settings = stock();
             settings.protocol = p2p_types::Protocol::Tcp;
             settings.health_url = health_url.map(|url| url.parse().unwrap());
             let definition =
                 Definition { name: "db".parse().ok(), instance: InstanceName::default(), settings };
-            orders.add(definition, Terms { by: "admin".to_owned(), lease: None, keeps_health_url }).await
+            commands.add(definition, Terms { by: "admin".to_owned(), lease: None, keeps_health_url }).await
         };
         register(Some("http://127.0.0.1:9/primary"), true).await.unwrap();
         let refusal = register(None, true).await.unwrap_err();
